@@ -4,16 +4,18 @@
   fails where `CI=true`.
 - The processes that tests start keep what Python compiles, as they do where people run them: hundreds of them start,
   and compiling the software anew costs each of them as much as all else that a node does until it is ready.
-- What fails is said at once: a run that is broken off has told it.
+- A failure is printed at once, so the output of an interrupted run has it.
+- A teardown that hangs ends its process, with the stacks of all threads.
 - At the end nothing may be left behind (`tests.support.leaks`): that is an error of the run.
 """
 
 from __future__ import annotations
 
+import faulthandler
 import os
 import signal
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 
 import pytest
 
@@ -21,6 +23,9 @@ from tests.support import leaks, ports, tools, warm
 from tests.tools import again
 
 _RUN = leaks.mark_this_run()
+_TEARDOWN_S = 180
+_STDERR = pytest.StashKey[int]()
+"""A descriptor of the standard error that pytest does not capture."""
 
 # Images of containers often forbid it. `make clean` removes what was kept; git ignores it.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -42,6 +47,16 @@ def _unmet(reason: str, *, must: bool) -> None:
     pytest.skip(reason)
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item) -> Generator[None]:
+    """Limits the time of a teardown, because pytest-timeout cancels its own limit when the test fails."""
+    faulthandler.dump_traceback_later(_TEARDOWN_S, file=item.config.stash[_STDERR], exit=True)
+    try:
+        yield
+    finally:
+        faulthandler.cancel_dump_traceback_later()
+
+
 _configs: list[pytest.Config] = []
 
 
@@ -55,6 +70,7 @@ def pytest_runtest_logreport(report: pytest.TestReport) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     """A script that starts the tests with `&` has SIGINT ignored, and all that they start would not hear a Ctrl-C."""
     _configs.append(config)
+    config.stash[_STDERR] = os.dup(2)
     if "PYTEST_XDIST_WORKER" not in os.environ:
         again.begin(config)
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:

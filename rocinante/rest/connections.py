@@ -15,11 +15,13 @@ limit of their own for connections. So they cannot take the threads from other r
 from __future__ import annotations
 
 import logging
+import os
 import socket
 import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final
 
 from waitress.channel import HTTPChannel
@@ -236,11 +238,12 @@ class Server(TcpWSGIServer):  # type: ignore[misc]
         self._trigger_lock = threading.Lock()
         self._is_trigger_open = True
         super().__init__(*arguments, **options)
+        os.set_blocking(self.trigger.trigger, False)
 
     def pull_trigger(self) -> None:
-        """Wake the loop. After `close_trigger` this does nothing, because the file descriptor may belong to something
-        else by then."""
-        with self._trigger_lock:
+        """Wake the loop. This never waits for the loop, because a worker calls it with a lock that the loop needs.
+        After `close_trigger` it does nothing, because the file descriptor may belong to something else by then."""
+        with self._trigger_lock, suppress(BlockingIOError):  # a full pipe wakes the loop, too
             if self._is_trigger_open:
                 super().pull_trigger()
 
@@ -248,6 +251,8 @@ class Server(TcpWSGIServer):  # type: ignore[misc]
         with self._trigger_lock:
             self._is_trigger_open = False
             self.trigger.close()
+        while self._arrived:
+            self._arrived.popleft()[0].close()
 
     def readable(self) -> bool:
         """False: connections come by `take`. Waitress also closes overdue connections in this method."""
@@ -256,12 +261,17 @@ class Server(TcpWSGIServer):  # type: ignore[misc]
 
     def take(self, connection: socket.socket, client: tuple[Any, ...]) -> None:
         """Serve a connection that was accepted elsewhere. Another thread may call this."""
-        self._arrived.append((connection, client))
         with self._trigger_lock:
-            if self._is_trigger_open:
-                self.trigger.pull_trigger(self.handle_accept)
+            if not self._is_trigger_open:
+                connection.close()
                 return
-        connection.close()
+            self._arrived.append((connection, client))
+        self.pull_trigger()
+
+    def accept_arrived(self) -> None:
+        """Make a channel of each connection that `take` has got. The loop's thread calls this."""
+        while self._arrived:
+            self.handle_accept()
 
     def accept(self) -> Accepted:
         accepted = self._arrived.popleft()

@@ -181,6 +181,7 @@ class RestServer:
                 wasyncore.loop(
                     timeout=DRAIN_INTERVAL_S if draining else LOOP_INTERVAL_S, use_poll=True, map=sockets, count=1
                 )
+                server.accept_arrived()
                 if draining and listening:
                     listening = False
                     server.del_channel(sockets)

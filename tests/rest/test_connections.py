@@ -5,6 +5,7 @@ without using it are cut off; the tests call that clean-up early, so that they n
 from __future__ import annotations
 
 import socket
+import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -105,6 +106,7 @@ PARTIAL = {
 }
 
 VALUE_BYTES = 512 * limits.KIB
+PIPE_BYTES = 64 * limits.KIB
 
 
 def clean_up(rest: Rest) -> None:
@@ -163,6 +165,24 @@ def test_a_reader_that_takes_nothing_is_cut_off(rest: Rest, monkeypatch: pytest.
             pass
         assert received < 25 * VALUE_BYTES
     assert rest.http.get("/livez").status_code == 200
+
+
+def test_no_thread_waits_for_a_loop_that_is_held_up(rest: Rest) -> None:
+    """A worker wakes the loop while it holds its connection's lock, and the loop may be waiting for that lock."""
+    server = rest.server._server
+    is_held, may_go_on = threading.Event(), threading.Event()
+    server.trigger.pull_trigger(lambda: (is_held.set(), may_go_on.wait()))
+    assert is_held.wait(30)
+    ours, theirs = socket.socketpair()
+    with ours, ThreadPoolExecutor(1) as pool:
+        try:
+            pool.submit(lambda: [server.pull_trigger() for _ in range(PIPE_BYTES + 1)]).result(30)
+            pool.submit(rest.server.take, theirs, ("127.0.0.1", 1), None).result(30)
+        finally:
+            may_go_on.set()
+        ours.settimeout(30)
+        ours.sendall(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        assert ours.recv(100).startswith(b"HTTP/1.1 200")
 
 
 def test_a_connection_at_work_is_kept(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
