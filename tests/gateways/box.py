@@ -37,12 +37,7 @@ _TURN_S: Final = 0.000_2
 
 
 def usual_s(settings: Settings) -> Sequence[int]:
-    """The kernel's usual timeouts, which matter only when a policy sets other ones."""
-    return timeouts_s(settings) if settings.policy_s or settings.flowtable or settings.marks else UNLIMITED
-
-
-def timeouts_s(settings: Settings) -> Sequence[int]:
-    """The usual timeouts, in the form of `settings.usual_timeouts`."""
+    """The kernel's own timeouts, as `settings.usual_timeouts` reads them from a real one."""
     usual = list(UNLIMITED)
     usual[usual_at(TCP, 0)] = usual[usual_at(TCP, Status.ASSURED)] = TIMEOUTS_S[ESTABLISHED]
     usual[usual_at(UDP, 0)], usual[usual_at(UDP, Status.ASSURED)] = settings.udp_s, settings.udp_stream_s

@@ -229,7 +229,7 @@ class Rules:
                 self._unsaved.add(session)
             if session.helped_at is None or not session.lives or not _moves_numbers(box, session):
                 continue
-            if session.key in self.deleted_at and self._carriers.get(session) is not box:
+            if session.key in self.deleted_at and (self._carriers.get(session) is not box or box.has_since is None):
                 continue  # only the gateway of its packets writes a deleted record again
             since = session.helped_at
             if session.key in self.deleted_at:  # a gateway that gets its packets later finds them with its next survey

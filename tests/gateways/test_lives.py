@@ -37,6 +37,7 @@ SEEDS = (
     269840,
     301372,
     410876,
+    503414,
 )
 """The later ones have shown faults that the first ones do not show."""
 TWICE = (3, 40)

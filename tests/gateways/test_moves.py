@@ -13,7 +13,6 @@ from rocinante.flows import TcpState
 from rocinante.flows.value import STATE_OFFSET
 from tests.simulation.world import World
 
-from . import box as box_module
 from . import client as client_module
 from .box import Box, Options
 from .kernel import messages
@@ -108,9 +107,8 @@ def test_a_call_ends_that_leaves_by_one_gateway_and_returns_by_the_other() -> No
     assert not any(box.netlink.kernel.find(call.talk.way) for box in boxes)
 
 
-def test_a_setting_that_was_lowered_holds_for_connections_that_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_setting_that_was_lowered_holds_for_connections_that_go_on() -> None:
     """An operator does so when the kernel's table is full."""
-    monkeypatch.setattr(box_module, "usual_s", box_module.timeouts_s)
     settings = Settings(udp_stream_s=900)
     world, _, boxes, call = two_with_a_call(settings)
     settings.udp_stream_s = 60

@@ -10,7 +10,7 @@ from __future__ import annotations
 import socket
 import sys
 from collections.abc import Iterable
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass, fields
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -99,7 +99,8 @@ class Memory:
         """Saves the notes for the next agent."""
         sets = {name: [each.hex() for each in getattr(past, name)] for name in _SETS}
         cuts = None if past.cuts is None else [each.hex() for each in past.cuts]
-        self._notes.write(asdict(past) | sets | {"cuts": cuts, "table": self._table})
+        plain = {field.name: getattr(past, field.name) for field in fields(past)}
+        self._notes.write(plain | sets | {"cuts": cuts, "table": self._table})
 
 
 def name_of_table() -> str:

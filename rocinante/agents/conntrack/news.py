@@ -13,7 +13,16 @@ from typing import Final
 from rocinante.agents.conntrack.bounds import ENDED_MAX
 from rocinante.agents.conntrack.flow import Flow, Orphan, Tally
 from rocinante.agents.conntrack.others import Others
-from rocinante.agents.conntrack.records import FLAGS_AT, SEEN, again, batches_of, entry_of, merged, tells_more
+from rocinante.agents.conntrack.records import (
+    FLAGS_AT,
+    SEEN,
+    again,
+    batches_of,
+    entry_of,
+    merged,
+    shifts_later,
+    tells_more,
+)
 from rocinante.agents.conntrack.rights import Role
 from rocinante.agents.conntrack.scope import Scope
 from rocinante.flows.extras import CUT_BY_KERNEL_MS, cut_off
@@ -245,13 +254,14 @@ class News:
             self._news[flow.key] = flow
 
     def _keep_record(self, flow: Flow) -> None:
-        """Keeps the record for a later take-over, because the connection may continue. If the cluster has none yet, it
-        is still written, because the gateway that has the packets now may need it."""
+        """Keeps the record for a later take-over, because the connection may continue. If the cluster has none yet, or
+        lacks its shift of sequence numbers, it is still written: the gateway that has the packets now may need it."""
         known = self._others.living(flow.key)
         is_last = flow.written_ms > (-1 if known is None else times_ms(known)[1])
         if is_last and flow.value[FLAGS_AT] & SEEN:
             self._others.keep(flow.key, flow.value)
-            if flow.told_ms < 0 and not self.is_late:
+            is_shifted = shifts_later(flow.value, (known or b"") if flow.is_on_its_way else flow.sent)
+            if (flow.told_ms < 0 or is_shifted) and not self.is_late:
                 self._write_last(flow, flow.value)
 
     def _write_last(self, flow: Flow, value: bytes) -> None:
