@@ -64,6 +64,8 @@ class Rules:
         self._written_at: dict[tuple[Site, bytes], float] = {}
         self._alive_at: dict[tuple[Site, bytes], float] = {}
         """When a flow was last written as one that lives."""
+        self._open_at: dict[bytes, float] = {}
+        """When a flow was last written as one whose handshake is complete."""
         self._most: dict[bytes, tuple[int, ...]] = {}
         """The highest counters of each connection that a record had …"""
         self._risen_at: dict[bytes, float] = {}
@@ -153,6 +155,8 @@ class Rules:
         written_at, self._written_at[site, key] = self._written_at.get((site, key), 0.0), self._world.now
         if value[_STATE] not in _ENDED:
             self._alive_at[site, key] = self._world.now
+            if value[_STATE] not in _HALF_OPEN:
+                self._open_at[key] = self._world.now
         session = self.session_of(key)
         if session is not None:
             left_s = (deadline_ms(value) - site.now_ms()) // 1000
@@ -160,8 +164,9 @@ class Rules:
             self._world.note(f"{site.name} is told of {session}: {TcpState(value[_STATE]).name}, {left_s} s{is_cut}")
         if session is None or before is None or not session.lives or deadline_ms(value) <= site.now_ms():
             return
-        if updated_ms(before) < site.now_ms() - 1000 * (self._world.now - session.began_at):
-            return  # the record before is of an earlier connection with the same ports
+        counted_since = max(session.began_at, self.deleted_at.get(key, 0.0))
+        if updated_ms(before) < site.now_ms() - 1000 * (self._world.now - counted_since):
+            return  # the record before is of an earlier connection with the same ports, or was deleted elsewhere
         if session.talk.protocol != TCP and (session in self._rested or self._full_at):
             return  # its entry may have run out, so that the kernel began to count anew
         new, old = _counters_of(value), _counters_of(before)
@@ -197,7 +202,8 @@ class Rules:
             return False
         if session.helped_at is not None and not any(self._knows_numbers(each, session) for each in self.boxes):
             return False  # see `loses_table`
-        if session.talk.protocol == TCP and session.key not in self.deleted_at and self._was_known(session):
+        was_open = self._was_known(session) and self._open_at.get(session.key, -inf) >= session.began_at
+        if session.talk.protocol == TCP and session.key not in self.deleted_at and was_open:
             return True  # it lives, so no agent should have ended its record
         value = box.site.get(session.key)
         found = box.netlink.kernel.find(session.talk.way)

@@ -38,6 +38,8 @@ SEEDS = (
     301372,
     410876,
     503414,
+    605729,
+    606368,
 )
 """The later ones have shown faults that the first ones do not show."""
 TWICE = (3, 40)

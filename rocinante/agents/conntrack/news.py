@@ -10,15 +10,20 @@ from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import Final
 
-from rocinante.agents.conntrack.bounds import ENDED_MAX
+from rocinante.agents.conntrack.bounds import ENDED_MAX, REFRESH_S, SHORT_S, SURVEY_S
+from rocinante.agents.conntrack.entry import Entry
 from rocinante.agents.conntrack.flow import Flow, Orphan, Tally
 from rocinante.agents.conntrack.others import Others
 from rocinante.agents.conntrack.records import (
+    ENDED,
     FLAGS_AT,
     SEEN,
     again,
     batches_of,
+    begins_anew,
+    counts_more,
     entry_of,
+    is_behind,
     merged,
     shifts_later,
     tells_more,
@@ -26,8 +31,10 @@ from rocinante.agents.conntrack.records import (
 from rocinante.agents.conntrack.rights import Role
 from rocinante.agents.conntrack.scope import Scope
 from rocinante.flows.extras import CUT_BY_KERNEL_MS, cut_off
-from rocinante.flows.value import times_ms
+from rocinante.flows.value import STATE_OFFSET, times_ms
 
+ROUNDED_MS: Final = 2_000
+"""The greatest difference between two readings of one deadline, because the kernel reports whole seconds."""
 _CLOCK_MS: Final = 1_000
 """Smaller errors of the clock are ignored, because timeouts are in whole seconds."""
 
@@ -61,6 +68,14 @@ class News:
         """The last survey before this gateway got the traffic."""
         self.is_late = False
         """Whether the waiting events are from before a pause of this process. Other gateways may have newer records."""
+        self.carried = False
+        """Whether all packets passed this gateway while no agent ran. If so, until the end of the first survey, an
+        entry without a record is a connection that began in that time."""
+        self.watched_ms = 0
+        """The last time at which an agent on this host wrote its changes to the cluster. Later records of other
+        gateways may be newer than an entry that a survey finds. 0: unknown."""
+        self.longer_ms = int(1500 * SURVEY_S)
+        """How much longer a record lives than its entry: until the next survey but one."""
         self.now_ms = self._telling_ms = 0
         self.tally = Tally()
 
@@ -103,6 +118,53 @@ class News:
         if value[:8] > before[:8] or value[16:] != before[16:] or flow.written_ms < 0 or flow.epoch != self._epoch:
             return False
         return flow.base is None and not (self._stands_by or self._orphans)
+
+    def _is_news(self, entry: Entry, value: bytes, known: bytes | None, *, told: bool) -> bool:
+        """Whether a flow that is new here has to be written. An entry that a survey found may be older than the
+        cluster's record, because another gateway may have had the traffic since."""
+        if told:
+            return known is None or tells_more(value, known)
+        if known is None:
+            return self.carried or not self._stands_by
+        if self._stands_by or self._scope.is_elsewhere(entry) or shifts_later(value, known):
+            return shifts_later(value, known)
+        is_earlier_stage = is_behind(value, known) and not begins_anew(value, known)
+        is_older = is_earlier_stage or 0 < self.watched_ms < times_ms(known)[1]
+        if tells_more(value, known) and (not is_older or is_behind(known, value)):
+            return True
+        if value[STATE_OFFSET] in ENDED:
+            return False
+        moved_ms = times_ms(value)[0] - times_ms(known)[0]
+        # an entry that was made from a record lives longer than that by itself
+        has_moved = moved_ms > max(500 * entry.timeout_s, self.longer_ms + ROUNDED_MS)
+        return has_moved or (moved_ms > self.longer_ms // 2 and self._ends_soon(known))
+
+    def _is_old(self, value: bytes, flow: Flow, timeout_s: int) -> bool:
+        """Whether a flow has to be written because its deadline has moved, or its counters are old. The record of an
+        ended connection is not prolonged, because a new connection may have its ports by now."""
+        if value[STATE_OFFSET] in ENDED:
+            return counts_more(value, flow.value)
+        (deadline_ms, now_ms), (stated_ms, updated_ms) = times_ms(value), times_ms(flow.value)
+        moved_ms = deadline_ms - stated_ms
+        if moved_ms > 500 * timeout_s:
+            return True
+        has_come = moved_ms > self.longer_ms // 2
+        if has_come and (self._ends_soon(flow.value) or self._is_missing(flow)):
+            return True
+        if timeout_s < SHORT_S and not flow.is_on_its_way and self._outlives(deadline_ms, flow.key):
+            return True
+        return now_ms - updated_ms > 1000 * REFRESH_S and counts_more(value, flow.value)
+
+    def _outlives(self, deadline_ms: int, key: bytes) -> bool:
+        """Whether another gateway's record ends soon, and much earlier than this kernel's entry. That means that
+        packets now arrive at this gateway."""
+        if self._stands_by or (known := self._known(key)) is None:
+            return False
+        return deadline_ms - times_ms(known)[0] > self.longer_ms // 2 and self._ends_soon(known)
+
+    def _ends_soon(self, value: bytes) -> bool:
+        """Whether the record ends before the next survey but one, with a second to write it."""
+        return times_ms(value)[0] - self.now_ms < 2 * self.longer_ms
 
     @property
     def waiting(self) -> int:

@@ -66,6 +66,10 @@ class Scope:
             return False
         return entry.reply_destination not in self.staying
 
+    def is_elsewhere(self, entry: Entry) -> bool:
+        """Whether the connection's answers are sent to a virtual address that this host does not have."""
+        return entry.reply_destination in self.virtual and entry.reply_destination not in self.held
+
     def chooses(self, key: bytes) -> bool:
         """Whether the user's options select this flow."""
         if self.zone is not None and int.from_bytes(key[:2]) != self.zone:

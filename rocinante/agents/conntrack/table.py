@@ -19,10 +19,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from rocinante.agents.conntrack.bounds import LAST_S, REFRESH_S, SHORT_S, SURVEY_S
+from rocinante.agents.conntrack.bounds import LAST_S, SHORT_S
 from rocinante.agents.conntrack.entry import NO_STATE, UNLIMITED, Entry, Status
 from rocinante.agents.conntrack.flow import ENDED_ELSEWHERE, NEVER, Flow
-from rocinante.agents.conntrack.news import News
+from rocinante.agents.conntrack.news import ROUNDED_MS, News
 from rocinante.agents.conntrack.others import Others
 from rocinante.agents.conntrack.records import (
     ENDED,
@@ -55,8 +55,6 @@ _SOON_MS = 5_000
 """If a record expires within this time, its end is not written."""
 _LONG_MS = 3_600_000
 """An open connection has more time left, unless its data is not acknowledged."""
-_ROUNDED_MS = 2_000
-"""The greatest difference between two readings of one deadline, because the kernel reports whole seconds."""
 _ASSURED, _OFFLOAD, _ESTABLISHED = int(Status.ASSURED), int(Status.OFFLOAD), int(TcpState.ESTABLISHED)
 _TCP: Final = 6
 _ENDED, _DELETED, _LOST = "ended", "deleted", "lost"
@@ -87,9 +85,6 @@ class Table(News):
         self.doubtful: list[Entry] = []
         """Entries that were deleted a moment ago, or belong to new connections with the same ports. After the
         deletions, the caller passes the entries that still exist to `began_anew`."""
-        self.carried = False
-        """Whether all packets passed this gateway while no agent ran. If so, until the end of the first survey, an
-        entry without a record is a connection that began in that time."""
         self.strict: list[Flow] = []
         """Connections whose windows the caller has to loosen."""
         self.short: list[tuple[Entry, int]] = []
@@ -100,11 +95,6 @@ class Table(News):
         """An entry that a survey finds, and that had no event, was created after this time."""
         self.had_cut: Callable[[bytes, bytes], bool] | None = None
         """Until the end of the first survey: whether the last agent had a record by which a flow was cut off."""
-        self.watched_ms = 0
-        """The last time at which an agent on this host wrote its changes to the cluster. Later records of other
-        gateways may be newer than an entry that a survey finds. 0: unknown."""
-        self.longer_ms = int(1500 * SURVEY_S)
-        """How much longer a record lives than its entry: until the next survey but one."""
         self._causes = {_ENDED: 0, _DELETED: 0, _LOST: 0}
         """Entries that left the table early since the last survey, by cause."""
 
@@ -143,7 +133,7 @@ class Table(News):
         if self._stands_by and entry.status & _OFFLOAD and flow.epoch != self._epoch:
             return  # nothing shows whether packets arrive
         if self._orphans and (orphan := self._orphans.get(key)) is not None:
-            orphan.look(times_ms(value)[0], max(self.longer_ms // 2, _ROUNDED_MS), told=told)
+            orphan.look(times_ms(value)[0], max(self.longer_ms // 2, ROUNDED_MS), told=told)
         if not told and value < flow.value and self._expires_early(flow, value):
             left_s = min((times_ms(flow.value)[0] - self.now_ms) // 1000, self._usual_s[OPEN_AT])
             self.short.append((entry, left_s))
@@ -154,7 +144,7 @@ class Table(News):
         elif self._stands_by:
             if self._rests(flow, value, late=late):
                 return
-        elif times_ms(value)[0] <= flow.given_ms + _ROUNDED_MS and self._ends_soon(flow.value):
+        elif times_ms(value)[0] <= flow.given_ms + ROUNDED_MS and self._ends_soon(flow.value):
             # A record lives longer than its entry, and so does an entry that was made from it. If that were written,
             # two gateways would prolong a connection that has ended again and again, each because of the other.
             value = flow.value[:8] + value[8:]
@@ -223,11 +213,12 @@ class Table(News):
                 value = while_open(value, b"", self._usual_s, self.now_ms + self.longer_ms)
         # Without a packet, an agent has left an open connection its last seconds, because its record was deleted.
         is_ending = not told and entry.timeout_s <= LAST_S and value[STATE_OFFSET] == _ESTABLISHED and known is None
-        is_news = not is_ending and self._is_news(value, known, entry.timeout_s, told=told or (late and known is None))
+        is_news = not is_ending and self._is_news(entry, value, known, told=told or (late and known is None))
         if is_news and known is not None:  # keeping.py needs the policy's timeout at once, not only when it is written
             value = with_policy(value, known, self.now_ms + self.longer_ms if told else 0)
             value = while_open(value, known, self._usual_s)
-        rests = not told and (self._stands_by or (not is_news and is_newer(known, value, self.longer_ms)))
+        is_outdated = not is_news and (self._scope.is_elsewhere(entry) or is_newer(known, value, self.longer_ms))
+        rests = not told and (self._stands_by or is_outdated)
         value = value if is_news or rests else known or value
         epoch = NEVER if rests else self._events_epoch
         self._flows[key] = flow = Flow(key, value, self._survey, began_ms, epoch)
@@ -248,47 +239,6 @@ class Table(News):
         packets."""
         if not flow.loose and flow.value[STATE_OFFSET] == _ESTABLISHED:
             self.strict.append(flow)
-
-    def _is_news(self, value: bytes, known: bytes | None, timeout_s: int, *, told: bool) -> bool:
-        """Whether a flow that is new here has to be written. An entry that a survey found may be older than the
-        cluster's record, because another gateway may have had the traffic since."""
-        if told:
-            return known is None or tells_more(value, known)
-        if known is None:
-            return self.carried or not self._stands_by
-        if self._stands_by or shifts_later(value, known):
-            return shifts_later(value, known)
-        is_earlier_stage = is_behind(value, known) and not begins_anew(value, known)
-        is_older = is_earlier_stage or 0 < self.watched_ms < times_ms(known)[1]
-        if tells_more(value, known) and (not is_older or is_behind(known, value)):
-            return True
-        moved_ms = times_ms(value)[0] - times_ms(known)[0]
-        has_moved = moved_ms > max(500 * timeout_s, self.longer_ms + _ROUNDED_MS)  # an entry lives longer by itself
-        return has_moved or (moved_ms > self.longer_ms // 2 and self._ends_soon(known))
-
-    def _is_old(self, value: bytes, flow: Flow, timeout_s: int) -> bool:
-        (deadline_ms, now_ms), (stated_ms, updated_ms) = times_ms(value), times_ms(flow.value)
-        moved_ms = deadline_ms - stated_ms
-        if moved_ms > 500 * timeout_s:
-            return True
-        has_come = moved_ms > self.longer_ms // 2
-        if has_come and (self._ends_soon(flow.value) or self._is_missing(flow)):
-            return True
-        if timeout_s < SHORT_S and not flow.is_on_its_way and self._outlives(deadline_ms, flow.key):
-            return True
-        is_due = now_ms - updated_ms > 1000 * REFRESH_S or value[STATE_OFFSET] in ENDED
-        return is_due and counts_more(value, flow.value)
-
-    def _outlives(self, deadline_ms: int, key: bytes) -> bool:
-        """Whether another gateway's record ends soon, and much earlier than this kernel's entry. That means that
-        packets now arrive at this gateway."""
-        if self._stands_by or (known := self._known(key)) is None:
-            return False
-        return deadline_ms - times_ms(known)[0] > self.longer_ms // 2 and self._ends_soon(known)
-
-    def _ends_soon(self, value: bytes) -> bool:
-        """Whether the record ends before the next survey but one, with a second to write it."""
-        return times_ms(value)[0] - self.now_ms < 2 * self.longer_ms
 
     def held(self, entry: Entry) -> bytes | None:
         """Handles an entry for which a packet is held. Returns its key, or None if the packet need not wait."""
