@@ -40,6 +40,7 @@ SEEDS = (
     503414,
     605729,
     606368,
+    608164,
 )
 """The later ones have shown faults that the first ones do not show."""
 TWICE = (3, 40)

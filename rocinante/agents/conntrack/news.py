@@ -303,6 +303,8 @@ class News:
                 self._news.setdefault(flow.key, flow)
             elif there is None:
                 self._ended.setdefault(flow.key, flow)
+            elif there.is_copy and shifts_later(flow.value, b""):  # the entry was made from this record meanwhile
+                self.news_again(there)
 
     def flows(self) -> list[Flow]:
         """All flows of this kernel."""

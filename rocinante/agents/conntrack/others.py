@@ -121,7 +121,7 @@ class Others:
         records = self._records.setdefault(origin, {})
         forgotten = self._records.get(_FORGOTTEN, {})
         info = validate_batch(batch, records_max=FLOW_BATCH_RECORDS_MAX, bytes_max=FLOW_BATCH_BYTES_MAX)
-        theirs: list[bytes] = []
+        theirs: dict[bytes, None] = {}
         is_own = self.is_own
         for key, value in iter_pairs(batch, info):
             deadline_ms, updated_ms = times_ms(value)
@@ -132,10 +132,12 @@ class Others:
             if self._cut:
                 self._replace_cut(key, value)
             if is_own(key, value):
+                if theirs:  # a batch may have a flow twice
+                    theirs.pop(key, None)
                 if (before := records.pop(key, None)) is not None:
                     self.replaced(key, before, value)
                 if len(self._records) > 1 and self._drop_older(key, updated_ms):
-                    theirs.append(key)
+                    theirs[key] = None
                 continue
             records.pop(key, None)
             # a deadline before the update time is an end, whatever this host's clock says
@@ -151,8 +153,8 @@ class Others:
                     records[key] = value
             elif self.outlives(key, value):
                 continue
-            theirs.append(key)
-        return theirs
+            theirs[key] = None
+        return list(theirs)
 
     def put_early(self, batch: bytes, now_ms: int, until_s: float) -> list[bytes]:
         """Adds the unknown flows of a batch that is not committed yet, and must be by `until_s`. Returns their keys."""
