@@ -245,6 +245,9 @@ def read_writes(entry: Buffer, /) -> tuple[list[tuple[int, int, int, int, list[S
     session, the first number, their common ack, the place of the first write, and the writes. The function in Python
     reads none."""
 
+def count_writes(entry: Buffer, /) -> tuple[int, int]:
+    """The number of the writes that `read_writes` reads, and the place where they end."""
+
 def headers(revision: int, count: int, /) -> list[bytes]:
     """The headers of etcd's answers with nothing but this revision, and those with the next ones."""
 

@@ -212,6 +212,19 @@ static PyObject *read_writes(PyObject *module, PyObject *given) {
     return let_go(&held, result);
 }
 
+static PyObject *count_writes(PyObject *module, PyObject *given) {
+    (void)module;
+    buffers held = {.count = 0};
+    size_t bytes, at = 0;
+    const uint8_t *data = hold(&held, given, 0, &bytes);
+    if (!data) return let_go(&held, NULL);
+    frame each;
+    single_write content;
+    Py_ssize_t count = 0;
+    for (; read_frame(data + at, bytes - at, &each, &content); count++) at += each.bytes;
+    return let_go(&held, Py_BuildValue("(nn)", count, (Py_ssize_t)at));
+}
+
 static PyObject *headers(PyObject *module, PyObject *const *given, Py_ssize_t count) {
     enum { HEADER = 1, REVISION = 3 };
     (void)module;
@@ -232,6 +245,7 @@ static PyObject *headers(PyObject *module, PyObject *const *given, Py_ssize_t co
 }
 
 PyMethodDef write_methods[] = {
+    {"count_writes", count_writes, METH_O, NULL},
     {"headers", (PyCFunction)(void (*)(void))headers, METH_FASTCALL, NULL},
     {"read_write", (PyCFunction)(void (*)(void))read_write, METH_FASTCALL, NULL},
     {"read_writes", read_writes, METH_O, NULL},

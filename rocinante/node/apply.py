@@ -13,10 +13,11 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from itertools import chain, islice
+from itertools import islice, repeat
 from queue import SimpleQueue
 from typing import Final
 
+from rocinante import native
 from rocinante.errors import RocinanteError
 from rocinante.node import bounds
 from rocinante.node.failure import or_die
@@ -252,6 +253,10 @@ class Apply:
 
 
 def _kinds(item: Committed) -> Iterator[int]:
-    """The kinds of the commands in these entries."""
-    each = (command.kinds(entry.data) for entry in item.entries if entry.kind is EntryKind.NORMAL)
-    return chain.from_iterable(each)
+    """The kinds of the commands in these entries. A transaction or a deletion that writes a single key
+    (`state/kv/single.py`) counts as a put, because it is as little work."""
+    for entry in item.entries:
+        if entry.kind is EntryKind.NORMAL:
+            writes, end = native.compiled.count_writes(entry.data)
+            yield from repeat(Kind.KV_PUT, writes)
+            yield from command.kinds(entry.data, end)

@@ -34,7 +34,7 @@ from rocinante.state.command import (
     read_as_of,
     unpack,
 )
-from rocinante.state.events import AppliedEvents, FlowChange, FlowChanges, KvChanges
+from rocinante.state.events import AppliedEvents, FlowChange, FlowChanges, KvChanges, KvRun
 from rocinante.state.flow_rows import FlowRows
 from rocinante.state.flows import FlowTables
 from rocinante.state.kv.single import SingleWrites
@@ -104,7 +104,7 @@ class Applier:
         self._state, self._aside = state, aside
         self._writer = KvWriter(state.store, state.rules, aside, state.leases.check)
         self._single_writes = SingleWrites(state.store, state.leases.check)
-        self._kv: list[KvChanges] = []
+        self._kv: list[KvRun] = []
         self._flows: list[FlowChanges] = []
         self._sticks: list[StickChange] = []
         self._size_bytes = 0
@@ -171,7 +171,8 @@ class Applier:
             self._state.tables.links.keys_changed = index
         if not self._kv and not self._flows and not keys and not self._sticks:
             return Applied(index, outcomes, None)
-        size_bytes = self._size_bytes + _EVENTS_OVERHEAD_BYTES * (len(self._kv) + len(self._flows) + len(keys))
+        revisions = sum([run.count for run in self._kv])
+        size_bytes = self._size_bytes + _EVENTS_OVERHEAD_BYTES * (revisions + len(self._flows) + len(keys))
         size_bytes += sum([each.size_bytes for each in keys])
         size_bytes += sum([each.size_bytes + _EVENTS_OVERHEAD_BYTES for each in self._sticks])
         events = AppliedEvents(index, tuple(self._kv), tuple(self._flows), size_bytes, keys, tuple(self._sticks))
@@ -256,10 +257,10 @@ class Applier:
 
     def _settle(self) -> None:
         """Carries out the writes of this entry that were only decided so far."""
-        if not (made := self._single_writes.settle()):
+        if (made := self._single_writes.settle()) is None:
             return
         state = self._state
-        self._kv += made
+        self._kv.append(made)
         self._size_bytes += state.store.committed_bytes
         if state.keys.prefixes:
             for change in state.store.committed:
@@ -268,7 +269,7 @@ class Applier:
     def _kv_changed(self, changes: KvChanges | None, *, is_expiry: bool = False) -> None:
         if changes is not None:
             state = self._state
-            self._kv.append(changes)
+            self._kv.append(KvRun.of([changes]))
             self._size_bytes += state.store.committed_bytes
             if not state.keys.prefixes:
                 return
@@ -408,7 +409,8 @@ class Applier:
         taken = importing.take_import(self._state, body)
         self.flow_records += taken.records
         self._flows_changed(taken.flows)
-        self._kv += taken.keys
+        if taken.keys:
+            self._kv.append(KvRun.of(taken.keys))
         self._sticks += taken.sticks
         return int(taken.is_applied)
 

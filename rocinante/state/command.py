@@ -177,9 +177,9 @@ def read_as_of(body: bytes | memoryview) -> tuple[int, int, memoryview]:
     return revision, kind, memoryview(body)[_AS_OF.size :]
 
 
-def kinds(data: bytes) -> Iterator[int]:
-    """The kinds of the commands in one entry, in order, as far as its frames can be read."""
-    at, end = 0, len(data) - _LENGTH.size
+def kinds(data: bytes, at: int = 0) -> Iterator[int]:
+    """The kinds of the commands in one entry from this place on, in order, as far as its frames can be read."""
+    end = len(data) - _LENGTH.size
     while at < end:
         yield data[at + _LENGTH.size]
         at += _LENGTH.size + _LENGTH.unpack_from(data, at)[0]

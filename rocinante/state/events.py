@@ -67,6 +67,26 @@ class KvChanges:
         return f"KvChanges(revision={self.revision}, events={self.events!r})"
 
 
+class KvRun:
+    """The changes of `count` revisions in order. Their objects are made at the first access, like their messages."""
+
+    __slots__ = ("_made", "_make", "count")
+
+    def __init__(self, make: Callable[[], Sequence[KvChanges]], count: int) -> None:
+        self._make, self.count = make, count
+        self._made: Sequence[KvChanges] = ()
+
+    @classmethod
+    def of(cls, revisions: Sequence[KvChanges]) -> KvRun:
+        return cls(lambda: revisions, len(revisions))
+
+    @property
+    def revisions(self) -> Sequence[KvChanges]:
+        if not self._made:
+            self._made = self._make()
+        return self._made
+
+
 class PackedKeys(Sequence[bytes]):
     """Keys of the same length, stored one after the other. They are split only when somebody reads them: a million
     flows may end in one second, and mostly nobody watches."""
@@ -134,9 +154,14 @@ class AppliedEvents(NamedTuple):
     queues."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
-    kv: tuple[KvChanges, ...]
+    kv_runs: tuple[KvRun, ...]
     flows: tuple[FlowChanges, ...]
     size_bytes: int
     keys: tuple[KeyWrites, ...] = ()
     """The changes of linked keys, for other datacenters."""
     sticks: tuple[StickChange, ...] = ()
+
+    @property
+    def kv(self) -> list[KvChanges]:
+        """The changes of keys, for each revision."""
+        return [changes for run in self.kv_runs for changes in run.revisions]

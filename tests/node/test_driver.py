@@ -7,9 +7,11 @@ from collections.abc import Callable
 
 import pytest
 
+from rocinante import native
 from rocinante.errors import Unavailable
 from rocinante.node import driver
 from rocinante.node.apply import Committed
+from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.ports import SessionRef
 from rocinante.raft.types import Entry, EntryKind, Message, MessageType, Role
@@ -214,6 +216,18 @@ def test_the_driver_applies_itself_what_does_not_take_long(
     kind: Kind, commands: int, size_bytes: int, is_little: bool
 ) -> None:
     data = b"".join(command.framed(kind, 1, 1 + number, 0, bytes(size_bytes)) for number in range(commands))
+    with HandDriven.follower() as node:
+        apply = node.node.replica.apply
+        assert apply._is_little(Committed((Entry(4, 2, EntryKind.NORMAL, data),), len(data))) is is_little
+
+
+@pytest.mark.skipif(not native.in_use, reason=native.why_not)
+@pytest.mark.parametrize(("range_end", "is_little"), [(b"", True), (b"\0", False)], ids=["single keys", "a range"])
+def test_the_driver_applies_transactions_of_single_keys_as_it_does_puts(range_end: bytes, is_little: bool) -> None:
+    put = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=b"key", value=bytes(1500)))
+    delete = rpc_pb2.RequestOp(request_delete_range=rpc_pb2.DeleteRangeRequest(key=b"key", range_end=range_end))
+    bodies = [rpc_pb2.TxnRequest(success=[each]).SerializeToString() for each in (*[put] * 30, delete)]
+    data = b"".join(command.framed(Kind.KV_TXN, 1, seq, 0, body) for seq, body in enumerate(bodies, 1))
     with HandDriven.follower() as node:
         apply = node.node.replica.apply
         assert apply._is_little(Committed((Entry(4, 2, EntryKind.NORMAL, data),), len(data))) is is_little

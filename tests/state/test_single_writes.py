@@ -136,6 +136,7 @@ def test_an_entry_is_read_as_its_commands_are(seed: int) -> None:
         data = bytes(entry[: some.choice((len(entry), some.randrange(len(entry))))])
         found = native.compiled.read_writes(data)
         assert found == slowly(data)
+        assert native.compiled.count_writes(data) == (sum(len(run[4]) for run in found[0]), found[1])
         counts.add(len(found[0]))
     assert counts >= {0, 1, 2}
 

@@ -22,6 +22,7 @@ from rocinante.native.plain.keys import Heads, encode_changes, encode_pairs, hea
 from rocinante.native.plain.nodes import (
     Handover,
     can_checksum,
+    count_writes,
     crc32,
     crc32c,
     decode_batch,
@@ -38,6 +39,7 @@ __all__ = [
     "Heads",
     "Index",
     "can_checksum",
+    "count_writes",
     "crc32",
     "crc32c",
     "decode_batch",

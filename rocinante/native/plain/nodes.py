@@ -26,6 +26,10 @@ def read_writes(_entry: Buffer) -> tuple[list[None], int]:
     return [], 0
 
 
+def count_writes(_entry: Buffer) -> tuple[int, int]:
+    return 0, 0
+
+
 def encode_message(*_fields: object) -> None:
     return None
 

@@ -281,11 +281,11 @@ class _Stream:
         try:
             while (events := source.get(0.0)) is not None:
                 self._taken = events
-                if events.size_bytes > _INLINE_BYTES_MAX or self._interest.wants_any(events.kv):
+                if events.size_bytes > _INLINE_BYTES_MAX or self._interest.wants_any(changes := events.kv):
                     return False
                 self._taken, has_passed = None, True
-                if events.kv:
-                    self._seen_revision = max(self._seen_revision, events.kv[-1].revision)
+                if changes:
+                    self._seen_revision = max(self._seen_revision, changes[-1].revision)
         except (RocinanteError, StorageError):  # the stream gets it again, and only that call ends
             return False
         return has_passed and self._seen_revision < self._silent_to

@@ -27,7 +27,7 @@ _BLOCKS_TOGETHER: Final = 256
 class _Taken(NamedTuple):
     """Whole revisions that are being written in several parts."""
 
-    revisions: int
+    items: int
     last: int
     size_bytes: int
     parts: Iterator[list[Item]]
@@ -44,7 +44,7 @@ class Backlog:
         """The disk has everything up to this revision. It may also have records of later revisions, which are being
         written or are left from before a restart. Nobody reads those."""
         self._waiting: deque[tuple[int, list[Change], int]] = deque()
-        """(revision, its changes, their size) in order."""
+        """(first revision, the changes of it and of the next ones, their size) in order."""
         self.added_bytes = self._written_bytes = 0
         """The size of all versions that ever came here, and of those that are on the disk."""
         self._taken_bytes = 0
@@ -85,7 +85,7 @@ class Backlog:
             self._taken = taken
             return True
         self.written = taken.last  # set before the changes leave the queue: see `waiting`
-        for _ in range(taken.revisions):
+        for _ in range(taken.items):
             self._waiting.popleft()
         self._written_bytes += taken.size_bytes
         self._taken_bytes = 0
@@ -95,17 +95,17 @@ class Backlog:
         """Takes the next revisions to write. A large one may be a million changes."""
         waiting = self._waiting
         together: list[Change] = []
-        revisions = size = last = 0
-        while revisions < len(waiting) and len(together) < bounds.KV_WRITE_CHANGES and size < bounds.KV_TOGETHER_BYTES:
-            last, changes, more = waiting[revisions]
+        items = size = 0
+        while items < len(waiting) and len(together) < bounds.KV_WRITE_CHANGES and size < bounds.KV_TOGETHER_BYTES:
+            _, changes, more = waiting[items]
             together += changes
             size += more
-            revisions += 1
-        if not revisions:
+            items += 1
+        if not items:
             return None
         self._taken_bytes, self._parts_written = size, 0
-        parts_max = bounds.KV_WRITE_CHANGES
-        return _Taken(revisions, last, size, encoded(together, parts_max), -(-len(together) // parts_max))
+        last, parts_max = together[-1].version.main, bounds.KV_WRITE_CHANGES
+        return _Taken(items, last, size, encoded(together, parts_max), -(-len(together) // parts_max))
 
     def _write(self, changes: Sequence[Change]) -> None:
         for items in encoded(changes, bounds.KV_WRITE_CHANGES):
@@ -129,9 +129,8 @@ class Backlog:
                 yield from self._records.everything(first, written)
                 first = written + 1
                 continue
-            for revision, changes, _ in waiting:
-                if first <= revision <= last:
-                    yield from ((key, version) for key, version, _ in changes)
+            for _, changes, _ in waiting:
+                yield from ((key, version) for key, version, _ in changes if first <= version.main <= last)
             return
 
     # --- loading a snapshot

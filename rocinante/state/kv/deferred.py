@@ -306,10 +306,6 @@ class DeferredDeletion:
             self._born += births(changes)
             self.changes_count += len(changes)
 
-    def commit_each(self, changes: list[Change]) -> None:
-        self._since.extend(changes)
-        self._born += births(changes)
-
     def commit(self, revision: int, changes: list[Change]) -> None:  # noqa: ARG002  (each change has it)
         self._born += births(changes)
 

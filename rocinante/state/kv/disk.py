@@ -117,18 +117,11 @@ class DiskKeys(Keys):
     # --- writing
 
     def extend(self, changes: list[Change]) -> None:
-        self._uncommitted_bytes += sum(self._extend(changes))
-
-    def _extend(self, changes: list[Change]) -> list[int]:
-        """Returns the size of each change."""
         self.near.extend(changes)
         self._heads.note(changes)
         self._counted.note(changes)
-        return [BYTES_BESIDE + 2 * len(key) + len(version[4] or b"") for key, version, _ in changes]
-
-    def commit_each(self, changes: list[Change]) -> None:
-        for change, size in zip(changes, self._extend(changes), strict=True):
-            self.backlog.add(change.version.main, [change], size)
+        content_bytes = sum([2 * len(key) + len(version[4] or b"") for key, version, _ in changes])
+        self._uncommitted_bytes += content_bytes + BYTES_BESIDE * len(changes)
 
     def commit(self, revision: int, changes: list[Change]) -> None:
         size, self._uncommitted_bytes = self._uncommitted_bytes, 0

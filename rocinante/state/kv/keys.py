@@ -234,11 +234,9 @@ class Keys:
         """Adds changes to the present write."""
         self.near.extend(changes)
 
-    commit_each = extend
-    """Adds changes, each of which is a revision of its own."""
-
     def commit(self, revision: int, changes: list[Change]) -> None:
-        """Makes a revision of everything that was added since the last commit. In memory it is one already."""
+        """Ends the present write, whose changes have this revision or the next ones. In memory there is nothing to
+        do."""
 
     def rollback(self, changes: Sequence[Change]) -> None:
         """Undoes everything since the last commit."""

@@ -12,6 +12,7 @@ fraction of the time. An outcome has the same bytes as that of `writer.py`: sess
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import cache
 from typing import Any, Final
 
 from rocinante import native
@@ -19,8 +20,8 @@ from rocinante.errors import RocinanteError
 from rocinante.formats.fields import varint
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state.command import Kind, encode_outcome
-from rocinante.state.events import KvChanges
-from rocinante.state.kv.store import KvStore, next_version
+from rocinante.state.events import KvRun
+from rocinante.state.kv.store import KvStore
 from rocinante.state.kv.versions import ABSENT, HOLDS, Change, Version, deletions, encoded
 
 Condition = tuple[int, int, int, bool]
@@ -77,7 +78,8 @@ class SingleWrites:
                     continue
             if value is not None:
                 revision += 1
-                version = newest[key] = next_version(before, revision, 0, value, lease)
+                create, number = (revision, 1) if before is None else (before.create, before.version + 1)
+                version = newest[key] = _TUPLE(Version, (revision, 0, create, number, value, lease))
                 changes.append(_TUPLE(Change, (key, version, before)))
                 answer = header = headers[revision - first]
             elif before is not None:
@@ -91,27 +93,34 @@ class SingleWrites:
             if kind != _TXN:
                 outcomes.append(_TAGS[kind] + answer)
             else:
-                outcomes.append(_of_txn(header + _SUCCEEDED, _DELETE if value is None else _PUT, answer))
+                outcomes.append(_TAGS[kind] + header + _succeeded(value is None, len(answer)) + answer)
         return outcomes
 
     def _refusal(self, header: bytes, key: bytes, found: Version | None, *, reads: bool) -> bytes:
         """The outcome of a transaction whose condition does not hold."""
         if not reads:
             return _TAGS[_TXN] + header
-        if found is None:
-            return _of_txn(header, _RANGE, header)
-        (whole,) = self._store.keys.whole([(key, found)])
-        return _of_txn(header, _RANGE, header + encoded([whole]) + _FOUND)
+        answer = header
+        if found is not None:
+            (whole,) = self._store.keys.whole([(key, found)])
+            answer += encoded([whole]) + _FOUND
+        return _TAGS[_TXN] + header + _before_answer(_RANGE, len(answer)) + answer
 
-    def settle(self) -> list[KvChanges]:
-        """Carries out what was decided. Each change is a revision of its own."""
+    def settle(self) -> KvRun | None:
+        """Carries out what was decided. Each change is a revision of its own. None: nothing has changed."""
         if not self._changes:
-            return []
+            return None
         changes, self._changes, self._newest = self._changes, [], {}
         return self._store.commit_each(changes)
 
 
-def _of_txn(fields: bytes, answer: bytes, content: bytes) -> bytes:
-    """The encoded outcome of a transaction with one operation, which has this answer."""
-    operation = answer + varint(len(content)) + content
-    return b"".join((_TAGS[_TXN], fields, _RESPONSES, varint(len(operation)), operation))
+def _before_answer(tag: bytes, answer_bytes: int) -> bytes:
+    """The bytes of a TxnResponse with one operation before the answer of that operation."""
+    operation = tag + varint(answer_bytes)
+    return _RESPONSES + varint(len(operation) + answer_bytes) + operation
+
+
+@cache
+def _succeeded(deletes: bool, answer_bytes: int) -> bytes:
+    """The bytes of a successful transaction's response between its header and the answer of its write."""
+    return _SUCCEEDED + _before_answer(_DELETE if deletes else _PUT, answer_bytes)

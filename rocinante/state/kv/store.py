@@ -12,10 +12,11 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from itertools import repeat
+from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from rocinante.state import bounds
-from rocinante.state.events import KvChanges, Made
+from rocinante.state.events import KvChanges, KvRun, Made
 from rocinante.state.kv import errors
 from rocinante.state.kv.deferred import DeferredDeletion
 from rocinante.state.kv.keys import Keys
@@ -29,11 +30,11 @@ from rocinante.state.kv.versions import (
     Version,
     all_heads,
     deletions,
-    size_bytes,
 )
 
 _TUPLE: Final[Any] = tuple.__new__
 """Makes named tuples without a call of Python code for each."""
+_previous_of: Final = itemgetter(Change._fields.index("previous"))
 _LITTLE: Final = 16
 """The keys of a deferred deletion that each entry deletes, at least."""
 NEVER_COMPACTED: Final = -1
@@ -139,14 +140,14 @@ class KvStore:
         ]
         self._extend([key for key, _, _ in puts], versions, newest)
 
-    def commit_each(self, changes: list[Change]) -> list[KvChanges]:
+    def commit_each(self, changes: list[Change]) -> KvRun:
         """Makes each of these changes a revision of its own, from the next one on. There must be no other changes."""
-        stored = self.stored
+        self._count(changes, map(_previous_of, changes))
+        self.keys.extend(changes)
+        self.keys.commit(self.revision + 1, changes)
         self.revision += len(changes)
-        self._count(changes, [change[2] for change in changes])
-        self.keys.commit_each(changes)
         self._commit(changes)
-        return [KvChanges(change[1][0], partial(events_of, [change], stored), 1) for change in changes]
+        return KvRun(partial(_revisions_of, changes, self.stored), len(changes))
 
     def delete(self, key: bytes, range_end: bytes, aside: AbstractContextManager[object] | None = None) -> int:
         """Deletes a key or a range. Returns the number of deleted keys.
@@ -291,17 +292,17 @@ class KvStore:
         self._changes += changes
         self._count(changes, replaced)
 
-    def _count(self, changes: list[Change], replaced: Sequence[Version | None]) -> None:
+    def _count(self, changes: list[Change], replaced: Iterable[Version | None]) -> None:
         """Notes the size of changes, and the leases that they touch."""
-        size = 0
-        for (key, version, _), previous in zip(changes, replaced, strict=True):
-            size += size_bytes(key, version)
+        size = VERSION_BYTES_BESIDE * len(changes)
+        for (key, (_, _, _, _, value, lease), _), previous in zip(changes, replaced, strict=True):
+            size += len(key) + len(value or b"")
             before = 0
             if previous is not None:
-                size += size_bytes(key, previous)
+                size += VERSION_BYTES_BESIDE + len(key) + len(previous.value or b"")
                 before = previous.lease
-            if before or version.lease:
-                self._leased.append(Leased(key, before, version.lease))
+            if before or lease:
+                self._leased.append(Leased(key, before, lease))
         self._changed_bytes += size
         self._appended += len(changes)
 
@@ -406,6 +407,11 @@ class KvStore:
             self.compact(self.revision)
         while self.compact_step(bounds.KV_COMPACT_STEP_CHANGES):
             pass
+
+
+def _revisions_of(changes: list[Change], keys: Keys) -> list[KvChanges]:
+    """The events of changes that are a revision each."""
+    return [KvChanges(change.version.main, partial(events_of, [change], keys), 1) for change in changes]
 
 
 def events_of(changes: list[Change], keys: Keys, with_previous: bool = True) -> Made:
