@@ -5,7 +5,7 @@
 #include "checksum.h"
 
 enum { ARGUMENTS = 5, STATE_FIELDS = 5, HARD_FIELDS = 3, ENTRY_FIELDS = 4, NUMBERS = 6 };
-enum { HEAD_BYTES = 36, FIXED_BYTES = 56, COUNT_BYTES = 4, ENTRY_BYTES = 17, FRAME_BYTES_MAX = 64 * 1024 };
+enum { HEAD_BYTES = 36, FIXED_BYTES = 56, COUNT_BYTES = 4, ENTRY_BYTES = 17, FRAME_BYTES_MAX = 128 * 1024 };
 
 /* A number in a tuple that should have this many fields. Returns 0 with an exception if it is anything else. */
 static int number_at(PyObject *fields, Py_ssize_t count, Py_ssize_t at, uint64_t *number) {

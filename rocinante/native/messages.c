@@ -4,7 +4,7 @@
 
 #include "protobuf.h"
 
-enum { FIELDS = 13, ENTRY_FIELDS = 4, ENTRIES_MAX = 64, VARINT_BYTES_MAX = 10, ENCODED_BYTES_MAX = 32 * 1024 };
+enum { FIELDS = 13, ENTRY_FIELDS = 4, ENTRIES_MAX = 64, VARINT_BYTES_MAX = 10, ENCODED_BYTES_MAX = 120 * 1024 };
 /* The fields of a RaftMessage, by their numbers in peer.proto. A Message has them in the same order. */
 enum { TYPE = 1, TO, SENDER, TERM, LOG_INDEX, LOG_TERM, ENTRIES, COMMIT, REJECT, HINT_INDEX, HINT_TERM, CONTEXT, FORCE };
 /* The fields of a LogEntryFrame, and of an Entry. */

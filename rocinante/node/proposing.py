@@ -370,7 +370,7 @@ class Proposer:
         while not self._gathering(self._forwards_under_way(), bounds.GROUP_FORWARDS) and (batch := self._batch()):
             commands = [command.unframed(frame) for proposal in batch for frame in proposal.frames]
             self._forward_number += 1
-            frame = pb.PeerMessage(forward=pb.Forward(commands=commands, number=self._forward_number))
+            frame = pb.PeerMessage(forward={"commands": commands, "number": self._forward_number})
             if not self._send_frame(leader, frame):
                 self._put_first(batch)
                 self._refuse("the leader cannot be reached from this node")

@@ -11,9 +11,9 @@ LOG_AHEAD_BYTES: Final = 1 * MIB
 LOG_FREE_SEGMENTS_MIN: Final = 4
 """Free files that are kept for later use. If the log used more files between its last two snapshots, it keeps that
 many."""
-LOG_PIECE_BYTES: Final = 64 * 1024
+LOG_PIECE_BYTES: Final = 128 * 1024
 """The data of an entry from this size on is written by a call of its own. Smaller pieces are first copied together."""
-LOG_PLACED_BYTES: Final = 16 * 1024
+LOG_PLACED_BYTES: Final = 120 * 1024
 """The driver prepares writes up to this size itself. Larger ones are left to the thread `disk`."""
 LOG_HELD_BYTES: Final = 64 * MIB
 """The process keeps the last entries in memory, up to this much data, for followers that are nearly up to date."""

@@ -48,7 +48,7 @@ class CallFailed(Exception):
 class OutgoingCall:
     """A call to the server. One task may write while another one reads."""
 
-    __slots__ = ("_carrier", "_inbox", "_stream", "began", "ended", "has_direct_frames")
+    __slots__ = ("_carrier", "_inbox", "_stream", "began", "direct_bytes_max", "ended")
 
     def __init__(self, carrier: ClientCarrier, stream: int) -> None:
         self._carrier = carrier
@@ -58,8 +58,8 @@ class OutgoingCall:
         """The server's initial metadata, which come before its first message."""
         self.ended: CallEnded | None = None
         """The outcome, once all messages have come."""
-        self.has_direct_frames = False
-        """The server takes direct frames (`frames.py`)."""
+        self.direct_bytes_max = 0
+        """The longest message that the server takes as a direct frame (`frames.py`); 0: it takes none."""
 
     async def write(self, *message: bytes) -> None:
         """Send a message, which may be in pieces. Raises CallFailed, even if the call has ended well, because the
@@ -94,7 +94,7 @@ class OutgoingCall:
         """Send a message as a direct frame. Returns False, and sends nothing, if it has to go the usual way: because
         other messages of its call may wait there, the socket takes no more, or the library has more to send."""
         carrier = self._carrier
-        if not self.has_direct_frames or self.ended is not None or len(message) > frames.MESSAGE_BYTES_MAX:
+        if self.ended is not None or not 0 < len(message) <= self.direct_bytes_max:
             return False
         if carrier.is_full or carrier._is_due or carrier.connection.left_bytes:
             return False
@@ -107,7 +107,7 @@ class OutgoingCall:
         """A function that sends the message as a direct frame, from any thread, and returns whether it did. None: that
         is not possible on this connection."""
         line = self._carrier.line
-        if line is None or not self.has_direct_frames or len(message) > frames.MESSAGE_BYTES_MAX:
+        if line is None or not 0 < len(message) <= self.direct_bytes_max:
             return None
         return partial(line.write_frame, frames.framed(self._stream, message))
 
@@ -264,8 +264,8 @@ class ClientCarrier(Carrier[ClientConnection]):
                 call.take(event)  # type: ignore[arg-type]
             elif kind is AnswerBegan:
                 call.began = event.metadata  # type: ignore[union-attr]
-                if frames.ALLOWED in call.began:
-                    call.has_direct_frames = True
+                call.direct_bytes_max = frames.allowed_bytes(call.began)
+                if call.direct_bytes_max:
                     self.allow_frames()
             elif kind is CallEnded:
                 del self._calls[call._stream]

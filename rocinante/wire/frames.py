@@ -17,6 +17,7 @@ Where either end does not know of this, all messages take the usual way.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from struct import Struct
 from typing import Final
 
@@ -31,6 +32,9 @@ send direct frames, otherwise 0."""
 TYPE: Final = 0xF7
 MESSAGE_BYTES_MAX: Final = 16 * KIB
 """HTTP/2's limit for the length of a frame, unless the other end allows more."""
+LONG_BYTES_MAX: Final = 128 * KIB
+"""The limit for direct frames of a call that has the metadata LONG, too. Version 0.3.0 does not send that."""
+LONG: Final = ("rocinante-direct-frames-long", "1")
 HEADER_BYTES: Final = 9
 _SETTINGS_TYPE: Final = 4
 _SETTING: Final = Struct(">HI")
@@ -55,6 +59,13 @@ def message_of(frame: bytes) -> tuple[int, bytes]:
     return stream, frame[HEADER_BYTES:]
 
 
+def allowed_bytes(metadata: Sequence[tuple[str, str | bytes]]) -> int:
+    """The longest message that a call with this initial metadata takes as a direct frame; 0: it takes none."""
+    if ALLOWED not in metadata:
+        return 0
+    return LONG_BYTES_MAX if LONG in metadata else MESSAGE_BYTES_MAX
+
+
 def settings_of(begun: bytes) -> dict[int, int] | None:
     """The settings in the first bytes of a client; None: they have not come yet. Anything that is not HTTP/2 has no
     settings."""
@@ -74,12 +85,12 @@ def settings_of(begun: bytes) -> dict[int, int] | None:
 
 class Cutter:
     """Cuts the frames of one type out of all that an end sends, from its first byte on. Longer ones than
-    MESSAGE_BYTES_MAX stay where they are: the library refuses them."""
+    `bytes_max` stay where they are: the library refuses them."""
 
-    __slots__ = ("_kind", "_left", "begun")
+    __slots__ = ("_bytes_max", "_kind", "_left", "begun")
 
-    def __init__(self, kind: int, *, from_client: bool = True) -> None:
-        self._kind = kind
+    def __init__(self, kind: int, bytes_max: int = MESSAGE_BYTES_MAX, *, from_client: bool = True) -> None:
+        self._kind, self._bytes_max = kind, bytes_max
         self._left = len(PREFACE) if from_client else 0
         """Bytes of another frame that have not come yet."""
         self.begun = b""
@@ -96,7 +107,7 @@ class Cutter:
         while at + HEADER_BYTES <= end:
             size = int.from_bytes(data[at : at + 3])
             stop = at + HEADER_BYTES + size
-            if data[at + 3] != self._kind or size > MESSAGE_BYTES_MAX:
+            if data[at + 3] != self._kind or size > self._bytes_max:
                 self._left, at = max(0, stop - end), min(stop, end)
                 continue
             if stop > end:

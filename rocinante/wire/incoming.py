@@ -34,7 +34,7 @@ class Requests(Inbox):
         """Tell the client that it may send direct frames (`frames.py`), if it knows them. Only from within `each`."""
         if self._call.protocol.cutter is not None:
             self.has_direct_frames = True
-            self._call.begin((frames.ALLOWED,))
+            self._call.begin((frames.ALLOWED, frames.LONG))
 
     def __aiter__(self) -> Requests:
         return self

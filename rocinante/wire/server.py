@@ -19,7 +19,7 @@ from rocinante.wire.answering import QuickConnection, QuickMethods, ServerConnec
 from rocinante.wire.carrier import Carrier
 from rocinante.wire.codes import Status
 from rocinante.wire.connection import CallBegan, CallGone, Event, Leaving, MessageCame
-from rocinante.wire.frames import TYPE, Cutter, message_of
+from rocinante.wire.frames import LONG_BYTES_MAX, TYPE, Cutter, message_of
 from rocinante.wire.http2 import Broken
 from rocinante.wire.incoming import IncomingCall
 from rocinante.wire.joining import End, TlsPort, join
@@ -60,7 +60,7 @@ class ServerCarrier(Carrier[ServerConnection]):
         self.names: tuple[str, ...] = ()
         """The names in the certificate that the client has shown."""
         self.calls: dict[int, IncomingCall] = {}
-        self.cutter = Cutter(TYPE) if opening.has_direct_frames else None
+        self.cutter = Cutter(TYPE, LONG_BYTES_MAX) if opening.has_direct_frames else None
         self.is_of_rocinante = opening.is_of_rocinante
         self.left = asyncio.Event()
         """Set when no more calls will begin on this connection."""
@@ -79,6 +79,7 @@ class ServerCarrier(Carrier[ServerConnection]):
         if self.cutter is None:
             self._receive(data)
             return
+        self.connection.moved(self.loop.time())  # also for a part of a direct frame
         try:
             for is_direct, part in self.cutter.cut(data):
                 if self._closed_at_s is not None:
@@ -92,7 +93,6 @@ class ServerCarrier(Carrier[ServerConnection]):
 
     def _take_frame(self, stream: int, message: bytes) -> None:
         """Take a message that came as a direct frame. Raises Broken."""
-        self.connection.moved(self.loop.time())
         call = self.calls.get(stream)
         if call is None:
             return  # it has just ended

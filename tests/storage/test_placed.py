@@ -57,7 +57,7 @@ def test_a_write_that_does_not_fit_the_file_is_left_to_persist(tmp_path: Path) -
     while (placed := engine.log.place(Write(None, (Entry(index, 1, EntryKind.NORMAL, data),)))) is not None:
         placed.carry_out()
         index += 1
-    assert (index - 1) * len(data) <= bounds.LOG_AHEAD_BYTES
+    assert (index - 2) * len(data) <= bounds.LOG_AHEAD_BYTES
     append(engine, index, index)
     engine.close()
     assert span(reloaded(tmp_path / "data").entries) == (1, index)

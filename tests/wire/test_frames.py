@@ -24,7 +24,7 @@ from rocinante.wire.calling import ClientConnection
 from rocinante.wire.client import CallFailed, ClientCarrier, OutgoingCall, line_of
 from rocinante.wire.codes import Status
 from rocinante.wire.dialing import dial
-from rocinante.wire.frames import MESSAGE_BYTES_MAX, TYPE, Cutter, framed, message_of, settings_of
+from rocinante.wire.frames import LONG_BYTES_MAX, MESSAGE_BYTES_MAX, TYPE, Cutter, framed, message_of, settings_of
 from rocinante.wire.http2 import Broken
 from rocinante.wire.incoming import IncomingCall, Requests
 from rocinante.wire.server import Server
@@ -84,6 +84,11 @@ def test_a_frame_that_is_too_long_goes_to_the_library_which_refuses_it() -> None
         server.receive(sent, 0)
     goaway, frame_size_error = b"\7\0\0\0\0\0", b"\0\0\0\6"
     assert goaway + bytes(4) + frame_size_error in server.take()
+
+
+def test_a_server_of_0_3_0_gets_no_long_frames() -> None:
+    assert frames.allowed_bytes((frames.ALLOWED,)) == MESSAGE_BYTES_MAX
+    assert frames.allowed_bytes(()) == 0
 
 
 def test_only_those_who_announce_them_send_any() -> None:
@@ -150,7 +155,7 @@ async def calling(path: str, tls: Tls | None = None) -> AsyncIterator[tuple[Take
 
 async def allowed(taker: Taker, call: OutgoingCall) -> None:
     await call.write(b"first")
-    await until(lambda: call.has_direct_frames)
+    await until(lambda: call.direct_bytes_max == LONG_BYTES_MAX)
     assert taker.came == [b"first"]
 
 
@@ -167,7 +172,7 @@ def test_small_and_large_messages_keep_their_order(is_tls: bool, tmp_path: Path)
             await allowed(taker, call)
             sent, direct = [b"first"], 0
             for number in range(300):
-                message = b"%d" % number + bytes(40_000 if number % 7 == 3 else number)
+                message = b"%d" % number + bytes({3: LONG_BYTES_MAX, 5: 40_000}.get(number % 7, number))
                 sent.append(message)
                 if call.push_small(message):
                     direct += 1
@@ -193,7 +198,7 @@ def test_a_call_that_has_not_allowed_them_ends_its_connection(path: str) -> None
             await call.write(b"first")
             await until(lambda: bool(taker.came) or path == "/one")
             assert not call.push_small(b"second")
-            call.has_direct_frames = True  # as if the server had allowed them
+            call.direct_bytes_max = MESSAGE_BYTES_MAX  # as if the server had allowed them
             await until(lambda: call.push_small(b"second"))
             with pytest.raises(CallFailed):
                 await call.read()
@@ -212,7 +217,7 @@ def test_frames_for_a_call_that_has_ended_are_dropped() -> None:
                 await call.read()
             assert not call.push_small(b"after the end")
             late = OutgoingCall(channel, call._stream)
-            late.has_direct_frames = True
+            late.direct_bytes_max = MESSAGE_BYTES_MAX
             await until(lambda: late.push_small(b"after the end"))
             again = channel.call("/each")
             await again.write(b"the connection goes on")
