@@ -133,7 +133,7 @@ class Rules:
             self._must_be_written(session, box)
         if passes and session.cut_at is not None and not session.is_cut_missed and not packet.flags & SYN:
             settled_s = min(self._told_s(session), self._settled_s(box))
-            if settled_s > SETTLED_S and session.talk.protocol == TCP:
+            if settled_s > SETTLED_S and session.talk.protocol == TCP and not _is_half_open(box, session):
                 raise SimulationFailure(f"{session} was cut off, and passes {box.name} again")
 
     @staticmethod
@@ -206,8 +206,7 @@ class Rules:
         if session.talk.protocol == TCP and session.key not in self.deleted_at and was_open:
             return True  # it lives, so no agent should have ended its record
         value = box.site.get(session.key)
-        found = box.netlink.kernel.find(session.talk.way)
-        is_here = found is not None and (found[0].tcp is None or found[0].tcp.state not in _HALF_OPEN)
+        is_here = box.netlink.kernel.find(session.talk.way) is not None and not _is_half_open(box, session)
         return is_here or (value is not None and value[_STATE] not in _ENDED)
 
     def is_mistakable(self, session: Session) -> bool:
@@ -273,7 +272,7 @@ class Rules:
         """A gateway has had an entry of it for a while, in a state that is written. Where each of two gateways has seen
         a part of the handshake, it stays half-open."""
         found = box.netlink.kernel.find(session.talk.way)
-        if found is not None and found[0].tcp is not None and found[0].tcp.state in _HALF_OPEN:
+        if _is_half_open(box, session):
             return False
         settled = self._world.now - _written_s(session)
         return found is not None and found[0].made_s < settled and (session.opened_at or inf) < settled
@@ -328,6 +327,13 @@ class Rules:
         if value is None or value[_STATE] in _ENDED:
             what = "does not have" if value is None else "takes for ended"
             raise SimulationFailure(f"the cluster {what} {session}, which has passed {box.name} for long")
+
+
+def _is_half_open(box: Box, session: Session) -> bool:
+    """Whether a gateway has seen only a part of the handshake. Its kernel then lets some packets of one side pass, but
+    the connection makes no progress there."""
+    found = box.netlink.kernel.find(session.talk.way)
+    return found is not None and found[0].tcp is not None and found[0].tcp.state in _HALF_OPEN
 
 
 def _passes_as_ended(box: Box, session: Session) -> bool:
