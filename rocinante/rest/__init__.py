@@ -6,7 +6,9 @@ cluster, events        members, status, links and actions; changes as they happe
 gateway                etcd's API as JSON
 health, metrics        for load balancers and Prometheus
 login, security        callers and their browsers
-server, connections    waitress, and its limits; front: the ports, with TLS
+server, front          start and stop; the ports, with TLS
+connections, requests  the clients' connections and their limits; where a request ends
+workers                waitress's threads, which run the application
 """
 
 from __future__ import annotations

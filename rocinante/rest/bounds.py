@@ -7,7 +7,7 @@ from typing import Final
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, KIB, MIB
 
 REST_BODY_BYTES_MAX: Final = FLOW_BATCH_BYTES_MAX
-"""The largest body of any request (`POST /v1/flows`); the others are held to less, see `rest/server.py`."""
+"""The largest body of any request (`POST /v1/flows`); the others are held to less, see `rest/requests.py`."""
 REST_JSON_BYTES_MAX: Final = 64 * KIB
 """Bodies of the administrative requests."""
 REST_HEADER_BYTES_MAX: Final = 32 * KIB
@@ -28,12 +28,24 @@ REST_WAITING_CONNECTIONS_MAX: Final = REST_CONNECTIONS_MAX
 long."""
 REST_GATEWAY_BODY_BYTES_MAX: Final = 4 * MIB
 """A request of etcd's API as JSON: `limits.REQUEST_BYTES_MAX` in base64, and room for the names of its fields."""
-REST_BACKLOG: Final = 256
+REST_SPARE_CONNECTIONS_MAX: Final = 64
+"""Connections for health only, in addition to the others. If all of them are taken, too, the oldest makes room."""
+REST_CROWDED_CONNECTIONS_MAX: Final = 8
+"""The same while descriptors are short, because other nodes need some of the last ones."""
+REST_SILENCE_S: Final = 1.0
+"""A connection makes room for a new one only after this time of silence, because its request may be on its way."""
+REST_URGENT_THREADS: Final = 2
+REST_WAITING_THREADS: Final = 16
+"""Threads for watches, locks and renewals start and stop in pools of this size."""
+REST_IDLE_LINES_MAX: Final = 4
+"""Unused connections from the front to one pool."""
+REST_CHECK_EVERY_S: Final = 1.0
+"""How often the time limits of connections are checked."""
 REST_IDLE_TIMEOUT_S: Final = 60
 """A connection without a request is closed after this time."""
 REST_REQUEST_TIMEOUT_S: Final = 60
 """The time limit from the first byte of a request to its last. So a client cannot hold a connection by one byte a
-minute (waitress counts every byte as life)."""
+minute."""
 REST_STALL_TIMEOUT_S: Final = 30
 """A reader that takes nothing of its answer for this long is cut off."""
 REST_LINGER_S: Final = 5.0

@@ -3,7 +3,7 @@ server share: the node, and the places for requests that wait for it.
 
 A request that waits for consensus holds a thread. Only some of the threads may wait (`consensus_slots`), so that health
 and status answer while nothing commits. A request that gets no place within a short time has to come again; if no
-leader is known, it is told so at once. Urgent requests have threads of their own (`connections.py`).
+leader is known, it is told so at once. Urgent requests have threads of their own (`workers.py`).
 """
 
 from __future__ import annotations
@@ -79,6 +79,8 @@ WAIT_MARGIN_S: Final = 1.0
 LARGE_BODY_BYTES: Final = 64 * limits.KIB
 """A larger body is read by one thread at a time. The Python code of several threads would keep the driver from the
 interpreter for as long as they take."""
+GONE: Final = "rocinante.client_gone"
+"""The key of a request's environment with an event that is set when the client has disconnected."""
 MetricsSource = Callable[[], Mapping[str, float]]
 
 
@@ -233,8 +235,8 @@ class Ask:
         return parameter.read(self)
 
     def is_connected(self) -> bool:
-        is_gone = self._environ.get("waitress.client_disconnected")
-        return not (is_gone and is_gone())
+        gone = self._environ.get(GONE)
+        return not (gone and gone.is_set())
 
     def header(self, name: str) -> str:
         text: str = self._environ.get(_key_of(name), "")

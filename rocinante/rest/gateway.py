@@ -203,10 +203,8 @@ def stream_error(error: RocinanteError) -> dict[str, Any]:
     return {"error": told | {"http_status": status.phrase}}
 
 
-def status_line(error: RocinanteError) -> str:
-    """The status line for an error, such as `503 Service Unavailable`."""
-    status = _HTTP_STATUS[error.code]
-    return f"{status} {status.phrase}"
+def etcd_status(error: RocinanteError) -> int:
+    return _HTTP_STATUS[error.code].value
 
 
 def error_reply(error: RocinanteError, *, is_stream: bool = False) -> Reply:

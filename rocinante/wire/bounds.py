@@ -46,7 +46,7 @@ TABLES_SHARE: Final = 5
 """… and beside them the limit of open files divided by this, which LevelDB may use for its tables."""
 CONNECTIONS_RESERVED: Final = 32
 """File descriptors for other nodes, for clients of Rocinante, which operators use, and for requests for health and
-status by HTTP. Such a request takes 3 with TLS. The last half is not for clients of Rocinante."""
+status by HTTP. Such a request takes up to 3. The last half is not for clients of Rocinante."""
 DESCRIPTORS_MAX: Final = 1_048_576
 """Taken as the limit of open files where the system names none."""
 COMPLAIN_EVERY_S: Final = 10.0

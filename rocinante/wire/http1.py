@@ -1,4 +1,5 @@
-"""HTTP/1 (RFC 9112) for small servers: rate limits, and a node's REST port before REST answers there.
+"""HTTP/1 (RFC 9112) for small servers: rate limits, and a node's REST port before REST answers there. REST's
+front reads its requests with `request_of` and `Body`.
 
 `Requests` and `HttpReply` do no I/O. `HttpServer` serves connections on an event loop. A connection stays open for
 further requests, which may arrive before the answers (pipelining).
@@ -11,11 +12,12 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from email.utils import formatdate
 from functools import lru_cache, partial
-from typing import Final, NamedTuple, cast
+from io import BytesIO
+from typing import IO, Final, NamedTuple, cast
 
 from rocinante.limits import KIB
 
-__all__ = ["HttpReply", "HttpRequest", "HttpServer", "HttpSession", "Refused", "Requests"]
+__all__ = ["Body", "HttpReply", "HttpRequest", "HttpServer", "HttpSession", "Refused", "Requests", "request_of"]
 
 HEAD_BYTES_MAX: Final = 64 * KIB
 """nginx passes on up to 33 KiB of a client's headers, unless it is told to take more."""
@@ -30,6 +32,7 @@ TEXT: Final = "text/plain; charset=utf-8"
 METRICS: Final = "text/plain; version=0.0.4; charset=utf-8"
 """Prometheus' text format."""
 JSON: Final = "application/json"
+CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 _REASONS: Final = {
     200: "OK",
     400: "Bad Request",
@@ -37,6 +40,8 @@ _REASONS: Final = {
     404: "Not Found",
     413: "Content Too Large",
     429: "Too Many Requests",
+    431: "Request Header Fields Too Large",
+    500: "Internal Server Error",
     501: "Not Implemented",
     503: "Service Unavailable",
 }
@@ -99,7 +104,7 @@ class Requests:
     def __init__(self, *, heads_only: bool = False) -> None:
         self._heads_only = heads_only
         self._came = b""
-        self._begun: tuple[HttpRequest, _Body] | None = None
+        self._begun: tuple[HttpRequest, Body] | None = None
         """A request whose body has not arrived as a whole."""
         self.must_continue = False
         """The client sends the body only after `100 Continue`."""
@@ -115,23 +120,24 @@ class Requests:
                 if len(self._came) > HEAD_BYTES_MAX:
                     raise Refused(413, "the headers are too long")
                 return None
-            request, self._came = _request_of(head), rest
+            request, self._came = request_of(head), rest
             if self._heads_only or not _BODY.intersection(request.headers):
                 return request
-            self._begun = request, _Body(request.headers)
+            self._begun = request, Body(request.headers, BODY_BYTES_MAX, BytesIO())
             self.must_continue = not rest and request.headers.get(b"expect", b"").lower() == b"100-continue"
         request, body = self._begun
         self._came, is_complete = body.take(self._came)
         if not is_complete:
             return None
         self._begun, self.must_continue = None, False
-        return request._replace(body=bytes(body.data))
+        body.data.seek(0)
+        return request._replace(body=body.data.read())
 
 
 _BODY: Final = frozenset((b"content-length", b"transfer-encoding"))
 
 
-def _request_of(head: bytes) -> HttpRequest:
+def request_of(head: bytes) -> HttpRequest:
     """The request that has this head. Raises Refused."""
     line, *fields = head.split(b"\r\n")
     headers: dict[bytes, bytes] = {}
@@ -155,17 +161,17 @@ def _request_of(head: bytes) -> HttpRequest:
     return HttpRequest(method, path, query.encode("latin-1"), headers)
 
 
-class _Body:
+class Body:
     """The body of a request. `data` has the part that has arrived."""
 
-    def __init__(self, headers: Mapping[bytes, bytes]) -> None:
+    def __init__(self, headers: Mapping[bytes, bytes], bytes_max: int, data: IO[bytes]) -> None:
         """Raises Refused."""
         length, coding = headers.get(b"content-length"), headers.get(b"transfer-encoding")
         if coding is not None and coding.lower() != b"chunked":
             raise Refused(501, "of the transfer encodings there is `chunked`")
         if length is not None and coding is not None:
             raise Refused(400, "a body has either a Content-Length or chunks")
-        self.data = bytearray()
+        self.data, self._bytes_max = data, bytes_max
         self._is_chunked = coding is not None
         self._left = 0
         """Bytes of the body, or of the present chunk, that have not arrived."""
@@ -177,8 +183,8 @@ class _Body:
     def _expect(self, size: bytes, base: int) -> None:
         if not size or size.strip(_DIGITS[base]):
             raise Refused(400, f"{size[:_DIGITS_MAX]!r} is no length")
-        if len(size) > _DIGITS_MAX or len(self.data) + int(size, base) > BODY_BYTES_MAX:
-            raise Refused(413, f"a body has at most {BODY_BYTES_MAX} bytes")
+        if len(size) > _DIGITS_MAX or self.data.tell() + int(size, base) > self._bytes_max:
+            raise Refused(413, f"a body has at most {self._bytes_max} bytes")
         self._left = int(size, base)
 
     def take(self, came: bytes) -> tuple[bytes, bool]:
@@ -187,7 +193,7 @@ class _Body:
         while True:
             if self._left:
                 part = came[at : at + self._left]
-                self.data += part
+                self.data.write(part)
                 self._left -= len(part)
                 at += len(part)
                 if self._left:
@@ -201,6 +207,8 @@ class _Body:
                     raise Refused(413, "a line is too long")
                 return came[at:], False
             line, at = came[at:end], end + 2
+            if b"\n" in line or b"\r" in line:
+                raise Refused(400, "a line of a chunked body ends without CR LF")
             if self._is_last:
                 if not line:
                     return came[at:], True
@@ -245,7 +253,7 @@ class HttpServer:
             session.close()
 
 
-_REFUSED: Final = HttpRequest("GET", "", b"", {b"connection": b"close"})
+UNREAD: Final = HttpRequest("GET", "", b"", {b"connection": b"close"})
 """Stands for a request that is not read further."""
 
 
@@ -307,7 +315,7 @@ class HttpSession(asyncio.Protocol):
                 if (request := self._requests.next()) is None:
                     if self._requests.must_continue:
                         self._requests.must_continue = False
-                        self._transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+                        self._transport.write(CONTINUE)
                     return
                 self._wait(self._server.idle_s)
                 reply = self._server.answer(request)
@@ -317,7 +325,7 @@ class HttpSession(asyncio.Protocol):
                     self.pause_writing()
                     reply.add_done_callback(partial(self._answered, request))
         except Refused as refused:
-            self._send(_REFUSED, HttpReply(refused.status, f"{refused}\n"))
+            self._send(UNREAD, HttpReply(refused.status, f"{refused}\n"))
 
     def _answered(self, request: HttpRequest, reply: asyncio.Future[HttpReply]) -> None:
         self._send(request, reply.result())

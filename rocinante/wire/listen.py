@@ -198,15 +198,20 @@ class Descriptors:
         return f"connections may use {clients} of {self.limit} file descriptors (LimitNOFILE)"
 
     @property
-    def alarm(self) -> str:
-        """Why a client that connects now would be refused; "": it would not."""
+    def next_free(self) -> int:
+        """The number that the next descriptor gets."""
         try:
             free = os.open(os.devnull, os.O_RDONLY)
         except OSError:
-            free = self.limit
-        else:
-            os.close(free)
-        return f"no room for more connections: {self.share}; more are refused" if self.is_crowded(free) else ""
+            return self.limit
+        os.close(free)
+        return free
+
+    @property
+    def alarm(self) -> str:
+        """Why a client that connects now would be refused; "": it would not."""
+        is_crowded = self.is_crowded(self.next_free)
+        return f"no room for more connections: {self.share}; more are refused" if is_crowded else ""
 
 
 DESCRIPTORS: Final = Descriptors()

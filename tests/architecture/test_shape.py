@@ -32,7 +32,6 @@ BROAD_EXCEPTS: dict[str, str] = {
     "rocinante/node/housekeeping.py: Housekeeping._run": "the top of the thread: logged, the next round may do better",
     "rocinante/peers/channel.py: Channel._run": "the top of the task: logged, dialled again",
     "rocinante/rest/app.py: RestApp._answer": "the top of a request: logged, answered with 500",
-    "rocinante/rest/server.py: RestServer._loop": "the top of the thread: logged",
     "rocinante/services/etcd/kv.py: Together._answer": "the top of many requests: logged, answered with INTERNAL",
     "rocinante/services/etcd/kv.py: Together._ask": "the top of many requests: logged, answered with INTERNAL",
     "rocinante/wire/carrier.py: Inbox.pass_on": "raised again in the task that waits",

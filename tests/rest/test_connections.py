@@ -1,23 +1,25 @@
 """Health answers whatever else waits: silent and slow connections, all threads at work. Clients that hold a connection
-without using it are cut off; the tests call that clean-up early, so that they need not wait for it.
+without using it are cut off; the tests make the time limits short.
 """
 
 from __future__ import annotations
 
+import select
 import socket
 import threading
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
-from typing import Any
+from contextlib import ExitStack, suppress
 
 import httpx
+import psutil
 import pytest
 
 from rocinante import limits
-from rocinante.rest import bounds, connections
-from tests.rest.conftest import NO_TLS, Rest
+from rocinante.rest import RestServer, bounds
+from rocinante.wire.listen import Descriptors
+from tests.rest.conftest import NO_TLS, Rest, serving, wait_until
+from tests.support.local_node import LocalNode
 
 MOST = 20
 SLOW_BODY = b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: 10\r\n\r\n12345"
@@ -27,7 +29,8 @@ SLOW_HEADER = b"GET /livez HTTP/1.1\r\nHost: local"
 @pytest.fixture(autouse=True)
 def few_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bounds, "REST_CONNECTIONS_MAX", MOST)
-    monkeypatch.setattr(connections, "SPARE_CONNECTIONS_MAX", 5)
+    monkeypatch.setattr(bounds, "REST_SPARE_CONNECTIONS_MAX", 5)
+    monkeypatch.setattr(bounds, "REST_CHECK_EVERY_S", 0.01)
 
 
 @pytest.fixture
@@ -45,6 +48,13 @@ def open_many(rest: Rest, stack: ExitStack, count: int, sent: bytes = b"") -> li
     return made
 
 
+def has_ended(connection: socket.socket) -> bool:
+    """Whether the server has closed the connection, or its sending side."""
+    poll = select.poll()
+    poll.register(connection, select.POLLRDHUP)
+    return bool(poll.poll(0))
+
+
 def get(rest: Rest, path: str) -> httpx.Response:
     """By a connection of its own."""
     return httpx.get(f"http://127.0.0.1:{rest.server.port}{path}", timeout=30, verify=NO_TLS)
@@ -52,16 +62,16 @@ def get(rest: Rest, path: str) -> httpx.Response:
 
 @pytest.mark.parametrize("sent", [b"", SLOW_BODY, SLOW_HEADER], ids=["silent", "slow bodies", "slow headers"])
 def test_health_answers_beside_too_many_connections(rest: Rest, opened: ExitStack, sent: bytes) -> None:
-    open_many(rest, opened, 3 * MOST, sent)
+    many = open_many(rest, opened, 3 * MOST, sent)
     for path in ("/readyz", "/livez", "/metrics", "/v1/status"):
         assert get(rest, path).status_code == 200
-    assert len(rest.server._server.active_channels) <= MOST + 5
+    wait_until(lambda: sum(not has_ended(each) for each in many) <= MOST + 5)
 
 
 def test_a_silent_connection_makes_room_for_a_request(
     rest: Rest, opened: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connections, "SILENCE_S", 0)
+    monkeypatch.setattr(bounds, "REST_SILENCE_S", 0)
     first, *_ = open_many(rest, opened, MOST)
     assert get(rest, "/v1/kv").status_code == 200
     assert first.recv(1) == b""
@@ -89,9 +99,7 @@ def test_health_answers_while_every_thread_is_at_work(rest: Rest, monkeypatch: p
 
     with ThreadPoolExecutor(2 * threads) as pool:
         writers = [pool.submit(put, number) for number in range(2 * threads)]
-        dispatcher = rest.server._server.task_dispatcher
-        while len(dispatcher.queue) < threads:
-            pass
+        wait_until(lambda: f"rocinante_rest_queue_depth {threads}.0" in get(rest, "/metrics").text)
         assert [get(rest, path).status_code for path in ("/readyz", "/metrics")] == [200, 200]
         assert httpx.options(f"{rest.http.base_url}", verify=NO_TLS).status_code == 200
         rest.node.be_normal()
@@ -106,96 +114,132 @@ PARTIAL = {
 }
 
 VALUE_BYTES = 512 * limits.KIB
-PIPE_BYTES = 64 * limits.KIB
-
-
-def clean_up(rest: Rest) -> None:
-    rest.server._server.next_channel_cleanup = 0
-    rest.server._server.pull_trigger()
-
-
-def blocked_channel(rest: Rest) -> Any:
-    """The connection that has something to send and cannot; it is there soon after the first bytes are."""
-    deadline = time.monotonic() + 30
-    while time.monotonic() < deadline:
-        for channel in list(rest.server._server.active_channels.values()):
-            if channel.total_outbufs_len:
-                return channel
-    raise AssertionError("no connection is blocked")
 
 
 @pytest.mark.parametrize("sent", PARTIAL.values(), ids=PARTIAL)
-def test_a_request_that_does_not_arrive_is_given_up(rest: Rest, sent: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_request_that_does_not_arrive_is_given_up(
+    rest: Rest, opened: ExitStack, sent: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(bounds, "REST_REQUEST_TIMEOUT_S", 0)
-    rest.server._server.adj.channel_timeout = 0 if not sent else 1000
-    with socket.create_connection(("127.0.0.1", rest.server.port), timeout=30) as connection:
-        connection.settimeout(0.05)
-        connection.sendall(sent)
-        for _ in range(1000):
-            clean_up(rest)
-            try:
-                assert connection.recv(100) == b""
-                break
-            except TimeoutError:
-                continue
-            except ConnectionResetError:
-                break
-        else:
-            pytest.fail("the connection was kept")
+    monkeypatch.setattr(bounds, "REST_IDLE_TIMEOUT_S", 1000 if sent else 0)
+    (connection,) = open_many(rest, opened, 1, sent)
+    assert connection.recv(100) == b""
     assert rest.node.state.keys_count() == 0
 
 
-def test_a_reader_that_takes_nothing_is_cut_off(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_more_bytes_give_a_request_no_more_time(rest: Rest, opened: ExitStack, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bounds, "REST_REQUEST_TIMEOUT_S", 0.3)
+    (connection,) = open_many(rest, opened, 1, SLOW_HEADER)
+    with suppress(ConnectionError):
+        wait_until(lambda: connection.send(b"x") and has_ended(connection))
+
+
+def slow_reader(rest: Rest, stack: ExitStack, sent: bytes) -> socket.socket:
+    """A connection that has got the first byte of its answer."""
+    connection = stack.enter_context(socket.socket())
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+    connection.settimeout(30)
+    connection.connect(("127.0.0.1", rest.server.port))
+    connection.sendall(sent)
+    assert connection.recv(1)
+    return connection
+
+
+def test_a_reader_that_takes_nothing_is_cut_off(rest: Rest, opened: ExitStack, monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(25):
         rest.json("PUT", f"/v1/kv/{number}", content=b"v" * VALUE_BYTES)
-    with socket.socket() as connection:
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-        connection.settimeout(30)
-        connection.connect(("127.0.0.1", rest.server.port))
-        connection.sendall(b"GET /v1/kv HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        received = len(connection.recv(100))
-        channel = blocked_channel(rest)
-        monkeypatch.setattr(bounds, "REST_STALL_TIMEOUT_S", 0)
-        while channel.connected:
-            clean_up(rest)
-        try:
-            while more := connection.recv(65536):
-                received += len(more)
-        except ConnectionResetError:
-            pass
-        assert received < 25 * VALUE_BYTES
-    assert rest.http.get("/livez").status_code == 200
+    rest.http.close()
+    connection = slow_reader(rest, opened, b"GET /v1/kv HTTP/1.1\r\nHost: localhost\r\n\r\n")
+    monkeypatch.setattr(bounds, "REST_CONNECTIONS_MAX", 1)
+    assert get(rest, "/v1/kv/0").status_code == 429
+    monkeypatch.setattr(bounds, "REST_STALL_TIMEOUT_S", 0)
+    wait_until(lambda: get(rest, "/v1/kv/0").status_code == 200)
+    assert len(connection.makefile("rb").read()) < 25 * VALUE_BYTES
 
 
-def test_no_thread_waits_for_a_loop_that_is_held_up(rest: Rest) -> None:
-    """A worker wakes the loop while it holds its connection's lock, and the loop may be waiting for that lock."""
-    server = rest.server._server
-    is_held, may_go_on = threading.Event(), threading.Event()
-    server.trigger.pull_trigger(lambda: (is_held.set(), may_go_on.wait()))
-    assert is_held.wait(30)
-    ours, theirs = socket.socketpair()
-    with ours, ThreadPoolExecutor(1) as pool:
-        try:
-            pool.submit(lambda: [server.pull_trigger() for _ in range(PIPE_BYTES + 1)]).result(30)
-            pool.submit(rest.server.take, theirs, ("127.0.0.1", 1), None).result(30)
-        finally:
-            may_go_on.set()
-        ours.settimeout(30)
-        ours.sendall(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        assert ours.recv(100).startswith(b"HTTP/1.1 200")
+def test_readers_that_take_nothing_hold_no_thread(rest: Rest, opened: ExitStack) -> None:
+    for _ in range(bounds.REST_URGENT_THREADS + 1):
+        slow_reader(rest, opened, 1000 * b"GET /metrics HTTP/1.1\r\n\r\n")
+    assert get(rest, "/livez").status_code == 200
 
 
-def test_a_connection_at_work_is_kept(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "REST_REQUEST_TIMEOUT_S", 0)
+def test_a_client_cannot_send_far_ahead_of_its_answers(rest: Rest, opened: ExitStack) -> None:
+    (connection,) = open_many(rest, opened, 1)
+    connection.settimeout(2)
+    with pytest.raises(TimeoutError):
+        connection.sendall(2_000_000 * b"GET /livez HTTP/1.1\r\n\r\n")
+
+
+def test_a_connection_at_work_is_kept(rest: Rest, opened: ExitStack, monkeypatch: pytest.MonkeyPatch) -> None:
     rest.node.be_slow()
     before = rest.node.proposals
-    with socket.create_connection(("127.0.0.1", rest.server.port), timeout=30) as connection:
-        connection.sendall(
-            b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\nConnection: close\r\n\r\nx"
-        )
-        while rest.node.proposals == before:
-            pass
-        rest.server._server.adj.channel_timeout = 0
-        clean_up(rest)
-        rest.node.be_normal()
-        assert connection.recv(100).startswith(b"HTTP/1.1 200")
+    (connection,) = open_many(rest, opened, 1, SLOW_BODY + b"67890")
+    wait_until(lambda: rest.node.proposals > before)
+    monkeypatch.setattr(bounds, "REST_REQUEST_TIMEOUT_S", 0)
+    monkeypatch.setattr(bounds, "REST_IDLE_TIMEOUT_S", 0)
+    (silent,) = open_many(rest, opened, 1)
+    assert silent.recv(1) == b""
+    rest.node.be_normal()
+    assert connection.recv(100).startswith(b"HTTP/1.1 200")
+
+
+def test_a_waiting_request_is_dropped_when_its_client_leaves(
+    rest: Rest, opened: ExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def queued(count: int) -> bool:
+        return f"rocinante_rest_queue_depth {count}.0" in get(rest, "/metrics").text
+
+    monkeypatch.setattr(bounds, "REST_CONNECTIONS_MAX", 512)
+    monkeypatch.setattr(bounds, "REST_SLOT_WAIT_S", 60)
+    rest.node.be_slow()
+    open_many(rest, opened, 8 + bounds.REST_EVENT_STREAMS_MAX + 1, SLOW_BODY + b"67890")
+    wait_until(lambda: queued(1))
+    (leaving,) = open_many(rest, opened, 1, b"PUT /v1/kv/left HTTP/1.1\r\n\r\n")
+    wait_until(lambda: queued(2))
+    leaving.close()
+    wait_until(lambda: queued(1))
+    rest.node.be_normal()
+    wait_until(lambda: queued(0))
+    assert get(rest, "/v1/kv/left").status_code == 404
+
+
+def test_without_descriptors_requests_share_the_open_lines(
+    rest: Rest, opened: ExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert rest.http.get("/v1/kv").status_code == 200
+    monkeypatch.setattr(Descriptors, "next_free", 2**30)
+    monkeypatch.setattr(bounds, "REST_SLOT_WAIT_S", 30)
+    many = open_many(rest, opened, 10, SLOW_BODY + b"67890")
+    assert {each.recv(12) for each in many} == {b"HTTP/1.1 200"}
+    assert get(rest, "/livez").status_code == 200
+    monkeypatch.setattr(bounds, "REST_SLOT_WAIT_S", 0)
+    assert rest.http.post("/v3/watch").json()["code"] == 14, "it is to ask another node"
+
+
+def test_stop_ends_a_worker_whose_reader_takes_nothing() -> None:
+    before = set(threading.enumerate())
+    with serving() as rest, ExitStack() as stack:
+        slow_reader(rest, stack, b"GET /v1/events?types=kv HTTP/1.1\r\n\r\n")
+        for number in range(40):
+            rest.json("PUT", f"/v1/kv/{number}", content=b"v" * VALUE_BYTES)
+        rest.server.stop(grace_s=0)
+    wait_until(lambda: set(threading.enumerate()) <= before)
+
+
+def test_stop_leaves_no_descriptor() -> None:
+    def run(node: LocalNode) -> None:
+        server = RestServer(node, host="127.0.0.1", port=0, threads=2)
+        server.start()
+        with ExitStack() as stack:
+            stack.callback(server.stop)
+            for sent in (b"", SLOW_BODY, b"POST /v3/watch HTTP/1.1\r\n\r\n", b"GET /v1/events HTTP/1.1\r\n\r\n"):
+                connection = stack.enter_context(socket.create_connection(("127.0.0.1", server.port), timeout=30))
+                connection.sendall(sent)
+            assert connection.recv(1)
+            server.stop()
+
+    with LocalNode() as node:
+        run(node)  # libuv keeps some from its first loop
+        before = psutil.Process().num_fds()
+        run(node)
+        assert psutil.Process().num_fds() <= before

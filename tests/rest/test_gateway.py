@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import base64
 import json
+import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
 from typing import Any
 
 import httpx
 import pytest
 
 from rocinante import limits
-from rocinante.rest import bounds, connections
+from rocinante.rest import bounds
 from rocinante.services.server import GrpcServer
-from tests.rest.conftest import NO_TLS, serving
+from tests.rest.conftest import NO_TLS, serving, wait_until
 from tests.support.local_node import LocalNode
 
 
@@ -85,13 +87,6 @@ def post(url: str, path: str, headers: dict[str, str] | None = None, **body: Any
     return httpx.post(f"{url}/v3/{path}", content=json.dumps(body), headers=headers, timeout=60, verify=NO_TLS)
 
 
-def wait_until(holds: Callable[[], object]) -> None:
-    until_s = time.monotonic() + 60
-    while not holds():
-        assert time.monotonic() < until_s
-        time.sleep(0.01)
-
-
 LOCKS = {"key": b64("l/"), "range_end": b64("l0")}
 
 
@@ -144,7 +139,7 @@ def test_a_lease_is_renewed_whatever_else_is_open(ours: str) -> None:
 def test_who_watches_takes_no_connection_from_the_others(ours: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bounds, "REST_CONNECTIONS_MAX", 5)
     monkeypatch.setattr(bounds, "REST_WAITING_CONNECTIONS_MAX", 10)
-    monkeypatch.setattr(connections, "SILENCE_S", 0)  # that of an answered request makes room at once
+    monkeypatch.setattr(bounds, "REST_SILENCE_S", 0)  # that of an answered request makes room at once
     assert post(ours, "lease/grant", ID=7, TTL=60).status_code == 200
     with ExitStack() as open_streams:
         http = open_streams.enter_context(httpx.Client(timeout=30, verify=NO_TLS, limits=httpx.Limits()))
@@ -158,6 +153,26 @@ def test_who_watches_takes_no_connection_from_the_others(ours: str, monkeypatch:
         wait_until(lambda: watch() == 200)  # the put's client may have its answer before its connection is free
         assert post(ours, "kv/put", key=b64("k")).json()["code"] == 14, "it is to ask another node"
         assert post(ours, "lease/keepalive", ID=7).json()["result"]["TTL"] == "60"
+
+
+def test_threads_for_watches_start_on_demand_and_end(ours: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def workers() -> int:
+        return sum(thread.name.startswith("waitress") for thread in threading.enumerate())
+
+    monkeypatch.setattr(bounds, "REST_CHECK_EVERY_S", 0.01)
+    before, most = workers(), bounds.REST_WAITING_CONNECTIONS_MAX
+    with ExitStack() as opened:
+        watches = []
+        for _ in range(most):
+            watch = opened.enter_context(closing(HTTPConnection(ours.removeprefix("http://"), timeout=30)))
+            watch.request("POST", "/v3/watch", json.dumps({"create_request": {"key": b64("k")}}))
+            watches.append(opened.enter_context(watch.getresponse()))
+            assert json.loads(watches[-1].readline())["result"]["created"]
+        assert workers() == before + most
+        assert post(ours, "kv/put", key=b64("k")).status_code == 200
+        assert all(json.loads(each.readline())["result"]["events"] for each in watches)
+    monkeypatch.setattr(bounds, "REST_IDLE_TIMEOUT_S", 0)
+    wait_until(lambda: workers() <= before)
 
 
 def test_a_lease_is_renewed_while_every_thread_waits(ours: str, local: LocalNode) -> None:

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import socket
 import threading
+from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -18,9 +19,8 @@ from rocinante.errors import ResourceExhausted
 from rocinante.identity import format_id, server_id
 from rocinante.ports import Member, NodeStatus, PeerView
 from rocinante.rest import RestServer, bounds
-from rocinante.rest.connections import URGENT_THREADS
 from rocinante.rest.server import consensus_slots
-from tests.rest.conftest import NO_TLS, Rest, serving
+from tests.rest.conftest import NO_TLS, Rest, serving, wait_until
 from tests.support.local_node import LocalNode
 
 NO_CONSENSUS = [
@@ -275,13 +275,13 @@ def test_threads_have_their_names_and_stop_leaves_none() -> None:
     with LocalNode() as node:
         server = RestServer(node, host="127.0.0.1", port=0, threads=5)
         server.start()
-        names = sorted(thread.name for thread in running() - before)
-        threads = 5 + bounds.REST_EVENT_STREAMS_MAX + URGENT_THREADS
-        assert names == sorted(["rest", "rest-tls", *(f"rest-{number}" for number in range(threads))])
+        names = Counter(thread.name.rstrip("0123456789") for thread in running() - before)
+        threads = 5 + bounds.REST_EVENT_STREAMS_MAX + bounds.REST_URGENT_THREADS
+        assert names == {"rest": 1, "rest-pool": 2, "waitress-": threads}
         assert httpx.get(f"http://127.0.0.1:{server.port}/livez", verify=NO_TLS).status_code == 200
         server.stop()
         server.stop()
-        assert running() == before
+        wait_until(lambda: running() == before)  # waitress does not wait for the last steps of its threads
         with pytest.raises(httpx.ConnectError):
             httpx.get(f"http://127.0.0.1:{server.port}/livez", verify=NO_TLS)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import socket
 import ssl
 from collections.abc import Iterator
-from typing import Any
 
 import httpx
 import pytest
@@ -117,21 +116,12 @@ def test_the_node_closes(
 ) -> None:
     monkeypatch.setattr(bounds, "REST_LINGER_S", 0)
     monkeypatch.setattr(bounds, "REST_REQUEST_TIMEOUT_S", 0)
-    waitress: Any = server._server
-    waitress.adj.channel_timeout = 1000 if sent else 0
+    monkeypatch.setattr(bounds, "REST_IDLE_TIMEOUT_S", 1000 if sent else 1)
     context = client_context(authority.files("other", addresses=()))
     with (
         socket.create_connection(("127.0.0.1", server.port), timeout=30) as plain,
         context.wrap_socket(plain, server_hostname="127.0.0.1") as made,
     ):
         made.sendall(sent)
-        made.settimeout(0.05)
-        for _ in range(400):
-            waitress.next_channel_cleanup = 0
-            waitress.pull_trigger()
-            try:
-                if not made.recv(10_000):
-                    return
-            except TimeoutError:
-                continue
-    pytest.fail("the connection was kept")
+        while made.recv(10_000):
+            pass

@@ -1,0 +1,115 @@
+"""A request of a client: where it ends, which workers it needs, and the answer if it is refused.
+
+Only this module decides where a request ends. Waitress gets a head that is written anew and announces no body; the body
+reaches the application as a file. So the two cannot disagree.
+"""
+
+from __future__ import annotations
+
+import re
+from enum import Enum, auto
+from http import HTTPStatus
+from tempfile import SpooledTemporaryFile
+from typing import Final
+from urllib.parse import unquote
+
+from rocinante import limits
+from rocinante.errors import Internal, InvalidArgument, ResourceExhausted, RocinanteError, Unavailable
+from rocinante.rest import bounds
+from rocinante.rest.gateway import PREFIX, CallKind, error_answer, etcd_status, line, method_at
+from rocinante.rest.security import error_body, fixed_headers
+from rocinante.wire.http1 import JSON, UNREAD, Body, HttpReply, Refused, request_of
+
+URGENT_PATHS: Final = frozenset(
+    {"/livez", "/readyz", "/metrics", "/v1/status", "/v1/leader", "/v1/role", "/v1/peers", "/v1/links", "/v1/agents"}
+)
+TICKET: Final = b"rocinante-ticket"
+"""The header by which the application finds a request's client and body. A client's own is dropped."""
+_NOT_PASSED: Final = frozenset((TICKET, b"content-length", b"transfer-encoding", b"expect", b"connection"))
+_HEAD: Final = re.compile(
+    rb"(?P<method>[-!#$%&'*+.^_`|~0-9A-Z]+) (?i:https?://[^\0- /?#]*)?+(?P<target>\*|/[!\"$-~]*|)(?:#[!-~]*)?"
+    rb"(?: HTTP/(?P<version>\d\.\d))? *(?P<fields>(?:\r\n[-!#$%&'*+.^`|~\w]+:(?:[\t -~\x80-\xff]++|\r\n[ \t])*+)*+)"
+)
+"""The heads that are accepted (RFC 9112). Waitress accepts all of them, so no client sees its errors in plain text."""
+
+
+class Lane(Enum):
+    """Decides which workers get a request."""
+
+    GENERAL = auto()
+    URGENT = auto()
+    """Health and status: takes little time, and waits for nothing."""
+    WAITING = auto()
+    """A client of etcd's API watches, or waits for a lock."""
+    RENEWAL = auto()
+    """Renews a lease. A client that cannot do so loses its lock."""
+
+
+class Request:
+    def __init__(self, head: bytes) -> None:
+        """Raises Refused."""
+        if (found := _HEAD.fullmatch(head)) is None:
+            raise Refused(400, "this is no request of HTTP/1")
+        version = b"1.1" if found["version"] == b"1.1" else b"1.0"
+        start = b"%s %s HTTP/%s" % (found["method"], found["target"] or b"/", version)
+        self.http = request_of(start + found["fields"].replace(b"\r\n ", b" ").replace(b"\r\n\t", b" "))
+        self.headers = headers = dict(self.http.headers)
+        self.path = "/" + unquote(self.http.path, "latin-1").lstrip("/")
+        self.is_last = b"close" in headers.get(b"connection", b"").lower()
+        if b"transfer-encoding" in headers and (headers.pop(b"content-length", b"") or version == b"1.0"):
+            self.is_last = True  # a proxy may see its end elsewhere (RFC 9112, 6.1)
+        self.must_continue = version == b"1.1" and headers.get(b"expect", b"").lower() == b"100-continue"
+        self.head = start + b"".join([b"\r\n%s: %s" % each for each in headers.items() if each[0] not in _NOT_PASSED])
+        """The head for waitress, without its end."""
+        self.body: Body | None = None
+        self.lane = self._lane()
+
+    def _lane(self) -> Lane:
+        if self.path in URGENT_PATHS or self.http.method == "OPTIONS":
+            return Lane.URGENT
+        method = method_at(self.path)
+        if method is None or method.kind is CallKind.CALL:
+            return Lane.GENERAL
+        return Lane.RENEWAL if method.kind is CallKind.RENEWAL else Lane.WAITING
+
+    @property
+    def body_bytes_max(self) -> int:
+        if self.http.method == "POST" and self.path == "/v1/flows":
+            return bounds.REST_BODY_BYTES_MAX
+        if self.path.startswith("/v1/kv/"):
+            return limits.VALUE_BYTES_MAX
+        return bounds.REST_GATEWAY_BODY_BYTES_MAX if self.path.startswith(PREFIX) else bounds.REST_JSON_BYTES_MAX
+
+    def take(self, came: bytes) -> tuple[bytes, bool]:
+        """Stores the body's part of the data. Returns the other bytes, and whether the body is complete. Raises
+        Refused, and OSError if a large body cannot be stored."""
+        if self.body is None:
+            if b"content-length" not in self.headers and b"transfer-encoding" not in self.headers:
+                return came, True
+            self.body = Body(self.headers, self.body_bytes_max, SpooledTemporaryFile(bounds.REST_BODY_MEMORY_BYTES_MAX))  # noqa: SIM115
+        return self.body.take(came)
+
+
+def split_head(came: bytes) -> tuple[Request | None, bytes]:
+    """The request whose head is at the start of the data, if that is complete, and the other bytes. Raises Refused."""
+    head, end, rest = came.lstrip(b"\r\n").partition(b"\r\n\r\n")
+    if len(head) >= bounds.REST_HEADER_BYTES_MAX:
+        raise Refused(431, f"exceeds max_header of {bounds.REST_HEADER_BYTES_MAX}")
+    return (Request(head), rest) if end else (None, head)
+
+
+def refusal(refused: Refused, request: Request | None) -> bytes:
+    """The answer to a request that the application does not get, in the form of every other error."""
+    status, is_etcd = refused.status, request is not None and request.path.startswith(PREFIX)
+    error: RocinanteError = InvalidArgument("request", f"{HTTPStatus(status).phrase}: {refused}")
+    if status == 413 and request is not None:
+        too_large = f"body: is larger than {request.body_bytes_max} bytes"
+        error = InvalidArgument("", "etcdserver: request is too large" if is_etcd else too_large)
+    elif status == 429:
+        error = Unavailable(str(refused)) if is_etcd else ResourceExhausted(str(refused))
+    elif status == 500:
+        error = Internal("unexpected error, see the node's log")
+    body = line(error_answer(error)) if is_etcd else error_body(error.code, error.message)
+    headers = fixed_headers() | {"Server": "rocinante"} | ({"Retry-After": "1"} if status == 429 else {})
+    reply = HttpReply(etcd_status(error) if is_etcd else status, body.decode(), JSON, headers.items())
+    return reply.encoded(request.http if request else UNREAD, ends=True)
