@@ -215,15 +215,16 @@ class Connection(asyncio.Protocol):
             self._transport.close()
             return
         if self._left is None:
-            head, end, data = (self._head + data).partition(b"\r\n\r\n")
-            if not end:
-                self._head = head
+            self._head += data
+            head, end, body = self._head.partition(b"\r\n\r\n")
+            length, is_head = _LENGTH.search(head), request.http.method == "HEAD"
+            size = 0 if is_head else int(length[1]) if length else inf
+            if not end or (0 < size < inf and not body):  # one packet for the head and a small body
                 return
-            self._line_ends, length = _CLOSE in head, _LENGTH.search(head)
+            self._line_ends = _CLOSE in head
             if request.is_last and not self._line_ends:
                 head = head.replace(b"\r\nConnection: Keep-Alive", b"") + _CLOSE
-            self._left = len(head + end) + (0 if request.http.method == "HEAD" else int(length[1]) if length else inf)
-            data = head + end + (b"" if request.http.method == "HEAD" else data)
+            data, self._left = head + end + (b"" if is_head else body), len(head + end) + size
         self._left -= len(data)
         self._transport.write(data)
         if self._left > 0:

@@ -72,6 +72,14 @@ def test_a_refusal_of_too_large_a_body_is_read(port: int, authority: Authority) 
         assert admin.put("/v1/kv/larger", content=bytes(8 * MIB)).status_code == 413
 
 
+def test_a_large_last_answer_arrives_whole(port: int, authority: Authority) -> None:
+    with client(port, client_context(authority.files("other", addresses=())), OLD) as admin:
+        for number in range(8):
+            assert admin.put(f"/v1/kv/{number}", content=bytes(MIB)).status_code == 200
+        answer = admin.get("/v1/kv", headers={"Connection": "close"})
+        assert len(answer.content) == int(answer.headers["content-length"]) > bounds.REST_SEND_BUFFER_BYTES_MAX
+
+
 def test_events_come_as_they_happen(port: int, authority: Authority) -> None:
     context = client_context(authority.files("other", addresses=()))
     with client(port, context, OLD) as admin, admin.stream("GET", "/v1/events") as answer:
