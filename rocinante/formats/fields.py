@@ -18,6 +18,8 @@ def varint(number: int) -> bytes:
     """Encodes a number >= 0, as protobuf does lengths."""
     if number < 0x80:
         return bytes((number,))
+    if number < 0x4000:
+        return bytes((number & 0x7F | 0x80, number >> 7))
     encoded = bytearray()
     while number >= 0x80:
         encoded.append(number & 0x7F | 0x80)

@@ -113,7 +113,7 @@ SPARING_HEARTBEATS: Final = 8
 """With so many heartbeats in an election timeout, a leader that has nothing to tell sends only every second one."""
 LATE_BYTES_MAX: Final = 15 * KIB
 """The leader sends new entries first to as many followers as a quorum needs. The others get them at the next tick, in
-one message, unless they lack more than this: it is a direct frame then (wire/frames.py)."""
+one message, unless they lack more than this: it is a direct frame then, for every version (wire/frames.py)."""
 APPLY_INLINE_BYTES: Final = 16 * KIB
 """The driver applies up to this much itself when the apply thread is idle, which saves two thread switches. …"""
 APPLY_INLINE_VALUES_BYTES: Final = 128 * KIB

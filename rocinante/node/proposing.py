@@ -25,6 +25,7 @@ from rocinante.node import bounds
 from rocinante.node.quotas import Quotas
 from rocinante.node.requests import Admission, FrameSender, Gateway, Proposal, fail
 from rocinante.pb.v1 import peer_pb2 as pb
+from rocinante.peers.codec import encode_forward
 from rocinante.ports import Outcome, SessionRef
 from rocinante.raft.core import Raft
 from rocinante.raft.types import NONE, ProposalDropped, Role
@@ -370,8 +371,7 @@ class Proposer:
         while not self._gathering(self._forwards_under_way(), bounds.GROUP_FORWARDS) and (batch := self._batch()):
             commands = [command.unframed(frame) for proposal in batch for frame in proposal.frames]
             self._forward_number += 1
-            frame = pb.PeerMessage(forward={"commands": commands, "number": self._forward_number})
-            if not self._send_frame(leader, frame):
+            if not self._send_frame(leader, encode_forward(commands, self._forward_number)):
                 self._put_first(batch)
                 self._refuse("the leader cannot be reached from this node")
                 return

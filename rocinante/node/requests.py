@@ -20,6 +20,7 @@ from rocinante.config import ClusterConfig
 from rocinante.errors import Unavailable
 from rocinante.node import bounds
 from rocinante.pb.v1 import peer_pb2 as pb
+from rocinante.peers.codec import Encoded
 from rocinante.ports import Outcome
 from rocinante.raft.types import NONE, Message, MessageType
 from rocinante.state.command import FRAME_BYTES, Kind, framed
@@ -197,7 +198,7 @@ class Gateway:
 
 
 class FrameSender(Protocol):
-    def __call__(self, to: int, frame: pb.PeerMessage, *, urgent: bool = False) -> bool: ...
+    def __call__(self, to: int, frame: pb.PeerMessage | Encoded, *, urgent: bool = False) -> bool: ...
 
 
 @dataclass(slots=True)

@@ -14,16 +14,18 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from google.protobuf.message import Message as ProtobufMessage
-
 from rocinante import native
-from rocinante.formats.fields import varint
+from rocinante.formats.fields import tag, varint
 from rocinante.limits import KIB
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.membership import MEMBERS_MAX, check_config, decode_change
 from rocinante.raft.types import Config, Entry, EntryKind, InvalidChange, Message, MessageType
 
 _ENTRY_KINDS: Final = frozenset(EntryKind)
+_MESSAGES_TAG, _RAFT_TAG = tag(pb.PeerBatch, "messages"), tag(pb.PeerMessage, "raft")
+_ENTRIES_TAG, _DATA_TAG = tag(pb.RaftMessage, "entries"), tag(pb.LogEntryFrame, "data")
+_FORWARD_TAG, _COMMANDS_TAG = tag(pb.PeerMessage, "forward"), tag(pb.Forward, "commands")
+_NUMBER_TAG: Final = varint(pb.Forward.NUMBER_FIELD_NUMBER << 3)
 _PIECE_BYTES_MIN: Final = 16 * KIB
 _CLASSES: Final = (
     Message,
@@ -95,9 +97,21 @@ def _encode_in_pieces(message: Message) -> Encoded:
 
 
 def encode_frame(frame: pb.PeerMessage) -> Encoded:
-    """Encode a message that does not come from the Raft core: a forwarded request, a read point, node information."""
+    """Encodes a message that does not come from the Raft core: a read point, node information."""
     encoded = frame.SerializeToString()
     encoded = _MESSAGES_TAG + varint(len(encoded)) + encoded
+    return Encoded((encoded,), len(encoded))
+
+
+def encode_forward(commands: Iterable[bytes | memoryview], number: int) -> Encoded:
+    """Encodes a message with a `Forward`, and copies the commands only once."""
+    parts: list[bytes | memoryview] = []
+    for command in commands:
+        parts += (_COMMANDS_TAG, varint(len(command)), command)
+    parts += (_NUMBER_TAG, varint(number))
+    size = sum(map(len, parts))
+    forward = _FORWARD_TAG + varint(size)
+    encoded = b"".join([_MESSAGES_TAG, varint(len(forward) + size), forward, *parts])
     return Encoded((encoded,), len(encoded))
 
 
@@ -113,19 +127,6 @@ def batch_of(messages: Iterable[Encoded]) -> list[bytes]:
                 pieces += (b"".join(small), part)
                 small = []
     return [*pieces, b"".join(small)]
-
-
-def _tag(field: str, message: type[ProtobufMessage]) -> int:
-    """The tag of a field in a message of this type. The field has bytes or a message, so a length follows the tag."""
-    return message.DESCRIPTOR.fields_by_name[field].number << 3 | _LENGTH_DELIMITED
-
-
-_LENGTH_DELIMITED: Final = 2
-MESSAGES: Final = _tag("messages", pb.PeerBatch)
-RAFT: Final = _tag("raft", pb.PeerMessage)
-ENTRIES: Final = _tag("entries", pb.RaftMessage)
-DATA: Final = _tag("data", pb.LogEntryFrame)
-_MESSAGES_TAG, _RAFT_TAG, _ENTRIES_TAG, _DATA_TAG = map(varint, (MESSAGES, RAFT, ENTRIES, DATA))
 
 
 def decode_batch(batch: bytes) -> list[Message] | None:

@@ -20,7 +20,7 @@ from rocinante.errors import StorageError
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.peers import bounds
 from rocinante.peers.channel import KEEPALIVE, Channel, Outbox
-from rocinante.peers.codec import encode_config, encode_frame, encode_message
+from rocinante.peers.codec import Encoded, encode_config, encode_frame, encode_message
 from rocinante.ports import Member
 from rocinante.raft.types import Message, MessageType
 from rocinante.security.tokens import Keyring, bearer_metadata
@@ -157,10 +157,11 @@ class Transport:
         link = self._links.get(message.to)
         return None if link is None else link.append.prepare(encode_message(message))
 
-    def send_frame(self, to: int, frame: pb.PeerMessage, *, urgent: bool = False) -> bool:
+    def send_frame(self, to: int, frame: pb.PeerMessage | Encoded, *, urgent: bool = False) -> bool:
         """Send a message that does not come from the Raft core: a forwarded request, a read point, node information."""
         link = self._links.get(to)
-        if link is not None and (link.heartbeat if urgent else link.append).send(encode_frame(frame)):
+        encoded = frame if isinstance(frame, Encoded) else encode_frame(frame)
+        if link is not None and (link.heartbeat if urgent else link.append).send(encoded):
             return True
         self.unsent += 1
         return False

@@ -141,9 +141,9 @@ def framed(kind: Kind, session: int, seq: int, ack: int, body: bytes | memoryvie
     return b"".join((_LENGTH.pack(HEADER_BYTES + len(body)), _HEADER.pack(kind, session, seq, ack), body))
 
 
-def unframed(frame: bytes) -> bytes:
+def unframed(frame: bytes) -> memoryview:
     """The command in a frame that `framed` made."""
-    return frame[_LENGTH.size :]
+    return memoryview(frame)[_LENGTH.size :]
 
 
 def decode(data: bytes) -> Command:

@@ -167,6 +167,6 @@ def test_a_frame_has_the_same_bytes(
 
 
 def test_a_large_frame_is_left_to_python() -> None:
-    entry = Entry(1, 1, EntryKind.NORMAL, bytes(64 * 1024))
+    entry = Entry(1, 1, EntryKind.NORMAL, bytes(128 * 1024))
     state = State(4, snapshot=SnapshotMeta())
     assert native.compiled.encode_frame(1, 1, state, b"", (entry,)) is None

@@ -12,14 +12,14 @@ from hypothesis import strategies as st
 from rocinante import native
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.peers import MalformedMessage, decode_message, encode_message
-from rocinante.peers.codec import batch_of, decode_batch, encode_frame
+from rocinante.peers.codec import batch_of, decode_batch, encode_forward, encode_frame
 from rocinante.raft.membership import encode_change
 from rocinante.raft.types import Change, ChangeKind, ConfigChange, Entry, EntryKind, Message, MessageType
 from tests.support.ways import both, way
 
 NUMBERS = st.one_of(st.integers(0, 300), st.sampled_from([0, 1, 127, 128, 2**32, 2**63, 2**64 - 1]))
 ODD = st.one_of(NUMBERS, st.sampled_from([-1, 2**64]))
-DATA = st.one_of(st.binary(max_size=200), st.sampled_from([bytes(40_000), bytes(16_384)]))
+DATA = st.one_of(st.binary(max_size=200), st.sampled_from([bytes(130_000), bytes(40_000), bytes(16_384)]))
 CHANGE = encode_change(ConfigChange((Change(ChangeKind.ADD_LEARNER, 7),)))
 
 
@@ -114,3 +114,9 @@ def test_arguments_of_other_types() -> None:
     for classes in ((), (Message, int, types, (0,)), (Message, Entry, [], (0,)), (1, Entry, types, (0,)), None):
         with pytest.raises((TypeError, SystemError)):
             compiled.decode_batch(raw, classes)
+
+
+@given(st.lists(DATA, min_size=1, max_size=4), NUMBERS.filter(bool))
+def test_a_forward_has_the_bytes_that_protobuf_makes(commands: list[bytes], number: int) -> None:
+    frame = pb.PeerMessage(forward=pb.Forward(commands=commands, number=number))
+    assert encode_forward(map(memoryview, commands), number) == encode_frame(frame)

@@ -13,6 +13,7 @@ from rocinante.node import driver
 from rocinante.node.apply import Committed
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import peer_pb2 as pb
+from rocinante.peers.codec import Encoded
 from rocinante.ports import SessionRef
 from rocinante.raft.types import Entry, EntryKind, Message, MessageType, Role
 from rocinante.state import command
@@ -240,9 +241,10 @@ def test_a_third_write_goes_to_the_leader_as_soon_as_the_first_has_its_outcome()
         driver = replica.driver
         replica.proposer._pause_until = 0.0
 
-        def send(to: int, frame: pb.PeerMessage, *, urgent: bool = False) -> bool:
+        def send(to: int, frame: pb.PeerMessage | Encoded, *, urgent: bool = False) -> bool:
             assert (to, urgent) == (PEER, False)
-            sent.append(frame)
+            assert isinstance(frame, Encoded)
+            sent.extend(pb.PeerBatch.FromString(b"".join(frame.parts)).messages)
             return True
 
         replica.proposer._send_frame = send

@@ -19,6 +19,7 @@ from rocinante.node.quotas import Quotas
 from rocinante.node.reading import AppliedIndex
 from rocinante.node.requests import Admission, Proposal
 from rocinante.pb.v1 import peer_pb2 as pb
+from rocinante.peers.codec import Encoded
 from rocinante.ports import SessionRef
 from rocinante.state import command
 from rocinante.state.command import Kind, Made, unframed
@@ -62,7 +63,9 @@ class Waiting:
         leader.raft.transfer(to)
         self.cluster.stabilize()
 
-    def _send(self, to: int, frame: pb.PeerMessage, *, urgent: bool = False) -> bool:
+    def _send(self, to: int, frame: pb.PeerMessage | Encoded, *, urgent: bool = False) -> bool:
+        if isinstance(frame, Encoded):
+            (frame,) = pb.PeerBatch.FromString(b"".join(frame.parts)).messages
         self.frames.append((to, frame))
         return True
 
@@ -82,7 +85,7 @@ class Waiting:
 
 def commands(*proposals: Proposal) -> list[bytes]:
     """As a forwarded request has them."""
-    return [unframed(frame) for proposal in proposals for frame in proposal.frames]
+    return [bytes(unframed(frame)) for proposal in proposals for frame in proposal.frames]
 
 
 def test_what_was_never_tried_has_certainly_not_happened() -> None:
