@@ -66,6 +66,8 @@ class Opening(Receiver):
         self.waits = False
         """It is a gRPC client that waits until the server serves it."""
         self.transport: asyncio.Transport
+        self.protocol: asyncio.BaseProtocol = self
+        """The protocol that has the transport now."""
         self._server = server
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

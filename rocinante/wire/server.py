@@ -302,16 +302,15 @@ class Server:
     async def _take(self, connection: socket.socket, peer: Any, is_tls: bool) -> None:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         tls = self._tls
-        if tls is None or not is_tls:
-            refusal = "" if tls is None or tls.plain else PLAIN_REFUSED
-            await self.loop.connect_accepted_socket(lambda: Opening(self, refusal), connection)
-            return
+        opening = Opening(self, "" if tls is None or is_tls or tls.plain else PLAIN_REFUSED)
+        options: dict[str, Any] = {"ssl": tls.server, "ssl_handshake_timeout": HANDSHAKE_S} if tls and is_tls else {}
         try:
-            await self.loop.connect_accepted_socket(
-                lambda: Opening(self), connection, ssl=tls.server, ssl_handshake_timeout=HANDSHAKE_S
-            )
+            await self.loop.connect_accepted_socket(lambda: opening, connection, **options)
         except ssl.SSLError as error:
             self.complain(peer, problem_of(error))
+            raise
+        except asyncio.CancelledError:  # the server stops; uvloop closes the transport without calling its protocol
+            opening.protocol.connection_lost(None)
             raise
 
     def opened(self, opening: Opening, *, is_http1: bool) -> None:
@@ -320,7 +319,7 @@ class Server:
         if not is_http1 or self._http is None:
             # A client with TLS could choose the protocol (ALPN), and may choose again.
             has_http1 = self._http is not None and transport.get_extra_info("sslcontext") is not None
-            carrier = ServerCarrier(self, opening, has_http1=has_http1)
+            carrier = opening.protocol = ServerCarrier(self, opening, has_http1=has_http1)
             transport.set_protocol(carrier)
             carrier.connection_made(transport)
             carrier.received(opening.begun)
@@ -328,7 +327,7 @@ class Server:
             transport.write(_HTTP_REFUSED)
             transport.close()
         else:
-            end = End()
+            end = opening.protocol = End()
             transport.set_protocol(end)
             end.connection_made(transport)
             task = self.loop.create_task(self._hand_on(self._http, end, opening.begun))

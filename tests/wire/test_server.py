@@ -265,6 +265,22 @@ def test_the_end_gives_open_calls_their_time() -> None:
     run(script)
 
 
+@pytest.mark.parametrize("turns", range(8))
+def test_a_connection_that_arrives_while_the_server_stops_ends_with_it(turns: int) -> None:
+    async def script() -> None:
+        failures: list[dict[str, Any]] = []
+        asyncio.get_running_loop().set_exception_handler(lambda _loop, failure: failures.append(failure))
+        with socket.socket() as client:
+            async with serving() as (_, _, port):
+                client.connect(("127.0.0.1", port))
+                client.sendall(ClientConnection(0, "x").take())
+                for _ in range(turns):
+                    await asyncio.sleep(0)
+        assert not failures
+
+    run(script)
+
+
 def test_one_request_where_one_is_expected() -> None:
     async def script() -> None:
         async with serving() as (_, _, port):
