@@ -91,10 +91,13 @@ systemd-test: setup-dev ## as root: the package's life, and the units on a real 
 	@$(BOOTSTRAP) apt lintian
 	$(PY) -m pytest -p no:cacheprovider tests/packaging/life_of_package.py tests/systemd/on_a_host.py $(ARGS)
 
-bench: setup-dev ## puts and reads per second of three nodes on this machine, and how they compare with etcd's
+bench: setup-dev ## puts, gets and transactions of three nodes beside etcd, also under a watch; the Python client beside redis-py
 	@$(BOOTSTRAP) apt-test
 	$(PY) -m tests.benchmarks.keys $(ARGS)
+ifeq ($(ARGS),)
+	$(PY) -m tests.benchmarks.keys --operations txn --watch
 	$(PY) -m tests.benchmarks.clients
+endif
 
 bench-flows: setup-dev ## flow records per second of three nodes, Redis and etcd, in turns (ARGS="--rounds 5"): about 6 minutes
 	@$(BOOTSTRAP) apt-test

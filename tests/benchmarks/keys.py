@@ -1,12 +1,13 @@
 """Puts, gets and transactions of three nodes of Rocinante beside three of Debian's etcd, or of other source trees:
 `python -m tests.benchmarks.keys [--help]`.
 
-A transaction updates a key as Kubernetes does: if its comparison holds it puts the key, else it reads it.
+A transaction updates a key as Kubernetes does: if its comparison holds it puts the key, else it reads it. `lease` is
+the same with a lease, as Kubernetes writes its events. With `--watch`, a client of a follower watches all keys.
 
 The same load generator (h2load: a closed loop over one HTTP/2 connection) sends both the same gRPC calls. What a figure
 is worth is checked: every answer has a message, for h2load sees HTTP only, where a call that gRPC refused is a 200
 without one; and after each round of puts the key's version, which counts its changes, is what it was plus the puts that
-were sent, on every node.
+were sent, on every node, and the watch has reported each of them.
 """
 
 from __future__ import annotations
@@ -18,14 +19,15 @@ import subprocess
 import sys
 import tempfile
 from array import array
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from itertools import product
 from pathlib import Path
 from typing import Final
 
+import grpc
 from google.protobuf.message import Message
 
 from rocinante.bench.crew import share, together, until
@@ -38,8 +40,11 @@ from tests.support.rpc import Rpc
 
 KEY: Final = b"bench/key"
 TXN: Final = "/etcdserverpb.KV/Txn"
-VALUE_BYTES: Final = {"put": 100, "get": 100, "txn": 1500}
-TARGETS: Final = {"put": ("leader", "follower"), "get": ("leader", "follower"), "txn": ("all",)}
+GRANT: Final = "/etcdserverpb.Lease/LeaseGrant"
+WATCH: Final = "/etcdserverpb.Watch/Watch"
+LEASE_S: Final = 3600
+VALUE_BYTES: Final = {"put": 100, "get": 100, "txn": 1500, "lease": 1500}
+TARGETS: Final = {"put": ("leader", "follower"), "get": ("leader", "follower"), "txn": ("all",), "lease": ("all",)}
 """The nodes that are asked by default. Each of Kubernetes' API servers has a node of its own."""
 TIMEOUT_S: Final = 120.0
 REQUESTS: Final = range(100, 200_000)
@@ -92,30 +97,50 @@ def spread(endpoints: Sequence[str], method: str, request: Message, count: int, 
     return calls, sum(size for _, size in done)
 
 
-def update(value: bytes) -> rpc_pb2.TxnRequest:
+def update(value: bytes, lease: int = 0) -> rpc_pb2.TxnRequest:
     """The comparison holds as long as the key exists."""
     return rpc_pb2.TxnRequest(
         compare=[rpc_pb2.Compare(key=KEY, target="VERSION", result="GREATER", version=0)],
-        success=[rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=KEY, value=value))],
+        success=[rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=KEY, value=value, lease=lease))],
         failure=[rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=KEY))],
     )
 
 
+@contextmanager
+def watching(endpoint: str) -> Iterator[Callable[[], int]]:
+    """Watches all keys at a node. Yields a function that returns the number of events so far."""
+    request = rpc_pb2.WatchRequest(create_request=rpc_pb2.WatchCreateRequest(key=b"\0", range_end=b"\0"))
+    counts: list[int] = []
+    options = [("grpc.max_receive_message_length", -1)]
+    with grpc.insecure_channel(endpoint, options) as channel, ThreadPoolExecutor(1) as reader:
+        watch = channel.stream_stream(WATCH, rpc_pb2.WatchRequest.SerializeToString, rpc_pb2.WatchResponse.FromString)
+        answers = watch(iter([request]))
+        if not next(answers).created:
+            raise SystemExit(f"{endpoint} has refused the watch")
+        reader.submit(counts.extend, (len(answer.events) for answer in answers))
+        try:
+            yield lambda: sum(counts)
+        finally:
+            answers.cancel()
+
+
 @dataclass(frozen=True, slots=True)
 class Call:
-    """A load: a `put`, linearizable `get` or `txn` of one key, sent to the `leader`, a `follower` or `all` nodes."""
+    """A load: a `put`, a linearizable `get`, or a transaction (`txn`, `lease`) of one key, sent to the `leader`, a
+    `follower` or `all` nodes."""
 
     operation: str
     target: str
     in_flight: int
     seconds: float
     value: bytes
+    is_watched: bool = False
     rpc: Rpc = field(default_factory=Rpc, compare=False)
 
     @property
     def name(self) -> str:
         target = "all nodes" if self.target == "all" else f"the {self.target}"
-        return f"{self.operation} to {target}, {self.in_flight} in flight"
+        return f"{self.operation} to {target}, {self.in_flight} in flight{', watched' * self.is_watched}"
 
     def turn(self, system: System) -> Turn:
         """About `seconds` long; again if another node leads at the end. Raises SystemExit when calls were refused, or
@@ -128,22 +153,28 @@ class Call:
         put = rpc_pb2.PutRequest(key=KEY, value=self.value)
         if not self._versions(system)[0]:
             self.rpc.call(system.endpoint("leader"), PUT, put, rpc_pb2.PutResponse)
-        method, request = {
-            "put": (PUT, put),
-            "get": (RANGE, rpc_pb2.RangeRequest(key=KEY)),
-            "txn": (TXN, update(self.value)),
-        }[self.operation]
+        lease = 0
+        if self.operation == "lease":
+            grant = rpc_pb2.LeaseGrantRequest(TTL=LEASE_S)
+            lease = self.rpc.call(system.endpoint("leader"), GRANT, grant, rpc_pb2.LeaseGrantResponse).ID
+        method, request = {"put": (PUT, put), "get": (RANGE, rpc_pb2.RangeRequest(key=KEY))}.get(
+            self.operation, (TXN, update(self.value, lease))
+        )
         endpoints = system.endpoints() if self.target == "all" else [system.endpoint(self.target)]
-        before = max(self._versions(system))
+        until(lambda: len(set(self._versions(system))) == 1, f"all nodes of {system.name} have the last put")
+        before = self._versions(system)[0]
         warm_up = WARM_UP_REQUESTS + 20 * self.in_flight
-        short, _ = spread(endpoints, method, request, warm_up, self.in_flight)
-        count = min(max(int(short.per_second * self.seconds), REQUESTS.start, self.in_flight), REQUESTS.stop)
-        busy_s = system.busy_s()
-        calls, size = spread(endpoints, method, request, count, self.in_flight)
-        busy_s = system.busy_s() - busy_s
+        with watching(system.endpoint("follower")) if self.is_watched else nullcontext() as events:
+            short, _ = spread(endpoints, method, request, warm_up, self.in_flight)
+            count = min(max(int(short.per_second * self.seconds), REQUESTS.start, self.in_flight), REQUESTS.stop)
+            written = 0 if self.operation == "get" else warm_up + count
+            busy_s = system.busy_s()
+            calls, size = spread(endpoints, method, request, count, self.in_flight)
+            until(lambda: events is None or events() == written, f"the watch of {system.name} has {written} events")
+            busy_s = system.busy_s() - busy_s
         if size < count * (5 + len(self.value) if self.operation == "get" else 6):
             raise SystemExit(f"{system.name}: {self.name}: gRPC refused calls ({size} bytes in {count} answers)")
-        puts = before + (0 if self.operation == "get" else warm_up + count)
+        puts = before + written
         until(lambda: min(self._versions(system)) >= puts, f"{system.name} has all {puts} puts on every node")
         if max(self._versions(system)) != puts:
             raise SystemExit(f"{system.name}: {puts} puts were answered, the nodes have {self._versions(system)}")
@@ -159,12 +190,15 @@ class Call:
 def main() -> int:
     parser = arguments(__doc__, 3)
     parser.add_argument("--in-flight", type=several(int), default=[1, 10, 100], help="calls at a time (1,10,100)")
-    parser.add_argument("--operations", type=several(), default=["put", "get", "txn"], help="put,get,txn")
-    parser.add_argument("--targets", type=several(), help="leader,follower,all (txn: all; others: leader,follower)")
+    parser.add_argument("--operations", type=several(), default=list(TARGETS), help="put,get,txn,lease")
+    parser.add_argument(
+        "--targets", type=several(), help="leader,follower,all (put, get: leader,follower; others: all)"
+    )
+    parser.add_argument("--watch", action="store_true", help="a client watches all keys meanwhile")
     parser.add_argument("--systems", type=several(), default=["etcd", "rocinante"],
                         help="etcd, rocinante, and NAME=DIRECTORY of other clones, which are compiled")  # fmt: skip
     parser.add_argument("--seconds", type=float, default=3.0, help="about how long one measurement lasts (3)")
-    parser.add_argument("--value-bytes", type=int, help="(100; txn: 1500)")
+    parser.add_argument("--value-bytes", type=int, help="(put, get: 100; others: 1500)")
     parser.add_argument("--storage", choices=["leveldb", "memory"], default="leveldb", help="Rocinante's engine")
     parser.add_argument("--dir", type=Path, help="where the data goes (a new temporary directory, removed afterwards)")
     options = parser.parse_args()
@@ -179,7 +213,7 @@ def main() -> int:
             parser.error(f"{tool} is missing; packaging/apt-test.txt names its package")
     value_bytes = {each: options.value_bytes or VALUE_BYTES[each] for each in options.operations}
     loads = [
-        Call(operation, target, count, options.seconds, os.urandom(value_bytes[operation]))
+        Call(operation, target, count, options.seconds, os.urandom(value_bytes[operation]), options.watch)
         for operation in options.operations
         for target, count in product(options.targets or TARGETS[operation], options.in_flight)
     ]
