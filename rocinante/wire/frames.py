@@ -12,7 +12,8 @@ frames of another type (RFC 9113, section 5.5), which it neither looks at nor co
 3. The client sends a small message in this way while its socket takes what it is given, and no other message of the
    call waits. So messages keep their order, and a slow server has them wait at the client, as all others.
 
-Where either end does not know of this, all messages take the usual way.
+A message has at most MESSAGE_BYTES_MAX, or LONG_BYTES_MAX if the server's metadata has LONG, too. Where either end
+does not know of direct frames, all messages take the usual way.
 """
 
 from __future__ import annotations

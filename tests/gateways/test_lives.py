@@ -41,6 +41,7 @@ SEEDS = (
     605729,
     606368,
     608164,
+    700645,
 )
 """The later ones have shown faults that the first ones do not show."""
 TWICE = (3, 40)

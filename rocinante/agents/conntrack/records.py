@@ -43,6 +43,7 @@ _TRANSLATED: Final = int(FlowFlag.NAT_SRC | FlowFlag.NAT_DST)
 ENDED: Final = frozenset({int(TcpState.TIME_WAIT), int(TcpState.CLOSE)})
 """TCP states after which no packets follow that another gateway would have to let through. Plain numbers are compared
 much faster than members of TcpState."""
+HALF_OPEN: Final = frozenset(map(int, (TcpState.SYN_SENT, TcpState.SYN_RECV, TcpState.SYN_SENT2)))
 _NONE, _ESTABLISHED = int(TcpState.NONE), int(TcpState.ESTABLISHED)
 _SEEN_REPLY, _ASSURED = int(FlowFlag.SEEN_REPLY), int(FlowFlag.ASSURED)
 OPEN_AT: Final = usual_at(6, int(FlowFlag.ASSURED))
@@ -119,9 +120,10 @@ def record_of(entry: Entry, now_ms: int, longer_ms: int) -> tuple[bytes, bytes]:
 def said_before(value: bytes, before: bytes) -> bytes:
     """Completes a value from the previous one. An event has the TCP state and the extra facts only when they change,
     and counters only at the end of a connection. Counters never decrease."""
-    if value[STATE_OFFSET] == NO_STATE:  # without an earlier event, an assured connection counts as open
-        unknown = _ESTABLISHED if value[FLAGS_AT] & _ASSURED else _NONE
-        state = before[STATE_OFFSET] if before else unknown
+    if value[STATE_OFFSET] == NO_STATE:
+        state = before[STATE_OFFSET] if before else _NONE
+        if value[FLAGS_AT] & _ASSURED and (state == _NONE or state in HALF_OPEN):  # only an open one becomes assured
+            state = _ESTABLISHED
         value = value[:STATE_OFFSET] + bytes((state,)) + value[STATE_OFFSET + 1 :]
     if not before or (before[_COUNTED] == _UNCOUNTED and len(before) <= WIDE_BYTES):
         return value

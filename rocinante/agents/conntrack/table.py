@@ -27,6 +27,7 @@ from rocinante.agents.conntrack.others import Others
 from rocinante.agents.conntrack.records import (
     ENDED,
     FLAGS_AT,
+    HALF_OPEN,
     OPEN_AT,
     begins_anew,
     counted_on,
@@ -50,7 +51,6 @@ from rocinante.flows import TcpState
 from rocinante.flows.extras import cut_ms_of
 from rocinante.flows.value import STATE_OFFSET, WIDE_BYTES, times_ms
 
-_HALF_OPEN: Final = frozenset(map(int, (TcpState.SYN_SENT, TcpState.SYN_RECV, TcpState.SYN_SENT2)))
 _SOON_MS = 5_000
 """If a record expires within this time, its end is not written."""
 _LONG_MS = 3_600_000
@@ -111,7 +111,7 @@ class Table(News):
     def seen(self, entry: Entry, *, told: bool = True, late: bool = False) -> None:
         """Handles an entry from an event. This runs for each event, so it avoids calls that would change nothing."""
         self.tally.seen += 1
-        if not self._half_open and entry.tcp_state in _HALF_OPEN:
+        if not self._half_open and entry.tcp_state in HALF_OPEN:
             return
         if not is_carried(entry):
             return
@@ -249,7 +249,7 @@ class Table(News):
 
     def gone(self, entry: Entry, by: int = 0) -> None:
         """Handles the event of an entry that has left the kernel's table. `by`: see `Events.read`."""
-        if (entry.tcp_state in _HALF_OPEN and not self._half_open) or not is_carried(entry):
+        if (entry.tcp_state in HALF_OPEN and not self._half_open) or not is_carried(entry):
             return
         key, value = record_of(entry, self.now_ms, 0)
         if self._cutting.pop(key, None) is not None:
