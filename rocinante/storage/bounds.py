@@ -8,6 +8,10 @@ from rocinante.limits import MIB
 
 LOG_AHEAD_BYTES: Final = 1 * MIB
 """The first file of a log grows by this much more than a write needs. A start needs this much free space, too."""
+LOG_ZEROED_WRITE_BYTES: Final = 32 * 1024
+"""Writes up to this size go into a part of the file that was filled with zeros …"""
+LOG_ZEROS_BYTES: Final = 256 * 1024
+"""… in steps of this size."""
 LOG_FREE_SEGMENTS_MIN: Final = 4
 """Free files that are kept for later use. If the log used more files between its last two snapshots, it keeps that
 many."""

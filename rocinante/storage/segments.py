@@ -109,6 +109,8 @@ class SegmentLog:
         """The last segment, which is written to."""
         self._end = 0
         """The place for the next frame in it."""
+        self._zeroed = 0
+        """The file has zeros from `_end` up to this place (`_zero_ahead`)."""
         self._failure: str | None = None
         self._closed = False
 
@@ -160,7 +162,7 @@ class SegmentLog:
         self._state, self._meta = found.state, encode_meta(found.state.snapshot)
         self._sequence, self._segments, self._free = found.sequence, found.segments, found.free
         self._runs = found.runs
-        self._end = found.end
+        self._end = self._zeroed = found.end
         self._surplus, self._free_max = [], max(bounds.LOG_FREE_SEGMENTS_MIN, len(found.free))
         if found.sequence:
             # If the disk is full or cannot be written, the start must report it, not the first write.
@@ -235,6 +237,8 @@ class SegmentLog:
         size = frames.frame_bytes(self._meta, entries)
         if size > bounds.LOG_PLACED_BYTES or self._end + size > min(file.size_bytes, self._segment_bytes):
             return None
+        if self._needs_zeros(size):
+            return None
         _, last = _check_write(write, state.first, state.last)
         self._segments[-1].last = last
         hard = write.hard_state or state.hard
@@ -268,12 +272,24 @@ class SegmentLog:
         state = state._replace(oldest=segments[0].header.number)
         if self._end + size > file.size_bytes:
             self._take_room(file, self._end + size)
+        if self._needs_zeros(size):
+            self._zero_ahead(file, self._end + size)
         self._runs.forget(state.first)
         self._placed(file, state, tuple(entries), size).carry_out()
         if freed:
             self._keep(freed)
         else:
             self._remove_one()
+
+    def _needs_zeros(self, size: int) -> bool:
+        return size <= bounds.LOG_ZEROED_WRITE_BYTES and self._end + size > self._zeroed
+
+    def _zero_ahead(self, file: File, start: int) -> None:
+        """Writes zeros behind a small frame, in the same sync. The next small frames then overwrite blocks that the
+        file system has allocated and cached, which takes half the time. Raises OSError."""
+        self._zeroed = min(start + bounds.LOG_ZEROS_BYTES, file.size_bytes)
+        if self._zeroed > start:
+            file.write([bytes(self._zeroed - start)], start)
 
     def _placed(self, file: File, state: State, entries: tuple[Entry, ...], size: int) -> Placed:
         """Gives a write the next place, and counts it as written: if it fails, the log has failed."""
@@ -316,7 +332,7 @@ class SegmentLog:
         if made:
             self._folder.sync()
         self._segments.append(Segment(name, header, self._state.last))
-        self._end = HEADER_BYTES
+        self._end = self._zeroed = HEADER_BYTES
 
     def _room_for(self, end: int) -> int:
         """The size to reserve for a file that is written up to `end`. The first file grows in small steps, because most

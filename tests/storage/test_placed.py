@@ -61,3 +61,21 @@ def test_a_write_that_does_not_fit_the_file_is_left_to_persist(tmp_path: Path) -
     append(engine, index, index)
     engine.close()
     assert span(reloaded(tmp_path / "data").entries) == (1, index)
+
+
+def test_small_writes_go_into_zeros_that_cost_no_sync_and_no_entry(tmp_path: Path) -> None:
+    engine, _ = opened(tmp_path / "data")
+    sizes = [*[10_000] * 40, bounds.LOG_ZEROED_WRITE_BYTES + 1, bounds.LOG_ZEROS_BYTES, *[10_000] * 10]
+    written = [Entry(index, 1, EntryKind.NORMAL, bytes([index]) * size) for index, size in enumerate(sizes, 1)]
+    persisted = []
+    for entry in written:
+        if (placed := engine.log.place(Write(None, (entry,)))) is not None:
+            placed.carry_out()
+        else:
+            engine.log.persist([Write(HardState(1, 0, 0), (entry,))])
+            persisted.append(entry.index)
+    assert persisted == [1, 27, 42, 43]  # the first of each 256 KiB, the large one, and the one behind that
+    engine.close()
+    engine, loaded = opened(tmp_path / "data")
+    assert list(loaded.entries) == written
+    engine.close()
