@@ -88,8 +88,8 @@ class Rules:
             return
         left_s = found[0].deadline_s - self._world.now
         is_answered = found[0].status & SEEN_REPLY  # else the traffic moved during the handshake
-        if session in self._unsaved:
-            return
+        if session in self._unsaved or self._passed_at.get(session, 0.0) < self.deleted_at.get(session.key, 0.0):
+            return  # no record was written, or it was deleted and the entry was given its last seconds
         if left_s < _DAY_S / 2 and is_answered and self._is_known(session, box):
             raise SimulationFailure(f"{box.name} has {session}, but only for {left_s:.0f} s")
 
@@ -212,12 +212,13 @@ class Rules:
     def is_mistakable(self, session: Session) -> bool:
         """No gateway could tell a new connection with the same ports from this one, which has ended. Either two
         gateways each see half of a handshake, and do not write half-open connections. Or an agent was away or paused
-        since the end, and this one was cut off, or the cluster takes it for living."""
+        since the end, and this one was cut off, or the cluster or a kernel takes it for living."""
         if self.joined_at == inf and self.boxes[0].options.install is not Install.ALWAYS:
             return True
         ended_at = session.cut_at or session.over_at or inf
         is_told = all(self._world.now - self.in_touch_s(box) <= ended_at for box in self.boxes)
-        return not is_told and (session.cut_at is not None or any(_lives_in(box.site, session) for box in self.boxes))
+        lives = any(_lives_in(box.site, session) or _is_open(box, session) for box in self.boxes)
+        return not is_told and (session.cut_at is not None or lives)
 
     def is_written(self, session: Session) -> bool:
         """The cluster has had it since it began."""
@@ -327,6 +328,11 @@ class Rules:
         if value is None or value[_STATE] in _ENDED:
             what = "does not have" if value is None else "takes for ended"
             raise SimulationFailure(f"the cluster {what} {session}, which has passed {box.name} for long")
+
+
+def _is_open(box: Box, session: Session) -> bool:
+    found = box.netlink.kernel.find(session.talk.way)
+    return found is not None and found[0].tcp is not None and found[0].tcp.state == ESTABLISHED
 
 
 def _is_half_open(box: Box, session: Session) -> bool:

@@ -42,6 +42,7 @@ SEEDS = (
     606368,
     608164,
     700645,
+    713067,
 )
 """The later ones have shown faults that the first ones do not show."""
 TWICE = (3, 40)

@@ -196,11 +196,13 @@ class Table(News):
 
     def _begin(self, key: bytes, value: bytes, entry: Entry, *, told: bool, late: bool) -> None:
         """Adds an entry that the table does not have."""
-        if entry.tcp_state == NO_STATE and entry.protocol == _TCP and not (self._half_open or entry.status & _ASSURED):
+        lacks_state = entry.tcp_state == NO_STATE and entry.protocol == _TCP
+        if lacks_state and not (self._half_open or entry.status & _ASSURED):
             return  # an event of a half-open connection, such as a new mark, may lack the state
         known, began_ms = self._known(key), self.now_ms if told else 0
         if known is not None and (cut_ms := cut_ms_of(known)) is not None:
-            if not told and not self._has_outlived(key, known):
+            # the first event of a new TCP connection has its state
+            if (not told or lacks_state) and not self._has_outlived(key, known):
                 self._order_cut(key, entry)
                 return
             known, began_ms = None, began_ms or max(self.whole_ms, cut_ms + 1)
