@@ -96,7 +96,7 @@ class Client:
                 self._world.at(rest_s, self._place, "write", write)
                 return
             self._waiting.remove(answer)
-            if self.away:
+            if self.away or self._world.now > until + _AGAIN_S:  # a client sends nothing after its deadline
                 answer.set_exception(Unavailable("the cluster is away"))
                 return
             if is_early:  # until it is committed the cluster may go away, and the agent may die

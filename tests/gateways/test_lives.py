@@ -43,6 +43,8 @@ SEEDS = (
     608164,
     700645,
     713067,
+    714308,
+    727576,
 )
 """The later ones have shown faults that the first ones do not show."""
 TWICE = (3, 40)

@@ -122,6 +122,7 @@ class Gateway:
         before the first round."""
         if self._past is not None:
             self._table.watched_ms, self._table.had_cut = self._past.alive_ms, self._past.had_cut
+            self._others.home = self._past.home
             if self._past.told_active and not self._scope.virtual:
                 self.take_over("a command had made it active before its restart", told=True)
         if self._scope.virtual:
@@ -202,15 +203,15 @@ class Gateway:
         """Stores notes for the next agent on this host."""
         if self._memory is None or not self._is_surveyed:
             return
-        if self._following.live:
+        if self._following.live and not self._pulse.is_silent(self._monotonic()):
             self._known_ms = self._table.now_ms - int(1000 * bounds.FOLLOWED_S)
         has_all = self._table.role.installs and self._table.role.ends
         has_all = has_all and not (self._installing.under_way or self._installing.lacks)
         recent = recent_of(self._table.flows(), self._known_ms) if is_end else frozenset()
         cuts = cuts_of(self._others) if is_end else None
         alive = self._table.now_ms, self._monotonic()
-        told = self._table.role is Role.TOLD
-        self._memory.keep(Past(*alive, self._known_ms, has_all, told, recent, self._scope.staying, cuts))
+        told, home = self._table.role is Role.TOLD, self._others.home
+        self._memory.keep(Past(*alive, self._known_ms, has_all, told, recent, self._scope.staying, cuts, home))
 
     @property
     def _active(self) -> bool:
@@ -417,7 +418,7 @@ class Gateway:
         if past is None or not (past.has_all and role.installs and role.ends and self._dump.whole):
             return
         for key, value in list(self._installing.lacking()):
-            if past.knew(key, value):
+            if past.knew(key, value, is_late=self._others.is_from_afar(key)):
                 self._table.ended_meanwhile(key, value)
                 self._others.forget(key)
 

@@ -47,10 +47,13 @@ class Past:
     """Addresses of this host that do not move with the virtual ones."""
     cuts: frozenset[bytes] | None = None
     """The records of cut-off flows that the agent had when it was stopped. None: it was killed, or had too many."""
+    home: str = ""
+    """The gateway's datacenter; "": not known."""
 
-    def knew(self, key: bytes, value: bytes) -> bool:
-        """Whether the last agent knew this record, so that no other gateway has written the flow since."""
-        return times_ms(value)[1] <= self.known_ms or mark_of(key, value) in self.recent
+    def knew(self, key: bytes, value: bytes, *, is_late: bool) -> bool:
+        """Whether the last agent knew this record, so that no other gateway has written the flow since. `is_late`: the
+        record may have arrived long after its time."""
+        return (not is_late and times_ms(value)[1] <= self.known_ms) or mark_of(key, value) in self.recent
 
     def had_cut(self, key: bytes, value: bytes) -> bool:
         """Whether the last agent had this record, by which a flow was cut off, and had so deleted the entry. Another
@@ -90,7 +93,8 @@ class Memory:
             recent, staying = (frozenset(map(bytes.fromhex, said.get(name, ()))) for name in _SETS)
             cuts = None if said.get("cuts") is None else frozenset(map(bytes.fromhex, said["cuts"]))
             times = int(said["alive_ms"]), float(said["alive_s"]), int(said["known_ms"])
-            past = Past(*times, bool(said["has_all"]), bool(said["told_active"]), recent, staying, cuts)
+            home = str(said.get("home", ""))
+            past = Past(*times, bool(said["has_all"]), bool(said["told_active"]), recent, staying, cuts, home)
             return past if said["table"] == self._table else None
         except (ValueError, KeyError, TypeError):
             return None

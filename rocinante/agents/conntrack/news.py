@@ -12,7 +12,7 @@ from typing import Final
 
 from rocinante.agents.conntrack.bounds import ENDED_MAX, REFRESH_S, SHORT_S, SURVEY_S
 from rocinante.agents.conntrack.entry import Entry
-from rocinante.agents.conntrack.flow import Flow, Orphan, Tally
+from rocinante.agents.conntrack.flow import NEVER, Flow, Orphan, Tally
 from rocinante.agents.conntrack.others import Others
 from rocinante.agents.conntrack.records import (
     ENDED,
@@ -151,16 +151,18 @@ class News:
         has_come = moved_ms > self.longer_ms // 2
         if has_come and (self._ends_soon(flow.value) or self._is_missing(flow)):
             return True
-        if timeout_s < SHORT_S and not flow.is_on_its_way and self._outlives(deadline_ms, flow.key):
+        # an entry that was made from a record outlives it without any packet
+        by_ms = self.longer_ms // 2 if has_come or flow.epoch != NEVER else self.longer_ms + ROUNDED_MS
+        if timeout_s < SHORT_S and not flow.is_on_its_way and self._outlives(deadline_ms - by_ms, flow.key):
             return True
         return now_ms - updated_ms > 1000 * REFRESH_S and counts_more(value, flow.value)
 
     def _outlives(self, deadline_ms: int, key: bytes) -> bool:
-        """Whether another gateway's record ends soon, and much earlier than this kernel's entry. That means that
+        """Whether another gateway's record ends soon, and before this deadline of the kernel's entry. That means that
         packets now arrive at this gateway."""
         if self._stands_by or (known := self._known(key)) is None:
             return False
-        return deadline_ms - times_ms(known)[0] > self.longer_ms // 2 and self._ends_soon(known)
+        return deadline_ms > times_ms(known)[0] and self._ends_soon(known)
 
     def _ends_soon(self, value: bytes) -> bool:
         """Whether the record ends before the next survey but one, with a second to write it."""

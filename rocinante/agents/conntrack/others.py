@@ -50,6 +50,8 @@ class Others:
         self._early: dict[bytes, tuple[bytes, float]] = {}
         """Flows that are not committed yet: key → (record, the time until which it must be committed); the oldest
         first."""
+        self.home = ""
+        """This gateway's datacenter, as the watch names it with this gateway's records; "": not known."""
         self.complete = False
         """Whether the whole table has arrived at least once."""
 
@@ -95,6 +97,10 @@ class Others:
                     yield key, value
         yield from early
 
+    def is_from_afar(self, key: bytes) -> bool:
+        """Whether only other datacenters have a record of the flow. A link may deliver a record at any later time."""
+        return bool(self.home) and key not in self._table.get(self.home, ())
+
     def cut(self) -> list[bytes]:
         """Returns the flows that were cut off."""
         return list(self._cut)
@@ -132,6 +138,7 @@ class Others:
             if self._cut:
                 self._replace_cut(key, value)
             if is_own(key, value):
+                self.home = origin
                 if theirs:  # a batch may have a flow twice
                     theirs.pop(key, None)
                 if (before := records.pop(key, None)) is not None:
