@@ -45,6 +45,7 @@ SEEDS = (
     713067,
     714308,
     727576,
+    738440,
 )
 """The later ones have shown faults that the first ones do not show."""
 TWICE = (3, 40)

@@ -249,12 +249,14 @@ class News:
 
     def orphans(self) -> list[bytes]:
         """Returns flows whose deleted records no other gateway has written again for some surveys, and that have no
-        packets at this gateway either. Their connections have ended."""
+        packets at this gateway either. Their connections have ended. A flow whose address has moved here meanwhile
+        is written again by the next survey."""
         if self.is_alone:
             self._orphans.clear()
         due = {key: orphan for key, orphan in self._orphans.items() if orphan.survey < self._survey - 1}
         quiet = [key for key, orphan in due.items() if not orphan.gets_packets and key not in self._news]
-        ended = [key for key in quiet if self._known(key) is None]
+        unknown = [flow for key in quiet if self._known(key) is None and (flow := self._flows.get(key)) is not None]
+        ended = [flow.key for flow in unknown if not self.is_sent_here(flow)]
         for key in due:
             del self._orphans[key]
         return ended
