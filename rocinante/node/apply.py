@@ -141,7 +141,7 @@ class Apply:
     def _is_little(self, item: Committed) -> bool:
         """Whether the driver can apply the entries. The leader is silent meanwhile, so they must not take long. A
         command of a few bytes may delete a million keys. A few puts take next to no time, however large their values
-        are."""
+        are. A comparison that fails may read one value from the disk."""
         if item.size_bytes <= bounds.APPLY_INLINE_BYTES:
             return self.state.keys_count() <= _INLINE_DELETE_KEYS_MAX or _DELETING.isdisjoint(_kinds(item))
         if item.size_bytes > bounds.APPLY_INLINE_VALUES_BYTES:

@@ -286,7 +286,7 @@ class SegmentLog:
 
     def _zero_ahead(self, file: File, start: int) -> None:
         """Writes zeros behind a small frame, in the same sync. The next small frames then overwrite blocks that the
-        file system has allocated and cached, which takes half the time. Raises OSError."""
+        file system has allocated and cached, which is up to twice as fast. Raises OSError."""
         self._zeroed = min(start + bounds.LOG_ZEROS_BYTES, file.size_bytes)
         if self._zeroed > start:
             file.write([bytes(self._zeroed - start)], start)
