@@ -3,7 +3,7 @@ server share: the node, and the places for requests that wait for it.
 
 A request that waits for consensus holds a thread. Only some of the threads may wait (`consensus_slots`), so that health
 and status answer while nothing commits. A request that gets no place within a short time has to come again; if no
-leader is known, it is told so at once. Urgent requests have threads of their own (`workers.py`).
+leader is known, it is refused at once. Urgent requests have threads of their own (`workers.py`).
 """
 
 from __future__ import annotations
