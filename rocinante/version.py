@@ -2,7 +2,7 @@
 
 from typing import Final
 
-__version__: Final = "0.4.0"
+__version__: Final = "0.5.0.dev0"
 PROTOCOL_VERSION: Final = 2
 PROTOCOL_VERSION_OLDEST: Final = 1
 """The oldest protocol that a node accepts. Nodes of protocols one apart work in one cluster, so that an upgrade goes

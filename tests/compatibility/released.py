@@ -22,6 +22,7 @@ COMMITS: Final = {
     "0.1.0": "5b2cbc535c2b4dbf05e6033a9a18756a9c3a1b66",
     "0.2.0": "e1fb2921fe540c0613057ea8c6868fd71d470704",
     "0.3.0": "f761361b4d72007353ea2d5dc29b2e1daea18338",
+    "0.4.0": "e69f55db7f79980084dd273019ee216af633fe86",
 }
 """Release → the commit that it was built from, the newest last."""
 _KEPT: Final = ROOT / ".pytest_cache" / "d" / "releases"

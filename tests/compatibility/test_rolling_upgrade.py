@@ -24,7 +24,7 @@ from tests.support.datacenters import Datacenters
 LARGE = "v" * (FIRST.value_bytes_max + 1)
 LONG = 1_000
 """A lease that outlives the upgrade."""
-RULES = {"0.2.0": 2, "0.3.0": 3}
+RULES = {"0.2.0": 2, "0.3.0": 3, "0.4.0": 4}
 """Release → its newest rules."""
 
 

@@ -2,7 +2,7 @@
 # The cluster's name, the same in all datacenters.
 rocinante_cluster: example
 # The .deb on this machine; it goes to every node.
-rocinante_package: "{{ playbook_dir }}/../../dist/rocinante_0.4.0_amd64.deb"
+rocinante_package: "{{ playbook_dir }}/../../dist/rocinante_0.5.0.dev0_amd64.deb"
 # What is in packaging/rocinante.example.yaml below artifact.cluster, but for the names and the members.
 rocinante_settings:
   timers:
