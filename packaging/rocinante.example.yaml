@@ -176,6 +176,8 @@ artifact:
       holdSeconds: 120
       # What each link may take in. 0 to 1024 GiB a second, in bytes; 0: no bound.
       bytesPerSecond: 0
+      # How often the copy of each datacenter's flows is compared with its source by digest. 0 to 86400 s; 0: never.
+      verifySeconds: 60
       # Keys that begin so travel between all datacenters that name the same prefix here; the later write of a key wins.
       # "" means all keys. Up to 32.
       keys: []

@@ -221,6 +221,8 @@ class LinkOptions:
     end meanwhile."""
     bytes_per_second: int = option("bytesPerSecond", 0, 0, 1024 * 1024 * limits.MIB, "bytes")
     """The most that each link may receive; 0: no limit."""
+    verify_seconds: int = option("verifySeconds", 60, 0, 86_400, "s")
+    """The interval at which each copy is compared with its source by digest; 0: never."""
     via: str = option("via", "")
     """The datacenter through which the flows of all others come; "": directly from each."""
     keys: tuple[str, ...] = option("keys", (), prefixes=True)

@@ -45,9 +45,7 @@ class LinkView:
     state: LinkState = LinkState.STARTING
     problem: Annotated[str, "For people; empty: there is none"] = ""
     endpoint: Annotated[str, "IP:PORT of the node that its flows come from now"] = ""
-    lag_ms: Annotated[
-        int, "Its present time, less that of its first write that is not here yet. It grows while nothing is heard"
-    ] = 0
+    lag_ms: Annotated[int, "The age of the copy here, including the time in buffers and on the line"] = 0
     lag_records: Annotated[int, "About so many of its records are not here yet"] = 0
     flows: Annotated[int, "Its flows that are here"] = 0
     records_total: Annotated[int, "This counter and the next three begin when a leader here starts to pull"] = 0
@@ -67,6 +65,13 @@ class LinkView:
         "Key prefixes that only one of the two datacenters has in `links.keys`, so that their keys are not exchanged",
     ] = ""
     conflicts_total: Annotated[int, "Concurrent writes of a key there and elsewhere: neither had seen the other"] = 0
+    clock_skew_ms: Annotated[int, "How far its clock is ahead of this cluster's; negative: behind"] = 0
+    verifications_total: Annotated[int, "Comparisons of the copy here with its source, by digest"] = 0
+    mismatches_total: Annotated[int, "Comparisons that found a difference"] = 0
+    diverged: Annotated[bool, "The last comparison found a difference, which is not repaired yet"] = False
+    out_ahead: Annotated[
+        bool, "Its copy of our flows has changes that this datacenter lost and has not recovered yet"
+    ] = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +121,8 @@ def link_to_json(view: LinkView) -> dict[str, Any]:
 
 
 def link_from_json(item: dict[str, Any]) -> LinkView:
-    values = {name: item[camel_case(name)] for name in LinkView.__slots__}
+    """Decodes a link. Fields that an older node does not send get their defaults."""
+    values = {name: item[camel_case(name)] for name in LinkView.__slots__ if camel_case(name) in item}
     return LinkView(**values | {name: LinkState(values[name]) for name in ("state", "out_state")})
 
 

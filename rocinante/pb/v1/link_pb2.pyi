@@ -8,14 +8,38 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class LinkPlace(_message.Message):
-    __slots__ = ("incarnation", "index", "partly")
+    __slots__ = ("incarnation", "index", "partly", "epoch")
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     PARTLY_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
     incarnation: int
     index: int
     partly: bool
-    def __init__(self, incarnation: _Optional[int] = ..., index: _Optional[int] = ..., partly: _Optional[bool] = ...) -> None: ...
+    epoch: int
+    def __init__(self, incarnation: _Optional[int] = ..., index: _Optional[int] = ..., partly: _Optional[bool] = ..., epoch: _Optional[int] = ...) -> None: ...
+
+class LinkEpoch(_message.Message):
+    __slots__ = ("id", "index")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    index: int
+    def __init__(self, id: _Optional[int] = ..., index: _Optional[int] = ...) -> None: ...
+
+class LinkCopy(_message.Message):
+    __slots__ = ("history", "incomplete")
+    HISTORY_FIELD_NUMBER: _ClassVar[int]
+    INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
+    history: _containers.RepeatedCompositeFieldContainer[LinkEpoch]
+    incomplete: bool
+    def __init__(self, history: _Optional[_Iterable[_Union[LinkEpoch, _Mapping]]] = ..., incomplete: _Optional[bool] = ...) -> None: ...
+
+class LinkDigest(_message.Message):
+    __slots__ = ("buckets",)
+    BUCKETS_FIELD_NUMBER: _ClassVar[int]
+    buckets: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, buckets: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class LinkStep(_message.Message):
     __slots__ = ("incarnation", "base", "since", "index", "behind", "stage", "definition", "source", "row", "cursor")
@@ -50,7 +74,7 @@ class LinkStep(_message.Message):
     def __init__(self, incarnation: _Optional[int] = ..., base: _Optional[int] = ..., since: _Optional[int] = ..., index: _Optional[int] = ..., behind: _Optional[bool] = ..., stage: _Optional[_Union[LinkStep.Stage, str]] = ..., definition: _Optional[bytes] = ..., source: _Optional[str] = ..., row: _Optional[int] = ..., cursor: _Optional[bytes] = ...) -> None: ...
 
 class PullRequest(_message.Message):
-    __slots__ = ("cluster", "datacenter", "origin", "link_version", "place", "prefixes", "incarnation", "step")
+    __slots__ = ("cluster", "datacenter", "origin", "link_version", "place", "prefixes", "incarnation", "step", "copy", "origin_ms", "sent_ms", "verify")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     DATACENTER_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
@@ -59,6 +83,10 @@ class PullRequest(_message.Message):
     PREFIXES_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
+    COPY_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_MS_FIELD_NUMBER: _ClassVar[int]
+    SENT_MS_FIELD_NUMBER: _ClassVar[int]
+    VERIFY_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     datacenter: str
     origin: str
@@ -67,10 +95,14 @@ class PullRequest(_message.Message):
     prefixes: _containers.RepeatedScalarFieldContainer[bytes]
     incarnation: int
     step: LinkStep
-    def __init__(self, cluster: _Optional[str] = ..., datacenter: _Optional[str] = ..., origin: _Optional[str] = ..., link_version: _Optional[int] = ..., place: _Optional[_Union[LinkPlace, _Mapping]] = ..., prefixes: _Optional[_Iterable[bytes]] = ..., incarnation: _Optional[int] = ..., step: _Optional[_Union[LinkStep, _Mapping]] = ...) -> None: ...
+    copy: LinkCopy
+    origin_ms: int
+    sent_ms: int
+    verify: bool
+    def __init__(self, cluster: _Optional[str] = ..., datacenter: _Optional[str] = ..., origin: _Optional[str] = ..., link_version: _Optional[int] = ..., place: _Optional[_Union[LinkPlace, _Mapping]] = ..., prefixes: _Optional[_Iterable[bytes]] = ..., incarnation: _Optional[int] = ..., step: _Optional[_Union[LinkStep, _Mapping]] = ..., copy: _Optional[_Union[LinkCopy, _Mapping]] = ..., origin_ms: _Optional[int] = ..., sent_ms: _Optional[int] = ..., verify: _Optional[bool] = ...) -> None: ...
 
 class PullResponse(_message.Message):
-    __slots__ = ("mode", "place", "now_ms", "changes", "records", "head", "since_ms", "version", "prefixes", "leads", "step")
+    __slots__ = ("mode", "place", "now_ms", "changes", "records", "head", "since_ms", "version", "prefixes", "leads", "step", "copy", "history", "echo_ms", "clock_ms", "relay_lag_ms", "reverse_state", "checkpoint_ms", "digest")
     class Mode(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         LIVE: _ClassVar[PullResponse.Mode]
@@ -92,6 +124,14 @@ class PullResponse(_message.Message):
     PREFIXES_FIELD_NUMBER: _ClassVar[int]
     LEADS_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
+    COPY_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_FIELD_NUMBER: _ClassVar[int]
+    ECHO_MS_FIELD_NUMBER: _ClassVar[int]
+    CLOCK_MS_FIELD_NUMBER: _ClassVar[int]
+    RELAY_LAG_MS_FIELD_NUMBER: _ClassVar[int]
+    REVERSE_STATE_FIELD_NUMBER: _ClassVar[int]
+    CHECKPOINT_MS_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
     mode: PullResponse.Mode
     place: LinkPlace
     now_ms: int
@@ -103,7 +143,15 @@ class PullResponse(_message.Message):
     prefixes: _containers.RepeatedScalarFieldContainer[bytes]
     leads: bool
     step: LinkStep
-    def __init__(self, mode: _Optional[_Union[PullResponse.Mode, str]] = ..., place: _Optional[_Union[LinkPlace, _Mapping]] = ..., now_ms: _Optional[int] = ..., changes: _Optional[bytes] = ..., records: _Optional[int] = ..., head: _Optional[int] = ..., since_ms: _Optional[int] = ..., version: _Optional[str] = ..., prefixes: _Optional[_Iterable[bytes]] = ..., leads: _Optional[bool] = ..., step: _Optional[_Union[LinkStep, _Mapping]] = ...) -> None: ...
+    copy: LinkCopy
+    history: _containers.RepeatedCompositeFieldContainer[LinkEpoch]
+    echo_ms: int
+    clock_ms: int
+    relay_lag_ms: int
+    reverse_state: str
+    checkpoint_ms: int
+    digest: LinkDigest
+    def __init__(self, mode: _Optional[_Union[PullResponse.Mode, str]] = ..., place: _Optional[_Union[LinkPlace, _Mapping]] = ..., now_ms: _Optional[int] = ..., changes: _Optional[bytes] = ..., records: _Optional[int] = ..., head: _Optional[int] = ..., since_ms: _Optional[int] = ..., version: _Optional[str] = ..., prefixes: _Optional[_Iterable[bytes]] = ..., leads: _Optional[bool] = ..., step: _Optional[_Union[LinkStep, _Mapping]] = ..., copy: _Optional[_Union[LinkCopy, _Mapping]] = ..., history: _Optional[_Iterable[_Union[LinkEpoch, _Mapping]]] = ..., echo_ms: _Optional[int] = ..., clock_ms: _Optional[int] = ..., relay_lag_ms: _Optional[int] = ..., reverse_state: _Optional[str] = ..., checkpoint_ms: _Optional[int] = ..., digest: _Optional[_Union[LinkDigest, _Mapping]] = ...) -> None: ...
 
 class ReachedRequest(_message.Message):
     __slots__ = ("cluster", "datacenter", "place", "timeout_ms")
@@ -136,7 +184,7 @@ class ListLinksResponse(_message.Message):
     def __init__(self, links: _Optional[_Iterable[_Union[LinkStatus, _Mapping]]] = ...) -> None: ...
 
 class LinkStatus(_message.Message):
-    __slots__ = ("datacenter", "via", "state", "problem", "endpoint", "lag_ms", "lag_records", "flows", "records_total", "bytes_total", "full_syncs_total", "refused_total", "records_per_second", "bytes_per_second", "since_ms", "out_state", "out_lag_ms", "out_lag_records", "version", "arrived", "keys_apart", "conflicts_total")
+    __slots__ = ("datacenter", "via", "state", "problem", "endpoint", "lag_ms", "lag_records", "flows", "records_total", "bytes_total", "full_syncs_total", "refused_total", "records_per_second", "bytes_per_second", "since_ms", "out_state", "out_lag_ms", "out_lag_records", "version", "arrived", "keys_apart", "conflicts_total", "clock_skew_ms", "verifications_total", "mismatches_total", "diverged", "out_ahead")
     DATACENTER_FIELD_NUMBER: _ClassVar[int]
     VIA_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -159,6 +207,11 @@ class LinkStatus(_message.Message):
     ARRIVED_FIELD_NUMBER: _ClassVar[int]
     KEYS_APART_FIELD_NUMBER: _ClassVar[int]
     CONFLICTS_TOTAL_FIELD_NUMBER: _ClassVar[int]
+    CLOCK_SKEW_MS_FIELD_NUMBER: _ClassVar[int]
+    VERIFICATIONS_TOTAL_FIELD_NUMBER: _ClassVar[int]
+    MISMATCHES_TOTAL_FIELD_NUMBER: _ClassVar[int]
+    DIVERGED_FIELD_NUMBER: _ClassVar[int]
+    OUT_AHEAD_FIELD_NUMBER: _ClassVar[int]
     datacenter: str
     via: str
     state: str
@@ -181,7 +234,12 @@ class LinkStatus(_message.Message):
     arrived: bool
     keys_apart: str
     conflicts_total: int
-    def __init__(self, datacenter: _Optional[str] = ..., via: _Optional[str] = ..., state: _Optional[str] = ..., problem: _Optional[str] = ..., endpoint: _Optional[str] = ..., lag_ms: _Optional[int] = ..., lag_records: _Optional[int] = ..., flows: _Optional[int] = ..., records_total: _Optional[int] = ..., bytes_total: _Optional[int] = ..., full_syncs_total: _Optional[int] = ..., refused_total: _Optional[int] = ..., records_per_second: _Optional[float] = ..., bytes_per_second: _Optional[float] = ..., since_ms: _Optional[int] = ..., out_state: _Optional[str] = ..., out_lag_ms: _Optional[int] = ..., out_lag_records: _Optional[int] = ..., version: _Optional[str] = ..., arrived: _Optional[bool] = ..., keys_apart: _Optional[str] = ..., conflicts_total: _Optional[int] = ...) -> None: ...
+    clock_skew_ms: int
+    verifications_total: int
+    mismatches_total: int
+    diverged: bool
+    out_ahead: bool
+    def __init__(self, datacenter: _Optional[str] = ..., via: _Optional[str] = ..., state: _Optional[str] = ..., problem: _Optional[str] = ..., endpoint: _Optional[str] = ..., lag_ms: _Optional[int] = ..., lag_records: _Optional[int] = ..., flows: _Optional[int] = ..., records_total: _Optional[int] = ..., bytes_total: _Optional[int] = ..., full_syncs_total: _Optional[int] = ..., refused_total: _Optional[int] = ..., records_per_second: _Optional[float] = ..., bytes_per_second: _Optional[float] = ..., since_ms: _Optional[int] = ..., out_state: _Optional[str] = ..., out_lag_ms: _Optional[int] = ..., out_lag_records: _Optional[int] = ..., version: _Optional[str] = ..., arrived: _Optional[bool] = ..., keys_apart: _Optional[str] = ..., conflicts_total: _Optional[int] = ..., clock_skew_ms: _Optional[int] = ..., verifications_total: _Optional[int] = ..., mismatches_total: _Optional[int] = ..., diverged: _Optional[bool] = ..., out_ahead: _Optional[bool] = ...) -> None: ...
 
 class KeyConflictsRequest(_message.Message):
     __slots__ = ()
