@@ -7,11 +7,11 @@ PROTOCOL_VERSION: Final = 2
 PROTOCOL_VERSION_OLDEST: Final = 1
 """The oldest protocol that a node accepts. Nodes of protocols one apart work in one cluster, so that an upgrade goes
 one node at a time."""
-PROTOCOL_VERSION_NEWEST: Final = PROTOCOL_VERSION + 3
+PROTOCOL_VERSION_NEWEST: Final = PROTOCOL_VERSION + 4
 """The newest protocol that a node accepts. Nodes of the next version send nothing that this one does not understand;
 the version after that may. In a cluster that applies by rules N, nodes speak protocol N + 1 (`node/rules_upgrade.py`):
 versions that do not know these rules refuse it."""
-DATA_FORMAT: Final = 6
+DATA_FORMAT: Final = 7
 """The newest data format that a node opens."""
 DATA_FORMAT_OLDEST: Final = 2
 """The oldest data format that a node opens."""

@@ -81,22 +81,24 @@ class Timeouts:
         """The timeout of one kind of flow."""
         return int(self._tables[int(self._starts[zone]) + (protocol * _STATES + state) * 2 + seen_reply])
 
-    def stamp_any(self, batch: Buffer, now_ms: int, *, records_max: int, bytes_max: int) -> Buffer:
+    def stamp_any(self, batch: Buffer, now_ms: int, *, records_max: int, bytes_max: int, ahead_ms: int = 0) -> Buffer:
         """As `stamp`, for a valid batch within these bounds that may be packed. It stays packed, and is returned
         unchanged if all records have both times."""
         if is_packed(batch) and least(batch, "updated_ms") and (least(batch, "deadline_ms") or not self._are_on):
             return batch
         fixed = unpacked(batch, records_max=records_max, bytes_max=bytes_max)
-        changed = self.stamp(fixed, validate_batch(fixed, records_max=records_max, bytes_max=bytes_max), now_ms)
+        info = validate_batch(fixed, records_max=records_max, bytes_max=bytes_max)
+        changed = self.stamp(fixed, info, now_ms, ahead_ms)
         return packed(changed) if is_packed(batch) else changed
 
-    def stamp(self, batch: Buffer, info: BatchInfo, now_ms: int) -> Buffer:
-        """Gives each record the times that it lacks. Returns the same object if all have both.
+    def stamp(self, batch: Buffer, info: BatchInfo, now_ms: int, ahead_ms: int = 0) -> Buffer:
+        """Gives each record the times that it lacks. Returns the same object if all have both. Update times are
+        `ahead_ms` later than `now_ms`, to follow the clock of a linked datacenter; deadlines are not.
 
         The batch must be valid (`validate_batch`, `check_records`).
         """
         if info.kind is BatchKind.VARIABLE:
-            return self._stamp_variable(batch, info.count, now_ms)
+            return self._stamp_variable(batch, info.count, now_ms, ahead_ms)
         _, raw = parts_of(batch, info.kind)
         untimed = np.flatnonzero(values_of(raw)["updated_ms"] == 0)
         without = np.flatnonzero(values_of(raw)["deadline_ms"] == 0) if self._are_on else untimed[:0]
@@ -105,7 +107,7 @@ class Timeouts:
         changed = bytearray(batch)
         raw_keys, raw = parts_of(memoryview(changed), info.kind)
         key, value = keys_of(raw_keys), values_of(raw)
-        value["updated_ms"][untimed] = now_ms
+        value["updated_ms"][untimed] = now_ms + ahead_ms
         if without.size < len(raw):
             key, value_of = key[without], value[without]
         else:
@@ -116,7 +118,7 @@ class Timeouts:
         value["deadline_ms"][without] = _deadlines(value_of["updated_ms"].astype(np.uint64), timeouts, now_ms)
         return bytes(changed)
 
-    def _stamp_variable(self, batch: Buffer, count: int, now_ms: int) -> Buffer:
+    def _stamp_variable(self, batch: Buffer, count: int, now_ms: int, ahead_ms: int) -> Buffer:
         changed: bytearray | None = None
         at = HEADER_BYTES
         for _ in range(count):
@@ -134,7 +136,7 @@ class Timeouts:
                         seen_reply=bool(batch[at + 21] & _SEEN_REPLY),
                     )
                     deadline_ms = timeout_ms + (updated_ms if now_ms - timeout_ms < updated_ms <= now_ms else now_ms)
-                _TIMES.pack_into(changed, at, deadline_ms, updated_ms or now_ms)
+                _TIMES.pack_into(changed, at, deadline_ms, updated_ms or now_ms + ahead_ms)
             at += value_bytes
         return batch if changed is None else bytes(changed)
 

@@ -21,6 +21,7 @@ from rocinante.state import command
 from rocinante.state.accounts import read_change
 from rocinante.state.bodies import Rows, read_delete, read_delete_where, read_expire, read_last_rows, read_put
 from rocinante.state.command import Command, Kind
+from rocinante.state.flow_recovery import RecoveryStep
 from rocinante.state.leases import read_grant, read_leases, read_uptime
 from rocinante.state.links import read_import, read_link_keys, read_link_set, read_take
 from rocinante.state.sticks.bodies import read_clear, table_of
@@ -207,6 +208,10 @@ _DESCRIBE: Final[dict[Kind, Callable[[bytes], str]]] = {
     Kind.KV_COMPACT: lambda body: f"compact to revision {rpc_pb2.CompactionRequest.FromString(body).revision}",
     Kind.FLOW_PUT: _flow_put,
     Kind.FLOW_DELETE: _flow_delete,
+    Kind.FLOW_END: lambda body: _flow_delete(body[8:]),
+    Kind.LINK_EPOCH: lambda body: f"link epoch: {body.hex()}",
+    Kind.LINK_REWIND: lambda body: f"link rewind: new incarnation {body[:8].hex()}",
+    Kind.LINK_RECOVER: lambda body: f"link recover: {RecoveryStep(int.from_bytes(body[:1])).name.lower()}",
     Kind.FLOW_EXPIRE: lambda body: f"flow expire: {_rows(read_expire(body)[1])}",
     Kind.FLOW_DELETE_WHERE: lambda body: f"flow delete by filter: {_rows(read_delete_where(body)[0])}",
     Kind.CLOCK: lambda body: f"clock: {int.from_bytes(body)} ms",

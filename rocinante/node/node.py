@@ -193,7 +193,7 @@ class Node:
 
     def prepare_flows(self, batch: Buffer) -> Buffer:
         bounds = {"records_max": limits.FLOW_BATCH_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
-        return self._timeouts.stamp_any(batch, self.clock.now_ms(), **bounds)
+        return self._timeouts.stamp_any(batch, self.clock.now_ms(), ahead_ms=self.state.links.ahead_ms, **bounds)
 
     def read(self, *, linearizable: bool = True, timeout_s: float | None = None) -> Future[ReadPoint]:
         replica = self.replica

@@ -121,19 +121,19 @@ class Quotas:
         if self._certain_bytes >= 0:
             return ""
         try:
-            origin, batch = read_put(body)
+            _, batch = read_put(body)
             kind, count = claim_of(batch)
         except (InvalidArgument, FlowError):
             return ""  # no batch: the state machine reports the error
         options, state = self._admission.config.flows, self._state
-        records, size = state.flows_count(), state.flows_bytes()
+        records, size = state.flows_usage()
         variable = kind == BatchKind.VARIABLE
         beside = ROW_BYTES_BESIDE + OUTSIDE_BYTES_BESIDE * variable
         more_bytes = unpacked_bytes(batch) + count * beside
         if records + count <= options.max_records and size + more_bytes <= options.max_bytes:
             return ""
         try:
-            fresh = state.flows_new(origin, bytes(batch))
+            fresh = state.flows_new(bytes(batch))
         except FlowError:
             return ""
         if fresh and records + fresh > options.max_records:
@@ -153,10 +153,11 @@ class Quotas:
         self.log_bytes = self._engine.log.size_bytes()
         config = self._admission.config
         flows, key_bytes = config.flows, config.limits.key_bytes
+        records, size = self._state.flows_usage()
         quotas = (
             ("keys", sizes["kv_bytes"], key_bytes, "bytes", "limits.keyBytes"),
-            ("flows", sizes["flows"], flows.max_records, "records", "flows.max"),
-            ("flows", sizes["flow_bytes"], flows.max_bytes, "bytes", "flows.maxBytes"),
+            ("flows", records, flows.max_records, "records", "flows.max"),
+            ("flows", size, flows.max_bytes, "bytes", "flows.maxBytes"),
             ("stick tables' entries", sizes["stick_entries"], STICK_ENTRIES_MAX, "entries", "a fixed bound"),
         )
         for what, used, most, unit, option in quotas:
@@ -171,7 +172,7 @@ class Quotas:
             self.make_room()
         self._say(tuple(alarms))
         self._disk_refusal, self._refusals = disk, refusals
-        left = min(flows.max_records - sizes["flows"], (flows.max_bytes - sizes["flow_bytes"]) // _FLOW_BYTES_MAX)
+        left = min(flows.max_records - records, (flows.max_bytes - size) // _FLOW_BYTES_MAX)
         self._certain_bytes = left * _RECORD_BYTES_MIN // RATIO_MAX // _NODES
 
     def log_share(self, state_bytes: int) -> float:

@@ -234,7 +234,7 @@ class Replica:
         decides which datacenter wrote a key later. On the driver's thread."""
         if not self._state.linked_prefixes:
             return b""
-        return framed(Kind.LINK_TIME, 0, 0, 0, encode_link_time(self._clock.now_ms()))
+        return framed(Kind.LINK_TIME, 0, 0, 0, encode_link_time(self._clock.now_ms() + self._state.links.ahead_ms))
 
     # --- the other members
 

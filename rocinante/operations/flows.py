@@ -26,7 +26,7 @@ from rocinante.formats import flow_messages
 from rocinante.identity import NAME, is_name
 from rocinante.operations.asking import Asking
 from rocinante.ports import Outcome, ReadPoint
-from rocinante.state.bodies import encode_delete, encode_put, write_origin
+from rocinante.state.bodies import encode_delete, encode_end, encode_put, write_origin
 from rocinante.state.command import Kind
 from rocinante.state.deletion import Deletion
 from rocinante.state.flow_rows import FlowEntry
@@ -280,10 +280,15 @@ def _whose(ask: Asking, origin: str) -> str:
 
 async def delete(ask: Asking, keys: Sequence[bytes], *, origin: str) -> Outcome:
     """Delete flows by their keys, which were checked already. `origin`: the datacenter that owns them; "": the node's
-    own; "*": all."""
+    own and the linked ones, so that the flows end everywhere; "*": all."""
     _check_count(keys)
     ask.by.check_zones(lambda: zones_of_keys(keys), write=True)
     whose = _whose(ask, origin)
+    state = ask.node.state
+    if state.rules.causal_links and state.imports and (origin in ("", _EVERY_ORIGIN) or origin in state.imports):
+        linked = origin if origin in state.imports else ""
+        now_ms = ask.node.now_ms() + state.links.ahead_ms
+        return await ask.propose(Kind.FLOW_END, encode_end(now_ms, linked, state.flows_stored(keys, linked)))
     return await ask.propose(Kind.FLOW_DELETE, encode_delete(whose, ask.node.state.flows_stored(keys, whose)))
 
 

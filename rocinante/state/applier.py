@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError, Message
 from rocinante import native
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.state import bounds, importing
+from rocinante.state import bounds, flow_order, flow_recovery, importing
 from rocinante.state.accounts import OLD_REVISION, Accounts, changed, read_change
 from rocinante.state.command import (
     Applied,
@@ -34,6 +34,7 @@ from rocinante.state.command import (
     read_as_of,
     unpack,
 )
+from rocinante.state.duplicates import Duplicates
 from rocinante.state.events import AppliedEvents, FlowChange, FlowChanges, KvChanges, KvRun
 from rocinante.state.flow_rows import FlowRows
 from rocinante.state.flows import FlowTables
@@ -82,7 +83,8 @@ class State:
         self.leases = Leases(self.store)
         self.keys = LinkedKeys(self.store)
         self.tables = FlowTables(partial(FlowRows, entry=self.entry), self.entry)
-        self.sticks = StickTables(self.entry, lambda: self.rules)
+        self.tables.duplicates, links = Duplicates(), self.tables.links
+        self.sticks = StickTables(self.entry, lambda: self.rules, lambda: links.ahead_ms)
 
     @property
     def idle_ms(self) -> int:
@@ -102,6 +104,7 @@ class Applier:
         """`aside` is entered while a command prepares much and changes nothing yet, so that others may read
         meanwhile."""
         self._state, self._aside = state, aside
+        state.tables.rules = state.rules
         self._writer = KvWriter(state.store, state.rules, aside, state.leases.check)
         self._single_writes = SingleWrites(state.store, state.leases.check)
         self._kv: list[KvRun] = []
@@ -140,6 +143,10 @@ class Applier:
             Kind.AS_OF: (2, self._as_of),
             Kind.UPTIME: (3, self._uptime),
             Kind.KV_REFUSED: (3, refuse_values),
+            Kind.FLOW_END: (5, self._by(flow_order.end)),
+            Kind.LINK_EPOCH: (5, partial(flow_recovery.start_epoch, state)),
+            Kind.LINK_REWIND: (5, partial(flow_recovery.rewind, state)),
+            Kind.LINK_RECOVER: (5, self._by(flow_recovery.recover)),
         }
         """For each kind of command, the first rules that know it, and its handler."""
 
@@ -155,7 +162,9 @@ class Applier:
     def apply(self, index: int, term: int, data: bytes) -> Applied:
         """Applies one entry."""
         self._index, self._term = index, term
-        self._state.entry.begin(index, asked=self._state.tables.links.incarnation != 0)
+        if term != self._state.term:
+            flow_recovery.end_epoch(self._state, index - 1)
+        self._state.entry.begin(index, asked=self._state.tables.links.tracks_changes)
         outcomes = self._carry_out(data)
         self._settle()
         importing.settle(self._state.tables)
@@ -203,14 +212,18 @@ class Applier:
         """Applies a RULES entry. Later entries are applied by the new rules. Raises ValueError if this version does not
         know them."""
         number = decode_rules(data)
+        if term != self._state.term:
+            flow_recovery.end_epoch(self._state, index - 1)
         if number > self._state.rules.number:
             rules, before = rules_of(number), self._state.rules
-            self._state.rules = self._writer.rules = rules
+            self._state.rules = self._state.tables.rules = self._writer.rules = rules
             if rules.by_uptime and not before.by_uptime:
                 self._state.uptime_ms = self._state.now_ms  # so sessions are as idle as before
                 self._state.leases.move_on(index)
             if rules.stamps_in_steps and not before.stamps_in_steps:
                 self._state.keys.move_on()
+            if rules.causal_links and not before.causal_links:
+                flow_recovery.start_history(self._state, index)
         self._state.index, self._state.term = index, term
 
     def _command(self, command: Command) -> Made:
@@ -391,7 +404,7 @@ class Applier:
         return handle
 
     def _flow_put(self, body: memoryview) -> Result:
-        count, change = self._state.tables.put(body)
+        count, change = flow_order.put(self._state.tables, body)
         self.flow_records += count
         self._flows_changed([change])
         return count

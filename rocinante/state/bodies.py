@@ -131,6 +131,11 @@ def encode_delete(origin: str, keys: Iterable[bytes]) -> bytes:
     return write_origin(origin) + _COUNT.pack(len(some)) + b"".join([bytes((len(key),)) + key for key in some])
 
 
+def encode_end(now_ms: int, origin: str, keys: Iterable[bytes]) -> bytes:
+    """The body of a FLOW_END."""
+    return _NOW.pack(now_ms) + encode_delete(origin, keys)
+
+
 def write_rows(rows: Rows) -> bytes:
     """`u8 key width | u32 first row | u32 row after the last | u8 length | origin`"""
     return _ROWS.pack(rows.key_bytes, rows.first, rows.stop) + write_origin(rows.origin)

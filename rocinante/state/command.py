@@ -67,6 +67,8 @@ class Kind(IntEnum):
     FLOW_DELETE_WHERE = 19
     """u8 key width | u32 first row | u32 row after the last | u8 length | origin | filter (flows/filter.py):
     deletes the flows in these rows that match the filter"""
+    FLOW_END = 20
+    """u64 now (unix ms) | body of a FLOW_DELETE : from rules 5 on, ends flows in all linked datacenters"""
     SESSION_OPEN = 32
     """empty; opens `session`. Opening it again has no effect."""
     SESSION_CLOSE = 33
@@ -89,6 +91,12 @@ class Kind(IntEnum):
     """sets the prefixes of the keys that are linked to other datacenters"""
     LINK_TIME = 54
     """the time at which the later commands of this entry were written, for the stamps of linked keys"""
+    LINK_EPOCH = 55
+    """u64 id : starts an epoch of the log (history.py). This one and the next two exist from rules 5 on."""
+    LINK_REWIND = 56
+    """gives a cluster whose log was rewound a new incarnation; flow_recovery.py has this body and the next"""
+    LINK_RECOVER = 57
+    """merges a part of another datacenter's copy of this cluster's flows into the own table"""
     STICK_PUT = 64
     """Writes entries of a stick table. The STICK_* commands exist from rules 2 on; sticks/bodies.py has their
     bodies."""

@@ -136,11 +136,13 @@ class FlowChanges(NamedTuple):
     """The batch. A packed one is a view into its entry, not a copy."""
     keys: PackedKeys = NO_KEYS
     updated: bytes = b""
-    """The `updated_ms` of each removed record, 8 bytes each, big endian. For expired flows (EXPIRE) it is set only if
-    datacenters are linked."""
+    """The timestamp of each removal, at least the record's `updated_ms`; 8 bytes each, big endian. For expired flows
+    (EXPIRE) it is set only if datacenters are linked."""
     over: bytes = b""
     """Set for flows of a linked origin that have ended elsewhere, or were taken over: 8 bytes for each, big endian.
     Their records from before this time are over, in all datacenters."""
+    is_recovered: bool = False
+    """The change repeats one from another datacenter's copy (`flow_recovery.py`), and is no new write."""
 
     @property
     def batch(self) -> bytes:

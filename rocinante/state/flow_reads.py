@@ -32,7 +32,7 @@ from rocinante.state.flows import FlowTables, place_behind
 from rocinante.state.frozen import OUTSIDE, OVER, Raw
 from rocinante.state.links import Links
 from rocinante.state.regions import I64
-from rocinante.state.rows import RowStore, deadlines_of
+from rocinante.state.rows import ROW_BYTES_BESIDE, RowStore, deadlines_of
 from rocinante.state.tally import ORDERS, Drawn, Group, Ranked, count, draw, places, ranked, stretch, tally
 
 P = ParamSpec("P")
@@ -241,10 +241,19 @@ class FlowReads:
         """The number of rows that a scan of an origin's flows looks at ("": of all origins)."""
         return self._tables.rows_used(origin)
 
-    def flows_new(self, origin: str, batch: bytes) -> int:
+    def flows_new(self, batch: bytes) -> int:
         """The number of flows that a valid batch would add now."""
         with self.lock:
-            return self._state.tables.count_new(origin, batch)
+            return self._state.tables.count_new(batch)
+
+    def flows_usage(self) -> tuple[int, int]:
+        """Returns the flows and the bytes that count against `flows.max` and `flows.maxBytes`. Records of flows that
+        have ended elsewhere, and further records of the same flow, are left out. Takes no lock."""
+        tables = self._tables
+        spare = [(store.key_bytes, store.over) for store in tables.stores()]
+        spare += tables.duplicates.by_width.items() if tables.duplicates else ()
+        spare_bytes = sum(records * (width + SLOT_BYTES[width] + ROW_BYTES_BESIDE) for width, records in spare)
+        return tables.count_distinct(), tables.size_bytes() - spare_bytes
 
     def flows_count(self) -> int:
         """The number of records of all origins, including expired ones. Takes no lock."""

@@ -10,15 +10,17 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, TypeVar
 
 import numpy as np
+from numpy.typing import NDArray
 
 from rocinante import limits, native
 from rocinante.flows import BatchInfo, FlowFilter, iter_pairs, validate_batch
 from rocinante.flows.batch import SLOT_BYTES, BatchKind, Buffer, fixed_batch, parts_of, variable_batches
 from rocinante.flows.packing import Columns, columns_of
+from rocinante.flows.record import U64_MAX
 from rocinante.flows.selecting import matches, patterns_of
 from rocinante.state.bodies import WIDTHS
 from rocinante.state.frozen import HELD, OUTSIDE, OVER, Raw
-from rocinante.state.regions import I64, NO_ENTRY, Entry, Reserve, reserve
+from rocinante.state.regions import I64, NO_ENTRY, U64, Entry, Reserve, reserve
 from rocinante.state.rows import RowStore
 
 ROWS_MAX: Final = limits.FLOW_RECORDS_MAX + limits.FLOW_BATCH_RECORDS_MAX
@@ -137,6 +139,33 @@ def keys_in(batch: ReadBatch) -> Iterator[Raw]:
         yield packed.keys()
     else:
         yield parts_of(written, info.kind)[0]
+
+
+def held_rows(store: RowStore | None, keys: Raw) -> tuple[I64, I64]:
+    """Returns the positions of the keys whose flow a store has, and their rows. OVER rows do not count."""
+    if store is None:
+        return np.zeros(0, np.int64), np.zeros(0, np.int64)
+    rows = store.find(keys)
+    found = np.flatnonzero(rows >= 0)
+    if store.over:
+        found = found[store.states[rows[found]] != OVER]
+    return found, rows[found]
+
+
+def are_held(stores: Iterable[RowStore], keys: Raw) -> NDArray[np.bool_]:
+    """Checks which of these flows any of the stores has."""
+    held = np.zeros(len(keys), np.bool_)
+    for store in stores:
+        if store.key_bytes == keys.dtype.itemsize:
+            held[held_rows(store, keys)[0]] = True
+    return held
+
+
+def later(times_ms: Raw, by_ms: int) -> U64:
+    """Adds milliseconds to times, up to the greatest number. As a deadline, that means none."""
+    times: U64 = times_ms.astype(np.uint64)
+    times += np.minimum(np.uint64(by_ms), np.uint64(U64_MAX) - times)
+    return times
 
 
 def by_width(values: dict[bytes, _V]) -> dict[int, dict[bytes, _V]]:

@@ -23,24 +23,28 @@ from rocinante.flows.batch import split
 from rocinante.native.plain.layout import FIXED_KINDS
 from rocinante.state import bounds
 from rocinante.state.bodies import WIDTHS, Rows, read_delete, read_delete_where, read_expire, read_put
+from rocinante.state.duplicates import Duplicates
 from rocinante.state.events import FlowChange, FlowChanges, PackedKeys
 from rocinante.state.flow_rows import (
     FlowEntry,
     FlowRows,
     FlowTable,
     ReadBatch,
+    are_held,
     by_width,
     candidates,
     is_search,
     keys_in,
+    later,
     matching,
     meant,
     read_batch,
 )
 from rocinante.state.frozen import OVER, Raw
-from rocinante.state.links import LinkPlace, Links
+from rocinante.state.links import Links, is_copy
 from rocinante.state.regions import I64, NO_ENTRY, U64, Entry
 from rocinante.state.rows import RowStore
+from rocinante.state.rules import FIRST
 from rocinante.state.traces import Traces
 
 _CURSOR: Final = struct.Struct(">BBQ")
@@ -56,6 +60,9 @@ class FlowTables:
         self.tables: dict[str, FlowTable] = {}
         self.links = Links()
         self.traces = Traces()
+        self.rules = FIRST
+        self.duplicates: Duplicates | None = None
+        """Set on nodes, which need it for their quotas."""
         self.dropped: list[RowStore] = []
         """Emptied stores, whose memory is not given back yet (`StateMachine.release_memory`)."""
 
@@ -84,6 +91,10 @@ class FlowTables:
         """The number of flows that are known to have ended elsewhere (OVER). `count` includes them."""
         return sum([store.over for store in self.stores()])
 
+    def count_distinct(self) -> int:
+        """The number of flows that count against `flows.max`: each once, however many origins have a record of it."""
+        return self.count() - self.count_over() - (self.duplicates.count if self.duplicates else 0)
+
     def size_bytes(self) -> int:
         """The size of all flows, as docs/internals/flow-format.md counts it."""
         return sum([store.live_bytes for store in self.stores()])
@@ -97,8 +108,8 @@ class FlowTables:
 
     # --- commands
 
-    def put(self, body: bytes | memoryview) -> tuple[int, FlowChanges]:
-        """Writes a batch. Returns (records, change). Raises InvalidArgument, ResourceExhausted (too many origins or
+    def checked(self, body: bytes | memoryview) -> tuple[str, ReadBatch]:
+        """Decodes the body of a FLOW_PUT for `write`. Raises InvalidArgument, ResourceExhausted (too many origins or
         flows), FailedPrecondition (a linked origin)."""
         origin, written = read_put(body)
         if not origin:
@@ -109,7 +120,7 @@ class FlowTables:
             raise InvalidArgument("batch", str(error)) from error
         self.check_own(origin)
         self.check_room(origin, [batch])
-        return batch.info.count, self.write(origin, batch)
+        return origin, batch
 
     def check_own(self, origin: str) -> None:
         """Raises FailedPrecondition for a linked origin: only its own datacenter may write its flows."""
@@ -133,6 +144,9 @@ class FlowTables:
         table = self.tables.get(origin)
         if table is None:
             table = self.add(origin)
+        if self.duplicates is not None and len(self.tables) > 1:
+            for keys in keys_in(batch):
+                self.duplicates.add(keys, self.store(origin, keys.dtype.itemsize), self.stores())
         written, info, packed, pairs = batch
         if pairs is not None:
             table.put_variable(pairs)
@@ -179,30 +193,31 @@ class FlowTables:
     def delete_where(self, body: bytes) -> tuple[int, list[FlowChanges]]:
         """Deletes the flows in the body's rows that match its filter. Returns (records deleted, changes).
 
-        A linked origin must be paused. Only its copy here is dropped then, and the flows do not end.
+        If a linked origin is paused, only its copy here is dropped, and the flows do not end. Otherwise they end in all
+        datacenters, which needs rules 5.
         """
         rows, asked = read_delete_where(body)
         imported = self.links.imports.get(rows.origin)
-        if imported is not None and not imported.paused:
+        if imported is not None and not imported.paused and not self.rules.causal_links:
             self.check_own(rows.origin)
         store, changes = self.store(rows.origin, rows.key_bytes), list[FlowChanges]()
         if store is None:
             return 0, changes
+        if imported is not None and not imported.paused:
+            ended = matching(store, rows.first, rows.stop, asked, 0)
+            self.end_older("", store.keys[ended], later(store.updated_ms(ended), 1), changes)
+            return len(ended), changes
         over = store.ended_over(rows.first, rows.stop)  # OVER rows are needed only as long as the link exists
         wanted = np.concatenate((matching(store, rows.first, rows.stop, asked, 0), over))
         end = self._end if imported is None else self.drop
         deleted = end(rows.origin, store, wanted, FlowChange.DELETE, changes)
         if imported is not None and deleted:  # a resumed link takes the whole table again
-            self.links.set(rows.origin, imported._replace(place=LinkPlace()))
+            self.links.set(rows.origin, imported.discarded())
         return deleted, changes
 
-    def count_new(self, origin: str, batch: bytes) -> int:
-        """The number of flows that a valid batch would add. A key that occurs twice in it may count twice."""
-        new = 0
-        for keys in keys_in(read_batch(batch)):
-            store = self.store(origin, keys.dtype.itemsize)
-            new += len(keys) if store is None else int(np.count_nonzero(store.find(keys) < 0))
-        return new
+    def count_new(self, batch: bytes) -> int:
+        """The number of flows in a valid batch that no origin has. A key that occurs twice in it may count twice."""
+        return sum(int(np.count_nonzero(~are_held(self.stores(), keys))) for keys in keys_in(read_batch(batch)))
 
     def of(self, origin: str) -> list[FlowTable]:
         """All tables, sorted by origin, or only that of `origin`."""
@@ -241,20 +256,27 @@ class FlowTables:
             if table.origin in self.links.imports:
                 self.end_over(table.origin, store, rows, updated_ms[there[numbers]], changes)
             else:
-                self.drop(table.origin, store, rows, FlowChange.DELETE, changes)
+                self.drop(table.origin, store, rows, FlowChange.DELETE, changes, updated_ms[there[numbers]])
 
     def end_over(self, origin: str, store: RowStore, rows: I64, updated_ms: U64, changes: list[FlowChanges]) -> None:
         """Marks these rows, each given once, as OVER, so that they are not found any more."""
         is_found = store.states[rows] != OVER
         if (there := rows[is_found]).size:
-            self._trace(origin, store, there)
-            gone = _gone(FlowChange.DELETE, origin, store, there, timed=True)
+            self._release(store, there)
+            self._trace(origin, store, there, updated_ms[is_found] if self.rules.causal_links else None)
+            gone = _gone(FlowChange.DELETE, origin, store, there, store.updated_ms(there))
             changes.append(gone._replace(over=updated_ms[is_found].astype(">u8").tobytes()))
         store.end_over(rows, updated_ms)
 
-    def _trace(self, origin: str, store: RowStore, rows: I64) -> None:
-        if self.entry.change is not None:
-            self.traces.add(origin, store, rows, self.entry)
+    def _trace(self, origin: str, store: RowStore, rows: I64, ended_ms: U64 | None = None) -> None:
+        if self.entry.change is not None and not (self.rules.causal_links and is_copy(origin)):
+            self.traces.add(origin, store, rows, self.entry, ended_ms)
+
+    def _release(self, store: RowStore, rows: I64) -> I64:
+        """Updates the count of duplicates before these flows are removed. Returns those that another origin has."""
+        if self.duplicates is None or len(self.tables) == 1:
+            return rows[:0]
+        return self.duplicates.remove(store, rows, self.stores())
 
     def mark(self, origin: str) -> None:
         """Marks all rows of an origin (`RowStore.mark`)."""
@@ -269,18 +291,31 @@ class FlowTables:
         for store in self.stores(origin):
             store.marks = None
 
-    def drop(self, origin: str, store: RowStore, rows: I64, kind: FlowChange, changes: list[FlowChanges]) -> int:
+    def drop(
+        self,
+        origin: str,
+        store: RowStore,
+        rows: I64,
+        kind: FlowChange,
+        changes: list[FlowChanges],
+        ended_ms: U64 | None = None,
+    ) -> int:
         """Deletes these rows, each given once. Returns the number of flows in them. The last one of `changes` has their
-        keys."""
+        keys. `ended_ms` has the timestamp of each deletion, which counts from rules 5 on."""
         if not rows.size:
             return 0
-        there = rows[store.states[rows] != OVER] if store.over else rows
+        is_found = store.states[rows] != OVER if store.over else slice(None)
+        there = rows[is_found]
         if there.size:
+            ended_ms = ended_ms[is_found] if ended_ms is not None and self.rules.causal_links else None
+            shared = self._release(store, there)
             if kind is FlowChange.DELETE:
-                self._trace(origin, store, there)
-            changes.append(
-                _gone(kind, origin, store, there, timed=kind is not FlowChange.EXPIRE or bool(self.links.imports))
-            )
+                self._trace(origin, store, there, ended_ms)
+            elif shared.size and self.rules.causal_links:
+                self._trace(origin, store, shared)  # a datacenter that is behind still has the expired records
+            is_timed = kind is not FlowChange.EXPIRE or bool(self.links.imports)
+            times = store.updated_ms(there) if is_timed and ended_ms is None else ended_ms
+            changes.append(_gone(kind, origin, store, there, times))
         store.delete(rows)
         if not store.live:
             self.dropped.append(self.tables[origin].stores.pop(store.key_bytes))
@@ -408,9 +443,9 @@ class FlowTables:
         return cursor if self.resume(cursor, only, 1, without) is not None else b""
 
 
-def _gone(kind: FlowChange, origin: str, store: RowStore, rows: I64, *, timed: bool) -> FlowChanges:
+def _gone(kind: FlowChange, origin: str, store: RowStore, rows: I64, times: Raw | None) -> FlowChanges:
     keys = PackedKeys(store.keys[rows].tobytes(), store.key_bytes)
-    return FlowChanges(kind, origin, keys=keys, updated=store.updated_ms(rows).tobytes() if timed else b"")
+    return FlowChanges(kind, origin, keys=keys, updated=b"" if times is None else times.astype(">u8").tobytes())
 
 
 def place_behind(rows: Rows) -> bytes:

@@ -10,25 +10,29 @@ import numpy as np
 
 from rocinante import limits
 from rocinante.errors import InvalidArgument, ResourceExhausted
-from rocinante.flows import FlowError, times_ms
-from rocinante.flows.batch import fixed_batch, values_of, variable_batches
+from rocinante.flows import FlowError, times_ms, unpacked
+from rocinante.flows.batch import fixed_batch, parts_of, values_of, variable_batch, variable_batches
 from rocinante.flows.record import U64_MAX
 from rocinante.state import bounds
 from rocinante.state.bodies import WIDTHS, read_last_rows
 from rocinante.state.events import FlowChange, FlowChanges, KvChanges
-from rocinante.state.flow_rows import ReadBatch, keys_in, read_batch
+from rocinante.state.flow_order import end_late_records
+from rocinante.state.flow_rows import ReadBatch, are_held, keys_in, later, read_batch
 from rocinante.state.flows import FlowTables
 from rocinante.state.frozen import OUTSIDE, OVER, Raw
+from rocinante.state.history import EpochPosition
 from rocinante.state.linked_keys.writes import Frame, read_frame
 from rocinante.state.links import (
     KEYS_KIND,
     OVER_KIND,
     STICKS_KIND,
     UPDATED_BYTES,
+    ImportCommand,
     Imported,
     ImportFlags,
     LinkPlace,
     LinkSet,
+    is_copy,
     read_changes,
     read_import,
     read_link_set,
@@ -71,7 +75,7 @@ class Taken(NamedTuple):
 
 def take_import(state: State, body: memoryview) -> Taken:
     """Applies changes of a linked origin. Raises InvalidArgument, ResourceExhausted."""
-    asked = read_import(body)
+    asked = read_import(body, causal_links=state.rules.causal_links)
     tables, links, origin = state.tables, state.tables.links, asked.origin
     before = links.imports.get(origin, Imported())
     # A whole table that was requested before the linked prefixes changed last would lack keys.
@@ -94,19 +98,14 @@ def take_import(state: State, body: memoryview) -> Taken:
     if asked.flags & ImportFlags.BEGIN:
         tables.mark(origin)
     changes: list[FlowChanges] = []
-    for change in wanted:
-        if isinstance(change, _Gone):
-            _delete(tables, origin, change, changes)
-        elif isinstance(change, ReadBatch):
-            _write(tables, origin, change, changes)
-    frames = [change for change in wanted if isinstance(change, Frame)]
-    refused_keys, keys = state.keys.take(frames, state.store, state.rules, max(state.now_ms, state.keys.now_ms))
+    records, skipped = _change_flows(tables, asked, wanted, changes)
+    refused_keys, keys = _change_keys(state, asked, [change for change in wanted if isinstance(change, Frame)])
     source_ms, here_ms = asked.source_ms, asked.here_ms
     if before.place.incarnation == asked.following.incarnation and before.source_ms > source_ms:
         # Parts of a table may overtake each other, and a source that restarted may be behind. Its time does not go
         # back, but the source counts as heard.
         source_ms, here_ms = before.source_ms, max(here_ms, before.here_ms)
-    after = Imported(
+    after = before._replace(
         source=asked.source,
         place=asked.following,
         source_ms=source_ms,
@@ -114,8 +113,66 @@ def take_import(state: State, body: memoryview) -> Taken:
         sweeping=bool(asked.flags & ImportFlags.WHOLE) or (before.sweeping and not asked.flags & ImportFlags.BEGIN),
         refused=before.refused + refused + refused_sticks + refused_keys,
     )
-    links.set(origin, after)
-    return Taken(True, sum(batch.info.count for batch in batches), changes, keys, sticks)
+    links.set(origin, _with_source_state(after, asked, skipped) if state.rules.causal_links else after)
+    return Taken(True, records, changes, keys, sticks)
+
+
+def _change_flows(
+    tables: FlowTables, asked: ImportCommand, wanted: Sequence[_Change], changes: list[FlowChanges]
+) -> tuple[int, int]:
+    """Applies the writes and deletions of flows. Returns the numbers of written and of skipped records."""
+    written = skipped = 0
+    for change in wanted:
+        if isinstance(change, _Gone):
+            _delete(tables, asked.origin, change, changes)
+        elif isinstance(change, ReadBatch):
+            is_full = 0 < asked.source_state.flows_max <= tables.count_distinct()
+            batch = _without_new_flows(tables, asked.origin, change) if is_full else change
+            if batch is not None:
+                _write(tables, asked.origin, batch, changes)
+                written += batch.info.count
+            skipped += change.info.count - (0 if batch is None else batch.info.count)
+    return written, skipped
+
+
+def _change_keys(state: State, asked: ImportCommand, frames: Sequence[Frame]) -> tuple[int, list[KvChanges]]:
+    if not (state.rules.causal_links and is_copy(asked.origin)):
+        return state.keys.take(frames, state.store, state.rules, max(state.now_ms, state.keys.now_ms))
+    links = state.tables.links
+    fork = links.history.fork(links.imports.get(asked.origin, Imported()).copy)
+    return 0, [] if fork is None else state.keys.recover(frames, state.rules, fork.writer, fork.key_writes)
+
+
+def _with_source_state(imported: Imported, asked: ImportCommand, skipped: int) -> Imported:
+    """Adds the position of the copy, the clock skew and the skipped flows to the state of a link."""
+    epoch, skew_ms, _, copy = asked.source_state
+    epochs, position = imported.epochs, imported.position
+    skipped += 0 if asked.flags & ImportFlags.BEGIN else imported.skipped
+    incomplete = skipped > 0 or (imported.incomplete and not asked.flags & ImportFlags.WHOLE)
+    if is_copy(asked.origin):
+        *earlier, position = copy.history or (position,)
+        epochs, incomplete = (tuple(earlier), copy.incomplete) if copy.history else (epochs, imported.incomplete)
+    elif not asked.following.part:
+        position = EpochPosition(epoch or asked.following.incarnation, asked.following.index)
+        epochs = copy.history if copy.history or asked.flags & ImportFlags.WHOLE else epochs
+    return imported._replace(epochs=epochs, position=position, skew_ms=skew_ms, skipped=skipped, incomplete=incomplete)
+
+
+def _without_new_flows(tables: FlowTables, origin: str, batch: ReadBatch) -> ReadBatch | None:
+    """Returns the records of a batch that need no capacity; None if there are none."""
+
+    def are_known(keys: Raw) -> Raw:
+        store = tables.store(origin, keys.dtype.itemsize)
+        known = are_held(tables.stores(), keys)
+        return known if store is None else known | (store.find(keys) >= 0)
+
+    if batch.pairs is not None:
+        known = {key for keys in keys_in(batch) for key in keys[are_known(keys)].tolist()}
+        pairs = [pair for pair in batch.pairs if pair[0] in known]
+        return read_batch(variable_batch(pairs)) if pairs else None
+    keys, slots = parts_of(unpacked(batch.written), batch.info.kind)
+    is_known = are_known(keys)
+    return read_batch(fixed_batch(keys[is_known], slots[is_known])) if is_known.any() else None
 
 
 def sweep(tables: FlowTables, body: bytes | memoryview) -> tuple[int, list[FlowChanges]]:
@@ -154,6 +211,10 @@ def set_link(tables: FlowTables, body: memoryview) -> int:
             after = before._replace(paused=False)
         case LinkSet.RESYNC if before is not None:
             after = before._replace(place=LinkPlace())
+        case LinkSet.DISCARD if not tables.rules.causal_links:
+            raise InvalidArgument("action", "is none")
+        case LinkSet.DISCARD if before is not None:
+            after = before.discarded()
         case LinkSet.FORGET:
             tables.forget_marks(origin)
             after = None
@@ -178,16 +239,14 @@ def take(tables: FlowTables, body: bytes | memoryview) -> tuple[int, list[FlowCh
         return 0, changes
     updated_ms: U64 = store.updated_ms(there).astype(np.uint64)
     wanted = there[~_is_as_new(tables, own, store.keys[there], updated_ms)]
-    batches: list[ReadBatch] = []
-    for at in range(0, len(wanted), _TAKEN_RECORDS):
-        batches += map(read_batch, _taken(store, wanted[at : at + _TAKEN_RECORDS], later_ms))
+    batches = rewritten(store, wanted, 1, later_ms)
     tables.check_room(own, batches)
     changes += [tables.write(own, batch) for batch in batches]
     if rows.origin in tables.links.imports:
-        tables.end_over(rows.origin, store, there, _later(updated_ms, 1), changes)
+        tables.end_over(rows.origin, store, there, later(updated_ms, 1), changes)
     else:
         tables.drop(rows.origin, store, there, FlowChange.DELETE, changes)
-    return len(wanted), changes
+    return len(wanted), [change._replace(is_recovered=is_copy(rows.origin)) for change in changes]
 
 
 def _check_links(tables: FlowTables, origin: str) -> None:
@@ -236,7 +295,9 @@ def _delete(tables: FlowTables, origin: str, gone: _Gone, changes: list[FlowChan
     store = tables.store(origin, gone.keys.dtype.itemsize)
     if store is not None and not gone.is_over:
         rows = store.find(gone.keys)
-        tables.drop(origin, store, np.unique(rows[rows >= 0]), FlowChange.DELETE, changes)
+        found = np.flatnonzero(rows >= 0)
+        rows, first = np.unique(rows[found], return_index=True)
+        tables.drop(origin, store, rows, FlowChange.DELETE, changes, gone.updated_ms[found[first]])
     tables.end_older(origin, gone.keys, gone.updated_ms, changes)
 
 
@@ -256,6 +317,8 @@ def _write(tables: FlowTables, origin: str, batch: ReadBatch, changes: list[Flow
         older = np.flatnonzero(written.updated_ms(rows) < updated_ms)
         if older.size:
             tables.end_over(origin, written, rows[older], updated_ms[older], changes)
+    if tables.rules.causal_links:
+        end_late_records(tables, origin, batch, changes)
 
 
 # --- takeover
@@ -272,31 +335,29 @@ def _is_as_new(tables: FlowTables, own: str, keys: Raw, updated_ms: U64) -> Raw:
     return found
 
 
-def _taken(store: RowStore, rows: I64, later_ms: int) -> list[bytes]:
-    """Encodes these flows as batches for this cluster's own origin. Each record gets a time one millisecond later than
-    its original. Its deadline moves by `later_ms`, the difference between this cluster's time and that of the
-    origin."""
+def rewritten(store: RowStore, rows: I64, newer_ms: int, later_ms: int) -> list[ReadBatch]:
+    """Encodes these flows as batches for this cluster's own origin. Timestamps move by `newer_ms`. Deadlines move by
+    `later_ms`, the difference between this cluster's time and that of the origin."""
+    parts = (rows[at : at + _TAKEN_RECORDS] for at in range(0, len(rows), _TAKEN_RECORDS))
+    return [read_batch(batch) for part in parts for batch in _encoded(store, part, newer_ms, later_ms)]
+
+
+def _encoded(store: RowStore, rows: I64, newer_ms: int, later_ms: int) -> list[bytes]:
     outside = store.states[rows] == OUTSIDE
     made: list[bytes] = []
     fixed = rows[~outside]
     if fixed.size:
         slots = store.slots[fixed]
         value = values_of(slots)
-        value["updated_ms"] = _later(value["updated_ms"].astype(np.uint64), 1)
+        value["updated_ms"] = later(value["updated_ms"], newer_ms)
         ends = value["deadline_ms"] != 0
-        value["deadline_ms"][ends] = _later(value["deadline_ms"][ends].astype(np.uint64), later_ms)
+        value["deadline_ms"][ends] = later(value["deadline_ms"][ends], later_ms)
         made.append(fixed_batch(store.keys[fixed], slots))
     pairs: list[tuple[bytes, bytes]] = []
     for row in rows[outside].tolist():
         content = store.outside[row]
         deadline_ms, updated_ms = times_ms(content)
         ends_ms = min(deadline_ms + later_ms, U64_MAX) if deadline_ms else 0
-        times = ends_ms.to_bytes(8) + min(updated_ms + 1, U64_MAX).to_bytes(8)
+        times = ends_ms.to_bytes(8) + min(updated_ms + newer_ms, U64_MAX).to_bytes(8)
         pairs.append((store.keys[row].tobytes(), times + content[16:]))
     return made + variable_batches(pairs)
-
-
-def _later(times_ms: U64, by_ms: int) -> U64:
-    """Adds milliseconds to times, up to the greatest number. As a deadline, that means none."""
-    later: U64 = times_ms + np.minimum(np.uint64(by_ms), np.uint64(U64_MAX) - times_ms)
-    return later

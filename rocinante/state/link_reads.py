@@ -24,11 +24,12 @@ from rocinante.flows.batch import HEADER, SLOT_BYTES, BatchKind, fixed_batch, sp
 from rocinante.flows.packing import is_packed
 from rocinante.native.plain.layout import FIXED_KINDS, PACKED_KINDS
 from rocinante.state.applier import State
-from rocinante.state.bodies import WIDTHS
+from rocinante.state.bodies import WIDTHS, Rows
 from rocinante.state.events import FlowChange, FlowChanges, PackedKeys
 from rocinante.state.flow_reads import DuePage
 from rocinante.state.flows import FlowTables
 from rocinante.state.frozen import OUTSIDE, OVER, Raw
+from rocinante.state.history import Copy
 from rocinante.state.linked_keys.export import KeyPiece, KeyTable, Seen, seen_frames
 from rocinante.state.linked_keys.keys import Conflict
 from rocinante.state.links import (
@@ -97,6 +98,18 @@ class LinkReads:
         taken over."""
         with self.lock:
             return self._state.index, self.imports.get(origin, Imported()).place
+
+    def copy_of_origin(self, origin: str) -> Copy:
+        """Describes this cluster's copy of an origin. A copy that came through a hub has no position in its log."""
+        imported = self.imports.get(origin)
+        return imported.copy if imported is not None and imported.source == origin else Copy()
+
+    def covers(self, copy: Copy) -> bool:
+        """Checks whether this cluster's own flows have every change that another datacenter's copy has."""
+        with self.lock:
+            links, index = self._state.tables.links, self._state.index
+            positions = (*copy.history[-1:], *copy.recovered_as[-1:])
+            return not positions or any(links.history.covers(each, links.incarnation, index) for each in positions)
 
     # --- linked keys
 
@@ -231,6 +244,31 @@ class LinkReads:
         puts = (FlowChanges(FlowChange.PUT, origin, packed(batch)) for batch in batches)
         return ExportPiece(index, now_ms, *encode_changes(puts), cursor or behind)
 
+    def new_flows_piece(self, origin: str, cursor: bytes, since: int) -> ExportPiece:
+        """Returns the own flows in the next rows that were written after a log index (0: at any time). Flows from a
+        backup or a copy are left out, and so are deletions."""
+        with self.lock:
+            tables, index = self._state.tables, self._state.index
+            place = tables.resume(cursor, origin, limits.FLOW_BATCH_ROWS)
+            if place is None:
+                return ExportPiece(index, self._state.now_ms, b"", 0, b"")
+            store = tables.tables[origin].stores[place.key_bytes]
+            rows = store.held(place.first, place.stop)
+            rows = rows[~store.are_marked(rows)]
+            if since:
+                rows = rows[changed_since(store.changed[rows], since, index)]
+            rows, stop = _bounded(store, rows, place.stop)
+            batches, cursor = store.batches(rows), tables.after(place._replace(stop=stop), origin)
+        puts = (FlowChanges(FlowChange.PUT, origin, packed(batch)) for batch in batches)
+        return ExportPiece(index, self._state.now_ms, *encode_changes(puts), cursor)
+
+    def flows_ranges(self, origin: str) -> list[Rows]:
+        """Divides all rows of an origin into ranges that one command can handle."""
+        with self.lock:
+            sizes = [(store.key_bytes, store.used) for store in self._state.tables.stores(origin)]
+        step = limits.EXPIRE_ROWS
+        return [Rows(origin, width, first, first + step) for width, used in sizes for first in range(0, used, step)]
+
     def stick_piece(self, place: tuple[bytes, str, int] | None, now_ms: int, since: int = 0) -> StickPiece:
         """The next part of all stick tables, as changes. With `since`, it has only entries that changed after that log
         index."""
@@ -243,7 +281,7 @@ class LinkReads:
         told, since = list[StickChange](), list[StickChange]()
         late: dict[tuple[bytes, str], list[StickChange]] = {}
         for change in changes:
-            if is_late(change, now_ms):
+            if is_late(change, now_ms + self.links.ahead_ms):
                 late.setdefault((change.definition, change.source), []).append(change)
             else:
                 told.append(change)

@@ -9,7 +9,8 @@ It also has the bodies of the LINK_* commands. Big endian.
         4 KEYS  writes of linked keys (linked_keys/writes.py)
         5 STICKS  writes into a stick table (sticks/travel.py)
     LINK_IMPORT: u8 length | origin | u8 length | source | expected place | following place | u64 source_ms
-                 | u64 here_ms | u8 flags | changes  place: u64 incarnation | u64 index | u32 part
+                 | u64 here_ms | u8 flags | [source state] | changes  place: u64 incarnation | u64 index | u32 part
+        source state, from rules 5 on, if flags has 4: u64 epoch | i64 skew_ms | u32 flows_max | u8 incomplete | history
 
 The command that has the data also moves the link's place, and only if the link is at the place that the command
 expects. So a repeated command, or one from a deposed leader, changes nothing.
@@ -30,6 +31,7 @@ from rocinante.flows.batch import HEADER
 from rocinante.flows.packing import columns_of
 from rocinante.state.bodies import Rows, read_origin, read_rows, write_origin, write_rows, write_text
 from rocinante.state.events import FlowChange, FlowChanges
+from rocinante.state.history import Copy, EpochPosition, History, encode_positions, read_positions
 from rocinante.state.linked_keys.writes import STAMP_MS_MAX, Frame, encode_frame, read_frame
 from rocinante.state.sticks.bodies import StickChange
 from rocinante.state.sticks.travel import encode_change
@@ -37,6 +39,10 @@ from rocinante.state.sticks.travel import encode_change
 _FRAME: Final = struct.Struct(">BI")
 _IMPORT: Final = struct.Struct(">QQIQQIQQB")
 _NUMBER: Final = struct.Struct(">Q")
+_SOURCE_STATE: Final = struct.Struct(">QqI?")
+_HAS_SOURCE_STATE: Final = 4
+SKEW_MS_MAX: Final = 3_600_000
+"""A clock that is further ahead than this is broken, and timestamps do not follow it."""
 UPDATED_BYTES: Final = 8
 OVER_KIND: Final = 3
 """The kind of an OVER change. PUT and DELETE changes have the numbers of FlowChange."""
@@ -89,6 +95,36 @@ class Imported(NamedTuple):
     """The whole table was transferred. Rows that are still marked are to be deleted."""
     refused: int = 0
     """The number of invalid changes."""
+    epochs: tuple[EpochPosition, ...] = ()
+    """The source's history before `position`. This field and the following ones are set from rules 5 on."""
+    position: EpochPosition = EpochPosition()
+    """The last position that the copy has reached. Unlike `place`, it stays while a whole table is transferred."""
+    skew_ms: int = 0
+    """How far the origin's clock is ahead of this cluster's."""
+    skipped: int = 0
+    """The new flows that were skipped because the table was full, since the last whole table began."""
+    incomplete: bool = False
+    """Whether flows were skipped, and no whole table has arrived since."""
+
+    @property
+    def copy(self) -> Copy:
+        return Copy((*self.epochs, self.position) if self.position.epoch else (), self.incomplete)
+
+    def discarded(self) -> Imported:
+        """Returns the state of the link after its copy was dropped."""
+        return self._replace(place=LinkPlace(), epochs=(), position=EpochPosition())
+
+
+class SourceState(NamedTuple):
+    """The part of a LINK_IMPORT that exists from rules 5 on."""
+
+    epoch: int = 0
+    """The epoch of the following place; 0: the source has no epochs."""
+    skew_ms: int = 0
+    flows_max: int = 0
+    """New flows are skipped while the cluster has this many; 0: never."""
+    copy: Copy = Copy()
+    """The source's earlier epochs, if they have changed. For a recovery: the copy that is imported."""
 
 
 class ImportFlags(IntFlag):
@@ -100,7 +136,7 @@ class ImportFlags(IntFlag):
 
 
 class LinkSet(IntEnum):
-    """The actions of LINK_SET. Their names are those of `ports.LinkAction`."""
+    """The actions of LINK_SET."""
 
     PAUSE = 1
     RESUME = 2
@@ -108,6 +144,8 @@ class LinkSet(IntEnum):
     """Resets the place to (0, 0, 0), so that the whole table is transferred again."""
     FORGET = 4
     """Removes the link. The flows stay, and anybody may write them."""
+    DISCARD = 5
+    """From rules 5 on: RESYNC for a copy that is being dropped, so that its origin does not recover from it."""
 
 
 class ExportPiece(NamedTuple):
@@ -133,6 +171,7 @@ class ImportCommand(NamedTuple):
     here_ms: int
     flags: ImportFlags
     changes: memoryview
+    source_state: SourceState = SourceState()
 
 
 def copy_of(own: str, source: str = "") -> str:
@@ -141,14 +180,20 @@ def copy_of(own: str, source: str = "") -> str:
     return f"{own}@{source}"
 
 
+def is_copy(origin: str) -> bool:
+    """Checks whether an origin is a temporary one of `copy_of`."""
+    return "@" in origin
+
+
 class Links:
     """The replicated state of all links. Each change replaces `imports` by another mapping, so that it may be read
     without a lock."""
 
-    __slots__ = ("began_ms", "changed", "hold_ms", "imports", "incarnation", "keys_changed", "sticks_changed")
-
     def __init__(self) -> None:
         self.incarnation = 0
+        self.history = History()
+        self.ahead_ms = 0
+        """How far the fastest clock of a linked datacenter is ahead of this cluster's. Timestamps follow that clock."""
         self.imports: Mapping[str, Imported] = {}
         self.hold_ms = 0
         """How long the time of a source stands still after it falls silent. Each node has its own setting, which is not
@@ -170,6 +215,12 @@ class Links:
         if imported is not None:
             others[origin] = imported
         self.imports = others
+        self.ahead_ms = max([0, *(other.skew_ms for other in others.values() if other.skew_ms <= SKEW_MS_MAX)])
+
+    @property
+    def tracks_changes(self) -> bool:
+        """Whether rows record when they changed, and deletions leave traces."""
+        return bool(self.incarnation or self.history.current or self.history.past)
 
     def now_ms(self, origin: str, now_ms: int) -> int:
         """The time by which the flows of an origin expire. `now_ms` is this cluster's time. For a linked origin, it is
@@ -276,9 +327,13 @@ def encode_import(
     here_ms: int,
     flags: ImportFlags,
     changes: bytes,
+    source_state: SourceState | None = None,
 ) -> bytes:
     """The body of a LINK_IMPORT. The command's result is 1, or 0 if the link was not at the expected place."""
-    fixed = _IMPORT.pack(*expected, *following, source_ms, here_ms, flags)
+    fixed = _IMPORT.pack(*expected, *following, source_ms, here_ms, flags | _HAS_SOURCE_STATE * bool(source_state))
+    if source_state is not None:
+        *numbers, copy = source_state
+        fixed += _SOURCE_STATE.pack(*numbers, copy.incomplete) + encode_positions(copy.history)
     return b"".join((write_origin(origin), write_origin(source), fixed, changes))
 
 
@@ -319,7 +374,7 @@ def encode_take(rows: Rows, own: str, later_ms: int = 0) -> bytes:
 # --- decoding; each function raises InvalidArgument
 
 
-def read_import(body: memoryview) -> ImportCommand:
+def read_import(body: memoryview, *, causal_links: bool = True) -> ImportCommand:
     origin, at = read_origin(body, 0)
     source, at = read_origin(body, at)
     if not origin or not source:
@@ -328,12 +383,20 @@ def read_import(body: memoryview) -> ImportCommand:
         raise InvalidArgument("place", "is cut off")
     numbers = _IMPORT.unpack_from(body, at)
     expected, following, (source_ms, here_ms, flags) = LinkPlace(*numbers[:3]), LinkPlace(*numbers[3:6]), numbers[6:]
+    at, source_state = at + _IMPORT.size, SourceState()
+    if causal_links and flags & _HAS_SOURCE_STATE:
+        history, end = read_positions(body, at + _SOURCE_STATE.size)
+        epoch, skew_ms, flows_max, incomplete = _SOURCE_STATE.unpack_from(body, at)
+        source_state = SourceState(epoch, skew_ms, flows_max, Copy(history, incomplete))
+        at, flags = end, flags - _HAS_SOURCE_STATE
     if flags > ImportFlags.BEGIN | ImportFlags.WHOLE:
         raise InvalidArgument("flags", f"{flags} are not known")
-    changes = body[at + _IMPORT.size :]
+    changes = body[at:]
     if following == expected and (changes or flags) and flags != ImportFlags.BEGIN | ImportFlags.WHOLE:
         raise InvalidArgument("following", "is the place that is expected: it would be applied twice")
-    return ImportCommand(origin, source, expected, following, source_ms, here_ms, ImportFlags(flags), changes)
+    return ImportCommand(
+        origin, source, expected, following, source_ms, here_ms, ImportFlags(flags), changes, source_state
+    )
 
 
 def read_changes(changes: memoryview) -> Iterable[tuple[int, memoryview | None]]:

@@ -22,6 +22,7 @@ from rocinante.state.accounts import Accounts
 from rocinante.state.applier import Applier, State
 from rocinante.state.command import Applied
 from rocinante.state.events import KvChanges
+from rocinante.state.flow_digest import FlowDigest
 from rocinante.state.flow_reads import FlowReads, Position
 from rocinante.state.kv import errors
 from rocinante.state.kv.check import check_range, check_txn, txn_is_readonly
@@ -355,17 +356,27 @@ class StateMachine(FlowReads, LeaseReads, LinkReads, StickReads):
             self._frozen.add(frozen)
             return frozen
 
+    def flows_digest(self, origin: str, after_ms: int) -> FlowDigest:
+        """Freezes the flows of an origin for a digest, after the present entry is applied. The caller closes it."""
+        with self._between, self.lock:
+            return FlowDigest(self._state.tables.stores(origin), self._state.index, after_ms, self.lock)
+
     def skip(self, entries: int, revisions: int) -> Position:
         """Leaves out log indexes and revisions. It is used when another cluster begins with this state, after the
         cluster that it came from has gone on: so no number is used for two things. A client that watches from one of
         the old numbers is told that its events are gone, and begins with the present state. For linked datacenters it
-        is a new cluster, so its incarnation is cleared."""
+        is a new cluster, so its incarnation is cleared, and a more advanced copy may replace its flows."""
         with self.lock:
             state = self._state
             state.store.skip(revisions)
             state.keys.leave()
+            links = state.tables.links
+            if links.tracks_changes:
+                links.history = links.history.restored(links.incarnation, state.index)
+                for origin in state.tables.tables.keys() - links.imports.keys():
+                    state.tables.mark(origin)
             state.index += entries
-            state.tables.links.incarnation = 0
+            links.incarnation = 0
             state.forget_changes()
             self._position = Position(state.index, state.term)
             return self._position

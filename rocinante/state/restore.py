@@ -17,8 +17,10 @@ from rocinante.state.accounts import read_head, read_items
 from rocinante.state.applier import State
 from rocinante.state.bodies import WIDTHS, read_origin, read_text
 from rocinante.state.command import decode_outcome
+from rocinante.state.duplicates import Duplicates
 from rocinante.state.flow_rows import ROWS_MAX, FlowTable
 from rocinante.state.frozen import OUTSIDE, OVER, Piece
+from rocinante.state.history import EpochPosition, read_history, read_positions
 from rocinante.state.kv.index import Counts
 from rocinante.state.kv.keys import IN_MEMORY, Keys, KeySource, Recoverable
 from rocinante.state.kv.versions import Version
@@ -171,6 +173,7 @@ class _Builder:
             self._state.leases.load(keys.leased)
         except ValueError as error:
             raise SnapshotError(f"snapshot: {error}") from error
+        self._state.tables.duplicates = Duplicates(self._state.tables.stores())
         self._state.keys.writer = self._state.tables.links.incarnation
         self._state.tables.links.keys_changed = self._state.index
         if self._state.tables.links.incarnation and not self._has_changes:
@@ -200,9 +203,22 @@ class _Builder:
             paused, sweeping = bool(flags & 1), bool(flags & 2)
             links.set(origin, Imported(source, LinkPlace(*place), source_ms, here_ms, paused, sweeping, refused))
 
+    def take_history(self, payload: bytes) -> None:
+        self._state.tables.links.history = read_history(payload)
+
+    def take_copy(self, payload: bytes) -> None:
+        links = self._state.tables.links
+        origin, at = read_origin(payload, 0)
+        epoch, last, skew_ms, skipped, incomplete = snapshot.COPY_LAYOUT.unpack_from(payload, at)
+        epochs, end = read_positions(payload, at + snapshot.COPY_LAYOUT.size)
+        if origin not in links.imports or end != len(payload):
+            raise SnapshotError(f"snapshot: the copy of origin {origin!r} has no link, or a wrong length")
+        imported = links.imports[origin]._replace(epochs=epochs, position=EpochPosition(epoch, last))
+        links.set(origin, imported._replace(skew_ms=skew_ms, skipped=skipped, incomplete=incomplete))
+
     def take_changes(self, payload: bytes) -> None:
         (self._state.tables.traces.since,) = snapshot.NUMBER_LAYOUT.unpack(payload)
-        if self._has_changes or not self._state.tables.links.incarnation:
+        if self._has_changes or not self._state.tables.links.tracks_changes:
             raise SnapshotError("snapshot: it is said twice, or to nobody, since when changes are known")
         self._has_changes = True
 

@@ -121,7 +121,8 @@ class RowStore:
         self.frozen: list[FrozenRows] = []
         self.marks: NDArray[np.bool_] | None = None
         """While a whole table is being transferred from another datacenter: the rows that it has not had so far
-        (`mark`). Rows after the end of this array are not marked."""
+        (`mark`). In this datacenter's own table: the rows that came from a backup or a copy. Rows after the end of this
+        array are not marked."""
         self.over = 0
         """The number of OVER rows."""
         self.sooner: list[I64] | None = None
@@ -323,6 +324,22 @@ class RowStore:
 
     def marked(self, first: int, stop: int) -> I64:
         return np.flatnonzero(() if self.marks is None else self.marks[first:stop]) + first
+
+    def mark_rows(self, rows: I64) -> None:
+        """Marks rows that were just written."""
+        if self.marks is None or len(self.marks) < self.used:
+            marks = np.zeros(self.used, np.bool_)
+            if self.marks is not None:
+                marks[: len(self.marks)] = self.marks
+            self.marks = marks
+        self.marks[rows] = True
+
+    def are_marked(self, rows: I64) -> NDArray[np.bool_]:
+        marked = np.zeros(len(rows), np.bool_)
+        if self.marks is not None:
+            inside = rows < len(self.marks)
+            marked[inside] = self.marks[rows[inside]]
+        return marked
 
     def _unmark(self, rows: I64) -> None:
         if self.marks is not None:

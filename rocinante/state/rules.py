@@ -35,6 +35,9 @@ class Rules(NamedTuple):
     leases_end_late: bool = False
     """If a lease expires, the deletion of its linked keys counts as old as their writes. So another datacenter's later
     write wins. This does not hold for a lease with more than LINK_BULK_KEYS keys."""
+    causal_links: bool = False
+    """Writes of flows are ordered by causality (`flow_order.py`), positions have epochs (`history.py`), and a full
+    table skips only the new flows of a link."""
 
 
 FIRST: Final = Rules(1, value_bytes_max=512 * limits.KIB)
@@ -45,6 +48,7 @@ _ALL: Final = (
     _SECOND,
     _THIRD,
     _THIRD._replace(number=4, leases_end_late=True),
+    _THIRD._replace(number=5, leases_end_late=True, causal_links=True),
 )
 NEWEST: Final = _ALL[-1]
 

@@ -38,8 +38,14 @@ class Tag(IntEnum):
     """u64 incarnation | (u8 length | origin | u8 length | source | place | u64 source_ms | u64 here_ms | u8 flags
     | u64 refused)…  place: u64 incarnation | u64 index | u32 part; flags: 1 paused, 2 sweeping; in order of origin;
     missing if nothing is linked"""
+    HISTORY = 34
+    """u64 present epoch | inherited positions | (u64 epoch | u64 last | u64 writer | u64 key writes | u8 is local)…
+    with positions: u16 count | (u64 epoch | u64 last)…  missing if the log has no epochs"""
+    COPY = 35
+    """u8 length | origin | u64 epoch | u64 last | i64 skew_ms | u64 skipped | u8 incomplete | positions  from rules 5
+    on, one for each link"""
     CHANGES = 23
-    """u64 since; only if the cluster has an incarnation"""
+    """u64 since; only if the cluster has an incarnation or epochs"""
     TRACES = 24
     """u8 length | origin | u8 key width | u64 since | u64 last | (key | u64 updated_ms | u32 changed)…  in order of
     origin and width; an empty trail has one without records"""

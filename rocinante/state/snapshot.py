@@ -25,6 +25,7 @@ from rocinante.state.accounts import account_items, encode_head
 from rocinante.state.applier import State
 from rocinante.state.bodies import WIDTHS, read_origin, write_origin, write_text
 from rocinante.state.frozen import FrozenRows, Piece
+from rocinante.state.history import History, encode_history, encode_positions
 from rocinante.state.kv.disk import DiskKeys
 from rocinante.state.kv.in_order import InOrder, Located, joined, located
 from rocinante.state.kv.keys import Keys, all_kept, all_whole
@@ -56,6 +57,7 @@ NUMBER_LAYOUT: Final = struct.Struct(">Q")
 END_LAYOUT: Final = struct.Struct(">QQQQ")
 TRACES_LAYOUT: Final = struct.Struct(">BQQ")
 LINK_LAYOUT: Final = struct.Struct(">QQIQQBQ")
+COPY_LAYOUT: Final = struct.Struct(">QQqQ?")
 LIVE_LAYOUT: Final = struct.Struct(">I")
 LEASED_LAYOUT: Final = struct.Struct(">q")
 _SECTION_BYTES: Final = 256 * 1024
@@ -83,6 +85,7 @@ class FrozenState:
         self._now_ms = state.now_ms
         self._rules = state.rules
         self._incarnation, self._imports = state.tables.links.incarnation, state.tables.links.imports
+        self._history, self._tracks_changes = state.tables.links.history, state.tables.links.tracks_changes
         self._changes_since, self._trails = state.tables.traces.since, state.tables.traces.freeze()
         self._keys = state.keys.freeze()
         self.leases = state.leases.all.copy()
@@ -170,7 +173,11 @@ class FrozenState:
             yield Tag.RULES, encode_rules(self._rules.number)
         if self._incarnation or self._imports:
             yield Tag.LINKS, _encode_links(self._incarnation, self._imports)
-        if self._incarnation:
+        if self._history != History():
+            yield Tag.HISTORY, encode_history(self._history)
+        if self._rules.causal_links:
+            yield from _copy_sections(self._imports)
+        if self._tracks_changes:
             yield Tag.CHANGES, NUMBER_LAYOUT.pack(self._changes_since)
             yield from _trace_sections(self._trails)
         yield from key_sections(self._keys, self._rules)
@@ -235,7 +242,7 @@ class FrozenState:
             stop = min(first + _ROWS_TOGETHER, store.used)
             with self._lock:
                 payloads = [
-                    _encode_piece(store.piece(at, at + ROWS_PIECE), changes=self._incarnation != 0)
+                    _encode_piece(store.piece(at, at + ROWS_PIECE), changes=self._tracks_changes)
                     for at in range(first, stop, ROWS_PIECE)
                 ]
                 if self._drained:
@@ -295,6 +302,12 @@ def _encode_links(incarnation: int, imports: Mapping[str, Imported]) -> bytes:
         fixed = LINK_LAYOUT.pack(*one.place, one.source_ms, one.here_ms, flags, one.refused)
         parts += (write_origin(origin), write_origin(one.source), fixed)
     return b"".join(parts)
+
+
+def _copy_sections(imports: Mapping[str, Imported]) -> Iterator[_Section]:
+    for origin, one in sorted(imports.items()):
+        fixed = COPY_LAYOUT.pack(*one.position, one.skew_ms, one.skipped, one.incomplete)
+        yield Tag.COPY, write_origin(origin) + fixed + encode_positions(one.epochs)
 
 
 def _trace_sections(trails: Iterable[FrozenTrail]) -> Iterator[_Section]:

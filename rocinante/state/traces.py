@@ -3,7 +3,9 @@
 A datacenter that was away still has its old copies, and each of them expires by its own deadline. So it need not be
 told of expired flows. But it must be told of deleted flows, and of flows that got an earlier deadline and may have
 expired since. Both leave a *trace* here: the key, the update time of the record, and the log index of the change
-(`changed.py`). The traces of one origin's flows with keys of one length are a *trail*.
+(`regions.py`). The traces of one origin's flows with keys of one length are a *trail*.
+
+From rules 5 on, traces also serve as tombstones (`flow_order.py`): they have the timestamp of the deletion.
 
 The number of traces is limited to a part of the number of flows, and the oldest are dropped first. A datacenter that
 was away for longer than the traces reach back gets the whole table, which costs no more then.
@@ -14,13 +16,14 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Iterator
 from functools import cache
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
+from rocinante import limits
 from rocinante.state import bounds
 from rocinante.state.frozen import Raw
-from rocinante.state.regions import ENTRIES_MAX, Entry, changed_since
+from rocinante.state.regions import ENTRIES_MAX, I64, U64, Entry, changed_since
 from rocinante.state.rows import RowStore
 
 Name = tuple[str, int]
@@ -30,6 +33,10 @@ Name = tuple[str, int]
 @cache
 def _layout(key_bytes: int) -> np.dtype[Any]:
     return np.dtype([("key", f"V{key_bytes}"), ("updated_ms", ">u8"), ("changed", ">u4")])
+
+
+_INDEXED: Final = np.dtype([("last_piece", ">u8"), ("updated_ms", ">u8")])
+"""The slot of a key in the index of a trail: the number of the piece with its last trace, and that trace's time."""
 
 
 class _Piece:
@@ -46,7 +53,7 @@ class _Piece:
 class _Trail:
     """The traces of one origin's flows whose keys have the same length."""
 
-    __slots__ = ("count", "dropped", "pieces", "since")
+    __slots__ = ("_index", "_indexed", "count", "dropped", "newest_ms", "pieces", "since")
 
     def __init__(self, since: int) -> None:
         self.since = since
@@ -55,6 +62,35 @@ class _Trail:
         self.dropped = 0
         """The number of pieces that were dropped since this process has the trail."""
         self.pieces: deque[_Piece] = deque()
+        self.newest_ms = 0
+        """No trace has a later time."""
+        self._index: RowStore | None = None
+        """The traces by key. It is derived from the pieces, and updated only when a look-up needs it."""
+        self._indexed = (0, 0)
+        """The number of the piece and the offset in it up to which the index is complete."""
+
+    def find(self, keys: Raw) -> tuple[I64, U64]:
+        """Returns the positions of the keys that have a trace, and the time of the last trace of each."""
+        index = self._updated_index(keys.dtype.itemsize)
+        rows = index.find(keys)
+        found = np.flatnonzero(rows >= 0)
+        slots = index.slots[rows[found]].view(_INDEXED)
+        is_kept = slots["last_piece"] >= self.dropped
+        return found[is_kept], slots["updated_ms"][is_kept].astype(np.uint64)
+
+    def _updated_index(self, key_bytes: int) -> RowStore:
+        if self._index is None or self._index.live > 2 * max(self.count, bounds.TRACES_MIN):
+            self._index, self._indexed = RowStore(key_bytes, _INDEXED.itemsize, limits.FLOW_RECORDS_MAX), (0, 0)
+        number, offset = max(self._indexed, (self.dropped, 0))
+        for at in range(number - self.dropped, len(self.pieces)):
+            piece = self.pieces[at].records
+            records = np.frombuffer(bytes(piece[offset:]), _layout(key_bytes))
+            if records.size:
+                slots = np.empty(len(records), _INDEXED)
+                slots["last_piece"], slots["updated_ms"] = self.dropped + at, records["updated_ms"]
+                self._index.put(np.ascontiguousarray(records["key"]), slots.view(f"V{_INDEXED.itemsize}"))
+            self._indexed, offset = (self.dropped + at, len(piece)), 0
+        return self._index
 
 
 class TracePage(NamedTuple):
@@ -95,8 +131,9 @@ class Traces:
         since = max(self.since, *(trail.since for trail in trails), 0)
         return since <= place and index - place <= ENTRIES_MAX
 
-    def add(self, origin: str, store: RowStore, rows: Raw, entry: Entry) -> None:
-        """Adds traces of rows that are being removed, or that got an earlier deadline."""
+    def add(self, origin: str, store: RowStore, rows: Raw, entry: Entry, ended_ms: U64 | None = None) -> None:
+        """Adds traces of rows that are being removed, or that got an earlier deadline. `ended_ms` replaces the times of
+        their records."""
         name = origin, store.key_bytes
         trail = self._trails.get(name)
         if trail is None:
@@ -104,8 +141,9 @@ class Traces:
                 self._trails, self.since = {}, entry.index
             trail = self._trails[name] = _Trail(0)
         records = np.empty(len(rows), _layout(store.key_bytes))
-        records["key"], records["updated_ms"] = store.keys[rows], store.updated_ms(rows)
-        records["changed"] = entry.change
+        records["key"], records["changed"] = store.keys[rows], entry.change
+        records["updated_ms"] = store.updated_ms(rows) if ended_ms is None else ended_ms
+        trail.newest_ms = max(trail.newest_ms, int(records["updated_ms"].max(initial=0)))
         if not trail.pieces or len(trail.pieces[-1].records) >= bounds.TRACE_PIECE_BYTES:
             trail.pieces.append(_Piece(entry.index))
         piece = trail.pieces[-1]
@@ -118,6 +156,21 @@ class Traces:
             trail.dropped += 1
             trail.count -= len(gone.records) // records.itemsize
             trail.since = gone.last
+
+    def newest_ms(self, besides: str = "") -> int:
+        """Returns an upper bound of the times in the trails of all origins but one; 0: there are no traces."""
+        return max((trail.newest_ms for (origin, _), trail in self._trails.items() if origin != besides), default=0)
+
+    def find(self, keys: Raw, after_ms: int, besides: str = "") -> list[tuple[str, I64, U64]]:
+        """Looks keys up in the trails of all origins but one. Returns (origin, positions of the keys, times) for the
+        traces whose time is later than `after_ms`."""
+        result = []
+        for (origin, key_bytes), trail in sorted(self._trails.items()):
+            if key_bytes == keys.dtype.itemsize and origin != besides and trail.newest_ms > after_ms:
+                found, times = trail.find(keys)
+                if (is_later := times > np.uint64(after_ms)).any():
+                    result.append((origin, found[is_later], times[is_later]))
+        return result
 
     def page(self, name: Name, place: int, index: int, number: int) -> TracePage:
         """The traces after `place` in the next piece that has any, beginning with piece `number`. The caller has to ask
@@ -152,6 +205,7 @@ class Traces:
                 raise ValueError(f"traces of {name[0]!r} do not belong here")
             trail.pieces.append(_Piece(last, records))
             trail.count += count
+            trail.newest_ms = max(trail.newest_ms, int(np.frombuffer(records, _layout(name[1]))["updated_ms"].max()))
 
 
 def _kept(pieces: deque[_Piece]) -> Iterator[tuple[int, bytes | bytearray]]:

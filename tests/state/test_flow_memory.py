@@ -67,8 +67,7 @@ def test_new_flows_of_a_batch_are_told_from_updates() -> None:
         ([flow(9, data=b"y"), flow(10, data=b"y")], 1),
     ):
         (batch,) = encode_batch(records)
-        assert driver.machine.flows_new("dc1", batch) == expected
-        assert driver.machine.flows_new("dc9", batch) == len(records)
+        assert driver.machine.flows_new(batch) == expected
 
 
 def test_a_table_that_empties_gives_its_memory_back_in_steps() -> None:

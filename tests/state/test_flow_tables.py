@@ -86,8 +86,8 @@ def test_packed_or_not_the_tables_are_the_same_and_so_is_what_is_told() -> None:
     with plain.machine.freeze() as one, other.machine.freeze() as two:
         assert one.digest() == two.digest()
     fresh, (again,) = packed(batches[0]), encode_batch([various(number) for number in range(200, 400)])
-    assert other.machine.flows_new("dc1", bytes(fresh)) == 0
-    assert other.machine.flows_new("dc1", bytes(packed(again))) == 100
+    assert other.machine.flows_new(bytes(fresh)) == 0
+    assert other.machine.flows_new(bytes(packed(again))) == 100
 
 
 def test_a_lookup_asks_all_origins_and_takes_the_newest() -> None:

@@ -73,6 +73,12 @@ class Flow:
     def told_back(self, value: bytes) -> bool:
         """Whether this gateway wrote a record that the watch has reported."""
         updated_ms = times_ms(value)[1]
+        if (
+            0 <= self.written_ms < updated_ms
+            and value[:8] == self.sent[:8]
+            and value[_SAID_AT:] == self.sent[_SAID_AT:]
+        ):
+            self.written_ms = updated_ms  # the cluster has ordered it after a record of another datacenter
         if self.written_ms != updated_ms:
             is_earlier = updated_ms in self.earlier
             if is_earlier:

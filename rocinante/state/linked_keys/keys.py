@@ -164,6 +164,44 @@ class LinkedKeys:
         if self.own:
             self.names[0] = self.own
 
+    def rewind(self, writer: int, shared_writes: int) -> None:
+        """Continues as a new writer after the log was rewound. The lost part of the log has used the numbers after
+        `shared_writes` too, so the writes here with such numbers become writes of the new writer."""
+        old = self.writer
+        self.leave()
+        self.be(writer)
+        self.count += 1
+        self.latest_ms += 1
+
+        def renewed(stamp: Stamp) -> Stamp:
+            is_ambiguous = stamp.writer == old and stamp.number > shared_writes
+            return over(stamp, 0, writer, self.count) if is_ambiguous else stamp
+
+        for region in self.regions.values():
+            region.restamp(renewed)
+
+    def recover(self, frames: Sequence[Frame], rules: Rules, writer: int, shared_writes: int) -> list[KvChanges]:
+        """Repeats the writes from the lost part of the log, as another datacenter lists them, unless the key has a
+        later write here. Returns the events."""
+        store, made = self._store, list[KvChanges]()
+        for frame in frames:
+            region = self.regions.get(frame.prefix)
+            if region is None or not self._learn(frame.names):
+                continue
+            for entry in frame.entries:
+                if entry.stamp.writer != writer or entry.stamp.number <= shared_writes:
+                    continue
+                (kept,) = store.keys.newest_all([entry.key])
+                mine = self._stamp_of(region, entry.key, is_live=kept is not None)
+                is_later = mine is None or order(entry.stamp, self.names) > order(mine, self.names)
+                if is_later and _fits(entry, region, rules):
+                    self._write(region, entry, store)
+                    self._delete_gone(store)
+                    self._say_again(region, entry, mine, entry.stamp.ms)
+            if (changes := store.commit()) is not None:
+                made.append(changes)
+        return made
+
     # --- writes made here
 
     def written(self, changes: Iterable[Change], now_ms: int, *, is_late: bool = False) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from copy import copy
 from itertools import chain
 from typing import Final, NamedTuple
@@ -171,12 +171,16 @@ class Region:
         """Replaces the number of a writer in all stamps."""
         if self.writer == old:
             self.writer = new
+        self.restamp(lambda stamp: renamed(stamp, old, new))
+
+    def restamp(self, change: Callable[[Stamp], Stamp]) -> None:
+        """Replaces each stamp by the result of `change`."""
         for key, packed in self.live.freeze().items():
             stamp = unpack(packed)
-            if stamp != (other := renamed(stamp, old, new)):
+            if stamp != (other := change(stamp)):
                 self.live.set(key, other.pack())
         for dead in (self.dead, *(bulk.dead for bulk in self.bulks)):
-            dead.update({key: renamed(unpack(packed), old, new).pack() for key, packed in dead.items()})
+            dead.update({key: change(unpack(packed)).pack() for key, packed in dead.items()})
 
     def latest_ms(self) -> int:
         """The latest time in any stamp that is here."""

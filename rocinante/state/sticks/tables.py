@@ -88,8 +88,14 @@ class StickDue(NamedTuple):
 class StickTables:
     """Bad input raises an error and changes nothing. `rules()` returns the rules that the cluster applies."""
 
-    def __init__(self, entry: Entry = NO_ENTRY, rules: Callable[[], Rules] = lambda: NEWEST) -> None:
-        self.entry, self.rules = entry, rules
+    def __init__(
+        self,
+        entry: Entry = NO_ENTRY,
+        rules: Callable[[], Rules] = lambda: NEWEST,
+        ahead_ms: Callable[[], int] = lambda: 0,
+    ) -> None:
+        """`ahead_ms()` returns how far stamps are ahead of the cluster's time (`Links.ahead_ms`)."""
+        self.entry, self.rules, self._ahead_ms = entry, rules, ahead_ms
         self.stores: dict[Name, StickStore] = {}
         self.dropped: list[RowStore] = []
         """Emptied rows, whose memory is not given back yet."""
@@ -130,7 +136,7 @@ class StickTables:
         if entries.stamps is not None:
             raise InvalidArgument("batch", "the cluster gives the stamps")
         self._take(store, entries)
-        stamp = store.stamp = max(asked.now_ms * US, store.stamp + 1)
+        stamp = store.stamp = max((asked.now_ms + self._ahead_ms()) * US, store.stamp + 1)
         if clears_stay and store.ahead >= stamp and (told := self._put_behind(store, entries, asked, stamp)):
             return told
         self._write(store, entries, asked.now_ms, np.full(entries.size, stamp, np.uint64))
@@ -198,7 +204,7 @@ class StickTables:
 
     def _note(self, store: StickStore, stamps: U64, now_ms: int) -> None:
         """Records the stamps of entries from another datacenter."""
-        greatest, ahead = int(stamps.max()), ahead_from(now_ms)
+        greatest, ahead = int(stamps.max()), ahead_from(now_ms + self._ahead_ms())
         if self.rules().clears_stay and greatest > ahead:
             store.ahead = max(store.ahead, greatest)
             greatest = int(stamps[stamps <= np.uint64(ahead)].max(initial=0))
@@ -213,7 +219,7 @@ class StickTables:
             newest = newest_in(store.rows, store.cleared)
         else:
             newest = int(newest_of(store.rows, store.cleared, gone).max())
-        stamp = clear_stamp(now_ms, newest)
+        stamp = clear_stamp(now_ms + self._ahead_ms(), newest)
         store.ahead = max(store.ahead, stamp)
         return stamp
 

@@ -1,0 +1,48 @@
+"""Counts the records of flows that another origin has too.
+
+A flow that moves to another datacenter has a record under both origins. It counts only once against `flows.max`, so
+that a datacenter needs no extra capacity to continue the flows of a lost one. The count is derived from the tables, and
+is not a part of snapshots.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from rocinante import limits
+from rocinante.flows.batch import SLOT_BYTES
+from rocinante.state.flow_rows import are_held
+from rocinante.state.frozen import Raw
+from rocinante.state.regions import I64
+from rocinante.state.rows import RowStore
+
+
+class Duplicates:
+    def __init__(self, stores: Sequence[RowStore] = ()) -> None:
+        """Counts the duplicates in the stores of all origins."""
+        self.by_width = dict.fromkeys(SLOT_BYTES, 0)
+        """The length of the keys → the records beyond the first one of each flow."""
+        largest_first = sorted(stores, key=lambda store: -store.live)
+        for number, store in enumerate(largest_first[1:], 1):
+            for first in range(0, store.used, limits.FLOW_BATCH_RECORDS_MAX):
+                keys = store.keys[store.held(first, first + limits.FLOW_BATCH_RECORDS_MAX)]
+                self.by_width[store.key_bytes] += int(np.count_nonzero(are_held(largest_first[:number], keys)))
+
+    @property
+    def count(self) -> int:
+        return sum(self.by_width.values())
+
+    def add(self, keys: Raw, store: RowStore | None, stores: Sequence[RowStore]) -> None:
+        """Counts keys that are about to be written into `store`, which may not exist yet."""
+        shared = keys[are_held((other for other in stores if other is not store), keys)]
+        if shared.size and store is not None:
+            shared = shared[~are_held([store], shared)]
+        self.by_width[keys.dtype.itemsize] += len(set(shared.tolist()))
+
+    def remove(self, store: RowStore, rows: I64, stores: Sequence[RowStore]) -> I64:
+        """Counts flows that are about to be removed from `store`. Returns the rows that were duplicates."""
+        shared: I64 = rows[are_held((other for other in stores if other is not store), store.keys[rows])]
+        self.by_width[store.key_bytes] -= len(shared)
+        return shared

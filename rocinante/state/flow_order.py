@@ -1,0 +1,122 @@
+"""Orders the writes of a flow across datacenters, from rules 5 on.
+
+Flows, linked keys and stick entries follow one rule, that of a hybrid logical clock: a write gets a timestamp that is
+later than that of every record or deletion it replaces, and the greatest timestamp wins everywhere. A flow's timestamp
+is its `updated_ms`. The physical part of the clock is the fastest clock among the linked datacenters
+(`Links.ahead_ms`), so a write also wins over earlier ones that had not arrived yet.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import numpy as np
+
+from rocinante.errors import InvalidArgument
+from rocinante.flows.batch import parts_of, values_of, variable_batch
+from rocinante.flows.packing import least, packed, unpacked
+from rocinante.flows.value import times_ms
+from rocinante.state.bodies import read_delete
+from rocinante.state.events import FlowChanges
+from rocinante.state.flow_rows import ReadBatch, by_width, held_rows, keys_in, later, read_batch
+from rocinante.state.flows import FlowTables
+from rocinante.state.frozen import OVER, Raw
+from rocinante.state.regions import U64
+
+_NOW_BYTES: Final = 8
+
+
+def put(tables: FlowTables, body: bytes | memoryview) -> tuple[int, FlowChanges]:
+    """Writes a local batch. Records that would lose against what this datacenter already has get a later timestamp."""
+    origin, batch = tables.checked(body)
+    if tables.rules.causal_links and tables.links.imports:
+        batch = _with_later_timestamps(tables, batch)
+    return batch.info.count, tables.write(origin, batch)
+
+
+def end(tables: FlowTables, body: bytes) -> tuple[int, list[FlowChanges]]:
+    """Ends flows under all origins, or up to the record of the origin that the body names. Returns (flows, changes)."""
+    if len(body) < _NOW_BYTES:
+        raise InvalidArgument("now", "is truncated")
+    origin, given = read_delete(body[_NOW_BYTES:])
+    now_ms = np.uint64(0 if origin else int.from_bytes(body[:_NOW_BYTES]))
+    count, changes = 0, list[FlowChanges]()
+    for key_bytes, some in by_width(dict.fromkeys(given)).items():
+        keys = np.frombuffer(b"".join(some), f"V{key_bytes}")
+        ended_ms: U64 = np.zeros(len(keys), np.uint64)
+        for store in tables.stores(origin):
+            if store.key_bytes == key_bytes:
+                found, rows = held_rows(store, keys)
+                ended_ms[found] = np.maximum(ended_ms[found], later(store.updated_ms(rows), 1))
+        found = np.flatnonzero(ended_ms)
+        tables.end_older("", keys[found], np.maximum(ended_ms[found], now_ms), changes)
+        count += len(found)
+    return count, changes
+
+
+def end_late_records(tables: FlowTables, origin: str, batch: ReadBatch, changes: list[FlowChanges]) -> None:
+    """Ends the imported records of a batch whose flow has ended here under another origin since they were written."""
+    if not tables.traces.newest_ms(besides=origin):
+        return
+    oldest_ms = _oldest_ms(batch)
+    for keys in keys_in(batch):
+        store = tables.store(origin, keys.dtype.itemsize)
+        for other, found, ended_ms in tables.traces.find(keys, oldest_ms, besides=origin):
+            assert store is not None
+            # A flow that its origin still has was only given an earlier deadline.
+            ended_ms[held_rows(tables.store(other, store.key_bytes), keys[found])[0]] = 0
+            there, rows = held_rows(store, keys[found])
+            is_late = store.updated_ms(rows) < ended_ms[there]
+            rows, first = np.unique(rows[is_late], return_index=True)
+            if rows.size:
+                tables.end_over(origin, store, rows, ended_ms[there[is_late]][first], changes)
+
+
+def _with_later_timestamps(tables: FlowTables, batch: ReadBatch) -> ReadBatch:
+    if not tables.traces.newest_ms() and not any(origin in tables.tables for origin in tables.links.imports):
+        return batch
+    oldest_ms = _oldest_ms(batch)
+    if batch.pairs is not None:
+        floors: dict[bytes, int] = {}
+        for keys in keys_in(batch):
+            floors.update(zip(keys.tolist(), _floors(tables, keys, oldest_ms).tolist(), strict=True))
+        if all(times_ms(value)[1] >= floors[key] for key, value in batch.pairs):
+            return batch
+        pairs = [
+            (key, value[:8] + max(times_ms(value)[1], floors[key]).to_bytes(8) + value[16:])
+            for key, value in batch.pairs
+        ]
+        return read_batch(variable_batch(pairs))
+    floor_ms = _floors(tables, next(keys_in(batch)), oldest_ms)
+    if int(floor_ms.max()) <= oldest_ms:
+        return batch
+    fixed = bytearray(unpacked(batch.written))
+    updated_ms = values_of(parts_of(memoryview(fixed), batch.info.kind)[1])["updated_ms"]
+    if (updated_ms >= floor_ms).all():
+        return batch
+    updated_ms[:] = np.maximum(updated_ms, floor_ms)
+    return read_batch(bytes(fixed) if batch.packed is None else packed(bytes(fixed)))
+
+
+def _floors(tables: FlowTables, keys: Raw, oldest_ms: int) -> U64:
+    """Returns the least timestamp with which a write of each key wins. Values up to `oldest_ms` may be left at 0."""
+    floor_ms: U64 = np.zeros(len(keys), np.uint64)
+    for origin in tables.links.imports:
+        if (store := tables.store(origin, keys.dtype.itemsize)) is not None:
+            rows = store.find(keys)
+            if (found := np.flatnonzero(rows >= 0)).size:
+                # A deletion ends only older records, so a write with its timestamp survives it.
+                known_ms = store.updated_ms(rows[found])
+                known_ms = np.where(store.states[rows[found]] == OVER, known_ms, later(known_ms, 1))
+                floor_ms[found] = np.maximum(floor_ms[found], known_ms)
+    for _, found, ended_ms in tables.traces.find(keys, oldest_ms):
+        floor_ms[found] = np.maximum(floor_ms[found], ended_ms)
+    return floor_ms
+
+
+def _oldest_ms(batch: ReadBatch) -> int:
+    if batch.pairs is not None:
+        return min(times_ms(value)[1] for _, value in batch.pairs)
+    if batch.packed is not None:
+        return least(batch.written, "updated_ms")
+    return int(values_of(parts_of(batch.written, batch.info.kind)[1])["updated_ms"].min())
