@@ -208,6 +208,9 @@ class LinkReader(Protocol):
     def reached(self, index: int) -> None:
         """It has applied all entries up to this index."""
 
+    def ahead(self) -> None:
+        """Its copy has changes that this cluster has lost. The leader then recovers them."""
+
     def close(self) -> None: ...
 
 

@@ -1,6 +1,5 @@
 """An operator's actions on a link: pause and resume it, transfer its whole table again, take over its flows, or delete
-them. This module also recovers this datacenter's own flows from another one, and copies the prefixes of exchanged keys
-from the leader's configuration into the state.
+them. This module also copies the prefixes of exchanged keys from the leader's configuration into the state.
 
 Taking over or dropping a large table takes longer than a client waits for an answer. So a call ends after some seconds
 with the numbers of finished and remaining flows, and the client repeats it.
@@ -11,19 +10,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection
 from typing import Final
 
-from rocinante.config import ClusterConfig, Datacenter
-from rocinante.federation.puller import Puller, PullFigures
-from rocinante.federation.reaching import Dialer
+from rocinante.config import ClusterConfig
 from rocinante.flows import FlowFilter
 from rocinante.formats.links import KeyConflict, KeyConflicts, KeyWrite, LinkAction, LinkDone
 from rocinante.ports import NodePort, Outcome
 from rocinante.state.bodies import Rows, encode_delete_where
 from rocinante.state.command import Kind
 from rocinante.state.linked_keys.keys import DELETED, Side
-from rocinante.state.links import LinkSet, copy_of, encode_link_keys, encode_link_set, encode_take
+from rocinante.state.links import LinkSet, encode_link_keys, encode_link_set, encode_take
 
 logger = logging.getLogger(__name__)
 
@@ -42,15 +39,15 @@ async def act(node: NodePort, own: str, datacenter: str, action: LinkAction) -> 
     if action in _SETTINGS:
         outcome = await propose(node, Kind.LINK_SET, encode_link_set(datacenter, _SETTINGS[action]))
         return LinkDone(outcome.index, 0)
-    # The link is paused first, until an operator resumes it. The other datacenter may be only partly dead, and must not
-    # send changes during the action.
-    await propose(node, Kind.LINK_SET, encode_link_set(datacenter, LinkSet.PAUSE))
     until_s = asyncio.get_running_loop().time() + STEP_S
     if action is LinkAction.TAKEOVER:
-        done, whole = await _take_over(node, datacenter, own, _later_ms(node, datacenter), until_s)
+        # The link is not paused: when the datacenter returns, it learns through the link that its records have ended.
+        done, whole = await take_over(node, datacenter, own, later_ms_of(node, datacenter), until_s)
     else:
-        # This is the first step, so that a later `resume` transfers the whole table even if the action is interrupted.
-        await propose(node, Kind.LINK_SET, encode_link_set(datacenter, LinkSet.RESYNC))
+        await propose(node, Kind.LINK_SET, encode_link_set(datacenter, LinkSet.PAUSE))
+        # This comes first, so that a later `resume` transfers the whole table even if the action is interrupted.
+        reset = LinkSet.DISCARD if node.state.rules.causal_links else LinkSet.RESYNC
+        await propose(node, Kind.LINK_SET, encode_link_set(datacenter, reset))
         done, whole = await _propose_for_ranges(
             node, datacenter, lambda rows: (Kind.FLOW_DELETE_WHERE, encode_delete_where(rows, FlowFilter())), until_s
         )
@@ -62,28 +59,7 @@ async def act(node: NodePort, own: str, datacenter: str, action: LinkAction) -> 
     return LinkDone(node.state.position.index, done)
 
 
-def recovering(node: NodePort, config: ClusterConfig, source: Datacenter, dialer: Dialer) -> Puller:
-    """Returns a puller for `recover`. It copies this datacenter's own flows from another one, under a temporary
-    origin."""
-    label = copy_of(config.datacenter, source.name)
-    return Puller(node, config, config.datacenter, source, dialer, PullFigures(around=dialer.around), label=label)
-
-
-async def recover(node: NodePort, own: str, pullers: Iterable[Puller]) -> bool:
-    """Recovers this datacenter's flows, which it has lost or restored from a backup, from the copies in others. Returns
-    whether one of them has answered. Raises RocinanteError. A repeated call continues an interrupted copy. At the end
-    the cluster takes over the flows of the temporary origins. Existing records are kept if they are as new."""
-    if not any([await puller.once() for puller in pullers]):
-        return False
-    for label in [origin for origin in node.state.imports if origin.startswith(copy_of(own))]:
-        later_ms = _later_ms(node, label)
-        await propose(node, Kind.LINK_SET, encode_link_set(label, LinkSet.FORGET))
-        taken, _ = await _take_over(node, label, own, later_ms)
-        logger.info("%s gave %d of our flows back", label.removeprefix(copy_of(own)), taken)
-    return True
-
-
-async def _take_over(
+async def take_over(
     node: NodePort, origin: str, own: str, later_ms: int, until_s: float = math.inf
 ) -> tuple[int, bool]:
     """Turns the flows of an origin into this datacenter's own flows. See `_propose_for_ranges`."""
@@ -92,7 +68,7 @@ async def _take_over(
     )
 
 
-def _later_ms(node: NodePort, origin: str) -> int:
+def later_ms_of(node: NodePort, origin: str) -> int:
     """Returns how far this cluster's clock is ahead of the clock for the deadlines of an origin's flows."""
     now_ms = node.now_ms()
     return max(0, now_ms - node.state.origin_now_ms(origin, now_ms))

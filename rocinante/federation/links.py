@@ -19,10 +19,12 @@ from google.protobuf.message import DecodeError
 
 from rocinante.config import ClusterConfig, Datacenter
 from rocinante.errors import NotFound, RocinanteError
-from rocinante.federation.acting import act, keep_prefixes, key_conflicts, propose, recover, recovering
-from rocinante.federation.puller import LINK_RULES, Puller, PullFigures, unheard_ms
+from rocinante.federation.acting import act, keep_prefixes, key_conflicts, propose
+from rocinante.federation.progress import PullFigures, unheard_ms
+from rocinante.federation.puller import LINK_RULES, Puller
 from rocinante.federation.reaching import Dialer, Reaching
 from rocinante.federation.readers import Arrivals, IndexTimes, Reader, Readers
+from rocinante.federation.recovery import Recovery
 from rocinante.formats.alike import message_of, view_of
 from rocinante.formats.links import KeyConflicts, LinkAction, LinkDone, LinkState, LinkView
 from rocinante.pb.v1 import link_pb2 as pb
@@ -35,6 +37,8 @@ logger = logging.getLogger(__name__)
 _LOOK_S: Final = 0.25
 _RECOVER_S_MAX: Final = 3.0
 """The longest pause between two attempts to recover this datacenter's own flows while no other datacenter answers."""
+_UPGRADE_S: Final = 5.0
+"""A new leader waits this long for the newest rules before it recovers by older ones, which cannot compare copies."""
 _RATE_S: Final = 2.0
 """Rates are averages over this many seconds."""
 
@@ -61,9 +65,7 @@ class Links:
         self._arrivals = Arrivals(self._monotonic())
         self._task: asyncio.Task[None] | None = None
         self._pulling: dict[str, _Pulling] = {}
-        self._recovering: dict[str, Puller] = {}
-        """Name of another datacenter → the puller that recovers this datacenter's own flows from its copy."""
-        self._house: asyncio.Task[None] | None = None
+        self._leader_tasks: list[asyncio.Task[None]] = []
         self._leads = False
 
     # --- for any thread
@@ -168,14 +170,14 @@ class Links:
 
     def _lead(self, *, leads: bool) -> None:
         self._leads = leads
-        if self._house is not None:
-            self._house.cancel()
-            self._house = None
+        while self._leader_tasks:
+            self._leader_tasks.pop().cancel()
         for name in list(self._pulling):
             self._end_pulling(name)
-        self._recovering.clear()
         if leads:
-            self._house = asyncio.get_running_loop().create_task(self._finish_recovery(), name="link-house")
+            create_task = asyncio.get_running_loop().create_task
+            self._leader_tasks.append(create_task(self._maintain(), name="link-maintenance"))
+            self._leader_tasks.append(create_task(self._recover(), name="link-recovery"))
             self._pull()
 
     def _pull(self) -> None:
@@ -233,9 +235,18 @@ class Links:
             conflicts = state.key_conflict_counts.get(each.name, 0)
             view = replace(view, flows=counts.get(each.name, 0), conflicts_total=conflicts)
             view = self._readers.shown(view, self._written, head, now_ms)
+            if figures is not None and view.via == view.datacenter:
+                view = self._with_reverse_link(view, figures)
             views.append(replace(view, arrived=view.datacenter in self._arrivals.names))
         self._views = tuple(views)
         self._look_who_arrived()
+
+    def _with_reverse_link(self, view: LinkView, figures: PullFigures) -> LinkView:
+        """Adds what the other datacenter reports about our flows there, also if it does not read from this node."""
+        is_unread = view.out_state in (LinkState.STARTING, LinkState.DOWN)
+        if is_unread and figures.reverse_state and figures.state is LinkState.LIVE:
+            view = replace(view, out_state=LinkState(figures.reverse_state))
+        return replace(view, out_ahead=view.out_ahead or not self._node.state.covers(figures.our_copy))
 
     def _views_of_peers(self, status: NodeStatus) -> Iterator[LinkView]:
         """Yields the links as connected peers report them."""
@@ -267,10 +278,17 @@ class Links:
         lag_ms = figures.lag_ms(now) if figures.heard else 0
         if shown is not LinkState.LIVE:  # only parts are arriving; the rest of the copy is older
             lag_ms = max(lag_ms, unheard_ms(imported, now_ms))
+        if imported is not None and imported.incomplete:
+            lag_ms = max(lag_ms, int((now - figures.since) * 1000))
+        is_recovering = not (state.incarnation and state.covers(figures.our_copy))
         return replace(
             view,
             # A link is not `live` until this datacenter has recovered its own flows.
-            state=LinkState.SYNCING if shown is LinkState.LIVE and not state.incarnation else shown,
+            state=LinkState.SYNCING if shown is LinkState.LIVE and is_recovering else shown,
+            clock_skew_ms=figures.skew_ms if figures.heard or imported is None else imported.skew_ms,
+            verifications_total=figures.verifications,
+            mismatches_total=figures.mismatches,
+            diverged=figures.diverged,
             problem=figures.problem,
             endpoint=figures.endpoint,
             version=figures.version,
@@ -288,26 +306,17 @@ class Links:
 
     # --- further work of the leader
 
-    async def _finish_recovery(self) -> None:
-        """Sets the cluster's incarnation when it has recovered its own flows, and deletes flows that were missing in
-        the last whole table."""
-        config, began_s = self._config, self._monotonic()
-        pause_s, next_s = _LOOK_S, 0.0
+    async def _maintain(self) -> None:
+        """Starts the epoch of this term, and deletes flows that were missing in the last whole table."""
+        config, began_s, state = self._config, self._monotonic(), self._node.state
+        is_first = True  # the state still has the previous epoch until an entry of this term is applied
         while True:
             try:
-                state = self._node.state
+                if state.rules.causal_links and (is_first or not state.links.history.current):
+                    await propose(self._node, Kind.LINK_EPOCH, self._random_id())
+                    is_first = False
                 if state.rules.number >= LINK_RULES:
                     await keep_prefixes(self._node, config, self._monotonic() - began_s)
-                if not state.incarnation and state.rules.number >= LINK_RULES and self._monotonic() >= next_s:
-                    if await self._recover():
-                        made = self._dialer.around.chance.getrandbits(63) + 1
-                        await propose(self._node, Kind.LINK_INCARNATION, encode_incarnation(made))
-                    elif not next_s:
-                        logger.info(
-                            "waiting to recover our flows from another datacenter; the others keep their copies"
-                        )
-                    pause_s = min(_RECOVER_S_MAX, 2 * pause_s)
-                    next_s = self._monotonic() + pause_s
                 for origin, imported in state.imports.items():
                     if imported.sweeping:
                         await self._sweep(origin)
@@ -315,21 +324,43 @@ class Links:
                 logger.debug("the leader's work on the links waits: %s", error)
             await asyncio.sleep(_LOOK_S)
 
-    async def _recover(self) -> bool:
-        """A cluster that starts empty, or from a backup, recovers its own flows from the other datacenters. Returns
-        whether one of them has answered. Until then, readers do not treat this cluster's table as complete."""
-        sources = {self._source_of(each).name: self._source_of(each) for each in self._config.datacenters}
-        known = {name: puller for name, puller in self._recovering.items() if puller.source == sources.get(name)}
-        new = {
-            name: recovering(self._node, self._config, source, self._dialer)
-            for name, source in sources.items()
-            if name not in known
-        }
-        self._recovering = known | new
-        if not await recover(self._node, self._config.datacenter, self._recovering.values()):
-            return False
-        self._recovering.clear()
-        return True
+    def _random_id(self) -> bytes:
+        return encode_incarnation(self._dialer.around.chance.getrandbits(63) + 1)
+
+    async def _recover(self) -> None:
+        """Recovers this datacenter's own flows from every copy that is ahead. A cluster that starts empty, or from a
+        backup, gets its incarnation when the first datacenter has responded."""
+        recovery, state, began_s = Recovery(self._node, self._dialer), self._node.state, self._monotonic()
+        pause_s, has_logged = _LOOK_S, False
+        while True:
+            await asyncio.sleep(pause_s)
+            is_upgrading = not state.rules.causal_links and self._monotonic() - began_s < _UPGRADE_S
+            sources = self._recovery_sources()
+            if not sources or is_upgrading or state.rules.number < LINK_RULES:
+                pause_s = _LOOK_S
+                continue
+            pause_s = min(_RECOVER_S_MAX, 2 * pause_s)
+            try:
+                copies = await recovery.attempt(self._config, sources)
+                if copies and not state.incarnation:
+                    await propose(self._node, Kind.LINK_INCARNATION, self._random_id())
+            except RocinanteError as error:
+                logger.debug("the recovery of our flows waits: %s", error)
+                continue
+            for pulling in self._pulling.values():
+                figures = pulling.puller.figures
+                figures.our_copy = copies.get(pulling.puller.source.name, figures.our_copy)
+            if copies:
+                pause_s = _LOOK_S
+            elif not has_logged:
+                logger.info("waiting to recover our flows from another datacenter; the others keep their copies")
+                has_logged = True
+
+    def _recovery_sources(self) -> list[Datacenter]:
+        names = {view.datacenter for view in self.views() if view.out_ahead}
+        if not self._node.state.incarnation:
+            names |= {self._source_of(each).name for each in self._config.datacenters}
+        return [each for each in self._config.datacenters if each.name in names]
 
     async def _sweep(self, origin: str) -> None:
         cursor = b""
@@ -371,7 +402,13 @@ def _decoded(message: bytes) -> list[LinkView]:
         return []
 
 
-_KNOWS: Final = dict.fromkeys(LinkState, 0) | {LinkState.DOWN: 1, LinkState.SYNCING: 2, LinkState.LIVE: 3}
+_KNOWS: Final = dict.fromkeys(LinkState, 0) | {
+    LinkState.DOWN: 1,
+    LinkState.PAUSED: 2,
+    LinkState.REFUSED: 2,
+    LinkState.SYNCING: 3,
+    LinkState.LIVE: 4,
+}
 
 
 def _merged(view: LinkView, other: LinkView | None) -> LinkView:
@@ -379,6 +416,7 @@ def _merged(view: LinkView, other: LinkView | None) -> LinkView:
     wins. Until the reader has confirmed a position to it, the previously used node reports the age of the copy."""
     if other is None or not _KNOWS[other.out_state]:
         return view
+    view = replace(view, out_ahead=view.out_ahead or other.out_ahead)
     less, best = sorted((other, view), key=lambda each: _KNOWS[each.out_state])
     if best.out_state is not LinkState.LIVE and less.out_lag_ms > best.out_lag_ms:
         return replace(view, out_state=best.out_state, out_lag_ms=less.out_lag_ms, out_lag_records=less.out_lag_records)

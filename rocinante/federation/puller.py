@@ -11,27 +11,34 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator
 from contextlib import closing
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, NoReturn
 
 from rocinante.config import ClusterConfig, Datacenter
 from rocinante.errors import ResourceExhausted, RocinanteError, Unavailable
+from rocinante.federation.progress import SKEW_MS_MIN, PullFigures, RoundTrips, apart, as_of_ms
 from rocinante.federation.reaching import Dialer
+from rocinante.federation.retries import End, Tries
+from rocinante.federation.verification import Verifier
+from rocinante.formats.link_copies import copy_from_message, copy_to_message, positions_from_messages
 from rocinante.formats.links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.ports import NodePort, Outcome
 from rocinante.state.command import Kind
+from rocinante.state.history import Copy
 from rocinante.state.links import (
     CHANGES_PART,
     Imported,
     ImportFlags,
     LinkPlace,
+    LinkSet,
+    SourceState,
     checked_changes,
     encode_import,
+    encode_link_set,
     has_values,
 )
-from rocinante.surroundings import REAL, Surroundings
 from rocinante.wire.client import CallFailed, ClientCarrier, OutgoingCall
 from rocinante.wire.codes import Status
 
@@ -45,28 +52,20 @@ COMMANDS_MAX: Final = 8
 """Commands in flight."""
 _PERSIST_S: Final = 5.0
 """If nothing changes, the position and the source's time are written into the log this often."""
-SILENT_S: Final = 1.5
-"""A source sends a message every half second, and its reader confirms it. Silence counts as lag after this time."""
-LIVE_S: Final = 5.0
-"""A link without a message for this long no longer counts as live."""
 _HANGS_S: Final = 60.0
 """A source whose connection is alive, but that has sent no byte for this long, hangs. The puller then uses another
 node."""
-_SEEN_MS: Final = 500
-"""The longest time after which a source notices a waiting write."""
 _PAUSE_S_MAX: Final = 3.0
 _LOOK_S: Final = 0.2
-_STEADY_S: Final = 1.0
-_BREAKS_MAX: Final = 8
-"""The number of consecutive connections that may break before they have lasted _STEADY_S. Further ones count as
-failures."""
 _SAID_MAX: Final = 16
 _MOVED_S: Final = 0.02
 """Pause before the puller continues from a position that another command has set."""
 _ROOM: Final = 0.9
 """The share of `flows.max` and `limits.keyBytes` that imported data may fill; the rest is for local writers."""
 _NO_ROOM_S: Final = 1.0
-_REFUSALS: Final = (
+_REFILL_S: Final = 30.0
+"""Skipped flows are requested again after this time if there is room for only some of them."""
+REFUSALS: Final = (
     Status.NOT_FOUND,
     Status.FAILED_PRECONDITION,
     Status.UNAUTHENTICATED,
@@ -80,36 +79,6 @@ class _Moved(Exception):
     """The position in the state is not the one that the command expected."""
 
 
-class End(NamedTuple):
-    """The reason why a stream ended."""
-
-    problem: str = ""
-    """A description for people, or ""."""
-    refused: bool = False
-    """Whether the other side rejects this cluster."""
-    broke: bool = False
-    """Whether the connection broke."""
-
-
-class Tries:
-    """Counts failures in a row. One broken connection does not make a link 'down': the next attempt decides."""
-
-    def __init__(self) -> None:
-        self._failures = self._breaks = 0
-
-    def count(self, end: End, heard_s: float) -> int:
-        """Counts the end of a stream. Returns the number of consecutive failures. `heard_s`: how long messages arrived
-        on the connection."""
-        if heard_s >= _STEADY_S:
-            self._failures = self._breaks = 0
-        if end.broke and heard_s > 0:
-            self._breaks += 1
-            self._failures = max(1, self._breaks - _BREAKS_MAX)
-        else:
-            self._failures += 1
-        return self._failures
-
-
 class _UnderWay(NamedTuple):
     future: asyncio.Future[Outcome]
     reached: int
@@ -117,72 +86,6 @@ class _UnderWay(NamedTuple):
     records: int
     is_whole: bool
     """Whether the command is the last one of a table."""
-
-
-class PullFigures:
-    """The figures of one link. The event loop writes them, any thread reads them."""
-
-    def __init__(self, changed: Callable[[], None] = lambda: None, around: Surroundings = REAL) -> None:
-        self._changed = changed
-        self._monotonic = around.monotonic
-        self.state = LinkState.STARTING
-        self.since = self._monotonic()
-        self.problem = ""
-        self.endpoint = self.version = self.keys_apart = ""
-        self.records = self.bytes = self.syncs = 0
-        self.head = self.index = 0
-        self.waits_since_ms = 0
-        """The time of the oldest write that this cluster lacks, by the source's clock, as of its last message; 0:
-        none."""
-        self.source_ms = 0
-        self.heard = 0.0
-
-    def lag_ms(self, now: float) -> int:
-        """Returns the age of this cluster's copy since the first message. It grows while no messages arrive, and is 0
-        while no write is missing."""
-        silent_ms = int((now - self.heard) * 1000)
-        behind_ms = self.source_ms - self.waits_since_ms if self.waits_since_ms else 0
-        return max(0, behind_ms) + (silent_ms if behind_ms or silent_ms > SILENT_S * 1000 else 0)
-
-    def look(self) -> None:
-        """Called regularly: a live link that falls silent is down until its next message."""
-        if self.state is LinkState.LIVE and self._monotonic() - self.heard > LIVE_S:
-            self.be(LinkState.DOWN, f"it has been silent for {LIVE_S:g} s")
-
-    def be(self, state: LinkState, problem: str = "") -> None:
-        was, self.state, self.problem = self.state, state, problem
-        if state is not was:
-            self.since = self._monotonic()
-            self._changed()
-
-
-def as_of_ms(response: pb.PullResponse) -> int:
-    """Returns the source's time up to which its writes have arrived. A later write may extend a flow's life, so the
-    clock of the flows stops at this time."""
-    return min(response.now_ms, response.since_ms - _SEEN_MS) if response.since_ms else response.now_ms
-
-
-def unheard_ms(imported: Imported | None, now_ms: int) -> int:
-    """Returns the age of this cluster's copy before the leader has received a message; 0: there is no copy."""
-    if not imported or not imported.here_ms:
-        return 0
-    # During the transfer of a table only its last part is new. The rest is as old as the source's time, which is not
-    # updated.
-    since_ms = min(imported.here_ms, imported.source_ms) if imported.place.part else imported.here_ms
-    return max(0, now_ms - since_ms)
-
-
-def apart(here: Collection[bytes], there: Collection[bytes], name: str) -> str:
-    """Returns a text with the prefixes that only one of the two datacenters has."""
-    if not here and not there:
-        return ""
-    sides = (("here", set(here) - set(there)), (f"in {name}", set(there) - set(here)))
-    said = [f"{_named(prefixes)} only {where}" for where, prefixes in sides if prefixes]
-    return f"links.keys names {' and '.join(said)}: such keys are not exchanged" if said else ""
-
-
-def _named(prefixes: Collection[bytes]) -> str:
-    return ", ".join(repr(prefix.decode(errors="backslashreplace")) for prefix in sorted(prefixes)[:5])
 
 
 class Puller:
@@ -226,6 +129,11 @@ class Puller:
         self._persisted = 0.0
         self._paid = 0.0
         """The time until which the received bytes use up `bytesPerSecond`."""
+        self._with_keys = not label
+        self._round_trips = RoundTrips(figures, 0)
+        self._verifier = Verifier(node, self._origin, figures, self._monotonic)
+        self._source_state: SourceState | None = None
+        """That of the last proposed command of this stream."""
         self.figures = figures
 
     async def run(self) -> None:
@@ -261,9 +169,10 @@ class Puller:
             logger.warning("the link from %s is %s (%s): %s", self._origin, state, endpoint, problem)
         self.figures.be(state, problem)
 
-    async def once(self) -> bool:
+    async def once(self, *, with_keys: bool = False) -> bool:
         """Pulls one whole table. Returns whether the other side answered: with its table, without one, or with a
         rejection."""
+        self._with_keys = with_keys
         for endpoint in self._endpoints:
             end = await self._run_stream(endpoint)
             if end.refused or self.figures.syncs:
@@ -286,7 +195,7 @@ class Puller:
         except CallFailed as failure:
             if failure.status is Status.UNIMPLEMENTED:
                 return End("its software knows no links: upgrade it", refused=True)
-            return End(failure.text or failure.status.name, refused=failure.status in _REFUSALS, broke=True)
+            return End(failure.text or failure.status.name, refused=failure.status in REFUSALS, broke=True)
         except ResourceExhausted as error:
             await asyncio.sleep(_NO_ROOM_S)
             return End(f"no room: {error.message}")
@@ -296,6 +205,7 @@ class Puller:
             logger.exception("the link from %s failed", self._origin)
             return End(f"failed: {error!r:.200}")
         finally:
+            self._verifier.cancel()
             for left in self._under_way:
                 left.future.cancel()  # its result is in the state
             self._under_way.clear()
@@ -310,39 +220,50 @@ class Puller:
         if began != (self._keys_since, self._incarnation):
             self._steps.clear()
             self._keys_since, self._incarnation = began
+        self._round_trips, self._source_state = RoundTrips(self.figures, imported.skew_ms if imported else 0), None
         call = channel.call(PULL, self._dialer.metadata() or ())
+        self.figures.partial_bytes = lambda: call.unfinished_bytes
         try:
-            # `once` requests the whole table, even if an earlier leader has received it without using it.
-            place = pb.LinkPlace()
-            if not (self._once or self._place.is_in_table):
-                at = self._place
-                place = pb.LinkPlace(incarnation=at.incarnation, index=at.index, partly=at.part > 0)
-            await call.write(self._request(place))
+            await call.write(self._first_request(imported or Imported()))
             async for response in self._responses(call):
                 await self._take(response)
                 whole = self._once and response.mode == pb.PullResponse.WHOLE
                 await self._settle(0 if whole else COMMANDS_MAX - 1)
-                await call.write(pb.PullRequest(place=pb.LinkPlace(index=self.figures.index)).SerializeToString())
+                is_live = self.figures.state is LinkState.LIVE
+                verify = is_live and self._verifier.request(self.config.links.verify_seconds)
+                place = pb.LinkPlace(index=self.figures.index)
+                await call.write(pb.PullRequest(place=place, sent_ms=self._now_ms(), verify=verify).SerializeToString())
                 if whole or self._is_paused():
                     return
             await self._settle(0)
         finally:
             call.cancel()
 
-    def _request(self, place: pb.LinkPlace) -> bytes:
+    def _now_ms(self) -> int:
+        return int(self._monotonic() * 1000) + 1
+
+    def _first_request(self, imported: Imported) -> bytes:
+        # `once` requests the whole table, even if an earlier leader has received it without using it.
+        state, at, place = self._node.state, self._place, pb.LinkPlace()
+        if not (self._once or at.is_in_table):
+            epoch = imported.position.epoch
+            place = pb.LinkPlace(incarnation=at.incarnation, index=at.index, partly=at.part > 0, epoch=epoch)
         return pb.PullRequest(
             cluster=self.config.name,
             datacenter=self.config.datacenter,
             origin=self._asked,
             link_version=VERSION,
             place=place,
-            prefixes=() if self._once else self._node.state.linked_prefixes,
+            prefixes=state.linked_prefixes if self._with_keys else (),
+            copy=copy_to_message(state.copy_of_origin(self.source.name)) if state.rules.causal_links else None,
+            origin_ms=imported.source_ms if imported.position.epoch else 0,
+            sent_ms=self._now_ms(),
             incarnation=self._incarnation,
             step=self._steps.get(self._place),
         ).SerializeToString()
 
     async def _responses(self, call: OutgoingCall) -> AsyncIterator[pb.PullResponse]:
-        came = 0
+        came, received = 0, self.figures.bytes
         while True:
             try:
                 async with asyncio.timeout(_HANGS_S):
@@ -353,6 +274,8 @@ class Puller:
                     continue  # a large message arrives over a slow line
                 raise Unavailable(f"it has sent nothing for {_HANGS_S:g} s") from None
             came = 0
+            if raw is None and self.figures.state is LinkState.SYNCING and self.figures.bytes > received:
+                raise _Moved  # the source has recovered its flows, and sends a table now
             if raw is None:
                 raise Unavailable("the other side ended the stream")
             await self._limit_rate(len(raw))
@@ -375,28 +298,14 @@ class Puller:
             raise _Moved
         figures = self.figures
         figures.heard = self._monotonic()
+        self._round_trips.add(response, self._now_ms(), self._node.now_ms())
+        figures.reverse_state = response.reverse_state
         if response.version:
-            figures.version = response.version
-            figures.keys_apart = apart(self._node.state.linked_prefixes, response.prefixes, self.source.name)
-            if response.leads and not self._avoided and len(self._endpoints) > 1 and not self._once:
-                self._avoided = figures.endpoint
-                self._endpoints.append(self._endpoints.pop(0))
-                raise _Moved
+            await self._take_first(response)
         await self._settle(COMMANDS_MAX)
         self._check_room(response)
         if response.mode == pb.PullResponse.LIVE:
-            if self._said:
-                logger.info("the link from %s is live again (%s)", self._origin, figures.endpoint)
-                self._said.clear()
-            figures.be(LinkState.LIVE)
-            figures.head, figures.waits_since_ms, figures.source_ms = response.head, response.since_ms, response.now_ms
-            following = LinkPlace(response.place.incarnation, response.place.index)
-            idle = not response.changes and following.incarnation == self._place.incarnation and not self._place.part
-            if idle and self._monotonic() - self._persisted < _PERSIST_S:
-                if not self._under_way:
-                    figures.index = following.index
-                return
-            await self._propose(following, response, ImportFlags(0))
+            await self._take_live(response)
             return
         was_syncing = figures.state is LinkState.SYNCING
         figures.be(LinkState.SYNCING)
@@ -416,6 +325,70 @@ class Puller:
             following = LinkPlace(self._keys_since, self._chance.getrandbits(63) + 1, 1)
             await self._propose(following, response, ImportFlags.BEGIN)
 
+    async def _take_first(self, response: pb.PullResponse) -> None:
+        figures, state = self.figures, self._node.state
+        figures.version = response.version
+        figures.keys_apart = apart(state.linked_prefixes, response.prefixes, self.source.name)
+        if self._once:
+            return
+        if response.leads and not self._avoided and len(self._endpoints) > 1:
+            self._avoided = figures.endpoint
+            self._endpoints.append(self._endpoints.pop(0))
+            raise _Moved
+        copy = copy_from_message(response.copy) if state.rules.causal_links else Copy()
+        if not state.covers(copy):
+            await asyncio.wrap_future(self._node.read(linearizable=True))
+        figures.our_copy = copy
+        history = state.links.history
+        if not state.covers(copy) and (history.fork(copy) or copy.history[-1].epoch == history.current):
+            # Our log was rewound. Until the recovery, the source's keys would delete ours that reuse lost numbers.
+            figures.be(LinkState.SYNCING)
+            await asyncio.sleep(_LOOK_S)
+            raise _Moved
+
+    async def _take_live(self, response: pb.PullResponse) -> None:
+        figures, last = self.figures, self._source_state
+        await self._report_live()
+        figures.head, figures.waits_since_ms, figures.source_ms = response.head, response.since_ms, response.now_ms
+        following = LinkPlace(response.place.incarnation, response.place.index)
+        is_same = last is not None and last.epoch == response.place.epoch and not (response.history or self._place.part)
+        is_idle = is_same and not (response.changes or response.checkpoint_ms)
+        has_skew = last is not None and abs(last.skew_ms - self._round_trips.skew_ms) > SKEW_MS_MIN
+        if not is_idle or has_skew or self._monotonic() - self._persisted >= _PERSIST_S:
+            await self._propose(following, response, ImportFlags(0))
+        elif not self._under_way:
+            figures.index = following.index
+        if response.checkpoint_ms:
+            await self._settle(0)
+            self._verifier.begin(response.checkpoint_ms)
+        if self._verifier.has_found_difference(response.digest.buckets):
+            await self._resync()
+
+    async def _report_live(self) -> None:
+        """Sets the state of a link that is receiving live changes. Requests skipped flows again when there is room."""
+        figures, imported = self.figures, self._node.state.imports.get(self._origin, Imported())
+        if imported.skipped:
+            count, most = self._node.state.flows_usage()[0], self._flows_max
+            is_due = figures.state is LinkState.DOWN and self._monotonic() - figures.since >= _REFILL_S
+            if most - count >= max(1, 0 if is_due else min(imported.skipped, most // 10)):
+                await self._resync()
+            problem = "no room: new flows are skipped above 90 % of flows.max; updates and deletions still arrive"
+            self._log_failure(LinkState.DOWN, figures.endpoint, problem)
+            return
+        if self._said:
+            logger.info("the link from %s is live again (%s)", self._origin, figures.endpoint)
+            self._said.clear()
+        figures.be(LinkState.LIVE)
+
+    async def _resync(self) -> NoReturn:
+        await asyncio.wrap_future(self._node.propose(Kind.LINK_SET, encode_link_set(self._origin, LinkSet.RESYNC)))
+        self.figures.be(LinkState.SYNCING)
+        raise _Moved
+
+    @property
+    def _flows_max(self) -> int:
+        return max(1, int(self.config.flows.max_records * _ROOM))
+
     async def _propose(self, following: LinkPlace, response: pb.PullResponse, flags: ImportFlags) -> None:
         node = self._node
         here_ms = node.now_ms()  # the lives of stick entries count from this time
@@ -424,6 +397,11 @@ class Puller:
             # The clock of the flows is not updated during a whole table. Otherwise flows that are sent last would end
             # by their old deadline.
             source_ms = node.state.imports[self._origin].source_ms
+        if self._once:
+            self._source_state = SourceState(copy=copy_from_message(response.copy))
+        else:
+            history = Copy(positions_from_messages(response.history))
+            self._source_state = SourceState(response.place.epoch, self._round_trips.skew_ms, self._flows_max, history)
         body = encode_import(
             self._origin,
             self.source.name,
@@ -433,6 +411,7 @@ class Puller:
             here_ms=here_ms,
             flags=flags,
             changes=checked_changes(response.changes),
+            source_state=self._source_state if node.state.rules.causal_links else None,
         )
         future = asyncio.wrap_future(node.propose(Kind.LINK_IMPORT, body))
         index = 0 if following.part else following.index
@@ -444,9 +423,10 @@ class Puller:
                 del self._steps[next(iter(self._steps))]
 
     def _check_room(self, response: pb.PullResponse) -> None:
-        """Raises ResourceExhausted when only the share for local writers is left."""
+        """Raises ResourceExhausted when only the share for local writers is left. From rules 5 on, the state machine
+        skips new flows instead."""
         state, flows, keys = self._node.state, self.config.flows.max_records, self.config.limits.key_bytes
-        if response.records and (count := state.flows_count()) >= int(flows * _ROOM):
+        if not state.rules.causal_links and response.records and (count := state.flows_usage()[0]) >= self._flows_max:
             full = f"{count} of {flows} flows (flows.max) are here"
         elif (size := state.key_bytes) >= int(keys * _ROOM) and has_values(response.changes):
             full = f"keys take {size} of {keys} bytes (limits.keyBytes)"

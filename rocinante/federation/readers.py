@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Final
 
-from rocinante.federation.puller import LIVE_S, SILENT_S
+from rocinante.federation.progress import LIVE_S, SILENT_S
 from rocinante.formats.links import LinkState, LinkView
 from rocinante.surroundings import REAL, Surroundings
 
@@ -50,7 +50,11 @@ class Reader:
         self.is_live = False
         """Whether it has confirmed an index on this connection, and receives the changes when they are made."""
         self.left = readers.monotonic()
+        self.is_ahead = False
         self._told = 0
+
+    def ahead(self) -> None:
+        self.is_ahead = True
 
     def told(self, index: int) -> None:
         self._told = index
@@ -118,6 +122,7 @@ class Readers:
         return replace(
             view,
             out_state=LinkState.DOWN if is_down else LinkState.LIVE if reader.is_live else LinkState.SYNCING,
+            out_ahead=reader.is_ahead and not has_left,
             out_lag_ms=lag_ms,
             out_lag_records=max(0, head - reader.index) if reader.index else 0,
         )
@@ -161,4 +166,5 @@ def _counts(view: LinkView, hold_s: float) -> bool:
         view.state is LinkState.PAUSED
         or (view.state is LinkState.LIVE and view.lag_ms <= _CAUGHT_UP_MS)
         or (view.state is LinkState.DOWN and view.since_ms >= hold_s * 1000)
+        or (view.state is LinkState.LIVE and view.via != view.datacenter and view.lag_ms >= hold_s * 1000)
     )

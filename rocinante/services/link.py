@@ -12,9 +12,10 @@ from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound, Roci
 from rocinante.formats.alike import message_of
 from rocinante.formats.links import LinkAction, LinkState
 from rocinante.pb.v1 import link_pb2 as pb
-from rocinante.ports import LinkPoint, LinkReader
+from rocinante.ports import LinkPoint
 from rocinante.services.bridge import Wake
 from rocinante.services.call import Call, Method, Service
+from rocinante.services.link_annotations import Annotator
 from rocinante.services.link_export import Export
 from rocinante.state.rules import FIRST
 
@@ -45,13 +46,15 @@ class LinkService(Service):
             raise FailedPrecondition(
                 f"link_version: {first.link_version} is not spoken here, {VERSION} is: upgrade the older datacenter"
             )
+        annotator = Annotator(self._calls, first)  # now, so that the wait below is no part of the round trip
         # This node may be behind: it must not answer from a state that is out of date.
         await call.read(linearizable=True)
         self._check_origin(first)
         reader = self._node.links.reader(first.datacenter)
-        hears = asyncio.create_task(self._hear(requests, reader))
+        export = Export(self._calls, call, first, reader, annotator)
+        hears = asyncio.create_task(self._hear(requests, export))
         try:
-            await Export(self._calls, call, first, reader).run(first.place, first.step)
+            await export.run(first.place, first.step)
         finally:
             reader.close()
             hears.cancel()
@@ -83,10 +86,10 @@ class LinkService(Service):
             raise Unavailable("this datacenter has just begun, and is not whole yet")
 
     @staticmethod
-    async def _hear(requests: AsyncIterator[pb.PullRequest], reader: LinkReader) -> None:
+    async def _hear(requests: AsyncIterator[pb.PullRequest], export: Export) -> None:
         try:
             async for request in requests:
-                reader.reached(request.place.index)
+                export.heard(request)
         except RocinanteError:
             return  # the stream goes on without an invalid message
 
@@ -121,7 +124,7 @@ class LinkService(Service):
         imported = self._state.imports.get(origin)
         if imported is None or imported.place.part or imported.place.incarnation != point.incarnation:
             return False
-        return bool(imported.place.index >= point.index)
+        return imported.place.index >= point.index and not imported.incomplete
 
     def _check_link(self, datacenter: str) -> None:
         """Raises FailedPrecondition if there is no link from that datacenter, and Unavailable if nothing comes over

@@ -16,23 +16,26 @@ the history does not reach back: then another pass sends what has changed since.
 from __future__ import annotations
 
 import asyncio
-import math
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
 from rocinante.errors import OutOfRange, Unavailable
+from rocinante.flows import packed
+from rocinante.formats.link_copies import copy_from_message
+from rocinante.formats.links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.ports import LinkReader, Watch
 from rocinante.services.bridge import Wake
 from rocinante.services.call import Call, Calls
+from rocinante.services.link_annotations import Annotator, Checkpoints
 from rocinante.state.events import FlowChanges
+from rocinante.state.history import Copy, EpochPosition
 from rocinante.state.link_reads import merged
 from rocinante.state.linked_keys.export import Rest, Seen, frames_of, merge_seen
 from rocinante.state.linked_keys.writes import KeyWrites
-from rocinante.state.links import LinkPlace, copy_of, encode_changes, encode_keys, encode_over
+from rocinante.state.links import Imported, LinkPlace, encode_changes, encode_keys, encode_over
 from rocinante.state.sticks.bodies import StickChange
-from rocinante.version import __version__
 
 PART_BYTES_MAX: Final = 4 << 20
 """Changes are collected up to about this size. Only the last change of each flow is sent."""
@@ -50,8 +53,8 @@ works."""
 _LEADERLESS_MS_MAX: Final = 3000
 """A node that has not heard from its leader for this long does not know the newest writes. The other side then asks
 another node."""
-_TAKEN_S: Final = 5.0
-"""A datacenter has its incarnation within this time after it has taken over its recovered flows."""
+_CURRENT_MS: Final = 2000
+"""A hub's copy counts as current when its link has been live for this long, and lags by less."""
 _RECOVERING_S: Final = 2.0
 """While this datacenter recovers its flows and changes nothing, it sends a message this often."""
 Response = pb.PullResponse
@@ -76,10 +79,20 @@ class _Part:
         return bool(self.flows or self.over or self.keys or self.sticks or self.lost)
 
 
+def _copy_to_recover(calls: Calls, asked: pb.PullRequest) -> Copy:
+    """Returns the asker's copy of this datacenter's flows, if this datacenter can recover from it."""
+    node, copy = calls.node, copy_from_message(asked.copy)
+    is_linked = any(view.datacenter == asked.datacenter for view in node.links.views())
+    can_compare = node.state.rules.causal_links or len(copy.history) > 1  # it had rules 5 before it was rewound
+    return copy if is_linked and can_compare and asked.origin != asked.datacenter else Copy()
+
+
 class Export:
     """One stream. `run` goes on until the other side leaves."""
 
-    def __init__(self, calls: Calls, call: Call, asked: pb.PullRequest, reader: LinkReader) -> None:
+    def __init__(
+        self, calls: Calls, call: Call, asked: pb.PullRequest, reader: LinkReader, annotator: Annotator
+    ) -> None:
         self._calls = calls
         self._call = call
         self._node = calls.node
@@ -96,7 +109,13 @@ class Export:
         self._asker_incarnation = asked.incarnation
         self._clock = asyncio.get_running_loop().time
         self._sent_s = 0.0
-        self._first = True
+        self._annotator, self._checkpoints = annotator, Checkpoints(calls, asked.origin)
+        self._last_change = 0
+        """The index of the last entry that was taken from the history."""
+        self._copy = _copy_to_recover(calls, asked)
+        self._origin_ms = asked.origin_ms
+        self._fork: int | None = None
+        """Set while only new writes are sent: the last index that the asker's copy shares with this log."""
         self._keys_since = self._state.keys_since  # read first, so that a later change of the prefixes is noticed
         self._prefixes = [prefix for prefix in self._state.linked_prefixes if prefix in asked.prefixes]
         self._mode = Response.TABLE
@@ -109,11 +128,21 @@ class Export:
         """Deletions of keys that were taken from the history, and not sent yet. Until they are, no message has a
         place."""
 
+    def heard(self, request: pb.PullRequest) -> None:
+        """Takes a later message of the asker."""
+        self._reader.reached(request.place.index)
+        self._annotator.heard(request)
+        self._checkpoints.is_requested |= request.verify
+
     async def run(self, place: pb.LinkPlace, step: pb.LinkStep) -> None:
         """`step` is that of a transfer which broke at this place."""
-        is_recovering = self._own and not self._incarnation
-        if self._prefixes and not self._incarnation and not is_recovering:
+        if is_ahead := not self._state.covers(self._copy):
+            self._reader.ahead()
+        is_recovering = self._own and (is_ahead or not self._incarnation)
+        if not is_recovering and (is_ahead or (self._prefixes and not self._incarnation)):
             raise Unavailable("this datacenter has just begun, and is not whole yet")
+        if self._to_owner and self._state.imports.get(self._origin, Imported()).sweeping:
+            raise self._not_whole()
         if not (self._own or self._to_owner or self._state.has_time_of(self._origin)):
             raise self._not_whole()  # the time there is not known either: by this clock its flows might end
         try:
@@ -126,6 +155,8 @@ class Export:
                 self._follow(source)
             else:
                 base = place.index if self._knows_changes(place) else 0
+                if not (base or self._own or self._to_owner):
+                    self._check_relayed_copy()
                 self._mode = Response.CHANGED if base else Response.TABLE
                 await self._send(Response(mode=self._mode, now_ms=self._now_ms()))
                 index = await self._table(Step(incarnation=self._incarnation, base=base, since=base))
@@ -134,6 +165,15 @@ class Export:
             raise Unavailable("the reader fell behind what this node keeps: go on from your place") from None
         finally:
             self._follow(None)
+            self._checkpoints.close()
+
+    def _check_relayed_copy(self) -> None:
+        """Raises Unavailable if this hub's copy, which may come from an old disk, would replace a better one."""
+        imported = self._state.imports[self._origin]
+        views = [view for view in self._node.links.views() if view.datacenter == self._origin]
+        is_current = any(view.state is LinkState.LIVE and view.since_ms >= _CURRENT_MS > view.lag_ms for view in views)
+        if self._origin_ms and (imported.incomplete or (imported.source_ms < self._origin_ms and not is_current)):
+            raise Unavailable(f"its copy of {self._origin} is older than the one here, or incomplete")
 
     def _follow(self, source: Watch | None) -> None:
         """Reads changes from this watch from now on."""
@@ -158,9 +198,12 @@ class Export:
 
     def _is_ours(self, place: pb.LinkPlace) -> bool:
         """Whether this is a position in this cluster's log from which changes can be sent."""
-        if not place.index or place.incarnation != self._incarnation:
+        if not place.index or place.incarnation != self._incarnation or not self._has(place.epoch, place.index):
             return False
         return not self._prefixes or place.index >= self._keys_since  # before that, other keys travelled
+
+    def _has(self, epoch: int, index: int) -> bool:
+        return not epoch or self._state.covers(Copy((EpochPosition(epoch, index),)))
 
     def _knows_changes(self, place: pb.LinkPlace) -> bool:
         return self._is_ours(place) and self._state.knows_changes(self._origin, place.index)
@@ -170,6 +213,7 @@ class Export:
         if (
             not step.index
             or step.incarnation != self._incarnation
+            or not self._has(step.epoch, step.index)
             or (self._prefixes and step.index < self._keys_since)
         ):
             return False
@@ -201,7 +245,11 @@ class Export:
             await self._send_part(step, sticks.changes)
         while step.stage == Step.FLOWS:
             now_ms = self._now_ms()
-            flows = await self._calls.offload(self._state.export_piece, self._origin, step.cursor, 0, step.since)
+            if self._fork is None:
+                read = partial(self._state.export_piece, self._origin, step.cursor, 0, step.since)
+            else:
+                read = partial(self._state.new_flows_piece, self._origin, step.cursor, step.since or self._fork)
+            flows = await self._calls.offload(read)
             await self._up_to(step, flows.index)
             step.cursor = flows.cursor
             if not flows.cursor:
@@ -237,7 +285,7 @@ class Export:
     async def _send_part(self, step: pb.LinkStep, changes: bytes, records: int = 0, now_ms: int = 0) -> None:
         """Sends a part of a table. There is none if flows have only ended; an empty message would begin a table."""
         if changes:
-            now_ms = now_ms or self._now_ms()
+            now_ms, step.epoch = now_ms or self._now_ms(), self._state.links.history.current
             await self._send(Response(mode=self._mode, now_ms=now_ms, changes=changes, records=records, step=step))
 
     async def _end(self, step: pb.LinkStep) -> int:
@@ -273,30 +321,24 @@ class Export:
             await self._send_part(step, await self._calls.offload(encode_keys, [piece.frame]))
 
     async def _while_recovering(self) -> None:
-        """Sends what is written here while this datacenter recovers the flows that it has lost. No message has a place,
-        so the receiver keeps its copy. Ends when the datacenter is whole."""
-        self._prefixes, self._mode = [], Response.CHANGED
+        """Sends the new writes while this datacenter recovers the flows that it has lost. No message has a place, so
+        the receiver keeps its copy. Ends when this datacenter has everything that the receiver has."""
+        fork = self._state.links.history.fork(self._copy)
+        self._prefixes, self._mode, self._fork = [], Response.CHANGED, fork.last if fork else 0
         self._reader.told(0)
-        step, taken_s = Step(), -math.inf
-        while not self._state.incarnation:
+        step = Step()
+        while not self._has_recovered():
             await self._rows(step)
-            while not (step.behind or self._state.incarnation):
+            while not (step.behind or self._has_recovered()):
                 if self._clock() - self._sent_s >= _RECOVERING_S:
                     await self._send(Response(mode=self._mode, now_ms=self._now_ms()))
                 await self._wake.wait(_TELL_S)
                 await asyncio.sleep(_GATHER_MUCH_S)
-                index = self._state.position.index
-                if self._is_taking_over():
-                    taken_s = self._clock()
-                elif self._clock() - taken_s > _TAKEN_S:
-                    await self._up_to(step, index)
+                await self._up_to(step, self._state.position.index)
             step = Step(since=step.index)
 
-    def _is_taking_over(self) -> bool:
-        """Whether the lost flows have come back and are just becoming this datacenter's own. The others have them."""
-        copies = copy_of(self._origin)
-        found = [origin for origin, count in self._state.flows_counts().items() if count and origin.startswith(copies)]
-        return any(origin not in self._state.imports for origin in found)
+    def _has_recovered(self) -> bool:
+        return bool(self._state.incarnation) and self._state.covers(self._copy)
 
     def _whole_at(self) -> int:
         """The index that is applied. Raises Unavailable if this cluster has only a part of another datacenter's flows,
@@ -318,11 +360,12 @@ class Export:
         while True:
             # read before the changes: no flow may end by a time whose changes are not in the message
             now_ms = self._now_ms()
-            part = self._take(source)
+            checkpoint = self._checkpoints.pending(now_ms)
+            part = self._take(source, checkpoint)
             index = source.index
             if part.lost:
                 await self._give_back(part)
-            if part or self._rest or self._clock() - self._sent_s >= _TELL_S:
+            if part or self._rest or 0 < checkpoint <= index or self._clock() - self._sent_s >= _TELL_S:
                 encoded, records = await self._encoded(part)
                 if rest := await self._some_of_the_rest():
                     changes = encoded + rest
@@ -356,9 +399,9 @@ class Export:
         head = self._state.position.index
         since_ms = self._node.links.written_since(index) if head > index else 0
         place = self._place(index)
-        await self._send(
-            Response(place=place, now_ms=now_ms, changes=changes, records=records, head=head, since_ms=since_ms)
-        )
+        response = Response(place=place, now_ms=now_ms, changes=changes, records=records, head=head, since_ms=since_ms)
+        self._checkpoints.annotate(response, self._last_change)
+        await self._send(response)
 
     def _now_ms(self) -> int:
         """The time by which this origin's flows end, as far as this node knows it. Raises Unavailable."""
@@ -374,7 +417,10 @@ class Export:
             events = source.get(0.0)
             if events is None:
                 break
+            self._last_change = events.index
             flows = [change for change in events.flows if change.origin == self._origin]
+            if self._fork is not None:
+                flows = [change for change in flows if not change.is_recovered]
             over = [change for change in events.flows if change.over]
             keys = [told for writes in events.keys if (told := self._wanted(writes))] if self._prefixes else []
             sticks = [change for change in events.sticks if change.told_as == ("" if self._own else self._origin)]
@@ -408,7 +454,10 @@ class Export:
         return await self._calls.offload(self._encode, part)
 
     def _encode(self, part: _Part) -> tuple[bytes, int]:
-        flows, records = encode_changes(merged(part.flows, self._state.flows_rows(self._origin)))
+        changes = merged(part.flows, self._state.flows_rows(self._origin))
+        flows, records = encode_changes(
+            each._replace(written=each.written and packed(each.written)) for each in changes
+        )
         over = [encode_over(change.keys.key_bytes, change.keys.packed, change.over) for change in part.over]
         records += sum(len(change.keys) for change in part.over)
         keys = encode_keys(frames_of(part.keys, self._prefixes, self._seen, self._state.key_writers, self._rest))
@@ -421,9 +470,8 @@ class Export:
     async def _send(self, response: pb.PullResponse) -> None:
         if self._state.keys_since != self._keys_since:
             raise Unavailable("other keys travel now: ask again")
-        if self._first:
-            response.version, self._first = __version__, False
-            response.prefixes.extend(self._state.linked_prefixes)
-            response.leads = self._calls.leader.status().role == "leader"
+        await self._annotator.annotate(response)
+        if self._fork is None and self._incarnation not in (0, self._state.incarnation):
+            raise Unavailable("this datacenter has found that its disks were rewound: ask again")
         await self._call.write(response)
         self._sent_s = self._clock()

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from rocinante.federation.puller import LIVE_S, PullFigures, as_of_ms, unheard_ms
+from rocinante.federation.progress import LIVE_S, PullFigures, as_of_ms, unheard_ms
 from rocinante.formats.links import LinkState
 from rocinante.pb.v1.link_pb2 import PullResponse
 from rocinante.state.links import Imported, LinkPlace

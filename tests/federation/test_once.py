@@ -12,7 +12,8 @@ import pytest
 
 from rocinante.config import ClusterConfig, Controller, Datacenter
 from rocinante.errors import RocinanteError, Unavailable
-from rocinante.federation.puller import PULL, Puller, PullFigures
+from rocinante.federation.progress import PullFigures
+from rocinante.federation.puller import PULL, Puller
 from rocinante.federation.reaching import Dialer
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch
 from rocinante.pb.v1 import link_pb2 as pb

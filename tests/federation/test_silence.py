@@ -10,7 +10,8 @@ from typing import Any, Final
 import pytest
 
 from rocinante.config import ClusterConfig, Controller, Datacenter
-from rocinante.federation.puller import Puller, PullFigures
+from rocinante.federation.progress import PullFigures
+from rocinante.federation.puller import Puller
 from rocinante.federation.reaching import Dialer
 from rocinante.formats.links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb

@@ -16,7 +16,10 @@ class LocalReader:
 
     def __init__(self) -> None:
         self.told_index = self.reached_index = 0
-        self.closed = False
+        self.closed = self.is_ahead = False
+
+    def ahead(self) -> None:
+        self.is_ahead = True
 
     def told(self, index: int) -> None:
         self.told_index = index

@@ -42,7 +42,7 @@ class LinkDigest(_message.Message):
     def __init__(self, buckets: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class LinkStep(_message.Message):
-    __slots__ = ("incarnation", "base", "since", "index", "behind", "stage", "definition", "source", "row", "cursor")
+    __slots__ = ("incarnation", "base", "since", "index", "behind", "stage", "definition", "source", "row", "cursor", "epoch")
     class Stage(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         STICKS: _ClassVar[LinkStep.Stage]
@@ -61,6 +61,7 @@ class LinkStep(_message.Message):
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     ROW_FIELD_NUMBER: _ClassVar[int]
     CURSOR_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
     incarnation: int
     base: int
     since: int
@@ -71,7 +72,8 @@ class LinkStep(_message.Message):
     source: str
     row: int
     cursor: bytes
-    def __init__(self, incarnation: _Optional[int] = ..., base: _Optional[int] = ..., since: _Optional[int] = ..., index: _Optional[int] = ..., behind: _Optional[bool] = ..., stage: _Optional[_Union[LinkStep.Stage, str]] = ..., definition: _Optional[bytes] = ..., source: _Optional[str] = ..., row: _Optional[int] = ..., cursor: _Optional[bytes] = ...) -> None: ...
+    epoch: int
+    def __init__(self, incarnation: _Optional[int] = ..., base: _Optional[int] = ..., since: _Optional[int] = ..., index: _Optional[int] = ..., behind: _Optional[bool] = ..., stage: _Optional[_Union[LinkStep.Stage, str]] = ..., definition: _Optional[bytes] = ..., source: _Optional[str] = ..., row: _Optional[int] = ..., cursor: _Optional[bytes] = ..., epoch: _Optional[int] = ...) -> None: ...
 
 class PullRequest(_message.Message):
     __slots__ = ("cluster", "datacenter", "origin", "link_version", "place", "prefixes", "incarnation", "step", "copy", "origin_ms", "sent_ms", "verify")
