@@ -175,9 +175,9 @@ class Links:
         for name in list(self._pulling):
             self._end_pulling(name)
         if leads:
-            create_task = asyncio.get_running_loop().create_task
-            self._leader_tasks.append(create_task(self._maintain(), name="link-maintenance"))
-            self._leader_tasks.append(create_task(self._recover(), name="link-recovery"))
+            loop = asyncio.get_running_loop()
+            self._leader_tasks.append(loop.create_task(self._maintain(), name="link-maintenance"))
+            self._leader_tasks.append(loop.create_task(self._recover(), name="link-recovery"))
             self._pull()
 
     def _pull(self) -> None:

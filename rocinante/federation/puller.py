@@ -21,12 +21,12 @@ from rocinante.federation.progress import SKEW_MS_MIN, PullFigures, RoundTrips, 
 from rocinante.federation.reaching import Dialer
 from rocinante.federation.retries import End, Tries
 from rocinante.federation.verification import Verifier
-from rocinante.formats.link_copies import copy_from_message, copy_to_message, positions_from_messages
 from rocinante.formats.links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.ports import NodePort, Outcome
 from rocinante.state.command import Kind
 from rocinante.state.history import Copy
+from rocinante.state.history_messages import copy_from_message, copy_to_message, positions_from_messages
 from rocinante.state.links import (
     CHANGES_PART,
     Imported,

@@ -21,13 +21,13 @@ from rocinante.federation.progress import PullFigures
 from rocinante.federation.puller import PULL, REFUSALS, VERSION, Puller
 from rocinante.federation.reaching import Dialer
 from rocinante.flows import FlowFilter
-from rocinante.formats.link_copies import copy_from_message
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.ports import NodePort
 from rocinante.state.bodies import encode_delete_where
 from rocinante.state.command import Kind
 from rocinante.state.flow_recovery import RecoveryStep, encode_recover, encode_rewind
 from rocinante.state.history import Copy
+from rocinante.state.history_messages import copy_from_message
 from rocinante.state.links import LinkSet, copy_of, encode_link_set
 from rocinante.wire.client import CallFailed
 

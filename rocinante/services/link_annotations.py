@@ -7,12 +7,12 @@ import asyncio
 import math
 from typing import Final
 
-from rocinante.formats.link_copies import copy_to_message, positions_to_messages
 from rocinante.formats.links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.services.call import Calls
 from rocinante.state.flow_digest import STEP_PAUSE_S, FlowDigest
 from rocinante.state.history import History
+from rocinante.state.history_messages import copy_to_message, positions_to_messages
 from rocinante.version import __version__
 
 _STATUS_S: Final = 0.5

@@ -22,7 +22,6 @@ from typing import Final
 
 from rocinante.errors import OutOfRange, Unavailable
 from rocinante.flows import packed
-from rocinante.formats.link_copies import copy_from_message
 from rocinante.formats.links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.ports import LinkReader, Watch
@@ -31,6 +30,7 @@ from rocinante.services.call import Call, Calls
 from rocinante.services.link_annotations import Annotator, Checkpoints
 from rocinante.state.events import FlowChanges
 from rocinante.state.history import Copy, EpochPosition
+from rocinante.state.history_messages import copy_from_message
 from rocinante.state.link_reads import merged
 from rocinante.state.linked_keys.export import Rest, Seen, frames_of, merge_seen
 from rocinante.state.linked_keys.writes import KeyWrites

@@ -104,7 +104,6 @@ class Applier:
         """`aside` is entered while a command prepares much and changes nothing yet, so that others may read
         meanwhile."""
         self._state, self._aside = state, aside
-        state.tables.rules = state.rules
         self._writer = KvWriter(state.store, state.rules, aside, state.leases.check)
         self._single_writes = SingleWrites(state.store, state.leases.check)
         self._kv: list[KvRun] = []
@@ -161,7 +160,7 @@ class Applier:
 
     def apply(self, index: int, term: int, data: bytes) -> Applied:
         """Applies one entry."""
-        self._index, self._term = index, term
+        self._index, self._term, self._state.tables.rules = index, term, self._state.rules
         if term != self._state.term:
             flow_recovery.end_epoch(self._state, index - 1)
         self._state.entry.begin(index, asked=self._state.tables.links.tracks_changes)
@@ -216,7 +215,7 @@ class Applier:
             flow_recovery.end_epoch(self._state, index - 1)
         if number > self._state.rules.number:
             rules, before = rules_of(number), self._state.rules
-            self._state.rules = self._state.tables.rules = self._writer.rules = rules
+            self._state.rules = self._writer.rules = rules
             if rules.by_uptime and not before.by_uptime:
                 self._state.uptime_ms = self._state.now_ms  # so sessions are as idle as before
                 self._state.leases.move_on(index)

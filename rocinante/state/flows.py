@@ -61,6 +61,7 @@ class FlowTables:
         self.links = Links()
         self.traces = Traces()
         self.rules = FIRST
+        """The rules of the entry that is being applied."""
         self.duplicates: Duplicates | None = None
         """Set on nodes, which need it for their quotas."""
         self.dropped: list[RowStore] = []

@@ -43,10 +43,10 @@ def node() -> Iterator[LocalNode]:
         yield node
 
 
-def test_flows_that_are_taken_over_are_ones_own_and_nothing_comes_any_more(node: LocalNode) -> None:
+def test_takeover_moves_flows_and_does_not_pause_the_link(node: LocalNode) -> None:
     assert asyncio.run(act(node, "dc1", "dc2", LinkAction.TAKEOVER)).flows == FLOWS
     assert node.state.flows_counts() == {"dc1": FLOWS, "dc2": 0, "dc3": FLOWS}
-    assert node.state.imports["dc2"].paused
+    assert not node.state.imports["dc2"].paused
     assert asyncio.run(act(node, "dc1", "dc2", LinkAction.TAKEOVER)).flows == 0
 
 
@@ -72,4 +72,4 @@ def test_a_large_table_takes_several_steps_each_of_which_tells_how_much_is_left(
         steps.append(asyncio.run(act(node, "dc1", "dc2", action)))
     assert [(step.flows, step.left) for step in steps] == [(100, 200), (100, 100), (100, 0)]
     assert node.state.flows_counts().get("dc2", 0) == 0
-    assert node.state.imports["dc2"].paused
+    assert node.state.imports["dc2"].paused == (action is LinkAction.FORGET)

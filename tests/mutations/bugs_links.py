@@ -12,7 +12,7 @@ PLACES: Final = (
         "cilium #32005, nats-server #6206, patroni #1749, kafka #22248, etcd #13271",
         (
             "services/link_export.py",
-            "if not place.index or place.incarnation != self._incarnation:",
+            "if not place.index or place.incarnation != self._incarnation or not self._has(place.epoch, place.index):",
             "if not place.index:",
         ),
         ("services/link_export.py", "        if place.index > self._state.position.index:\n", "        if False:\n"),
@@ -50,8 +50,12 @@ TABLES: Final = (
             "        if not self._state.incarnation and not is_own and origin != first.datacenter:\n",
             "        if False:\n",
         ),
-        ("services/link_export.py", "is_recovering = self._own and not self._incarnation", "is_recovering = False"),
-        ("services/link_export.py", "if self._prefixes and not self._incarnation and not is_recovering:", "if False:"),
+        (
+            "services/link_export.py",
+            "is_recovering = self._own and (is_ahead or not self._incarnation)",
+            "is_recovering = False",
+        ),
+        ("services/link_export.py", " or (self._prefixes and not self._incarnation)):", "):"),
         script="tests/services/test_link.py::test_a_hub_that_has_just_begun_is_read_by_nobody_else",
     ),
     linked_bug(
@@ -171,7 +175,7 @@ TIME: Final = (
     linked_bug(
         "a lag looks healthy while nothing moves",
         "milvus #46116, cloudnative-pg #2003",
-        ("federation/puller.py", "(silent_ms if behind_ms or silent_ms > SILENT_S * 1000 else 0)", "0"),
+        ("federation/progress.py", "(silent_ms if is_late else 0)", "0"),
         script="tests/federation/test_lag.py::test_silence_is_lag_and_idleness_is_none",
     ),
 )

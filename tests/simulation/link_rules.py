@@ -205,7 +205,7 @@ class LinkRules:
                     self.written.setdefault((change.origin, key, value), index)
 
     def _set(self, action: LinkSet, origin: str) -> None:
-        if action in (LinkSet.RESYNC, LinkSet.FORGET):
+        if action in (LinkSet.RESYNC, LinkSet.DISCARD, LinkSet.FORGET):
             self._places.pop(origin, None)
 
     def _ends(self, host: Host, origin: str, now_ms: int) -> None:

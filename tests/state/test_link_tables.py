@@ -160,9 +160,9 @@ def test_a_deletion_by_filter_leaves_linked_flows_alone() -> None:
     put(here, "dc2", flow(3), flow(4))
     put(here, "dc0", flow(5))
     assert delete_all(here, "") == 3
-    with pytest.raises(FailedPrecondition, match="dc1"):
-        delete_all(here, "dc1")
     assert len(table(here.machine)) == 2
+    assert delete_all(here, "dc1") == 2, "unless it names their origin"
+    assert not table(here.machine)
 
 
 def test_a_copy_that_nobody_wants_is_dropped_and_ends_nothing() -> None:
@@ -198,7 +198,7 @@ def test_a_snapshot_has_the_links_and_a_restored_cluster_is_another_one() -> Non
 def test_a_state_without_links_is_written_as_before_and_damage_is_told() -> None:
     plain, here = driver(), filled(1)
     whole = b"".join(content(here.machine))
-    assert whole.count(b"dc1") == b"".join(content(plain.machine)).count(b"dc1") + 3
+    assert whole.count(b"dc1") == b"".join(content(plain.machine)).count(b"dc1") + 4
     at = whole.index(b"\x03dc1\x03dc1")
     with pytest.raises(SnapshotError):
         StateMachine().restore([whole[:at] + b"\x40" + whole[at + 1 :]])
@@ -293,13 +293,14 @@ def test_the_old_record_is_not_taken_again_before_its_datacenter_knows(pair: Pai
     assert pair.found(flow(1)) == ["dc1", "dc1"]
 
 
-def test_an_older_record_ends_nothing_and_neither_does_an_equal_one(pair: Pair) -> None:
-    put(pair.two, "dc2", flow(1, 10), flow(2, 9))
+def test_deletion_of_a_concurrent_older_record_keeps_the_flow(pair: Pair) -> None:
+    put(pair.one, "dc1", flow(3, 10), flow(4, 10))
+    put(pair.two, "dc2", flow(3, 10), flow(4, 9))
     pair.live()
-    delete(pair.two, "dc2", flow(1), flow(2))
+    delete(pair.two, "dc2", flow(3), flow(4))
     pair.live()
-    assert pair.found(flow(1)) == ["dc1", "dc1"]
-    assert pair.found(flow(2)) == ["dc1", "dc1"]
+    assert pair.found(flow(3)) == ["dc1", "dc1"]
+    assert pair.found(flow(4)) == ["dc1", "dc1"]
 
 
 def test_what_is_over_goes_with_its_deadline(pair: Pair) -> None:
