@@ -105,7 +105,7 @@ class RowStore:
         self.states: States = reserve(capacity, np.uint8)
         self._entry = entry
         self.changed: U32 = reserve(capacity, np.uint32)
-        """When each row changed last (`changed.py`). It is written only while datacenters are linked."""
+        """When each row changed last (`regions.py`). It is written only while datacenters are linked."""
         self._free = FreeRows(capacity, reserve)
         self.used = 0
         """The rows from this number on were never used."""
