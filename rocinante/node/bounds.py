@@ -183,7 +183,8 @@ DRAIN_TIMEOUT_S: Final = 5.0
 DRAIN_READS_S: Final = 1.0
 GRPC_STOP_GRACE_S: Final = 1.0
 FORWARD_RETRY_S: Final = 1.0
-"""A forwarded command without an outcome is sent again after this, and at once when the leader changes."""
+"""A forwarded command without an outcome is sent again after one election timeout, but no sooner than this. It is sent
+again at once when the leader changes."""
 FORWARDS_REMEMBERED_MAX: Final = 1024
 """Forwarded commands whose refusal can still be told from a loss."""
 REFUSED_PAUSE_S: Final = 0.01
@@ -193,7 +194,7 @@ READ_ROUNDS_MAX: Final = 4096
 APPLIED_WAITS_MAX: Final = 4096
 """Requests that wait until this node has applied an index. Each applied entry looks at all of them."""
 READ_RETRY_S: Final = 0.5
-"""A forwarded ReadIndex request without an answer is sent again after this."""
+"""A ReadIndex request without a response is sent again after half an election timeout, but no sooner than this."""
 PROMOTE_LAG_ENTRIES_MAX: Final = 1_000
 """A learner that is further behind is not made a voter: it would only burden the quorum."""
 

@@ -480,7 +480,7 @@ class Proposer:
         late: list[Proposal] = []
         while self._forwards:
             number, forward = next(iter(self._forwards.items()))
-            if now - forward.at_s < bounds.FORWARD_RETRY_S and not forward.is_done:
+            if now - forward.at_s < self._admission.forward_retry_s and not forward.is_done:
                 break
             del self._forwards[number]
             late += [proposal for proposal in forward.batch if not proposal.future.done()]

@@ -4,6 +4,9 @@ index.
 All reads that arrived since the last turn share one round. A follower asks the leader for the read point, and serves
 the read itself once it has applied that index. A read changes nothing, so a failed round is simply repeated until the
 deadline.
+
+A read may use the response to any request that was first sent after the read arrived. So a retry keeps the context of
+its round, which lets a late response to the first attempt count, and a response also completes all earlier rounds.
 """
 
 from __future__ import annotations
@@ -13,10 +16,11 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from dataclasses import dataclass, field
+from itertools import takewhile
 
 from rocinante.errors import ResourceExhausted, Unavailable
 from rocinante.node import bounds
-from rocinante.node.requests import FrameSender, Promise, fail
+from rocinante.node.requests import Admission, FrameSender, Promise, fail
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.ports import ReadPoint
 from rocinante.raft.core import Raft
@@ -104,6 +108,7 @@ class Reader:
     def __init__(
         self,
         core: Raft,
+        admission: Admission,
         applied: AppliedIndex,
         send_frame: FrameSender,
         wake: Callable[[], None],
@@ -111,6 +116,7 @@ class Reader:
     ) -> None:
         """`wake` has the driver take a turn soon."""
         self._core = core
+        self._admission = admission
         self._applied = applied
         self._send_frame = send_frame
         self._wake = wake
@@ -123,7 +129,7 @@ class Reader:
         self._idle: list[Read] = []
         """Reads without a round."""
         self._asked: dict[int, tuple[list[Read], float]] = {}
-        """The rounds in flight: for each context, its reads, and the (monotonic) time of the request."""
+        """The rounds in flight, oldest first: for each context, its reads and when it was last sent (monotonic)."""
         self._remote: dict[int, tuple[int, int]] = {}
         """The rounds for followers: for each context, the follower and the follower's own context."""
         self._pause_until = 0.0
@@ -174,14 +180,28 @@ class Reader:
         elif core.leader == NONE:
             self._refuse("there is no leader at the moment", now)
             return
-        else:
-            frame = pb.PeerMessage(read=pb.ReadRequest(context=context, term=core.term))
-            if not self._send_frame(core.leader, frame, urgent=True):
-                self._refuse("the leader cannot be reached from this node", now)
-                return
+        elif not self._send_request(context):
+            self._refuse("the leader cannot be reached from this node", now)
+            return
         self.rounds += 1
         self._asked[context] = (self._idle, now)
         self._idle = []
+
+    def _send_request(self, context: int) -> bool:
+        frame = pb.PeerMessage(read=pb.ReadRequest(context=context, term=self._core.term))
+        return self._send_frame(self._core.leader, frame, urgent=True)
+
+    def _retry_overdue(self, now: float) -> None:
+        """Repeats the request of the newest overdue round. Its response also completes the earlier ones."""
+        retry_s = self._admission.read_retry_s
+        overdue = [context for context, (_, sent) in self._asked.items() if now - sent > retry_s]
+        if not overdue:
+            return
+        if self._core.leader == NONE or not self._send_request(overdue[-1]):
+            self._ask_again(overdue)
+            return
+        for context in overdue:
+            self._asked[context] = (self._asked[context][0], now)
 
     def _take_new(self) -> None:
         """Reads that come after this wait for the next round. The present one may begin before they do."""
@@ -221,9 +241,11 @@ class Reader:
                 self._answer_refused(*remote, "leadership was lost")
 
     def _point(self, context: int, index: int) -> None:
-        reads, _ = self._asked.pop(context, ([], 0.0))
-        if reads:
-            self._applied.answer_at(index, reads)
+        """Gives a read point to the round `context` and to all earlier rounds."""
+        if context not in self._asked:
+            return
+        covered = list(takewhile(lambda earlier: earlier <= context, self._asked))
+        self._applied.answer_at(index, [read for each in covered for read in self._asked.pop(each)[0]])
 
     def take_request(self, sender: int, request: pb.ReadRequest) -> None:
         """Requests a read point for a follower."""
@@ -256,8 +278,6 @@ class Reader:
         """Called now and then. Gives up late reads, and repeats requests without an answer."""
         if self.is_idle:
             return
-        if self._core.role is not Role.LEADER:
-            self._ask_again([at for at, (_, asked) in self._asked.items() if now - asked > bounds.READ_RETRY_S])
         self._take_new()
         self._idle = _in_time(self._idle, now, "")
         self._applied.give_up_late(now)
@@ -266,6 +286,8 @@ class Reader:
                 self._asked[context] = (left, asked)
             else:
                 del self._asked[context]
+        if self._core.role is not Role.LEADER:
+            self._retry_overdue(now)
 
 
 def _in_time(reads: list[Read], now: float, why: str) -> list[Read]:

@@ -81,11 +81,12 @@ class Replica:
             dial=dial,
             around=around,
         )
+        self.transport.election_ms = lambda: admission.config.timers.election_ms
         send, wake = self.transport.send_frame, self.ingress.wake
 
         self.applied = AppliedIndex(self._state.position.index)
         self.proposer = Proposer(core, admission, quotas, send, wake, self._time_of_keys, around)
-        self.reader = Reader(core, self.applied, send, wake, around)
+        self.reader = Reader(core, admission, self.applied, send, wake, around)
         self.apply = parts.apply(
             self._state,
             self.proposer,

@@ -131,6 +131,16 @@ class Admission:
         own_s = self.config.timers.request_timeout_ms / 1000
         return self._monotonic() + (own_s if timeout_s is None else min(timeout_s, limits.REQUEST_TIMEOUT_S_MAX))
 
+    @property
+    def forward_retry_s(self) -> float:
+        """The time after which a follower forwards a command without an outcome again."""
+        return max(bounds.FORWARD_RETRY_S, self.config.timers.election_ms / 1000)
+
+    @property
+    def read_retry_s(self) -> float:
+        """The time after which a follower repeats a ReadIndex request without a response."""
+        return max(bounds.READ_RETRY_S, self.config.timers.election_ms / 2000)
+
     def admit(self, timeout_s: float | None = None) -> float:
         """Returns the deadline of a client's request. Raises Unavailable when the node takes none. While clients leave
         the node, it still takes their requests."""

@@ -24,6 +24,7 @@ PEER_GONE_LOOKS_S: Final = (0.02, 0.04, 0.08, 0.16)
 """Pauses before the next look at a host that still accepted a connection. A killed process does not close its
 connections and its listening socket at the same moment."""
 PEER_DIAL_TIMEOUT_S: Final = 2.0
+"""The shortest timeout for connecting to a peer. A longer election timeout replaces it."""
 PEER_KEEPALIVE_S: Final = 5.0
 PEER_KEEPALIVE_TIMEOUT_S: Final = 5.0
 PEER_FRESH_MS: Final = 3_000

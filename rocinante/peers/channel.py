@@ -65,6 +65,7 @@ class Channel:
         self.hello = hello
         self._keyring = keyring or Keyring()
         self._dial = dial
+        self.dial_timeout_s: Callable[[], float] = lambda: bounds.PEER_DIAL_TIMEOUT_S
         self._on_change = on_change
         self._on_gone = on_gone
         self._on_stranger = on_stranger
@@ -141,7 +142,7 @@ class Channel:
         """Keep one stream open until it ends. Returns why it ended, for people."""
         self._refused = False
         try:
-            async with asyncio.timeout(bounds.PEER_DIAL_TIMEOUT_S):
+            async with asyncio.timeout(self.dial_timeout_s()):
                 channel = await self._dial(self.peer.endpoint, keepalive=KEEPALIVE)
         except OSError as error:  # TimeoutError too
             said = why(error, self.peer.endpoint)

@@ -71,6 +71,8 @@ class Transport:
         """Called with the id of a peer whose host refuses connections."""
         self.on_stranger: Callable[[int, int], None] = lambda _peer, _index: None
         """Called with the id of a peer and the log index up to which it knows that this node is no member."""
+        self.election_ms: Callable[[], int] = lambda: 0
+        """Returns the configured election timeout, which operators scale with the round trip between nodes."""
         self._keyring = keyring or Keyring()
         self._dial = dial
         self._monotonic = around.monotonic
@@ -108,7 +110,11 @@ class Transport:
 
         append = channel("append", bounds.PEER_QUEUE_MESSAGES_MAX)
         heartbeat = channel("heartbeat", bounds.PEER_HEARTBEAT_QUEUE_MESSAGES_MAX)
+        append.dial_timeout_s = heartbeat.dial_timeout_s = self._dial_timeout_s
         return _Link(member, append, heartbeat, channels=(append, heartbeat))
+
+    def _dial_timeout_s(self) -> float:
+        return max(bounds.PEER_DIAL_TIMEOUT_S, self.election_ms() / 1000)
 
     def _hello(self, to: int, channel: str) -> pb.Hello:
         return pb.Hello(
@@ -183,6 +189,7 @@ class Transport:
                 return False
             hello, token = self._hello(to, "snapshot"), self._keyring.tokens.presented
             transfer = SnapshotTransfer(link.member, hello, term, snapshot, store, done, token, self._dial)
+            transfer.dial_timeout_s = self._dial_timeout_s()
             link.transfer = transfer
         transfer.start()
         return True
@@ -276,6 +283,8 @@ class SnapshotTransfer:
     Appends and heartbeats go on over their own channels meanwhile.
     """
 
+    dial_timeout_s: float = bounds.PEER_DIAL_TIMEOUT_S
+
     def __init__(
         self,
         peer: Member,
@@ -330,7 +339,7 @@ class SnapshotTransfer:
 
     async def _send(self) -> pb.SnapshotInstalled:
         """The transfer lasts as long as the peer takes parts of it: each has the time limit, not the whole."""
-        async with asyncio.timeout(bounds.PEER_DIAL_TIMEOUT_S):
+        async with asyncio.timeout(self.dial_timeout_s):
             channel = await self._dial(self.peer.endpoint, keepalive=KEEPALIVE)
         try:
             call = channel.call(INSTALL, self._metadata)

@@ -11,7 +11,7 @@ from weakref import ref
 
 import pytest
 
-from rocinante.config.model import IngressLimits
+from rocinante.config.model import IngressLimits, Timers
 from rocinante.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, SessionExpired, Unavailable
 from rocinante.node import bounds
 from rocinante.node.proposing import Proposer
@@ -86,6 +86,19 @@ class Waiting:
 def commands(*proposals: Proposal) -> list[bytes]:
     """As a forwarded request has them."""
     return [bytes(unframed(frame)) for proposal in proposals for frame in proposal.frames]
+
+
+def test_forward_retry_interval_follows_election_timeout() -> None:
+    waiting = Waiting(leader=2)
+    admission = waiting.proposer._admission
+    admission.config = replace(admission.config, timers=Timers(heartbeat_ms=2_000, election_ms=20_000))
+    proposal = waiting.add()
+    before_s = time.monotonic()
+    waiting.proposer.run()
+    for now_s, tries in ((before_s + 19, 1), (time.monotonic() + 21, 2)):
+        waiting.proposer.sweep(now_s)
+        waiting.proposer.run()
+        assert proposal.tries == tries
 
 
 def test_what_was_never_tried_has_certainly_not_happened() -> None:

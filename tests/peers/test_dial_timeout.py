@@ -1,0 +1,32 @@
+"""The timeout for connecting to a peer."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, NoReturn
+
+import pytest
+
+from rocinante.peers import bounds
+from rocinante.peers.transport import Transport
+from rocinante.ports import Member
+
+
+@pytest.mark.parametrize(("election_ms", "completes"), [(0, False), (600_000, True)])
+def test_dial_timeout_follows_election_timeout(
+    monkeypatch: pytest.MonkeyPatch, election_ms: int, completes: bool
+) -> None:
+    monkeypatch.setattr(bounds, "PEER_DIAL_TIMEOUT_S", 0.0)
+    completed = []
+
+    async def slow_dial(endpoint: str, **_options: Any) -> NoReturn:
+        for _ in range(10):
+            await asyncio.sleep(0)
+        completed.append(endpoint)
+        raise ConnectionResetError
+
+    own, peer = (Member(number, f"node{number}", "127.0.0.1", 35000 + number, 8000 + number) for number in (1, 2))
+    transport = Transport(cluster_id=1, own=own, rules=1, dial=slow_dial)
+    transport.election_ms = lambda: election_ms
+    asyncio.run(transport._make_link(peer).append._connect_once())
+    assert bool(completed) is completes
