@@ -24,6 +24,8 @@ from rocinante.wire.pulse import Keepalive
 REACHED: Final = "/rocinante.v1.Link/Reached"
 _WAITING_MAX: Final = 10_000
 _BEGINNING_S: Final = 0.02
+_HEDGE_S: Final = 1.0
+"""The longest wait for one node's response before the request is also sent to the next node."""
 
 LEADER_KEY: Final = "rocinante-leader"
 """A key in the trailing metadata of a node's answers. An error that gRPC makes itself does not have it."""
@@ -43,6 +45,8 @@ class Reaching:
         self._config = config
         self._dialer = dialer
         self._channels: dict[str, asyncio.Task[ClientCarrier]] = {}
+        self._preferred: dict[str, str] = {}
+        """For each datacenter, the endpoint that confirmed the last request."""
         self._waiting = 0
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -111,26 +115,49 @@ class Reaching:
             self._waiting -= 1
 
     async def _answer(self, datacenter: Datacenter, request: pb.ReachedRequest, timeout_s: float) -> LinkPoint:
-        """Sends the request to one node after the other until one answers. Each node knows what its cluster has
-        applied."""
+        """Returns the first confirmation from any node of a datacenter. Each node knows what its cluster has applied.
+
+        The node that confirmed the last request is tried first. The next one is tried as soon as an attempt fails or is
+        slow. A slow attempt stays open, because a silent host cannot be told from a link that lags.
+        """
+        preferred = self._preferred.get(datacenter.name)
+        untried = sorted(datacenter.endpoints, key=lambda endpoint: endpoint != preferred)
+        hedge_s = min(_HEDGE_S, timeout_s / max(1, len(untried)))
+        attempts: dict[asyncio.Task[LinkPoint | CallFailed], str] = {}
         problem = ""
-        for endpoint in datacenter.endpoints:
-            try:
-                channel = await self._channel(endpoint)
-                raw = await channel.ask(
-                    REACHED, request.SerializeToString(), self._dialer.metadata() or (), timeout_s=timeout_s
-                )
-            except Unavailable:
-                continue  # no answer from this node
-            except CallFailed as failure:
-                if failure.status is not Status.UNAVAILABLE:
-                    raise Unavailable(f"{datacenter.name} has not confirmed the write: {failure.text}") from None
-                answered = any(key == LEADER_KEY for key, _ in failure.metadata)
-                problem = failure.text if answered else problem
-            else:
-                answer = pb.ReachedResponse.FromString(raw)
-                return LinkPoint(answer.incarnation, answer.index)
+        try:
+            while untried or attempts:
+                if untried:
+                    endpoint = untried.pop(0)
+                    attempts[asyncio.create_task(self._attempt(endpoint, request, timeout_s))] = endpoint
+                await asyncio.wait(attempts, timeout=hedge_s if untried else None, return_when=asyncio.FIRST_COMPLETED)
+                for attempt in [each for each in attempts if each.done()]:
+                    endpoint, result = attempts.pop(attempt), attempt.result()
+                    if not isinstance(result, CallFailed):
+                        self._preferred[datacenter.name] = endpoint
+                        return result
+                    if result.status is not Status.UNAVAILABLE:
+                        raise Unavailable(f"{datacenter.name} has not confirmed the write: {result.text}")
+                    if any(key == LEADER_KEY for key, _ in result.metadata):
+                        problem = result.text
+        finally:
+            for attempt in attempts:
+                attempt.cancel()
         raise _down(datacenter.name, problem)
+
+    async def _attempt(self, endpoint: str, request: pb.ReachedRequest, timeout_s: float) -> LinkPoint | CallFailed:
+        """Sends the request to one node, and returns its confirmation or the failure."""
+        try:
+            channel = await self._channel(endpoint)
+            raw = await channel.ask(
+                REACHED, request.SerializeToString(), self._dialer.metadata() or (), timeout_s=timeout_s
+            )
+        except Unavailable as error:
+            return CallFailed(Status.UNAVAILABLE, error.message)
+        except CallFailed as failure:
+            return failure
+        response = pb.ReachedResponse.FromString(raw)
+        return LinkPoint(response.incarnation, response.index)
 
     async def _channel(self, endpoint: str) -> ClientCarrier:
         """Returns the connection to a node, which all requests share. Opens it again if it has ended. Raises
@@ -138,6 +165,8 @@ class Reaching:
         dialling = self._channels.get(endpoint)
         if dialling is None or (dialling.done() and not _is_usable(dialling)):
             dialling = self._channels[endpoint] = asyncio.create_task(self._dialer.open(endpoint))
+            # Retrieve the exception of a dial that outlives its requests, or asyncio logs it as unhandled.
+            dialling.add_done_callback(_is_usable)
         return await asyncio.shield(dialling)
 
     def stop(self) -> None:

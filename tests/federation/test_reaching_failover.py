@@ -1,0 +1,115 @@
+"""The choice of the node that confirms a write for another datacenter."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final, cast
+
+import pytest
+
+from rocinante.config import ClusterConfig, Controller, Datacenter
+from rocinante.errors import Unavailable
+from rocinante.federation.reaching import LEADER_KEY, Dialer, Reaching
+from rocinante.pb.v1 import link_pb2 as pb
+from rocinante.ports import LinkPoint, NodePort
+from rocinante.wire.client import CallFailed
+from rocinante.wire.codes import Status
+
+ENDPOINTS: Final = ("192.0.2.1:35001", "192.0.2.2:35001", "192.0.2.3:35001")
+POINT: Final = LinkPoint(7, 5)
+
+
+class Host:
+    """A fake node of dc2, and the connection to it."""
+
+    is_usable = True
+
+    def __init__(self) -> None:
+        self.responds = asyncio.Event()
+        self.responds.set()
+        self.failure: CallFailed | None = None
+        self.requests = self.open_requests = 0
+
+    async def ask(self, *_request: Any, timeout_s: float) -> bytes:
+        self.requests += 1
+        self.open_requests += 1
+        try:
+            await self.responds.wait()
+        finally:
+            self.open_requests -= 1
+        if self.failure is not None:
+            raise self.failure
+        return pb.ReachedResponse(incarnation=POINT.incarnation, index=POINT.index).SerializeToString()
+
+    def close(self) -> None:
+        self.is_usable = False
+
+
+class Site:
+    """dc1, linked to a dc2 of three fake hosts."""
+
+    def __init__(self) -> None:
+        self.hosts = [Host() for _ in ENDPOINTS]
+        own = (Controller("node1", "127.0.0.1", 35001, 8001),)
+        config = ClusterConfig("test", own, datacenter="dc1", datacenters=(Datacenter("dc2", ENDPOINTS),))
+        self.reaching = Reaching(cast(NodePort, None), config, Dialer(dial=self._dial))
+
+    async def _dial(self, endpoint: str, **_options: Any) -> Any:
+        host = self.hosts[ENDPOINTS.index(endpoint)]
+        await host.responds.wait()
+        return host
+
+    async def confirm(self, timeout_s: float = 600) -> LinkPoint:
+        self.reaching.start(asyncio.get_running_loop())
+        async with asyncio.timeout(30):
+            return await asyncio.wrap_future(self.reaching.wait_handed_on("dc2", "dc1", POINT, timeout_s))
+
+
+@pytest.mark.parametrize("was_in_use", [False, True])
+def test_silent_host_delays_only_one_request(was_in_use: bool) -> None:
+    async def scenario() -> None:
+        site = Site()
+        first, second, _ = site.hosts
+        if was_in_use:
+            await site.confirm()
+        first.responds.clear()
+        assert await site.confirm() == POINT
+        assert first.open_requests == 0
+        first.responds.set()  # it would confirm the next requests if it were still tried first
+        before = first.requests
+        for _ in range(3):
+            assert await site.confirm() == POINT
+        assert (first.requests, second.requests) == (before, 4)
+
+    asyncio.run(scenario())
+
+
+def test_slow_response_counts_after_other_hosts_failed() -> None:
+    async def scenario() -> None:
+        site = Site()
+        first, second, third = site.hosts
+        await site.confirm()
+        first.responds.clear()
+        second.failure = third.failure = CallFailed(Status.UNAVAILABLE, "the connection is closed")
+        confirmation = asyncio.create_task(site.confirm())
+        while not (third.requests or confirmation.done()):
+            await asyncio.sleep(0.01)
+        first.responds.set()
+        assert await confirmation == POINT
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("status", "message"),
+    [
+        (Status.UNAVAILABLE, r"is down \(the reason\)"),
+        (Status.PERMISSION_DENIED, "not confirmed .*: the reason"),
+    ],
+)
+def test_failure_of_all_hosts_reports_their_reason(status: Status, message: str) -> None:
+    site = Site()
+    for host in site.hosts:
+        host.failure = CallFailed(status, "the reason", ((LEADER_KEY, "1"),))
+    with pytest.raises(Unavailable, match=message):
+        asyncio.run(site.confirm())
