@@ -92,5 +92,7 @@ THREAD_JOIN_TIMEOUT_S: Final = 5.0
 
 # --- the state machine
 LINK_PREFIXES_MAX: Final = 32
+LINK_SKEW_MS_MAX: Final = 5_000
+"""A larger clock skew between two linked datacenters is reported as a problem."""
 FLOW_RECORDS_MAX: Final = 32_000_000
 """Records of all origins (about 250 bytes of memory each). A batch that might exceed it is refused."""

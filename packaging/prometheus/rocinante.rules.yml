@@ -229,3 +229,20 @@ groups:
         annotations:
           summary: '{{ $labels.cluster }}/{{ $labels.datacenter }} has the flows of {{ $labels.link }} as they were {{ $value | humanizeDuration }} ago'
           runbook_url: docs/operations.md#rocinantelinkbehind
+      - alert: RocinanteLinkClockSkew
+        expr: >-
+          max by (cluster, datacenter, link) (label_replace(abs(rocinante_link_clock_skew_seconds), "link", "$1", "datacenter", "(.*)") * on (job, instance) group_left (cluster, datacenter) rocinante_node_info) > 5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The clocks of {{ $labels.cluster }}/{{ $labels.datacenter }} and {{ $labels.link }} differ by {{ $value | humanizeDuration }}'
+          runbook_url: docs/operations.md#rocinantelinkclockskew
+      # A repair can finish between two scrapes, so the counter keeps the alert firing for 15 minutes.
+      - alert: RocinanteLinkDiverged
+        expr: >-
+          max by (cluster, datacenter, link) (label_replace(rocinante_link_diverged > 0 or increase(rocinante_link_mismatches_total[15m]), "link", "$1", "datacenter", "(.*)") * on (job, instance) group_left (cluster, datacenter) rocinante_node_info) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.cluster }}/{{ $labels.datacenter }} found that its copy of the flows of {{ $labels.link }} differed from the source'
+          runbook_url: docs/operations.md#rocinantelinkdiverged

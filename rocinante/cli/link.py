@@ -9,9 +9,10 @@ import typer
 
 from rocinante.cli.common import ClusterGroup, YesOption, answer, can_ask, from_cluster, make_sure, settings, verb
 from rocinante.cli.help import argument
-from rocinante.cli.output import Columns, Table, duration, shown, value_cell
+from rocinante.cli.output import Columns, Output, Table, duration, shown, value_cell
 from rocinante.errors import InvalidArgument, NotFound
 from rocinante.formats.links import LinkAction, LinkDone, LinkState, conflict_to_json, link_to_json
+from rocinante.limits import LINK_SKEW_MS_MAX
 
 if TYPE_CHECKING:
     from rocinante.client import KeyConflict, KeyWrite, LinkView
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 
 app = typer.Typer(cls=ClusterGroup, help="Show the links to other datacenters, and act on them.")
 
-_NUMBERS = ("LAG", "RECORDS/S", "THERE-LAG")
+_NUMBERS = ("LAG", "RECORDS/S", "THERE-LAG", "SKEW")
 _CONFLICT_COLUMNS = ("KEY", "WHEN", "KEPT", "VALUE", "LOST", "ITS-VALUE")
 _SPARE = ("VERSION", "SINCE", "RECORDS/S", "FROM")
 
@@ -41,17 +42,50 @@ def list_(ctx: typer.Context) -> None:
     """List the links to other datacenters.
 
     LAG and BEHIND (in records) say how old this cluster's copy of their flows is, THERE-LAG how old their copy of
-    this cluster's flows is.
+    this cluster's flows is. SKEW is how far their clock is ahead of this cluster's; it is shown if it exceeds 5 s.
+    `-o wide` always shows it, and adds how often the copy was compared with its source (VERIFIED) and differed
+    (MISMATCHES). Problems are listed below the table.
     """
     with settings(ctx).client() as client:
         links = client.links()
         own = client.cluster.status().datacenter
-    notes = [f"{each.datacenter}: {said}" for each in links for said in (each.problem, each.keys_apart) if said]
+    notes = [f"{each.datacenter}: {problem}" for each in links for problem in _problems(each, own)]
     if known := sum(each.conflicts_total for each in links):
         notes.append(f"{known} {'conflict' if known == 1 else 'conflicts'} of keys: rocinante link conflicts")
     empty = f"{own} has no links: the configuration names no other datacenters"
     document = {"datacenter": own, "links": [link_to_json(each) for each in links]}
-    answer(ctx, document, Table.of(links, _COLUMNS, right=_NUMBERS, spare=_SPARE, empty=empty, notes=notes))
+    columns = dict(_COLUMNS)
+    if settings(ctx).output is Output.WIDE:
+        columns |= _WIDE_COLUMNS
+    elif any(map(_is_skewed, links)):
+        columns["SKEW"] = _skew_cell
+    answer(ctx, document, Table.of(links, columns, right=_NUMBERS, spare=_SPARE, empty=empty, notes=notes))
+
+
+def _problems(link: LinkView, own: str) -> list[str]:
+    """Describes what is wrong with a link, one line for each problem."""
+    found = [link.problem, link.keys_apart]
+    if link.diverged:
+        found.append("the copy here differs from its source; the node repairs it by copying the table again")
+    if _is_skewed(link):
+        direction = "ahead of" if link.clock_skew_ms > 0 else "behind"
+        found.append(
+            f"its clock is {duration(abs(link.clock_skew_ms))} {direction} ours; check NTP in both datacenters"
+        )
+    if link.out_ahead:
+        found.append(f"it has a newer copy of our flows, which {own} is recovering; this needs a connection to it")
+    if link.out_state is LinkState.PAUSED:
+        found.append(f"it has paused its link from here; run `rocinante link resume {own}` in {link.datacenter}")
+    return [problem for problem in found if problem]
+
+
+def _is_skewed(link: LinkView) -> bool:
+    return abs(link.clock_skew_ms) > LINK_SKEW_MS_MAX
+
+
+def _skew_cell(link: LinkView) -> str:
+    sign = "+" if link.clock_skew_ms > 0 else "-" if link.clock_skew_ms < 0 else ""
+    return sign + duration(abs(link.clock_skew_ms))
 
 
 @verb(app, "conflicts", "rocinante link conflicts", "rocinante link conflicts -o json")
@@ -97,6 +131,7 @@ _COLUMNS: Columns = {
     "FROM": lambda each: (f"{each.via} " if each.via != each.datacenter else "") + (each.endpoint or "-"),
     "VERSION": lambda each: each.version or "-",
 }
+_WIDE_COLUMNS: Columns = {"SKEW": _skew_cell, "VERIFIED": "verifications_total", "MISMATCHES": "mismatches_total"}
 
 
 @verb(app, "pause", "rocinante link pause dc2")

@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 from rocinante.formats.agents import AgentState, AgentView
 from rocinante.formats.health import GROWN, Concern, Headline, Level, Maker, worst_first
 from rocinante.formats.links import LinkState, LinkView
+from rocinante.limits import LINK_SKEW_MS_MAX
 from rocinante.monitoring import bounds
 from rocinante.monitoring.changes import Grown
 from rocinante.monitoring.incidents import name_of
@@ -154,9 +155,9 @@ def _silent(status: NodeStatus, peer: PeerView, now_ms: int, failed: str) -> Con
     return concern(SILENT, name, text, since_ms=since_ms, **other)
 
 
-def link_concerns(links: Iterable[LinkView], now_ms: int) -> list[Concern]:
+def link_concerns(links: Iterable[LinkView], now_ms: int, own: str = "DATACENTER") -> list[Concern]:
     """Problems with the links: flows of the other datacenters that do not arrive here, and flows of this one that do
-    not arrive there."""
+    not arrive there. `own` is the name of this datacenter."""
     found = []
     for link in links:
         name, since_ms = link.datacenter, now_ms - link.since_ms if link.since_ms else 0
@@ -169,11 +170,33 @@ def link_concerns(links: Iterable[LinkView], now_ms: int) -> list[Concern]:
             found.append(concern("link-unknown", name, f"whether flows of {name} come is not known yet"))
         elif _is_old(link.state, link.lag_ms):
             found.append(concern("link-behind", name, f"the flows of {name} that are here are old"))
-        if link.out_state in (LinkState.DOWN, LinkState.REFUSED) and link.state is not link.out_state:
-            command = f"rocinante -c {shlex.quote(link.endpoint)} link list" if link.endpoint else ""
-            found.append(concern("link-out-down", name, f"{name} does not get our flows", command=command))
-        elif _is_old(link.out_state, link.out_lag_ms):
-            found.append(concern("link-out-behind", name, f"{name} has an old copy of our flows"))
+        if link.diverged:
+            found.append(concern("link-diverged", name, f"the copy of the flows of {name} differs from its source"))
+        if abs(link.clock_skew_ms) > LINK_SKEW_MS_MAX:
+            skew = f"{abs(link.clock_skew_ms) / 1000:.1f} s {'ahead of' if link.clock_skew_ms > 0 else 'behind'}"
+            found.append(concern("link-clock-skew", name, f"the clock of {name} is {skew} ours"))
+        found += _outbound_concerns(link, own)
+    return found
+
+
+def _outbound_concerns(link: LinkView, own: str) -> list[Concern]:
+    """Finds the problems with another datacenter's copy of this one's flows."""
+    name, found = link.datacenter, []
+    remote = f"rocinante -c {shlex.quote(link.endpoint)}" if link.endpoint else ""
+    if link.out_ahead:
+        text = f"{name} has a newer copy of our flows, which this datacenter is recovering"
+        found.append(concern("link-out-ahead", name, text))
+    if link.out_state is LinkState.PAUSED:
+        resume = f"link resume {shlex.quote(own)}"
+        # Behind a hub, the endpoint is a node of the hub, where the command would resume another link.
+        command = f"{remote} {resume}" if remote and link.via == name else ""
+        text, advice = f"{name} has paused its link from here", f"run `rocinante {resume}` in {name}"
+        found.append(concern("link-out-paused", name, text, advice=advice, command=command))
+    elif link.out_state in (LinkState.DOWN, LinkState.REFUSED) and link.state is not link.out_state:
+        command = f"{remote} link list" if remote else ""
+        found.append(concern("link-out-down", name, f"{name} does not get our flows", command=command))
+    elif _is_old(link.out_state, link.out_lag_ms):
+        found.append(concern("link-out-behind", name, f"{name} has an old copy of our flows"))
     return found
 
 
@@ -310,7 +333,7 @@ def _listed(names: Iterable[str]) -> str:
 
 
 STEADY_MS: Final = dict.fromkeys(
-    ("link-down", "link-behind", "link-out-down", "link-out-behind"), bounds.LINK_STEADY_MS
+    ("link-down", "link-behind", "link-out-down", "link-out-behind", "link-clock-skew"), bounds.LINK_STEADY_MS
 )
 """How long a concern must not be seen before it has ended, by its kind. All others end at once."""
 

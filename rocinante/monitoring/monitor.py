@@ -349,7 +349,8 @@ class Monitor:
         agents = self._node.agents.views()
         silent = {agent.instance: agent.heard_ms for agent in agents if agent.state is AgentState.SILENT}
         heard = self._heard_elsewhere(status, silent) if silent else ()
-        return [*link_concerns(self._node.links.views(), now_ms), *agent_concerns(agents, heard, now_ms)]
+        of_links = link_concerns(self._node.links.views(), now_ms, status.datacenter)
+        return [*of_links, *agent_concerns(agents, heard, now_ms)]
 
     def _heard_elsewhere(self, status: NodeStatus, silent: Mapping[int, int]) -> set[int]:
         """Finds the agents that are silent here but reach another node. An agent reports to every node. So a peer hears

@@ -103,6 +103,21 @@ PROBLEMS: Final = {
     "link-out-behind": Problem(
         WARN, "wait while the changes are transferred", "rocinantelinkbehind",
         _OF_HERE, _LINKS),
+    "link-out-paused": Problem(
+        WARN, "resume the link in {subject}", "rocinantelinkdown",
+        _OF_HERE, _LINKS, end="the link from here is no longer paused in {subject}"),
+    "link-out-ahead": Problem(
+        WARN, "wait; the recovery needs a connection to {subject}", "rocinantelinkdown",
+        f"{_SERVED} Some flows of {{own}} are missing or outdated here until then.", _LINKS,
+        end="{subject} no longer has a newer copy of our flows"),
+    "link-clock-skew": Problem(
+        WARN, "check NTP on the nodes of both datacenters (chronyc tracking)", "rocinantelinkclockskew",
+        f"{_SERVED} Flows can expire early or late, and the earlier of two concurrent writes can win.",
+        "chronyc tracking", end="the clock skew to {subject} is within the limit again"),
+    "link-diverged": Problem(
+        WARN, "wait: the node repairs it by copying the table again", "rocinantelinkdiverged",
+        f"{_SERVED} If {{subject}} fails now, some of its connections may break.", _LINKS,
+        end="the copy of the flows of {subject} is repaired"),
 
     "agent-silent": Problem(
         BAD, "look at its process and its host", "agents",

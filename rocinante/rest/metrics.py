@@ -55,6 +55,10 @@ _LINK_NUMBERS: Final[dict[str, Callable[[LinkView], float]]] = {
     "link_refused_total": lambda link: link.refused_total,
     "link_conflicts_total": lambda link: link.conflicts_total,
     "link_out_lag_seconds": lambda link: link.out_lag_ms / 1000,
+    "link_clock_skew_seconds": lambda link: link.clock_skew_ms / 1000,
+    "link_verifications_total": lambda link: link.verifications_total,
+    "link_mismatches_total": lambda link: link.mismatches_total,
+    "link_diverged": lambda link: link.diverged,
 }
 
 
@@ -332,7 +336,7 @@ HELP: Final[dict[str, str]] = {
     "peer_lag_entries": "Entries that the peer is behind.",
     "peer_heard_seconds": "Time since the last message from the peer; NaN: never.",
     "link_mode": "1 for the state that the link from another datacenter is in, 0 for the others.",
-    "link_lag_seconds": "The other datacenter's time now, less that of its first write that is not here; 0: all are.",
+    "link_lag_seconds": "Age of the copy of another datacenter's flows, including time in buffers and on the line.",
     "link_lag_records": "About how many writes of another datacenter are not here yet.",
     "link_flows": "Flow records of another datacenter that are here.",
     "link_records": "Flow records that came from another datacenter; a new leader begins anew.",
@@ -341,6 +345,10 @@ HELP: Final[dict[str, str]] = {
     "link_refused": "Changes of another datacenter that were none, and were left out.",
     "link_conflicts": "Another datacenter's writes of keys that had not seen the one here, nor that them.",
     "link_out_lag_seconds": "How far the other datacenter is behind this one's flows.",
+    "link_clock_skew_seconds": "How far another datacenter's clock is ahead of this cluster's; negative if behind.",
+    "link_verifications": "Digest comparisons of the copy of another datacenter's flows with its source.",
+    "link_mismatches": "Digest comparisons that found a difference between the copy and its source.",
+    "link_diverged": "1 while the copy of another datacenter's flows differs from its source and is not repaired.",
     "raft_turns": "Turns of the driver loop.",
     "raft_elections": "Elections that this node began.",
     "raft_ticks_skipped": "Ticks that the driver had to skip because it was late.",

@@ -76,3 +76,13 @@ def test_what_other_datacenters_say_is_text(page: Page) -> None:
     page.click_text("#links-cards button", "Resync")
     page.asks(HOSTILE)
     assert page.console() == []
+
+
+def test_card_shows_skew_mismatches_and_outbound_problems(page: Page) -> None:
+    link = replace(DC2, clock_skew_ms=-6500, verifications_total=9, mismatches_total=1, diverged=True)
+    page.node.links.shown = (replace(link, out_ahead=True, out_state=LinkState.PAUSED),)
+    page.open()
+    for text in ("6.5 s", "1 of 9", "differs from its source", "which dc1 is recovering", "resume the link in dc2"):
+        page.sees("links-cards", text)
+    page.sees("concerns", "the clock of dc2 is 6.5 s behind ours")
+    assert page.console() == []

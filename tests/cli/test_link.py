@@ -41,6 +41,28 @@ def test_links_are_listed(on: Run, cluster: Cluster) -> None:
     assert found == {"datacenter": "dc1", "links": [link_to_json(DC2), link_to_json(DC3)]}
 
 
+def test_list_shows_skew_column_only_if_large_or_wide(on: Run, cluster: Cluster) -> None:
+    cluster.node.links.shown = (replace(DC2, clock_skew_ms=40, verifications_total=9, mismatches_total=1),)
+    assert "SKEW" not in on("link").text
+    titles, row = map(columns, on("link", "list", "-o", "wide").text.splitlines())
+    assert (titles[-3:], row[-3:]) == (["SKEW", "VERIFIED", "MISMATCHES"], ["+40 ms", "9", "1"])
+    cluster.node.links.shown = (replace(DC2, clock_skew_ms=-180_000),)
+    header, line, note = on("link").text.splitlines()
+    assert (columns(header)[-1], columns(line)[-1]) == ("SKEW", "-3 min")
+    assert note == "dc2: its clock is 3 min behind ours; check NTP in both datacenters"
+
+
+def test_list_explains_divergence_recovery_and_remote_pause(on: Run, cluster: Cluster) -> None:
+    link = replace(DC2, diverged=True, out_ahead=True, out_state=LinkState.PAUSED, clock_skew_ms=-7)
+    cluster.node.links.shown = (link,)
+    assert on("link").text.splitlines()[2:] == [
+        "dc2: the copy here differs from its source; the node repairs it by copying the table again",
+        "dc2: it has a newer copy of our flows, which dc1 is recovering; this needs a connection to it",
+        "dc2: it has paused its link from here; run `rocinante link resume dc1` in dc2",
+    ]
+    assert json.loads(on("link", "-o", "json").out)["links"] == [link_to_json(link)]
+
+
 def test_conflicts_of_keys_are_listed_with_both_values(on: Run, cluster: Cluster) -> None:
     links = cluster.node.links
     assert on("link", "conflicts").text.startswith("no conflicts: ")

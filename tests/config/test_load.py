@@ -136,7 +136,7 @@ artifact:
     datacenters:
       - {name: ber, controllers: [{address: 10.2.0.1, port: 7000}, {address: "fd00:0::2", port: 7000}]}
       - {name: muc, controllers: [{address: 10.3.0.1, port: 7000}]}
-    links: {holdSeconds: 0, bytesPerSecond: 5000000, via: muc, keys: [b/, a/]}
+    links: {holdSeconds: 0, bytesPerSecond: 5000000, verifySeconds: 30, via: muc, keys: [b/, a/]}
 """,
         )
     )
@@ -158,7 +158,7 @@ artifact:
         grpc=GrpcOptions(GrpcTransport.GRPCIO),
         rest=RestOptions(("rocinante.example", "10.0.0.9"), 3),
         auth=AuthOptions(Path("/etc/rocinante/tokens")),
-        links=LinkOptions(0, 5_000_000, "muc", ("a/", "b/")),
+        links=LinkOptions(0, 5_000_000, 30, "muc", ("a/", "b/")),
         datacenters=(Datacenter("ber", ("10.2.0.1:7000", "[fd00::2]:7000")), Datacenter("muc", ("10.3.0.1:7000",))),
     )
     assert config.controllers[0].endpoint == "[fd00::1]:7000"

@@ -6,6 +6,7 @@ from __future__ import annotations
 import math
 import re
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
@@ -150,6 +151,35 @@ def test_links_and_agents_are_part_of_it() -> None:
         "the agent haproxy on lb1 is not ready: no HAProxy",
     ]
     assert said(around=[*links, *found]).concerns[0].level is Level.BAD
+
+
+@pytest.mark.parametrize(
+    ("fields", "text"),
+    [
+        ({"clock_skew_ms": 180_000}, "the clock of dc2 is 180.0 s ahead of ours"),
+        ({"clock_skew_ms": -5_100}, "the clock of dc2 is 5.1 s behind ours"),
+        ({"diverged": True}, "the copy of the flows of dc2 differs from its source"),
+        ({"out_ahead": True}, "dc2 has a newer copy of our flows, which this datacenter is recovering"),
+        ({"out_state": LinkState.PAUSED, "out_lag_ms": 90_000}, "dc2 has paused its link from here"),
+        ({"out_state": LinkState.REFUSED}, "dc2 does not get our flows"),
+    ],
+)
+def test_live_link_with_problem_is_not_healthy(fields: dict[str, Any], text: str) -> None:
+    found = link_concerns([LinkView("dc2", "dc2", LinkState.LIVE, **fields)], NOW_MS, "dc1")
+    assert [each.text for each in found] == [text]
+    assert said(around=found).level is Level.WARN
+
+
+def test_small_skew_and_repaired_mismatch_are_healthy() -> None:
+    link = LinkView("dc2", "dc2", LinkState.LIVE, clock_skew_ms=5_000, mismatches_total=1)
+    assert link_concerns([link], NOW_MS, "dc1") == []
+
+
+@pytest.mark.parametrize(("via", "command"), [("dc2", "rocinante -c 192.0.2.20:35001 link resume dc1"), ("hub", "")])
+def test_remote_pause_advice_names_both_datacenters(via: str, command: str) -> None:
+    link = LinkView("dc2", via, LinkState.LIVE, endpoint="192.0.2.20:35001", out_state=LinkState.PAUSED)
+    (found,) = link_concerns([link], NOW_MS, "dc1")
+    assert (found.advice, found.command) == ("run `rocinante link resume dc1` in dc2", command)
 
 
 def test_an_old_copy_is_a_problem_until_it_is_in_step() -> None:

@@ -45,8 +45,9 @@ CASES = [
                                                                     ["rest.allowedHosts"], ["rest.threads"]),
     (replace(BASE, name="other", datacenter="dc2"),                      [], ["name", "datacenter"]),
     (replace(BASE, controllers=()), [], ["controllers"]),
-    (replace(BASE, datacenters=(Datacenter("dc2", ("127.0.0.1:35009",)),), links=LinkOptions(60, 1_000, "dc2")),
+    (replace(BASE, datacenters=(Datacenter("dc2", ("127.0.0.1:35009",)),), links=LinkOptions(60, 1_000, via="dc2")),
                                     ["datacenters", "links.holdSeconds", "links.bytesPerSecond", "links.via"], []),
+    (replace(BASE, links=LinkOptions(verify_seconds=5)), ["links.verifySeconds"], []),
     # 25 ms is one tick of the 20 ms that stay, as is the heartbeat: the core would refuse it
     (replace(BASE, timers=Timers(tick_ms=5, heartbeat_ms=5, election_ms=25)),
                                         [], ["timers.tickMs", "timers.heartbeatMs", "timers.electionMs"]),

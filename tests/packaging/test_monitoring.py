@@ -211,10 +211,18 @@ ALERTS: Final[dict[str, tuple[list[tuple[str, str]], list[tuple[str, str]]]]] = 
             of("rocinante_link_lag_seconds", "29x90", datacenter="dc2"),
             of("rocinante_link_lag_seconds", "31x90", datacenter="dc3"),
             of("rocinante_link_mode", "1x90", datacenter="dc3", mode="down"),
-            # Somebody paused it, or took its flows over: that is no fault.
+            # An operator paused it, which is not a fault.
             of("rocinante_link_lag_seconds", "31x90", datacenter="dc4"),
             of("rocinante_link_mode", "1x90", datacenter="dc4", mode="paused"),
         ],
+    ),
+    "RocinanteLinkClockSkew": when("rocinante_link_clock_skew_seconds", "-6x90", "4x90", datacenter="dc2"),
+    "RocinanteLinkDiverged": when(
+        "rocinante_link_mismatches_total",
+        "0x20 1x70",  # repaired between two scrapes
+        "1x90",
+        of("rocinante_link_diverged", "0x90", datacenter="dc2"),
+        datacenter="dc2",
     ),
     "RocinanteFewFileDescriptors": when("process_open_fds", "90x90", "70x90", of("process_max_fds", "100x90")),
 }
@@ -252,6 +260,16 @@ def test_each_alert_fires_when_it_should_and_not_otherwise(tmp_path: Path) -> No
     status, said = promtool("test", "rules", *files)
     assert status == 0, said
     assert said.count("SUCCESS") == len(ALERTS)
+
+
+@requires("promtool")
+def test_diverged_alert_fires_while_repair_is_pending(tmp_path: Path) -> None:
+    series = [of(f"rocinante_link_{name}", "1x90", datacenter="dc2") for name in ("diverged", "mismatches_total")]
+    tests = [unit_test("RocinanteLinkDiverged", series, 1)]
+    file = tmp_path / "diverged.test.yml"
+    file.write_text(yaml.safe_dump({"rule_files": [str(RULES)], "evaluation_interval": "1m", "tests": tests}))
+    status, output = promtool("test", "rules", str(file))
+    assert status == 0, output
 
 
 class Prometheus:

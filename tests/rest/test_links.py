@@ -11,6 +11,7 @@ import pytest
 from rocinante.errors import FailedPrecondition, ResourceExhausted, Unavailable
 from rocinante.ports import LinkAction, LinkState, LinkView
 from rocinante.rest.context import RestContext
+from rocinante.rest.openapi.schemas import LINK
 from tests.rest.conftest import Rest
 from tests.rest.test_flows import flow
 
@@ -35,6 +36,11 @@ DC2 = LinkView(
     out_lag_records=13,
     version="1.2.3",
     arrived=False,
+    clock_skew_ms=-14,
+    verifications_total=15,
+    mismatches_total=16,
+    diverged=True,
+    out_ahead=True,
 )
 
 
@@ -136,3 +142,8 @@ def test_a_request_without_a_place_to_wait_makes_the_node_wait_for_nothing(
     monkeypatch.setattr(RestContext, "consensus_slot", full)
     assert "too many" in rest.error("GET", "/v1/applied?index=7&datacenter=dc2", 429)
     assert rest.node.links.waited == []
+
+
+def test_openapi_allows_negative_clock_skew() -> None:
+    assert LINK["clockSkewMs"]["type"] == "integer"
+    assert "minimum" not in LINK["clockSkewMs"]

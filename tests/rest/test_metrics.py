@@ -50,7 +50,15 @@ def text() -> str:
     with LocalNode() as node:
         node.links.shown = (
             LinkView("dc2", "dc2", LinkState.LIVE, lag_ms=1500, records_total=7, out_lag_ms=250),
-            LinkView("dc3", "dc2", LinkState.DOWN),
+            LinkView(
+                "dc3",
+                "dc2",
+                LinkState.DOWN,
+                clock_skew_ms=-6500,
+                verifications_total=9,
+                mismatches_total=2,
+                diverged=True,
+            ),
         )
         node.add_member(Member(server_id("127.0.0.1", 35002), "node2", "127.0.0.1", 35002, 8002), voter=True).result(30)
         with serving(node, metrics_sources=[lambda: SOURCE]) as rest:
@@ -104,6 +112,11 @@ EXPECTED = {
     ("rocinante_link_lag_seconds", (("datacenter", "dc2"),)): 1.5,
     ("rocinante_link_records_total", (("datacenter", "dc2"),)): 7,
     ("rocinante_link_out_lag_seconds", (("datacenter", "dc2"),)): 0.25,
+    ("rocinante_link_clock_skew_seconds", (("datacenter", "dc3"),)): -6.5,
+    ("rocinante_link_verifications_total", (("datacenter", "dc3"),)): 9,
+    ("rocinante_link_mismatches_total", (("datacenter", "dc3"),)): 2,
+    ("rocinante_link_diverged", (("datacenter", "dc2"),)): 0,
+    ("rocinante_link_diverged", (("datacenter", "dc3"),)): 1,
 }
 
 

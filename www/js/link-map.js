@@ -55,7 +55,7 @@ export class LinkMap {
 
 function words(own, link) {
   const here = { starting: "have not come yet", down: `do not come, and are ${behind(link.lagMs)} old`, refused: "are refused" }[link.state] ?? `are here, ${behind(link.lagMs)} behind`;
-  const there = { starting: "may be there or not", down: "do not get there", refused: "do not get there" }[link.outState] ?? `are there, ${behind(link.outLagMs)} behind`;
+  const there = { starting: "may be there or not", down: "do not get there", refused: "do not get there", paused: "do not get there, because the link is paused there" }[link.outState] ?? `are there, ${behind(link.outLagMs)} behind`;
   return `Flows of ${link.datacenter} ${here}; those of ${own} ${there}.`;
 }
 

@@ -9,6 +9,24 @@ import { enable } from "./rights.js";
 import { Rows } from "./rows.js";
 
 const WORDS = { live: "live", syncing: "fetching all", paused: "paused", starting: "starting", down: "down", refused: "refused" };
+/** A larger clock skew is a problem, as in `rocinante status`. */
+const SKEW_MS_MAX = 5000;
+
+function skew(ms) {
+  const size = behind(Math.abs(ms));
+  return Math.abs(ms) < 50 ? size : `${ms > 0 ? "+" : "−"}${size}`;
+}
+
+/** Lists the problems of a link. `own` is the name of this datacenter. */
+function problems(link, own) {
+  return [
+    link.problem,
+    link.keysApart,
+    link.diverged && "the copy here differs from its source, and is being copied again",
+    link.outAhead && `it has a newer copy of our flows, which ${own} is recovering`,
+    link.outState === "paused" && `it has paused its link from here: resume the link in ${link.datacenter}`,
+  ].filter(Boolean);
+}
 
 export class Links {
   constructor(live) {
@@ -29,7 +47,7 @@ export class Links {
   makeCard() {
     const card = { name: h("h3"), via: h("span", { class: "tag" }), state: h("span"), where: h("p", { class: "where-line" }), problem: h("p", { class: "problem" }), out: h("p"), cells: {} };
     const list = h("dl");
-    for (const name of ["Behind", "Missing", "Rate", "Flows", "Key conflicts"]) {
+    for (const name of ["Behind", "Missing", "Rate", "Flows", "Key conflicts", "Clock skew", "Mismatches"]) {
       card.cells[name] = h("dd");
       list.append(h("div", {}, h("dt", {}, name), card.cells[name]));
     }
@@ -55,10 +73,12 @@ export class Links {
     if (link.endpoint) setAttribute(card.page, "href", pageAt(link.endpoint));
     card.page.setAttribute("aria-label", `Open the page of ${link.datacenter}`);
     setText(card.since, `${WORDS[link.state] ?? link.state} for ${duration(link.sinceMs)}`);
-    const values = [behind(link.lagMs), compact(link.lagRecords), `${rate(link.recordsPerSecond)}/s`, compact(link.flows), compact(link.conflictsTotal)];
+    const values = [behind(link.lagMs), compact(link.lagRecords), `${rate(link.recordsPerSecond)}/s`, compact(link.flows), compact(link.conflictsTotal), skew(link.clockSkewMs), `${compact(link.mismatchesTotal)} of ${compact(link.verificationsTotal)}`];
     Object.values(card.cells).forEach((cell, place) => setText(cell, values[place]));
     setClass(card.cells.Behind, link.lagMs > 30_000 ? "late" : "");
-    const problem = [link.problem, link.keysApart].filter(Boolean).join(" · ");
+    setClass(card.cells["Clock skew"], Math.abs(link.clockSkewMs) > SKEW_MS_MAX ? "late" : "");
+    setClass(card.cells.Mismatches, link.diverged ? "late" : "");
+    const problem = problems(link, this.own).join(" · ");
     setText(card.problem, problem);
     card.problem.hidden = !problem;
     const there = link.outState === "live" ? "" : `${WORDS[link.outState] ?? link.outState}, `;

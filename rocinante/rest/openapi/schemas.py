@@ -94,6 +94,7 @@ AGENT: Final = _AGENT | {
     "instance": described(ID, "A random number of its process"),
 }
 LINK: Final = {camel_case(name): schema for name, schema in fields_of(LinkView).items()}
+LINK["clockSkewMs"] = described({"type": "integer"}, LINK["clockSkewMs"]["description"])  # it can be negative
 KEY_WRITE: Final = record(
     datacenter=TEXT,
     written_ms=described(NUMBER, "Unix time, where the clocks were right; the greater one wins"),
