@@ -34,7 +34,7 @@ from rocinante.errors import NotFound
 from rocinante.limits import FLOW_LIST_RECORDS_MAX
 
 if TYPE_CHECKING:
-    from rocinante.client import Client, DeleteProgress, FlowEntry
+    from rocinante.client import DeleteProgress, FlowEntry
 
 
 app = typer.Typer(
@@ -304,6 +304,7 @@ def top(
     "rocinante flow del 00000406c0000201c6336407a11201bb",
     "rocinante flow del --address 192.0.2.0/24 --state TIME_WAIT",
     "rocinante flow del --backend 10.0.0.5 --origin '*'",
+    "rocinante flow del --backend 10.0.0.5 --origin dc2",
     "rocinante flow del --all",
     cls=options.NamingCommand,
 )
@@ -318,6 +319,9 @@ def delete(
     """Delete flows by their ids, one flow by its protocol and ends, or all flows that meet the conditions
     (--address, --port, --protocol, --state, --backend, --zone, --origin, --all).
 
+    A flow that is named by its id or its ends is deleted in all linked datacenters, whichever of them wrote it.
+    Conditions match only this datacenter's flows, unless --origin names a linked one.
+
     The answer has the number of deleted flows; a missing flow is no error. With conditions the table is searched in
     steps, so flows that are written at the same time may remain.
     """
@@ -326,14 +330,14 @@ def delete(
         if isinstance(flows, list):
             done = client.flows.delete(flows, origin=origin)
             if done.deleted < len(flows):
-                _tell_of_others(client, client.flows.get(flows))
+                _tell_of_others(client.flows.get(flows))
         else:
             if everything:
                 make_sure(f"this deletes all flows of {origin or 'this datacenter'}", yes=yes)
             show = None if settings(ctx).json else _progress
             done = client.flows.delete_where(flows, origin=origin, everything=everything, on_progress=show)
             if not done.deleted and not origin:
-                _tell_of_others(client, client.flows.page(flows, limit=1).flows)
+                _tell_of_others(client.flows.page(flows, limit=1).flows)
     answer(ctx, {"deleted": done.deleted, "index": done.index}, f"deleted {done.deleted}")
 
 
@@ -379,14 +383,11 @@ verb(
 )(delete)  # fmt: skip
 
 
-def _tell_of_others(client: Client, entries: Iterable[FlowEntry | None]) -> None:
+def _tell_of_others(entries: Iterable[FlowEntry | None]) -> None:
     """Reports flows that still exist because another datacenter owns them."""
-    linked = {link.datacenter for link in client.links()}
     for entry in entries:
         if entry is not None:
             how = f"--origin {quote(entry.origin)} deletes it"
-            if entry.origin in linked:
-                how = "delete it in that datacenter"
             complain(f"{entry.record.original} belongs to {entry.origin}: {how}")
 
 

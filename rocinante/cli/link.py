@@ -154,7 +154,10 @@ def resync(ctx: typer.Context, datacenter: DatacenterArgument) -> None:
 
 @verb(app, "takeover", "rocinante link takeover dc2", "rocinante link takeover dc2 --yes")
 def takeover(ctx: typer.Context, datacenter: DatacenterArgument, yes: YesOption = False) -> None:
-    """Take over the flows of a lost datacenter: this cluster owns them from now on, and can update and delete them.
+    """Take over the flows of a lost datacenter: this cluster owns them from now on.
+
+    An ordinary outage needs no takeover, because this cluster can update and delete those flows anyway. The link is not
+    paused: replication resumes by itself when the datacenter returns.
 
     At a terminal the command asks first; elsewhere it needs --yes.
     """

@@ -91,7 +91,8 @@ class CommonClient(Closing):
     ) -> LinkDone:
         """Acts on the link to a datacenter: `pause` or `resume` it, transfer its whole table again (`resync`), make its
         flows this datacenter's (`takeover`), or drop them (`forget`). Without a timeout, the last two take as long as
-        they need; `on_step` is called with their progress. Raises NotFound, FailedPrecondition."""
+        they need; `on_step` is called with their progress. `takeover` does not pause the link. Raises NotFound,
+        FailedPrecondition."""
         from rocinante.client.cluster import control_link
 
         return control_link(self._connection, datacenter, action, timeout_s, on_step)

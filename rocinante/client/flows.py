@@ -238,7 +238,8 @@ class CommonFlows:
     def delete(
         self, flows: Flow | Iterable[Flow], *, origin: str = "", timeout_s: float | None = None
     ) -> DeleteFlowsResult:
-        """Deletes one or several flows of an origin. Flows that do not exist are not counted."""
+        """Deletes one or several flows. A flow ends in all linked datacenters, whichever of them wrote it. `origin` is
+        only needed for flows that were written here under another origin. Flows that do not exist are not counted."""
         keys = keys_of(flows)
         deleted = index = 0
         deadline = self._connection.caller.deadline(timeout_s)
@@ -258,7 +259,8 @@ class CommonFlows:
         timeout_s: float | None = None,
         **conditions: Unpack[Conditions],
     ) -> DeleteFlowsResult:
-        """Deletes all selected flows of an origin ("": the cluster's own datacenter, "*": all).
+        """Deletes all selected flows of an origin ("": the cluster's own datacenter, "*": all). The flows of a linked
+        datacenter are only deleted if `origin` names it.
 
         It takes several calls, each with the timeout `timeout_s`; `on_progress` is called after each. Flows that are
         written meanwhile may stay. If a call has to be repeated, the flows that it had deleted before are not counted

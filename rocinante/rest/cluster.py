@@ -251,7 +251,7 @@ def control_link(ask: Ask) -> Reply:
     """Pause or resume a link, or do something with the copy of the other datacenter's flows.
 
     `resync` copies the whole table again, `takeover` makes the flows this datacenter's own, and `forget` deletes the
-    copy."""
+    copy. `takeover` does not pause the link."""
     text = ask[ACTION]
     if text not in set(LinkAction):
         raise InvalidArgument("action", f"is one of {', '.join(LinkAction)}, not {text[:40]!r}")

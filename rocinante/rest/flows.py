@@ -255,7 +255,9 @@ def _list_in(body: bytes) -> bytes:
 
 @routes("DELETE /v1/flows", WRITE_FLOWS, DELETION_FILTER, DELETED_OF, ALL, CURSOR, TIMEOUT, gives=DELETED)
 def delete_flows(ask: Ask) -> Reply:
-    """Delete all flows that match all filters. Call again with the cursor until it is empty."""
+    """Delete all flows that match all filters. Call again with the cursor until it is empty.
+
+    The flows of a linked datacenter are only deleted if `origin` names it."""
     how: dict[str, Any] = {"origin": ask[DELETED_OF], "cursor": ask[CURSOR], "everything": ask[ALL]}
     done = ask.run(flows.delete_where(ask, ask[DELETION_FILTER], **how))
     ask.number = done.deleted
@@ -266,7 +268,8 @@ def delete_flows(ask: Ask) -> Reply:
 def delete_flow(ask: Ask) -> Reply:
     """Delete one flow. A missing flow is no error.
 
-    If another datacenter has the flow, `elsewhere` names that datacenter."""
+    The flow ends in all linked datacenters, whichever of them wrote it. If nothing was deleted and the flow exists
+    under another origin, `elsewhere` names that origin."""
     key, node = _key(ask[ID]), ask.node
     outcome = ask.run(flows.delete(ask, [key], origin=ask[OWNER]))
     answered: dict[str, Any] = {"deleted": flows.count_of(outcome), "index": outcome.index}

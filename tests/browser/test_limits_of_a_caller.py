@@ -41,10 +41,13 @@ def test_a_flow_of_another_datacenter_leads_to_its_page(page: Page) -> None:
     page.node.links.shown = (LinkView("dc1", "dc1", LinkState.LIVE, endpoint="192.0.2.20:35001"),)
     page.open("flows")
     page.click("#flows-rows tr:first-child button")
-    page.asks("This flow belongs to dc1. It is deleted and cut off on the page of dc1.")
+    page.asks("This flow belongs to dc1. To cut it off, use the page of dc1.")
     link = page.run("return document.querySelector('dialog .note a').href")
     assert link.startswith("http://192.0.2.20:35001/#/flows?")
-    assert page.run("return document.querySelector('dialog .danger-quiet').disabled")
+    assert page.run("return document.getElementById('flow-cut').disabled")
+    page.until(
+        lambda: not page.run("return document.querySelector('dialog .danger-quiet').disabled"), "Delete is enabled"
+    )
 
 
 def test_a_connection_is_cut_off_after_a_question(page: Page) -> None:

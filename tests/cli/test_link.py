@@ -110,6 +110,14 @@ def test_what_cannot_be_undone_says_how_much_it_is_and_wants_a_word(on: Run, clu
     assert cluster.node.links.asked == []
 
 
+def test_delete_by_filter_suggests_origin_of_linked_datacenter(on: Run, cluster: Cluster) -> None:
+    on("flow", "put", *TUPLE, "--origin", "dc2")
+    cluster.node.links.shown = (DC2,)
+    ran = on("flow", "del", "--protocol", "tcp")
+    assert ran.text == "deleted 0\n"
+    assert "belongs to dc2: --origin dc2 deletes it" in ran.err
+
+
 def test_what_is_refused_is_status_1(on: Run, cluster: Cluster) -> None:
     cluster.node.links.shown = (DC2,)
     cluster.node.links.refusal = FailedPrecondition("dc2 is paused already")

@@ -33,11 +33,11 @@ function describe(flow) {
   };
 }
 
-/** A note for a flow of another datacenter. It can only be changed there, so that datacenter's page has the buttons. */
+/** A note for a flow of another datacenter. It can only be cut off there, so the note links to that datacenter's page. */
 function elsewhere(origin, { links }) {
   const endpoint = links.find((link) => link.datacenter === origin)?.endpoint;
   const where = endpoint ? h("a", { href: `${pageAt(endpoint)}${location.hash}`, rel: "noopener" }, `the page of ${origin}`) : `a page of ${origin}`;
-  return [`This flow belongs to ${origin}. It is deleted and cut off on `, where, "."];
+  return [`This flow belongs to ${origin}. To cut it off, use `, where, "."];
 }
 
 /** Shows the flow of this id and origin until its dialog is closed. */
@@ -53,7 +53,8 @@ export async function showFlow(id, origin, live) {
     try {
       flow = await get(`${path}${query({ origin, consistency: "stale" })}`);
       const isOwn = flow.origin === live.status?.datacenter;
-      enable(remove, isOwn, "write_flows");
+      const isLinked = live.links.some((link) => link.datacenter === flow.origin);
+      enable(remove, isOwn || isLinked, "write_flows");
       enable(cut, isOwn && !ENDED.includes(flow.tcp_state), "write_flows");
       if (!isOwn && foreign.hidden) foreign.append(...elsewhere(flow.origin, live));
       foreign.hidden = isOwn;
@@ -94,11 +95,11 @@ async function cutFlow(flow) {
 async function removeFlow(path, flow) {
   const deleted = await ask({
     title: "Delete this record?",
-    text: "All nodes forget the flow: a load balancer that takes it over does not know its backend. An agent that still sees it writes it again.",
+    text: "The flow is deleted here and in all linked datacenters: a load balancer that takes it over does not know its backend. An agent that still sees it writes it again.",
     fields: [h("p", { class: "key-title mono" }, `${flow.protocol} ${endpoint(flow.source)} to ${endpoint(flow.destination)}`)],
     confirm: "Delete",
     danger: true,
-    work: () => call("DELETE", `${path}${query({ origin: flow.origin })}`),
+    work: () => call("DELETE", path),
   });
   if (!deleted) return;
   toast("The record is deleted.");

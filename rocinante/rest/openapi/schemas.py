@@ -319,7 +319,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
         cursor=described(TEXT, "For the next request; empty: that was all"),
     ),
     "FlowDeleted": record(
-        deleted=NUMBER, index=NUMBER, elsewhere=maybe(described(TEXT, "Another datacenter that has this flow"))
+        deleted=NUMBER, index=NUMBER, elsewhere=maybe(described(TEXT, "Another origin that still has this flow"))
     ),
     "Session": record(session=ID, idle_ms_max=described(NUMBER, "It ends when unused for so long")),
     "SessionClosed": record(session=ID),
