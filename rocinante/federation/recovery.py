@@ -28,7 +28,7 @@ from rocinante.state.command import Kind
 from rocinante.state.flow_recovery import RecoveryStep, encode_recover, encode_rewind
 from rocinante.state.history import Copy
 from rocinante.state.history_messages import copy_from_message
-from rocinante.state.links import LinkSet, copy_of, encode_link_set
+from rocinante.state.links import Imported, LinkSet, copy_of, encode_link_set
 from rocinante.wire.client import CallFailed
 
 logger = logging.getLogger(__name__)
@@ -96,11 +96,13 @@ class Recovery:
 
     async def _pull(self, config: ClusterConfig, source: Datacenter, *, with_keys: bool = False) -> PullFigures | None:
         """Pulls a copy under its temporary origin. Returns None if that has failed."""
-        puller = self._pullers.get(source.name)
+        puller, label = self._pullers.get(source.name), copy_of(config.datacenter, source.name)
         if puller is None or puller.source != source:
-            figures, label = PullFigures(around=self._dialer.around), copy_of(config.datacenter, source.name)
+            figures = PullFigures(around=self._dialer.around)
             puller = Puller(self._node, config, config.datacenter, source, self._dialer, figures, label=label)
             self._pullers[source.name] = puller
+        if self._node.state.imports.get(label, Imported()).paused:  # an earlier leader was dropping it
+            await propose(self._node, Kind.LINK_SET, encode_link_set(label, LinkSet.RESUME))
         if not await puller.once(with_keys=with_keys):
             return None
         del self._pullers[source.name]

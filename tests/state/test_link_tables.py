@@ -294,12 +294,12 @@ def test_the_old_record_is_not_taken_again_before_its_datacenter_knows(pair: Pai
 
 
 def test_deletion_of_a_concurrent_older_record_keeps_the_flow(pair: Pair) -> None:
-    put(pair.one, "dc1", flow(3, 10), flow(4, 10))
-    put(pair.two, "dc2", flow(3, 10), flow(4, 9))
+    put(pair.one, "dc1", flow(5, 10), flow(4, 10))
+    put(pair.two, "dc2", flow(5, 10), flow(4, 9))
     pair.live()
-    delete(pair.two, "dc2", flow(3), flow(4))
+    delete(pair.two, "dc2", flow(5), flow(4))
     pair.live()
-    assert pair.found(flow(3)) == ["dc1", "dc1"]
+    assert pair.found(flow(5)) == ["dc1", "dc1"]
     assert pair.found(flow(4)) == ["dc1", "dc1"]
 
 
