@@ -43,7 +43,6 @@ def test_a_datacenter_is_ready_with_the_flows_of_the_others_and_takes_them_over_
         assert client.flows.count(FlowSelection(origin="dc1")).flows == 500
         two.start(1)
         assert client.links()[0].state != "paused", "the link resumes by itself"
-        client.control_link("dc2", "resume")
         datacenters.wait_links()
         assert client.flows.get(flow(7).original) is not None
         returned = datacenters.clients("dc2")
