@@ -293,6 +293,11 @@ def _read_one(kind: int, content: memoryview, origin: str) -> _Change | None:
 
 def _delete(tables: FlowTables, origin: str, gone: _Gone, changes: list[FlowChanges]) -> None:
     store = tables.store(origin, gone.keys.dtype.itemsize)
+    keeps_tombstones = tables.rules.causal_links and tables.entry.change is not None and not is_copy(origin)
+    if keeps_tombstones and (is_unknown := ~are_held(tables.stores(origin), gone.keys)).any():
+        # An older record may still arrive from a third datacenter.
+        keys, flows = gone.keys[is_unknown], store.live if store else 0
+        tables.traces.add_keys(origin, keys, gone.updated_ms[is_unknown], tables.entry, flows)
     if store is not None and not gone.is_over:
         rows = store.find(gone.keys)
         found = np.flatnonzero(rows >= 0)

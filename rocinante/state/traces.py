@@ -134,23 +134,27 @@ class Traces:
     def add(self, origin: str, store: RowStore, rows: Raw, entry: Entry, ended_ms: U64 | None = None) -> None:
         """Adds traces of rows that are being removed, or that got an earlier deadline. `ended_ms` replaces the times of
         their records."""
-        name = origin, store.key_bytes
+        times = store.updated_ms(rows) if ended_ms is None else ended_ms
+        self.add_keys(origin, store.keys[rows], times, entry, store.live)
+
+    def add_keys(self, origin: str, keys: Raw, times: Raw, entry: Entry, flows: int) -> None:
+        """Adds traces of keys. `flows` is the number of the origin's flows with keys of this length."""
+        name = origin, keys.dtype.itemsize
         trail = self._trails.get(name)
         if trail is None:
             if len(self._trails) >= bounds.TRAILS_MAX:  # drop all, rather than guess which are obsolete
                 self._trails, self.since = {}, entry.index
             trail = self._trails[name] = _Trail(0)
-        records = np.empty(len(rows), _layout(store.key_bytes))
-        records["key"], records["changed"] = store.keys[rows], entry.change
-        records["updated_ms"] = store.updated_ms(rows) if ended_ms is None else ended_ms
+        records = np.empty(len(keys), _layout(keys.dtype.itemsize))
+        records["key"], records["updated_ms"], records["changed"] = keys, times, entry.change
         trail.newest_ms = max(trail.newest_ms, int(records["updated_ms"].max(initial=0)))
         if not trail.pieces or len(trail.pieces[-1].records) >= bounds.TRACE_PIECE_BYTES:
             trail.pieces.append(_Piece(entry.index))
         piece = trail.pieces[-1]
         piece.records += records.tobytes()
         piece.last = entry.index
-        trail.count += len(rows)
-        most = max(bounds.TRACES_MIN, store.live // bounds.TRACES_SHARE)
+        trail.count += len(keys)
+        most = max(bounds.TRACES_MIN, flows // bounds.TRACES_SHARE)
         while trail.count > most:
             gone = trail.pieces.popleft()
             trail.dropped += 1

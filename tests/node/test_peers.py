@@ -92,7 +92,7 @@ EXCHANGE: list[Case] = [
     ("for another node", REFUSED, "to: ", lambda p: greeting(p, to=1)),
     ("no member", REFUSED, "is not a member", lambda p: greeting(p, sender=STRANGER)),
     ("the node itself", REFUSED, "own id", lambda p: greeting(p, sender=p.to)),
-    ("of a protocol too new", REFUSED, "protocol_version: 6", lambda p: greeting(p, protocol_version=6)),
+    ("of a protocol too new", REFUSED, "protocol_version: 7", lambda p: greeting(p, protocol_version=7)),
     ("of no protocol", REFUSED, "protocol_version: 0", lambda p: greeting(p, protocol_version=0)),
     ("without a hello", INVALID, "hello: missing", lambda p: exchange(pb.PeerBatch(messages=[raft(p)]))),
     ("garbage at once", INVALID, "PeerBatch: ", lambda p: exchange(GARBAGE)),

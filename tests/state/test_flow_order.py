@@ -67,6 +67,13 @@ def test_deletion_stops_a_record_that_arrives_later():
     assert digest(here.machine) == digest(restarted.machine)
 
 
+def test_imported_deletion_stops_a_record_from_a_third_datacenter():
+    here = linked()
+    imports(here, gone(flow(1, 50), origin="dc3"), origin="dc3")
+    imports(here, puts(flow(1, 49)))
+    assert found(here, flow(1)) is None
+
+
 def test_capacity_counts_each_flow_once():
     chance, here = random.Random(1), linked()
     for step in range(300):

@@ -59,8 +59,8 @@ def test_anothers_directory_is_refused(used: Path, other: Identity, message: str
 
 def test_a_newer_format_is_refused(used: Path) -> None:
     identity = used / "identity.json"
-    identity.write_text(identity.read_text().replace('"format": 5', '"format": 7'))
-    with pytest.raises(DataDirectoryError, match="is of data format 7, this software knows 6: start the newer version"):
+    identity.write_text(identity.read_text().replace('"format": 5', '"format": 8'))
+    with pytest.raises(DataDirectoryError, match="is of data format 8, this software knows 7: start the newer version"):
         open_disk(used, ME)
 
 
@@ -93,8 +93,8 @@ def test_rules_in_the_log_keep_the_versions_out_that_do_not_know_them(
 def test_a_newer_format_in_an_older_log_is_refused(tmp_path: Path) -> None:
     used = make_older(tmp_path / "data")
     with plyvel.DB(str(used / "log")) as db:
-        db.put(records.KEY_FORMAT, encode_format(7))
-    with pytest.raises(DataDirectoryError, match="is of data format 7"):
+        db.put(records.KEY_FORMAT, encode_format(8))
+    with pytest.raises(DataDirectoryError, match="is of data format 8"):
         open_disk(used, ME)
 
 
