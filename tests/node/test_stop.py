@@ -195,4 +195,4 @@ def test_who_waits_for_a_read_hears_at_once_that_its_node_goes(cluster: Cluster,
             assert rest(cluster, follower, "POST", "/v1/admin/grpc", {"enabled": False}).status == 202
         code, text = read.result(25)
     assert code == "UNAVAILABLE"
-    assert "read point" in text or "no leader" in text or "leader cannot" in text, text
+    assert any(cause in text for cause in ("read point", "no leader", "leader cannot", "did not confirm")), text

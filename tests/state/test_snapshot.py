@@ -134,8 +134,9 @@ def test_any_damage_is_found_and_changes_nothing() -> None:
     some = random.Random(3)
     damages = [whole[:cut] for cut in range(0, len(whole), 97)] + [whole + b"\0", whole + whole[8:]]
     for _ in range(300):
-        at = some.randrange(len(whole))
-        damages.append(whole[:at] + bytes((whole[at] ^ (1 << some.randrange(8)),)) + whole[at + 1 :])
+        at, bit = some.randrange(len(whole)), 1 << some.randrange(8)
+        if (at, bit) != (7, 1):  # this turns version 2 into version 3, which is read in the same way
+            damages.append(whole[:at] + bytes((whole[at] ^ bit,)) + whole[at + 1 :])
     for damaged in damages:
         with pytest.raises(SnapshotError, match=r"^snapshot: "):
             machine.restore([damaged])
