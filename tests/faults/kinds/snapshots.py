@@ -195,7 +195,7 @@ def snapshot_to_a_slow_disk(scene: Scene) -> Iterator[None]:
 @snapshot_fault(
     "snapshot-without-room",
     expects=[Expect("faulted", r"snapshot \d+ cannot be stored now: .*No space left on device")],
-    tolerates=["cannot be stored now"],
+    tolerates=["cannot be stored now", "no snapshot can be written"],
 )
 def snapshot_without_room(scene: Scene) -> Iterator[None]:
     "a follower has no room for the snapshot that it receives: it goes on, and gets it when there is room"
@@ -204,7 +204,10 @@ def snapshot_without_room(scene: Scene) -> Iterator[None]:
     rule = calls.fail(Operation.WRITE, errno.ENOSPC, match="snapshots")
     yield
     scene.cluster.start(follower, wait=False)
-    scene.cluster.wait_until(lambda: rule.hits > 0, f"node{follower} has no room for a snapshot")
+    # A snapshot of the follower's own state, if one is due at its start, can hit the rule first.
+    scene.cluster.wait_until(
+        lambda: "cannot be stored now" in scene.cluster.logged(follower), f"node{follower} has no room for a snapshot"
+    )
     scene.hit(rule.hits)
     calls.clear()
     _wait_received(scene, follower)
