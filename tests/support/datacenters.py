@@ -125,9 +125,19 @@ class Datacenters:
         """Each way between any two passes so many bytes a second."""
         self._network.throttle(self._between(), bytes_per_s)
 
-    def mend(self) -> None:
-        """Mends all connections that were cut or silent. Bytes that were held back arrive."""
-        self._network.open(self._between())
+    def corrupt(self, reader: str, source: str, old: bytes, new: bytes) -> None:
+        """Replaces the next occurrence of `old` on the connections from `reader` to `source` with `new`."""
+        assert len(old) == len(new), "another length would break the framing"
+        self._network.corrupt(self._ways[reader, source], old, new)
+
+    def forwarded_bytes(self, reader: str, source: str) -> int:
+        """Returns the TCP payload, in both directions, of all connections from `reader` to `source` so far."""
+        return sum(way.forwarded_bytes for way in self._ways[reader, source])
+
+    def mend(self, *names: str) -> None:
+        """Mends the cut or silent connections between two datacenters, or all of them. Bytes that were held back
+        arrive."""
+        self._network.open(self._between(*names))
 
     def _between(self, *names: str) -> list[Forwarder]:
         """The forwarders of both directions between two datacenters; without names, all of them."""

@@ -42,6 +42,9 @@ class Forwarder:
         self._flowing.set()
         self._delay_s = 0.0
         self._bytes_per_s = math.inf
+        self._corruption: tuple[bytes, bytes] | None = None
+        self.forwarded_bytes = 0
+        """Bytes forwarded in both directions of all connections."""
 
     async def open(self) -> None:
         """Accepts connections and passes bytes from now on."""
@@ -69,6 +72,10 @@ class Forwarder:
     async def throttle(self, bytes_per_s: float) -> None:
         """Passes so many bytes a second in each direction of a connection."""
         self._bytes_per_s = bytes_per_s
+
+    async def corrupt(self, old: bytes, new: bytes) -> None:
+        """Replaces the next occurrence of `old` with `new`, once. An occurrence that spans two reads is missed."""
+        self._corruption = old, new
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
@@ -111,6 +118,9 @@ class Forwarder:
                 with contextlib.suppress(OSError):
                     writer.write_eof()
                 return
+            if self._corruption is not None and self._corruption[0] in data:
+                data, self._corruption = data.replace(*self._corruption, 1), None
+            self.forwarded_bytes += len(data)
             writer.write(data)
             await writer.drain()
 
@@ -147,6 +157,9 @@ class Network:
 
     def throttle(self, forwarders: Iterable[Forwarder], bytes_per_s: float) -> None:
         self._do(_all(each.throttle(bytes_per_s) for each in forwarders))
+
+    def corrupt(self, forwarders: Iterable[Forwarder], old: bytes, new: bytes) -> None:
+        self._do(_all(each.corrupt(old, new) for each in forwarders))
 
     def open(self, forwarders: Iterable[Forwarder]) -> None:
         self._do(_all(each.open() for each in forwarders))
