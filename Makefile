@@ -123,6 +123,7 @@ chaos: setup-dev ## kill -9 on the leader under 8 writers: nothing is lost or do
 simulate: setup-dev ## a life from one integer, of gateways, then of a cluster, with everything that goes wrong, many times (SEEDS=500)
 	nice $(PY) -m tests.gateways --seeds $(SEEDS)
 	nice $(PY) -m tests.balancers --seeds $(SEEDS)
+	nice $(PY) -m tests.failover --seeds $(SEEDS)
 	nice $(PY) -m tests.simulation --seeds $(SEEDS) $(ARGS)
 
 simulate-coverage: setup-dev ## which lines and branches of the core the simulated lives do not reach (SEEDS=500)

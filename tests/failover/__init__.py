@@ -1,0 +1,1 @@
+"""A black-box simulation of the loss and return of a datacenter; see README.md."""

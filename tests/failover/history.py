@@ -1,0 +1,116 @@
+"""The ground truth: all writes of one flow, key or stick entry, and which of them each site is known to have.
+
+Writes are partially ordered. A write supersedes those that its site had when it was made. A write of a flow also
+supersedes those made at least `CONCURRENT_S` earlier, if its site had the opportunity to learn the other clocks. Of two
+writes that are not ordered, either may win. A site must never show a state that a write it has supersedes.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Final, NamedTuple
+
+CONCURRENT_S: Final = 2.0
+
+
+class ItemKind(StrEnum):
+    FLOW = "flow"
+    KEY = "key"
+    STICK = "stick"
+
+
+class Evidence(StrEnum):
+    """The reason why a site must have a write."""
+
+    WROTE = "acknowledged"
+    SAW = "showed"
+    CONFIRMED = "confirmed"
+    HEALTHY = "reported healthy links after"
+
+
+@dataclass(eq=False, slots=True)
+class Write:
+    """One write of an item."""
+
+    version: int
+    """Its number within the item, from 1. The written value contains it."""
+    site: str
+    at_s: float
+    is_end: bool
+    """It deletes the item or closes the connection."""
+    past: frozenset[int]
+    """The versions that its site had."""
+    is_timed: bool
+    """It is also ordered by real time."""
+
+    def supersedes(self, other: Write) -> bool:
+        return other.version in self.past or (self.is_timed and self.at_s - other.at_s >= CONCURRENT_S)
+
+    def __str__(self) -> str:
+        return f"{'end' if self.is_end else 'put'} v{self.version} ({self.site}, {self.at_s:.1f} s)"
+
+
+class Violation(NamedTuple):
+    invariant: str
+    text: str
+
+
+@dataclass(eq=False, slots=True)
+class Item:
+    """A flow, a linked key or a stick entry."""
+
+    kind: ItemKind
+    name: str
+    key: bytes
+    writes: dict[int, Write] = field(default_factory=dict)
+    known: dict[str, dict[Write, Evidence]] = field(default_factory=dict)
+    """Site → the writes that it must reflect."""
+    last_version: int = 0
+
+    def begin_write(self, site: str, at_s: float, shown: int, *, is_end: bool, is_timed: bool) -> Write:
+        """Records a write at a site that currently shows version `shown` (0: nothing)."""
+        had = [*self.known.get(site, ()), *([self.writes[shown]] if shown else [])]
+        past = frozenset(version for write in had for version in (write.version, *write.past))
+        self.last_version += 1
+        write = self.writes[self.last_version] = Write(self.last_version, site, at_s, is_end, past, is_timed)
+        return write
+
+    def learn(self, site: str, write: Write, evidence: Evidence) -> None:
+        """Records that a site has a write."""
+        self.known.setdefault(site, {}).setdefault(write, evidence)
+
+    def observe(self, site: str, shown: int) -> None:
+        """Records what a lookup that passed `check` proves about a site."""
+        if shown:
+            self.learn(site, self.writes[shown], Evidence.SAW)
+        elif self.known.get(site) and len(ends := self._possible_ends(site)) == 1:
+            self.learn(site, ends[0], Evidence.SAW)
+
+    def check(self, site: str, shown: int) -> Violation | None:
+        """Checks the result of a lookup (0: nothing was found) against the writes that the site must have."""
+        known = self.known.get(site)
+        if not known:
+            return None
+        if not shown:
+            if self._possible_ends(site):
+                return None
+            return self._violation("lost", site, "nothing", max(known, key=lambda write: write.version))
+        found = self.writes[shown]
+        newer = [write for write in known if write.supersedes(found)]
+        if not newer or (found.is_end and self._possible_ends(site)):
+            return None
+        write = max(newer, key=lambda write: (shown in write.past, write.version))
+        invariant = "revived" if write.is_end else "rolled back"
+        return self._violation(invariant if shown in write.past else f"{invariant} (by time)", site, str(found), write)
+
+    def _possible_ends(self, site: str) -> list[Write]:
+        """Returns the ends that could explain why the site does not have the item."""
+        known = self.known[site]
+        return [end for end in self.writes.values() if end.is_end and not any(w.supersedes(end) for w in known)]
+
+    def _violation(self, invariant: str, site: str, shown: str, write: Write) -> Violation:
+        evidence = self.known[site][write]
+        if evidence is Evidence.HEALTHY:
+            invariant = "stale while healthy"
+        return Violation(f"{self.kind} {invariant}", f"{site} shows {shown} for {self.name}, but {evidence} {write}")

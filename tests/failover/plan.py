@@ -1,0 +1,66 @@
+"""The parameters of a scenario. They depend only on the seed, so a seed means the same on every product version."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+from random import Random
+from typing import Final
+
+FLOWS_MAX: Final = 60
+"""`flows.max` of every site. It is below the minimum of the YAML, so that a full table is cheap to check."""
+SKEW_S_MAX: Final = 600
+"""The largest difference between the clocks of two sites."""
+
+
+class Disk(StrEnum):
+    """The data with which the lost site returns."""
+
+    UNCHANGED = "unchanged"
+    OLDER_COPY = "older copy"
+    BACKUP = "backup"
+    EMPTY = "empty"
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The parameters of one scenario."""
+
+    sites: tuple[str, ...]
+    hub: str
+    """The site through which the others replicate; "" for a mesh."""
+    lost: str
+    disk: Disk
+    clock_offsets_s: dict[str, int]
+    fill_percent: int
+    """The number of connections that the load balancers keep open, as a percentage of `FLOWS_MAX`."""
+    cut_before_loss: tuple[str, ...]
+    """Sites that lose their line to the lost site early, in this order, so that their copies differ."""
+    outage_s: int
+    takeover: str
+    """The site that runs `link takeover`; "" for none."""
+    isolated_writes: bool
+    """Whether the returned site gets traffic before it reaches all other sites."""
+    reconnects: tuple[tuple[int, str], ...]
+    """(Delay in seconds, site), in the order in which the returned site reaches the others."""
+
+
+def draw_plan(random: Random) -> Plan:
+    """Draws the parameters of a scenario."""
+    sites = tuple(f"dc{number + 1}" for number in range(random.choice((2, 2, 3, 3, 3, 4))))
+    lost = random.choice(sites)
+    survivors = [name for name in sites if name != lost]
+    skew_s = random.choice((0, 0, 20, 180, SKEW_S_MAX))
+    return Plan(
+        sites=sites,
+        hub=random.choice(sites) if len(sites) > 2 and random.random() < 0.3 else "",
+        lost=lost,
+        disk=random.choice(list(Disk)),
+        clock_offsets_s={name: random.choice((0, skew_s, random.randint(0, skew_s))) for name in sites},
+        fill_percent=random.choice((0, 10, 20, 30, 40, 50, 70, 70, 85, 95, 100)),
+        cut_before_loss=tuple(random.sample(survivors, random.randint(0, len(survivors)))),
+        outage_s=random.choice((1, 4, 8)),
+        takeover=random.choice(survivors) if random.random() < 0.4 else "",
+        isolated_writes=random.random() < 0.5,
+        reconnects=tuple((random.choice((0, 0, 2, 6)), name) for name in random.sample(survivors, len(survivors))),
+    )

@@ -1,0 +1,47 @@
+"""Runs a few failover scenarios, and checks that the oracle detects violations. `make simulate` runs more seeds."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.failover.history import Evidence, Item, ItemKind
+from tests.failover.plan import Disk
+from tests.failover.scenario import run
+from tests.simulation.lives import campaign
+
+SEEDS = range(1, 16)
+
+
+def test_failover_scenarios_keep_invariants() -> None:
+    total = campaign(run, SEEDS, twice=SEEDS[:1])
+    assert not total.failures, "\n\n".join(total.failures.values())
+    expected = [f"disk: {disk}" for disk in Disk]
+    expected += ["topology: hub", "takeovers", "writes confirmed", "health reports checked"]
+    expected += ["requests refused by a full table", "flow: move", "key: delete", "stick: delete"]
+    assert [what for what in expected if not total.counts[what]] == []
+
+
+@pytest.mark.parametrize(
+    ("is_end", "evidence", "shown", "invariant"),
+    [
+        (False, Evidence.CONFIRMED, 2, None),
+        (False, Evidence.CONFIRMED, 0, "flow lost"),
+        (False, Evidence.SAW, 1, "flow rolled back"),
+        (False, Evidence.HEALTHY, 1, "flow stale while healthy"),
+        (True, Evidence.SAW, 0, None),
+        (True, Evidence.SAW, 1, "flow revived"),
+    ],
+)
+def test_history_classifies_lookup(*, is_end: bool, evidence: Evidence, shown: int, invariant: str | None) -> None:
+    item = Item(ItemKind.FLOW, "flow0", b"")
+    first = item.begin_write("dc1", 0.0, 0, is_end=False, is_timed=True)
+    item.learn("dc2", item.begin_write("dc1", 0.1, first.version, is_end=is_end, is_timed=True), evidence)
+    violation = item.check("dc2", shown)
+    assert (violation and violation.invariant) == invariant
+
+
+def test_history_accepts_either_concurrent_write() -> None:
+    item = Item(ItemKind.KEY, "key0", b"")
+    for site in ("dc1", "dc2"):
+        item.learn("dc3", item.begin_write(site, 0.0, 0, is_end=False, is_timed=False), Evidence.SAW)
+    assert [item.check("dc3", shown) for shown in (1, 2)] == [None, None]
