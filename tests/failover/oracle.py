@@ -35,6 +35,10 @@ class Oracle:
         self.violations: dict[str, str] = {}
         self.rewound: set[str] = set()
         """Sites that lost data. What they show may be stale, so it does not oblige them to keep it."""
+        self._short_of_room = False
+        """Whether a site has reported that a link skips flows."""
+        self._unsweepable: set[Write] = set()
+        """Writes on a rewound disk that a recovery from an incomplete copy cannot remove."""
         self._views: dict[str, View] = {name: {} for name in sites}
         self._looked_at: dict[str, object] = {}
         self._unchecked: dict[str, dict[Item, None]] = {name: {} for name in sites}
@@ -61,13 +65,20 @@ class Oracle:
         entry = (self._world.now, item, write)
         self._acknowledged[write.site].append(entry)
         for reader in self._sites:
-            if reader != write.site:
+            if reader != write.site and item.is_binding(reader, write):
                 self._in_transit[write.site, reader].append(entry)
 
     def require(self, site: str, item: Item, write: Write, evidence: Evidence) -> None:
         """Records that a site must reflect a write from now on."""
         item.learn(site, write, evidence)
         self._unchecked[site][item] = None
+
+    def disk_rewound(self, site: str, saved_s: float) -> None:
+        """Accepts that the flows on a disk saved at `saved_s` may return, if a copy may be incomplete."""
+        if self._short_of_room:
+            self._world.count("recoveries that may revive flows for lack of room")
+            writes = (write for item in self.items[ItemKind.FLOW].values() for write in item.writes.values())
+            self._unsweepable = {write for write in writes if write.site == site and write.at_s <= saved_s}
 
     def data_lost(self, site: str) -> None:
         """Releases a site from its obligations. Its writes remain required only where another site has them."""
@@ -78,7 +89,9 @@ class Oracle:
                 item.known.pop(site, None)
         for other in self._sites:
             self._in_transit[site, other].clear()
-            self._in_transit[other, site] = deque(self._acknowledged[other])
+            self._in_transit[other, site] = deque(
+                (at_s, item, write) for at_s, item, write in self._acknowledged[other] if item.is_binding(site, write)
+            )
 
     # --- checks
 
@@ -93,7 +106,10 @@ class Oracle:
         for item in unchecked | dict.fromkeys(changed):
             shown = view.get(item, 0)
             if violation := item.check(site.name, shown):
-                self.report(violation)
+                if item.writes.get(shown) in self._unsweepable:
+                    item.known.pop(site.name)
+                else:
+                    self.report(violation)
             elif site.name not in self.rewound:
                 item.observe(site.name, shown)
         return view
@@ -114,7 +130,9 @@ class Oracle:
         """Checks every running site, including what its health report promises."""
         for site in self._sites.values():
             if site.is_ready:
-                if not site.concerns():
+                concerns = site.concerns()
+                self._short_of_room |= any("no room" in text for text in concerns)
+                if not concerns:
                     self._require_reported_lag(site)
                 self.look(site)
 

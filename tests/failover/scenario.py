@@ -70,6 +70,7 @@ class Scenario(Life):
         plan, lost = self.plan, self.sites[self.plan.lost]
         self.world.note(f"{lost.name}: saved ({plan.disk})")
         lost.save(plan.disk)
+        saved_s = self.world.now
         self._traffic(2, busy=lost.name)
         for name in plan.cut_before_loss:
             self._set_line(name, is_up=False)
@@ -81,6 +82,8 @@ class Scenario(Life):
         self.workload.serving.remove(lost.name)
         if plan.disk is not Disk.UNCHANGED:
             self.oracle.data_lost(lost.name)
+        if plan.disk in (Disk.OLDER_COPY, Disk.BACKUP):
+            self.oracle.disk_rewound(lost.name, saved_s)
         self._traffic(plan.outage_s / 2)
         if plan.takeover:
             self.world.note(f"{plan.takeover}: link takeover {lost.name}")
