@@ -62,6 +62,8 @@ class Scenario(Life):
         for site in sites:
             site.start()
         world.run_until(CONVERGENCE_S_MAX, lambda: all(site.is_ready and not site.concerns() for site in sites))
+        if world.now >= CONVERGENCE_S_MAX:
+            raise SimulationFailure(f"the links did not come up: {[site.concerns() for site in sites]}")
         world.run_until(world.now + WARM_UP_S)
         self.workload.fill()
         self._traffic(2)

@@ -161,8 +161,9 @@ class Site:
         return self._world.seen_by(self._host, self._host.node.links.views)
 
     def concerns(self) -> list[str]:
-        """Returns the link problems that `rocinante status` would show."""
-        return [concern.text for concern in link_concerns(self.links(), self._now_ms())]
+        """Returns the link problems that `rocinante status` would show. Clock skew is no excuse for a stale copy."""
+        concerns = link_concerns(self.links(), self._now_ms())
+        return [concern.text for concern in concerns if concern.kind != "link-clock-skew"]
 
     # --- writes; each returns its log index
 
