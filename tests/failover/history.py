@@ -76,10 +76,6 @@ class Item:
         write = self.writes[self.last_version] = Write(self.last_version, site, at_s, is_end, past, is_timed)
         return write
 
-    def is_binding(self, site: str, write: Write) -> bool:
-        """Whether a write must take effect at another site, which keeps no tombstone for a flow that it never had."""
-        return self.kind is not ItemKind.FLOW or not write.is_end or bool(self.known.get(site))
-
     def learn(self, site: str, write: Write, evidence: Evidence) -> None:
         """Records that a site has a write."""
         self.known.setdefault(site, {}).setdefault(write, evidence)

@@ -13,7 +13,7 @@ from tests.failover.site import Site
 from tests.simulation.world import World
 
 LAG_TOLERANCE_S: Final = 2.0
-"""How much older than its reported lag the copy at a healthy site may be."""
+"""How much older than its reported lag the copy at a healthy site may be, for each hop."""
 REFRESH_S: Final = 2.0
 """The longest time for which the lookups at an idle site are reused."""
 
@@ -65,7 +65,7 @@ class Oracle:
         entry = (self._world.now, item, write)
         self._acknowledged[write.site].append(entry)
         for reader in self._sites:
-            if reader != write.site and item.is_binding(reader, write):
+            if reader != write.site:
                 self._in_transit[write.site, reader].append(entry)
 
     def require(self, site: str, item: Item, write: Write, evidence: Evidence) -> None:
@@ -89,9 +89,7 @@ class Oracle:
                 item.known.pop(site, None)
         for other in self._sites:
             self._in_transit[site, other].clear()
-            self._in_transit[other, site] = deque(
-                (at_s, item, write) for at_s, item, write in self._acknowledged[other] if item.is_binding(site, write)
-            )
+            self._in_transit[other, site] = deque(self._acknowledged[other])
 
     # --- checks
 
@@ -139,7 +137,8 @@ class Oracle:
     def _require_reported_lag(self, site: Site) -> None:
         self._world.count("health reports checked")
         for link in site.links():
-            until_s = self._world.now - link.lag_ms / 1000 - LAG_TOLERANCE_S
+            hops = 1 if link.via == link.datacenter else 2
+            until_s = self._world.now - link.lag_ms / 1000 - hops * LAG_TOLERANCE_S
             writes = self._in_transit[link.datacenter, site.name]
             while writes and writes[0][0] <= until_s:
                 _, item, write = writes.popleft()

@@ -163,8 +163,7 @@ class Workload:
             self._oracle.acknowledged(item, write)
         if self._random.random() < CONFIRMED_SHARE:
             other = self._random.choice([name for name in self._sites if name != site.name])
-            binding = {item: write for item, write in writes.items() if item.is_binding(other, write)}
-            site.confirm(other, index, partial(self._confirmed, other, binding, other in self._oracle.rewound))
+            site.confirm(other, index, partial(self._confirmed, other, writes, other in self._oracle.rewound))
         return True
 
     def _confirmed(self, other: str, writes: dict[Item, Write], was_rewound: bool) -> None:
