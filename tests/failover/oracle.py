@@ -9,11 +9,14 @@ from typing import Final
 
 from rocinante.flows import unpack_record
 from tests.failover.history import Evidence, Item, ItemKind, Violation, Write
+from tests.failover.plan import FLOWS_MAX
 from tests.failover.site import Site
 from tests.simulation.world import World
 
 LAG_TOLERANCE_S: Final = 2.0
 """How much older than its reported lag the copy at a healthy site may be, for each hop."""
+LINK_FLOWS_MAX: Final = FLOWS_MAX * 90 // 100
+"""The number of flows from which links skip new ones."""
 REFRESH_S: Final = 2.0
 """The longest time for which the lookups at an idle site are reused."""
 
@@ -36,7 +39,7 @@ class Oracle:
         self.rewound: set[str] = set()
         """Sites that lost data. What they show may be stale, so it does not oblige them to keep it."""
         self._short_of_room = False
-        """Whether a site has reported that a link skips flows."""
+        """Whether a link may have skipped flows."""
         self._unsweepable: set[Write] = set()
         """Writes on a rewound disk that a recovery from an incomplete copy cannot remove."""
         self._views: dict[str, View] = {name: {} for name in sites}
@@ -129,10 +132,10 @@ class Oracle:
         for site in self._sites.values():
             if site.is_ready:
                 concerns = site.concerns()
-                self._short_of_room |= any("no room" in text for text in concerns)
                 if not concerns:
                     self._require_reported_lag(site)
-                self.look(site)
+                flows = sum(item.kind is ItemKind.FLOW for item in self.look(site))
+                self._short_of_room |= flows >= LINK_FLOWS_MAX or any("no room" in text for text in concerns)
 
     def _require_reported_lag(self, site: Site) -> None:
         self._world.count("health reports checked")
