@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import Future
 from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
@@ -192,9 +193,13 @@ class Site:
     def confirm(self, other: str, index: int, on_confirmed: Callable[[], None]) -> None:
         """Waits in the background as `until="applied:OTHER"` does, and calls `on_confirmed` if that succeeds."""
 
+        def finished(future: Future[ReadPoint]) -> None:
+            if not future.cancelled() and future.exception() is None:
+                on_confirmed()
+
         def wait() -> None:
             future = self._host.node.links.wait_reached(other, index, timeout_s=CONFIRM_TIMEOUT_S)
-            future.add_done_callback(lambda done: done.cancelled() or done.exception() or on_confirmed())
+            future.add_done_callback(finished)
 
         self._host.ask(f"until applied:{other}", wait)
 
@@ -204,7 +209,8 @@ class Site:
         async def request() -> T:
             return await operation(Request(host.node, self.name))
 
-        task, deadline = host.loop.create_task(request()), world.now + REQUEST_TIMEOUT_S
+        task: asyncio.Task[T] = host.loop.create_task(request())
+        deadline = world.now + REQUEST_TIMEOUT_S
         while not task.done():
             if world.now > deadline:
                 raise SimulationFailure(f"{self.name} did not answer a request within {REQUEST_TIMEOUT_S:g} s")

@@ -19,7 +19,7 @@ KEYS: Final = 4
 """The number of linked keys, and of stick entries."""
 BATCH_FLOWS_MAX: Final = 3
 CONFIRMED_SHARE: Final = 0.3
-"""The share of writes for which the writer asks another site for a confirmation."""
+"""The share of writes for which the writer asks another site for a confirmation. Writes of keys have none."""
 
 
 class Workload:
@@ -161,7 +161,7 @@ class Workload:
         world.count(f"{kind}: {verb}", len(items))
         for item, write in writes.items():
             self._oracle.acknowledged(item, write)
-        if self._random.random() < CONFIRMED_SHARE:
+        if kind is not ItemKind.KEY and self._random.random() < CONFIRMED_SHARE:
             other = self._random.choice([name for name in self._sites if name != site.name])
             site.confirm(other, index, partial(self._confirmed, other, writes, other in self._oracle.rewound))
         return True
