@@ -6,13 +6,31 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from rocinante.client.key_types import (
+    CompactResult,
+    DeleteResult,
+    EventKind,
+    KeyValue,
+    KvEvent,
+    PutResult,
+    RangeResult,
+    TxnResult,
+    to_bytes,
+)
+
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from rocinante.client.key_types import EventKind
     from rocinante.flows import Backend, FlowRecord, FlowTuple, TcpState
     from rocinante.formats.health import Headline
     from rocinante.pb.v1 import cluster_pb2
+
+__all__ = [
+    "CompactResult", "CutFlowsResult", "DeleteFlowsResult", "DeleteProgress", "DeleteResult", "EventKind", "FlowChange",
+    "FlowCount", "FlowCounts", "FlowEntry", "FlowPage", "KeyValue", "KvEvent", "LogEntry", "Member", "Members",
+    "PeerStatus", "PutFlowsResult", "PutResult", "RangeResult", "SnapshotResult", "StateDigest", "Status", "TxnResult",
+    "to_bytes",
+]  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)

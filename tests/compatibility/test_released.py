@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from rocinante.client import types
 from rocinante.config import load_config
 from rocinante.formats.snapshot_file import read_content, read_header
 from rocinante.node.opening import open_node
@@ -86,3 +87,8 @@ def facts_of(left: LeftBehind) -> dict[str, object]:
 def digest_of(state: StateMachine) -> bytes:
     with state.freeze() as frozen:
         return frozen.digest()
+
+
+def test_client_types_exports_the_names_of_0_3_0() -> None:
+    names = {"CompactResult", "DeleteResult", "EventKind", "KeyValue", "KvEvent", "PutResult", "RangeResult"}
+    assert names | {"TxnResult", "to_bytes"} <= set(types.__all__) & set(dir(types))
