@@ -64,7 +64,7 @@ _ROOM: Final = 0.9
 """The share of `flows.max` and `limits.keyBytes` that imported data may fill; the rest is for local writers."""
 _NO_ROOM_S: Final = 1.0
 _REFILL_S: Final = 30.0
-"""Skipped flows are requested again after this time if there is room for only some of them."""
+"""Skipped flows are requested again after this time if only some of them fit."""
 REFUSALS: Final = (
     Status.NOT_FOUND,
     Status.FAILED_PRECONDITION,
