@@ -219,6 +219,8 @@ class LinkPoint(NamedTuple):
 
     incarnation: int
     index: int  # type: ignore[assignment]  # hides tuple.index
+    epoch: int = 0
+    """The epoch of that log at the time (`state/history.py`); 0: it has none."""
 
 
 class LinksPort(Protocol):

@@ -275,11 +275,15 @@ class Links:
         state = self._node.state
         imported = state.imports.get(view.datacenter)
         shown = figures.state
+        if shown is LinkState.LIVE and imported is not None and (imported.incomplete or imported.sweeping):
+            shown = LinkState.SYNCING  # the puller notices skipped flows only at the next message
         lag_ms = figures.lag_ms(now) if figures.heard else 0
         if shown is not LinkState.LIVE:  # only parts are arriving; the rest of the copy is older
             lag_ms = max(lag_ms, unheard_ms(imported, now_ms))
         if imported is not None and imported.incomplete:
-            lag_ms = max(lag_ms, int((now - figures.since) * 1000))
+            lag_ms += int((now - figures.complete_s) * 1000)
+        else:
+            figures.complete_s = now
         is_recovering = not (state.incarnation and state.covers(figures.our_copy))
         return replace(
             view,

@@ -43,6 +43,8 @@ class PullFigures:
         self.heard = 0.0
         self.transit_ms = 0
         """How old the last message was when it arrived, including the lag of a hub."""
+        self.complete_s = self.since
+        """The last time at which the copy lacked no skipped flows."""
         self.skew_ms = 0
         self.reverse_state = ""
         """The state of the source's link from this datacenter, unless that is live."""

@@ -87,15 +87,15 @@ class Reaching:
         own, state, began_s = self._config.datacenter, self._node.state, self.loop.time()
         try:
             async with asyncio.timeout(timeout_s):
-                # a new cluster first has no incarnation, which is a part of each position
-                while not state.incarnation:
+                # a position has the incarnation and the epoch, which a new cluster or a new leader lacks at first
+                while not state.incarnation or (state.rules.causal_links and not state.links.history.current):
                     await asyncio.sleep(_BEGINNING_S)
         except TimeoutError:
             raise Unavailable(
                 "the links here have not begun: no other datacenter has answered yet, or a node is older"
             ) from None
         left_s = max(0.001, timeout_s - (self.loop.time() - began_s))
-        point = LinkPoint(state.incarnation, state.index_to_have(own, index))
+        point = LinkPoint(state.incarnation, state.index_to_have(own, index), state.links.history.current)
         return ReadPoint((await self._ask(datacenter, own, point, left_s)).index, 0)
 
     async def _ask(self, datacenter: str, origin: str, point: LinkPoint, timeout_s: float) -> LinkPoint:
@@ -105,7 +105,7 @@ class Reaching:
         request = pb.ReachedRequest(
             cluster=self._config.name,
             datacenter=origin,
-            place=pb.LinkPlace(incarnation=point.incarnation, index=point.index),
+            place=pb.LinkPlace(incarnation=point.incarnation, index=point.index, epoch=point.epoch),
             timeout_ms=int(timeout_s * 1000),
         )
         self._waiting += 1
@@ -157,7 +157,7 @@ class Reaching:
         except CallFailed as failure:
             return failure
         response = pb.ReachedResponse.FromString(raw)
-        return LinkPoint(response.incarnation, response.index)
+        return LinkPoint(response.incarnation, response.index, response.epoch)
 
     async def _channel(self, endpoint: str) -> ClientCarrier:
         """Returns the connection to a node, which all requests share. Opens it again if it has ended. Raises

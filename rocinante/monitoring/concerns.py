@@ -168,6 +168,8 @@ def link_concerns(links: Iterable[LinkView], now_ms: int, own: str = "DATACENTER
             found.append(concern("link-paused", name, f"the link from {name} is paused", since_ms=since_ms))
         elif link.state is LinkState.STARTING:
             found.append(concern("link-unknown", name, f"whether flows of {name} come is not known yet"))
+        elif link.state is LinkState.SYNCING and not _is_old(link.state, link.lag_ms):
+            found.append(concern("link-behind", name, f"the flows of {name} are being copied", since_ms=since_ms))
         elif _is_old(link.state, link.lag_ms):
             found.append(concern("link-behind", name, f"the flows of {name} that are here are old"))
         if link.diverged:

@@ -214,6 +214,10 @@ class Replica:
     def _on_beat(self, beat: Beat) -> None:
         """On the driver's thread, whenever the role, the term or the leader changed, and at every tick."""
         status = beat.status
+        if status.role is Role.LEADER and not self._clock.began_ms:
+            # After the whole cluster was down, writes must not be stamped with the time at which it stopped.
+            self._clock.lead()
+            self._state.links.began_ms = self._clock.began_ms
         self.admission.leader = status.leader
         self.leadership.look(status.leader, beat.at)
         self.switch.look(status.leader, beat.at)

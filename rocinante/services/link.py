@@ -17,6 +17,7 @@ from rocinante.services.bridge import Wake
 from rocinante.services.call import Call, Method, Service
 from rocinante.services.link_annotations import Annotator
 from rocinante.services.link_export import Export
+from rocinante.state.history import EpochPosition
 from rocinante.state.rules import FIRST
 
 VERSION: Final = 1
@@ -98,7 +99,7 @@ class LinkService(Service):
         timeout_s = call.timeout_s()
         if request.timeout_ms:
             timeout_s = min(timeout_s, request.timeout_ms / 1000)
-        point = LinkPoint(request.place.incarnation, request.place.index)
+        point = LinkPoint(request.place.incarnation, request.place.index, request.place.epoch)
         imported = self._state.imports.get(request.datacenter)
         if imported is not None and imported.source != request.datacenter:
             # Its flows come through a hub, and are known here by their position in the hub's log.
@@ -118,13 +119,17 @@ class LinkService(Service):
             finally:
                 source.close()
         index = self._state.index_to_have(request.datacenter, self._state.position.index)
-        return pb.ReachedResponse(index=index, incarnation=self._state.incarnation)
+        epoch = self._state.links.history.current
+        return pb.ReachedResponse(index=index, incarnation=self._state.incarnation, epoch=epoch)
 
     def _has(self, origin: str, point: LinkPoint) -> bool:
         imported = self._state.imports.get(origin)
         if imported is None or imported.place.part or imported.place.incarnation != point.incarnation:
             return False
-        return imported.place.index >= point.index and not imported.incomplete
+        has_epochs = point.epoch and imported.position.epoch not in (0, point.incarnation)
+        if has_epochs and not imported.copy.covers(EpochPosition(point.epoch, point.index)):
+            return False  # a rewound log uses its indexes again
+        return imported.place.index >= point.index and not (imported.incomplete or imported.sweeping)
 
     def _check_link(self, datacenter: str) -> None:
         """Raises FailedPrecondition if there is no link from that datacenter, and Unavailable if nothing comes over

@@ -34,7 +34,7 @@ from rocinante.state.history_messages import copy_from_message
 from rocinante.state.link_reads import merged
 from rocinante.state.linked_keys.export import Rest, Seen, frames_of, merge_seen
 from rocinante.state.linked_keys.writes import KeyWrites
-from rocinante.state.links import Imported, LinkPlace, encode_changes, encode_keys, encode_over
+from rocinante.state.links import Imported, LinkPlace, encode_changes, encode_keys
 from rocinante.state.sticks.bodies import StickChange
 
 PART_BYTES_MAX: Final = 4 << 20
@@ -458,11 +458,11 @@ class Export:
         flows, records = encode_changes(
             each._replace(written=each.written and packed(each.written)) for each in changes
         )
-        over = [encode_over(change.keys.key_bytes, change.keys.packed, change.over) for change in part.over]
-        records += sum(len(change.keys) for change in part.over)
+        over = [self._state.encode_ended(self._origin, change) for change in part.over]
+        records += sum(count for _, count in over)
         keys = encode_keys(frames_of(part.keys, self._prefixes, self._seen, self._state.key_writers, self._rest))
         sticks = self._state.encode_sticks([*part.sticks, *part.lost], self._node.now_ms())
-        return b"".join((flows, *over, keys, sticks)), records
+        return b"".join((flows, *(encoded for encoded, _ in over), keys, sticks)), records
 
     def _place(self, index: int) -> pb.LinkPlace:
         return pb.LinkPlace(incarnation=self._incarnation, index=index)

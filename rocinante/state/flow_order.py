@@ -47,7 +47,8 @@ def end(tables: FlowTables, body: bytes) -> tuple[int, list[FlowChanges]]:
         for store in tables.stores(origin):
             if store.key_bytes == key_bytes:
                 found, rows = held_rows(store, keys)
-                ended_ms[found] = np.maximum(ended_ms[found], later(store.updated_ms(rows), 1))
+                # A concurrent takeover repeats the record one millisecond later, and must end too.
+                ended_ms[found] = np.maximum(ended_ms[found], later(store.updated_ms(rows), 2))
         found = np.flatnonzero(ended_ms)
         tables.end_older("", keys[found], np.maximum(ended_ms[found], now_ms), changes)
         count += len(found)

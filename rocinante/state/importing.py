@@ -148,7 +148,8 @@ def _with_source_state(imported: Imported, asked: ImportCommand, skipped: int) -
     epoch, skew_ms, _, copy = asked.source_state
     epochs, position = imported.epochs, imported.position
     skipped += 0 if asked.flags & ImportFlags.BEGIN else imported.skipped
-    incomplete = skipped > 0 or (imported.incomplete and not asked.flags & ImportFlags.WHOLE)
+    incomplete = imported.incomplete and not asked.flags & ImportFlags.WHOLE
+    incomplete |= skipped > 0 and not asked.following.part  # only now does the position pass the skipped flows
     if is_copy(asked.origin):
         *earlier, position = copy.history or (position,)
         epochs, incomplete = (tuple(earlier), copy.incomplete) if copy.history else (epochs, imported.incomplete)

@@ -27,6 +27,7 @@ from rocinante.state.applier import State
 from rocinante.state.bodies import WIDTHS, Rows
 from rocinante.state.events import FlowChange, FlowChanges, PackedKeys
 from rocinante.state.flow_reads import DuePage
+from rocinante.state.flow_rows import are_held
 from rocinante.state.flows import FlowTables
 from rocinante.state.frozen import OUTSIDE, OVER, Raw
 from rocinante.state.history import Copy
@@ -57,11 +58,10 @@ class StickPiece(NamedTuple):
 
 
 _OVER: Final = b"\xff"
-"""First byte of a cursor that has passed the origin's own table, and reads the OVER rows. Cursors within tables begin
+"""First byte of a cursor that reads the OVER rows, which come last. Cursors within tables begin
 with their version."""
 _TRACES: Final = b"\xfe"
-"""First byte of a cursor that has passed those too, and reads the traces of removed flows. It exists only in a request
-for changes."""
+"""First byte of a cursor that has passed the origin's table, and reads the traces of removed flows."""
 _TRACES_PLACE: Final = struct.Struct(">BQ")
 """The position of the key length in WIDTHS, and the number of the piece of the trail."""
 _LOOKED_AT: Final = 32
@@ -222,12 +222,15 @@ class LinkReads:
             now_ms = tables.links.now_ms(origin, now_ms or self._state.now_ms)
             if since and not tables.traces.reach(origin, since, index):
                 raise OutOfRange(f"since: it is not known any more what is gone of {origin} since {since}")
+            # Deletions come before OVER rows. Otherwise the end of a newer record would expose a deleted older one.
+            last = _OVER if tables.count_over() else b""
             if cursor.startswith(_TRACES):
-                return ExportPiece(index, now_ms, *_gone_piece(tables, origin, since, index, cursor))
-            behind = _TRACES if since else b""
+                changes, records, cursor = _gone_piece(tables, origin, since, index, cursor)
+                return ExportPiece(index, now_ms, changes, records, cursor or last)
             if cursor.startswith(_OVER):
-                changes, records, cursor = _over_piece(tables, cursor.removeprefix(_OVER), since, index)
-                return ExportPiece(index, now_ms, changes, records, cursor or behind)
+                return ExportPiece(index, now_ms, *_over_piece(tables, origin, cursor[1:], since, index))
+            # A whole table has tombstones too, because a record that is only missing ends no older one.
+            has_traces = since or (self._state.rules.causal_links and tables.traces.has(origin))
             rows_max = limits.FLOW_BATCH_ROWS * (_LOOKED_AT if since else 1)
             place, batches = tables.resume(cursor, origin, rows_max), list[bytes]()
             cursor = b""
@@ -239,10 +242,14 @@ class LinkReads:
                 rows, stop = _bounded(store, rows, place.stop)
                 batches = store.batches(rows)
                 cursor = tables.after(place._replace(stop=stop), origin)
-            if not cursor and tables.count_over():
-                cursor = _OVER
         puts = (FlowChanges(FlowChange.PUT, origin, packed(batch)) for batch in batches)
-        return ExportPiece(index, now_ms, *encode_changes(puts), cursor or behind)
+        return ExportPiece(index, now_ms, *encode_changes(puts), cursor or (_TRACES if has_traces else last))
+
+    def encode_ended(self, origin: str, change: FlowChanges) -> tuple[bytes, int]:
+        """Encodes the flows of a change that have ended in all datacenters. Returns (bytes, records)."""
+        keys = np.frombuffer(change.keys.packed, f"V{change.keys.key_bytes}")
+        with self.lock:
+            return _encode_ended(self._state.tables, origin, keys, np.frombuffer(change.over, ">u8"))
 
     def new_flows_piece(self, origin: str, cursor: bytes, since: int) -> ExportPiece:
         """Returns the own flows in the next rows that were written after a log index (0: at any time). Flows from a
@@ -296,7 +303,17 @@ class LinkReads:
         return encode_sticks([*told, *since])
 
 
-def _over_piece(tables: FlowTables, cursor: bytes, since: int, index: int) -> tuple[bytes, int, bytes]:
+def _encode_ended(tables: FlowTables, origin: str, keys: Raw, ended_ms: Raw) -> tuple[bytes, int]:
+    """Encodes an OVER change for the stream of an origin. Flows that live on under another origin are left to that
+    one's stream, so that no reader ends a record before it has the replacement."""
+    others = [store for table in tables.of("") if table.origin != origin for store in table.stores.values()]
+    wanted = ~are_held(others, keys)
+    if not wanted.any():
+        return b"", 0
+    return encode_over(keys.dtype.itemsize, keys[wanted].tobytes(), ended_ms[wanted].tobytes()), int(wanted.sum())
+
+
+def _over_piece(tables: FlowTables, origin: str, cursor: bytes, since: int, index: int) -> tuple[bytes, int, bytes]:
     """Returns (changes, records, cursor) with the OVER rows of all origins, from up to FLOW_BATCH_ROWS rows."""
     while (place := tables.resume(cursor, "", limits.FLOW_BATCH_ROWS)) is not None:
         store = tables.tables[place.origin].stores[place.key_bytes]
@@ -305,8 +322,9 @@ def _over_piece(tables: FlowTables, cursor: bytes, since: int, index: int) -> tu
             rows = rows[changed_since(store.changed[rows], since, index)]
         cursor = tables.after(place if store.over else place._replace(stop=store.used), "")
         if rows.size:
-            changes = encode_over(store.key_bytes, store.keys[rows].tobytes(), store.updated_ms(rows).tobytes())
-            return changes, len(rows), _OVER + cursor if cursor else b""
+            return *_encode_ended(
+                tables, origin, store.keys[rows], store.updated_ms(rows)
+            ), _OVER + cursor if cursor else b""
         if not cursor:
             break
     return b"", 0, b""

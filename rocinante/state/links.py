@@ -104,7 +104,7 @@ class Imported(NamedTuple):
     skipped: int = 0
     """The new flows that were skipped because the table was full, since the last whole table began."""
     incomplete: bool = False
-    """Whether flows were skipped, and no whole table has arrived since."""
+    """Whether flows before `position` were skipped, and no whole table has arrived since."""
 
     @property
     def copy(self) -> Copy:

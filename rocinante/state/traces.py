@@ -161,6 +161,9 @@ class Traces:
             trail.count -= len(gone.records) // records.itemsize
             trail.since = gone.last
 
+    def has(self, origin: str) -> bool:
+        return any(name[0] == origin for name in self._trails)
+
     def newest_ms(self, besides: str = "") -> int:
         """Returns an upper bound of the times in the trails of all origins but one; 0: there are no traces."""
         return max((trail.newest_ms for (origin, _), trail in self._trails.items() if origin != besides), default=0)

@@ -114,8 +114,8 @@ class Site:
 
     @property
     def is_ready(self) -> bool:
-        """Whether the node accepts requests."""
-        return self._host.leads
+        """Whether the node accepts requests. A site with an empty disk keeps no tombstones before its first epoch."""
+        return self._host.leads and self._host.node.state.links.tracks_changes
 
     def start(self) -> None:
         self._host.start()
