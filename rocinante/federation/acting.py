@@ -41,7 +41,7 @@ async def act(node: NodePort, own: str, datacenter: str, action: LinkAction) -> 
         return LinkDone(outcome.index, 0)
     until_s = asyncio.get_running_loop().time() + STEP_S
     if action is LinkAction.TAKEOVER:
-        # The link is not paused: when the datacenter returns, it learns through the link that its records have ended.
+        # The link is not paused, so that it resumes by itself when the datacenter returns.
         done, whole = await take_over(node, datacenter, own, later_ms_of(node, datacenter), until_s)
     else:
         await propose(node, Kind.LINK_SET, encode_link_set(datacenter, LinkSet.PAUSE))
@@ -52,7 +52,8 @@ async def act(node: NodePort, own: str, datacenter: str, action: LinkAction) -> 
             node, datacenter, lambda rows: (Kind.FLOW_DELETE_WHERE, encode_delete_where(rows, FlowFilter())), until_s
         )
     if not whole:
-        return LinkDone(node.state.position.index, done, max(1, node.state.flows_counts().get(datacenter, 0)))
+        taken = node.state.flows_duplicates() if action is LinkAction.TAKEOVER else 0
+        return LinkDone(node.state.position.index, done, max(1, node.state.flows_counts().get(datacenter, 0) - taken))
     if action is LinkAction.FORGET and datacenter not in {view.datacenter for view in node.links.views()}:
         # The configuration no longer names the datacenter, so its state is deleted.
         await propose(node, Kind.LINK_SET, encode_link_set(datacenter, LinkSet.FORGET))

@@ -129,7 +129,7 @@ class Puller:
         self._persisted = 0.0
         self._paid = 0.0
         """The time until which the received bytes use up `bytesPerSecond`."""
-        self._with_keys = not label
+        self._with_keys, self._is_causal = not label, False
         self._round_trips = RoundTrips(figures, 0)
         self._verifier = Verifier(node, self._origin, figures, self._monotonic)
         self._source_state: SourceState | None = None
@@ -327,7 +327,7 @@ class Puller:
 
     async def _take_first(self, response: pb.PullResponse) -> None:
         figures, state = self.figures, self._node.state
-        figures.version = response.version
+        figures.version, self._is_causal = response.version, response.HasField("copy")
         figures.keys_apart = apart(state.linked_prefixes, response.prefixes, self.source.name)
         if self._once:
             return
@@ -398,10 +398,12 @@ class Puller:
             # by their old deadline.
             source_ms = node.state.imports[self._origin].source_ms
         if self._once:
-            self._source_state = SourceState(copy=copy_from_message(response.copy))
+            self._source_state = SourceState(is_causal=self._is_causal, copy=copy_from_message(response.copy))
         else:
             history = Copy(positions_from_messages(response.history))
-            self._source_state = SourceState(response.place.epoch, self._round_trips.skew_ms, self._flows_max, history)
+            self._source_state = SourceState(
+                response.place.epoch, self._round_trips.skew_ms, self._flows_max, self._is_causal, history
+            )
         body = encode_import(
             self._origin,
             self.source.name,

@@ -245,8 +245,8 @@ def _read_ranked(cursor: bytes) -> tuple[int, int]:
 async def survey(
     ask: Asking, asked: FlowFilter, form: Callable[[Counter[Group], ReadPoint], T], *, linearizable: bool
 ) -> T:
-    """Count the flows that match a filter, by TCP state and backend. A flow that several datacenters have counts once
-    for each."""
+    """Count the flows that match a filter, by TCP state and backend. A flow that several datacenters have counts
+    once."""
     ask.by.check_zone(asked.zone)
     point = await ask.read(linearizable=linearizable)
     return await ask.offload(lambda: form(ask.node.state.flows_survey(asked, ask.node.now_ms()), point))

@@ -184,8 +184,8 @@ class FlowReads:
         return self._piece(tally, rows, asked, now_ms)
 
     def flows_survey(self, asked: FlowFilter, now_ms: int) -> Counter[Group]:
-        """The number of all matching flows, by group (backend and TCP state). A flow that several origins have counts
-        once for each. Raises ResourceExhausted beyond FLOW_GROUPS_MAX groups."""
+        """The number of all matching flows, by group (backend and TCP state). A flow that several linked origins have
+        counts once. Raises ResourceExhausted beyond FLOW_GROUPS_MAX groups."""
         found: Counter[Group] = Counter()
         for place in self._places(asked):
             found.update(self.flows_tally(asked, place, now_ms))
@@ -213,7 +213,7 @@ class FlowReads:
         return [entry for one, entry in zip(found, entries, strict=True) if entry and entry.origin == one.origin]
 
     def flows_number(self, asked: FlowFilter, now_ms: int) -> int:
-        """The number of matching flows. A flow that several origins have counts once for each."""
+        """The number of matching flows. A flow that several linked origins have counts once."""
         return sum(self._piece(count, rows, asked, now_ms) for rows in self._places(asked))
 
     def flows_sample(self, most: int, now_ms: int) -> tuple[int, list[Drawn]]:
@@ -255,14 +255,18 @@ class FlowReads:
         spare_bytes = sum(records * (width + SLOT_BYTES[width] + ROW_BYTES_BESIDE) for width, records in spare)
         return tables.count_distinct(), tables.size_bytes() - spare_bytes
 
+    def flows_duplicates(self) -> int:
+        """The number of records beyond the first one of each flow. Takes no lock."""
+        return self._tables.duplicates.count if self._tables.duplicates else 0
+
     def flows_count(self) -> int:
         """The number of records of all origins, including expired ones. Takes no lock."""
         return self._tables.count()
 
     def flows_shown(self) -> int:
-        """The number of records without the flows that are known to have ended elsewhere. Lists and counts find as
+        """The number of records without those that have ended or were replaced in another datacenter. Counts find as
         many, less the expired ones. Takes no lock."""
-        return self._tables.count() - self._tables.count_over()
+        return self._tables.count_distinct() if self._tables.links.imports else self._tables.count()
 
     def flows_bytes(self) -> int:
         """The size of all flows, as docs/internals/flow-format.md counts it. Takes no lock."""

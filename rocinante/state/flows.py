@@ -18,8 +18,8 @@ import numpy as np
 
 from rocinante import limits
 from rocinante.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
-from rocinante.flows import FlowError, FlowFilter, iter_pairs, payload, times_ms
-from rocinante.flows.batch import split
+from rocinante.flows import FlowError, FlowFilter, TcpState, iter_pairs, payload, times_ms
+from rocinante.flows.batch import split, values_of
 from rocinante.native.plain.layout import FIXED_KINDS
 from rocinante.state import bounds
 from rocinante.state.bodies import WIDTHS, Rows, read_delete, read_delete_where, read_expire, read_put
@@ -189,6 +189,11 @@ class FlowTables:
         if store is None:
             return 0, changes
         due = store.due(rows.first, rows.stop, now_ms)
+        if self.rules.causal_links and rows.origin not in self.links.imports and self.links.is_cut_off(now_ms):
+            # A silent datacenter may have an older record of a closed connection, which would live much longer.
+            states = values_of(store.slots[due])["tcp_state"]
+            if (closed := due[(states >= TcpState.FIN_WAIT) & (states <= TcpState.CLOSE)]).size:
+                self._trace(rows.origin, store, closed)
         return self._end(rows.origin, store, due, FlowChange.EXPIRE, changes), changes
 
     def delete_where(self, body: bytes) -> tuple[int, list[FlowChanges]]:

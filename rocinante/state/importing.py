@@ -124,7 +124,7 @@ def _change_flows(
     written = skipped = 0
     for change in wanted:
         if isinstance(change, _Gone):
-            _delete(tables, asked.origin, change, changes)
+            _delete(tables, asked.origin, change, changes, is_causal=asked.source_state.is_causal)
         elif isinstance(change, ReadBatch):
             is_full = 0 < asked.source_state.flows_max <= tables.count_distinct()
             batch = _without_new_flows(tables, asked.origin, change) if is_full else change
@@ -145,7 +145,7 @@ def _change_keys(state: State, asked: ImportCommand, frames: Sequence[Frame]) ->
 
 def _with_source_state(imported: Imported, asked: ImportCommand, skipped: int) -> Imported:
     """Adds the position of the copy, the clock skew and the skipped flows to the state of a link."""
-    epoch, skew_ms, _, copy = asked.source_state
+    epoch, skew_ms, _, _, copy = asked.source_state
     epochs, position = imported.epochs, imported.position
     skipped += 0 if asked.flags & ImportFlags.BEGIN else imported.skipped
     incomplete = imported.incomplete and not asked.flags & ImportFlags.WHOLE
@@ -243,10 +243,12 @@ def take(tables: FlowTables, body: bytes | memoryview) -> tuple[int, list[FlowCh
     batches = rewritten(store, wanted, 1, later_ms)
     tables.check_room(own, batches)
     changes += [tables.write(own, batch) for batch in batches]
-    if rows.origin in tables.links.imports:
-        tables.end_over(rows.origin, store, there, later(updated_ms, 1), changes)
-    else:
+    # From rules 5 on the replaced records stay, as after any write. If they ended, a third datacenter could learn of
+    # that before it has the new ones.
+    if rows.origin not in tables.links.imports:
         tables.drop(rows.origin, store, there, FlowChange.DELETE, changes)
+    elif not tables.rules.causal_links:
+        tables.end_over(rows.origin, store, there, later(updated_ms, 1), changes)
     return len(wanted), [change._replace(is_recovered=is_copy(rows.origin)) for change in changes]
 
 
@@ -292,7 +294,7 @@ def _read_one(kind: int, content: memoryview, origin: str) -> _Change | None:
     return _Gone(np.frombuffer(content, f"V{width}", count, 1), updated_ms, kind == OVER_KIND)
 
 
-def _delete(tables: FlowTables, origin: str, gone: _Gone, changes: list[FlowChanges]) -> None:
+def _delete(tables: FlowTables, origin: str, gone: _Gone, changes: list[FlowChanges], *, is_causal: bool) -> None:
     store = tables.store(origin, gone.keys.dtype.itemsize)
     keeps_tombstones = tables.rules.causal_links and tables.entry.change is not None and not is_copy(origin)
     if keeps_tombstones and (is_unknown := ~are_held(tables.stores(origin), gone.keys)).any():
@@ -304,7 +306,8 @@ def _delete(tables: FlowTables, origin: str, gone: _Gone, changes: list[FlowChan
         found = np.flatnonzero(rows >= 0)
         rows, first = np.unique(rows[found], return_index=True)
         tables.drop(origin, store, rows, FlowChange.DELETE, changes, gone.updated_ms[found[first]])
-    tables.end_older(origin, gone.keys, gone.updated_ms, changes)
+    # A source that is recovering may have lost its own older record, and then cannot send a deletion of it.
+    tables.end_older("" if gone.is_over and is_causal else origin, gone.keys, gone.updated_ms, changes)
 
 
 def _write(tables: FlowTables, origin: str, batch: ReadBatch, changes: list[FlowChanges]) -> None:

@@ -23,7 +23,7 @@ from rocinante.flows.key import plain_address
 from rocinante.flows.record import FlowFlag
 from rocinante.flows.value import NARROW_BYTES, STATE_OFFSET, unpack_tail
 from rocinante.state.bodies import Rows
-from rocinante.state.flow_rows import matching
+from rocinante.state.flow_rows import held_rows, matching
 from rocinante.state.flows import FlowTables
 from rocinante.state.frozen import HELD, OUTSIDE, Raw
 from rocinante.state.regions import I64
@@ -80,7 +80,17 @@ def count(tables: FlowTables, place: Rows, asked: FlowFilter, now_ms: int) -> in
 
 
 def _rows(tables: FlowTables, store: RowStore, place: Rows, asked: FlowFilter, now_ms: int) -> I64:
-    return matching(store, place.first, place.stop, asked, tables.links.now_ms(place.origin, now_ms))
+    """Finds the matching rows. As in a list, a record is left out if a linked origin has replaced it, unless the filter
+    names an origin. `now_ms` 0 includes replaced and expired records."""
+    rows = matching(store, place.first, place.stop, asked, tables.links.now_ms(place.origin, now_ms))
+    if asked.origin or not (now_ms and tables.links.imports and tables.duplicates and tables.duplicates.count):
+        return rows
+    for table in tables.of(""):
+        if table.origin != place.origin and (other := table.stores.get(place.key_bytes)) is not None:
+            found, there = held_rows(other, store.keys[rows])
+            wins = np.greater_equal if table.origin < place.origin else np.greater
+            rows = np.delete(rows, found[wins(other.updated_ms(there), store.updated_ms(rows[found]))])
+    return rows
 
 
 class Ranked(NamedTuple):

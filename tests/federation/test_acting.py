@@ -9,7 +9,7 @@ import pytest
 
 from rocinante.federation import acting
 from rocinante.federation.acting import act
-from rocinante.flows import FlowRecord, FlowTuple, encode_batch
+from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch
 from rocinante.formats.links import LinkAction, LinkState, LinkView
 from rocinante.state import bounds
 from rocinante.state.command import Kind
@@ -45,7 +45,8 @@ def node() -> Iterator[LocalNode]:
 
 def test_takeover_moves_flows_and_does_not_pause_the_link(node: LocalNode) -> None:
     assert asyncio.run(act(node, "dc1", "dc2", LinkAction.TAKEOVER)).flows == FLOWS
-    assert node.state.flows_counts() == {"dc1": FLOWS, "dc2": 0, "dc3": FLOWS}
+    assert node.state.flows_counts() == {"dc1": FLOWS, "dc2": FLOWS, "dc3": FLOWS}
+    assert node.state.flows_usage()[0] == node.state.flows_number(FlowFilter(), node.now_ms()) == FLOWS
     assert not node.state.imports["dc2"].paused
     assert asyncio.run(act(node, "dc1", "dc2", LinkAction.TAKEOVER)).flows == 0
 
@@ -63,6 +64,7 @@ def test_what_is_forgotten_is_gone_and_comes_back_only_when_somebody_says_so(nod
 def test_a_large_table_takes_several_steps_each_of_which_tells_how_much_is_left(
     node: LocalNode, action: LinkAction, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    asyncio.run(act(node, "dc1", "dc3", LinkAction.FORGET))
     monkeypatch.setattr(acting, "STEP_S", 0.0)
     monkeypatch.setattr(bounds, "FLOW_EXPIRE_ROWS_MAX", 100)
     steps = [asyncio.run(act(node, "dc1", "dc2", action))]
@@ -71,5 +73,5 @@ def test_a_large_table_takes_several_steps_each_of_which_tells_how_much_is_left(
     while steps[-1].left:
         steps.append(asyncio.run(act(node, "dc1", "dc2", action)))
     assert [(step.flows, step.left) for step in steps] == [(100, 200), (100, 100), (100, 0)]
-    assert node.state.flows_counts().get("dc2", 0) == 0
+    assert node.state.flows_counts() == ({"dc1": FLOWS, "dc2": FLOWS} if action is LinkAction.TAKEOVER else {})
     assert node.state.imports["dc2"].paused == (action is LinkAction.FORGET)

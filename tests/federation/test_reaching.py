@@ -49,6 +49,7 @@ async def ask(node: LocalNode, *, begins: bool, timeout_s: float) -> int:
         assert not done, "no place, and an answer"
         if begins:
             await asyncio.wrap_future(node.propose(Kind.LINK_INCARNATION, encode_incarnation(INCARNATION)))
+            await asyncio.wrap_future(node.propose(Kind.LINK_EPOCH, encode_incarnation(1)))
         return (await waiting).index
     finally:
         reaching.stop()

@@ -47,5 +47,5 @@ def test_a_datacenter_is_ready_with_the_flows_of_the_others_and_takes_them_over_
         assert client.flows.get(flow(7).original) is not None
         returned = datacenters.clients("dc2")
         two.wait_until(lambda: len(table_of(returned, "dc1")) == 500, "dc2 has its former flows from dc1")
-        two.wait_until(lambda: len(table_of(returned, "dc2")) == 0, "and not its own older records of them")
+        assert {entry.origin for entry in returned.flows.list()} == {"dc1"}
         assert returned.flows.count().flows == client.flows.count().flows == 500

@@ -350,12 +350,11 @@ def test_a_takeover_makes_flows_ones_own(pair: Pair) -> None:
     two.do(Kind.LINK_SET, encode_link_set("dc1", LinkSet.PAUSE))
     assert two.do(Kind.LINK_TAKE, encode_take(Rows("dc1", 16, 0, 9), "dc2", 500)) == 2
     assert two.events is not None
-    assert [change.origin for change in two.events.flows] == ["dc2", "dc2", "dc1"]
+    assert [change.origin for change in two.events.flows] == ["dc2", "dc2"]
     mine = {key: unpack_record(key, value) for key, value in table(two.machine, "dc2").items()}
     assert mine[flow(1).key] == flow(1, 11, 9500)
     assert mine[flow(2).key] == flow(2, 11, 9500, backend_name="web")
     assert mine[flow(3).key] == flow(3, 11), "one's own newer record stays"
-    assert table(two.machine, "dc1") == {}
     assert two.machine.flows_shown() == len(table(two.machine, "dc2")), "what a node's status says"
     assert two.do(Kind.LINK_TAKE, encode_take(Rows("dc1", 16, 0, 9), "dc2", 500)) == 0
     two.do(Kind.LINK_SET, encode_link_set("dc1", LinkSet.RESUME))
