@@ -335,7 +335,7 @@ class Puller:
             self._avoided = figures.endpoint
             self._endpoints.append(self._endpoints.pop(0))
             raise _Moved
-        copy = copy_from_message(response.copy) if state.rules.causal_links else Copy()
+        copy = copy_from_message(response.copy, self.source.name) if state.rules.causal_links else Copy()
         if not state.covers(copy):
             await asyncio.wrap_future(self._node.read(linearizable=True))
         figures.our_copy = copy
@@ -348,7 +348,6 @@ class Puller:
 
     async def _take_live(self, response: pb.PullResponse) -> None:
         figures, last = self.figures, self._source_state
-        await self._report_live()
         figures.head, figures.waits_since_ms, figures.source_ms = response.head, response.since_ms, response.now_ms
         following = LinkPlace(response.place.incarnation, response.place.index)
         is_same = last is not None and last.epoch == response.place.epoch and not (response.history or self._place.part)
@@ -358,8 +357,10 @@ class Puller:
             await self._propose(following, response, ImportFlags(0))
         elif not self._under_way:
             figures.index = following.index
+        if response.checkpoint_ms or figures.state is not LinkState.LIVE:
+            await self._settle(0)  # the link is not live before its backlog is applied
+        await self._report_live()
         if response.checkpoint_ms:
-            await self._settle(0)
             self._verifier.begin(response.checkpoint_ms)
         if self._verifier.has_found_difference(response.digest.buckets):
             await self._resync()
@@ -398,7 +399,9 @@ class Puller:
             # by their old deadline.
             source_ms = node.state.imports[self._origin].source_ms
         if self._once:
-            self._source_state = SourceState(is_causal=self._is_causal, copy=copy_from_message(response.copy))
+            self._source_state = SourceState(
+                is_causal=self._is_causal, copy=copy_from_message(response.copy, self.source.name)
+            )
         else:
             history = Copy(positions_from_messages(response.history))
             self._source_state = SourceState(

@@ -91,7 +91,7 @@ class Recovery:
                 logger.debug("%s (%s) does not return our flows: %r", source.name, endpoint, error)
                 continue
             has_position = first.HasField("copy") and self._node.state.rules.causal_links
-            return _Offer(source, copy_from_message(first.copy) if has_position else None)
+            return _Offer(source, copy_from_message(first.copy, source.name) if has_position else None)
         return None
 
     async def _pull(self, config: ClusterConfig, source: Datacenter, *, with_keys: bool = False) -> PullFigures | None:
@@ -141,7 +141,7 @@ class Recovery:
                 await propose(node, Kind.LINK_SET, encode_link_set(label, LinkSet.FORGET))
                 taken, _ = await take_over(node, label, own, later_ms)
                 logger.info("recovered %d of our flows from %s", taken, label.removeprefix(copy_of(own)))
-            elif has_recovered and node.state.covers(imported.copy):
+            elif has_recovered and node.state.covers(imported.copy._replace(holder=imported.source)):
                 await propose(node, Kind.LINK_SET, encode_link_set(label, LinkSet.PAUSE))
                 for rows in node.state.flows_ranges(label):
                     await propose(node, Kind.FLOW_DELETE_WHERE, encode_delete_where(rows, FlowFilter()))

@@ -81,7 +81,7 @@ class _Part:
 
 def _copy_to_recover(calls: Calls, asked: pb.PullRequest) -> Copy:
     """Returns the asker's copy of this datacenter's flows, if this datacenter can recover from it."""
-    node, copy = calls.node, copy_from_message(asked.copy)
+    node, copy = calls.node, copy_from_message(asked.copy, asked.datacenter)
     is_linked = any(view.datacenter == asked.datacenter for view in node.links.views())
     can_compare = node.state.rules.causal_links or len(copy.history) > 1  # it had rules 5 before it was rewound
     return copy if is_linked and can_compare and asked.origin != asked.datacenter else Copy()

@@ -112,7 +112,7 @@ def recover(tables: FlowTables, body: bytes) -> tuple[int, list[FlowChanges]]:
     if imported is None or imported.place.part:
         raise FailedPrecondition(f"the copy {label} has not arrived completely")
     if body[0] == RecoveryStep.FINISH:
-        links.history = links.history.merged(imported.copy)
+        links.history = links.history.merged(imported.copy._replace(holder=imported.source))
         tables.forget_marks(label)
         links.set(label, None)
         return 0, []

@@ -17,6 +17,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from rocinante.errors import InvalidArgument
+from rocinante.native import crc32
 
 EPOCHS_MAX: Final = 1024
 """The number of epochs that a history keeps. The oldest are dropped first."""
@@ -52,6 +53,8 @@ class Copy(NamedTuple):
     """The last item is the position of the copy. Empty: there is no copy, or its position is unknown."""
     incomplete: bool = False
     """New flows were skipped because the table was full, so a missing flow has not necessarily ended."""
+    holder: str = ""
+    """The datacenter that has the copy."""
 
     def covers(self, position: EpochPosition) -> bool:
         return any(epoch == position.epoch and last >= position.last for epoch, last in self.history)
@@ -59,9 +62,10 @@ class Copy(NamedTuple):
     @property
     def recovered_as(self) -> tuple[EpochPosition, ...]:
         """The positions that a source covers after it has recovered from this copy. An incomplete copy gets an epoch id
-        of its own, so that complete copies at the same position are still recovered."""
+        of its own, so that other copies at the same position are still recovered."""
         if self.incomplete and self.history:
-            return (EpochPosition(self.history[-1].epoch ^ 1, self.history[-1].last),)
+            epoch, last = self.history[-1]
+            return (EpochPosition(epoch ^ (crc32(self.holder.encode()) | 1), last),)
         return self.history
 
 

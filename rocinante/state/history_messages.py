@@ -20,5 +20,5 @@ def copy_to_message(copy: Copy) -> pb.LinkCopy:
     return pb.LinkCopy(history=positions_to_messages(copy.history), incomplete=copy.incomplete)
 
 
-def copy_from_message(message: pb.LinkCopy) -> Copy:
-    return Copy(positions_from_messages(message.history), message.incomplete)
+def copy_from_message(message: pb.LinkCopy, holder: str) -> Copy:
+    return Copy(positions_from_messages(message.history), message.incomplete, holder)

@@ -296,7 +296,7 @@ def _read_one(kind: int, content: memoryview, origin: str) -> _Change | None:
 
 def _delete(tables: FlowTables, origin: str, gone: _Gone, changes: list[FlowChanges], *, is_causal: bool) -> None:
     store = tables.store(origin, gone.keys.dtype.itemsize)
-    keeps_tombstones = tables.rules.causal_links and tables.entry.change is not None and not is_copy(origin)
+    keeps_tombstones = tables.rules.causal_links and tables.entry.change is not None
     if keeps_tombstones and (is_unknown := ~are_held(tables.stores(origin), gone.keys)).any():
         # An older record may still arrive from a third datacenter.
         keys, flows = gone.keys[is_unknown], store.live if store else 0

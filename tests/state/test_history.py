@@ -47,3 +47,4 @@ def test_incomplete_copy_does_not_stand_for_a_complete_one():
     merged = REWOUND.merged(incomplete)
     assert covers(merged, *incomplete.recovered_as[-1])
     assert not covers(merged, 40, 300)
+    assert not covers(merged, *incomplete._replace(holder="dc3").recovered_as[-1]), "it may lack other flows"
