@@ -281,9 +281,9 @@ class Links:
         if shown is not LinkState.LIVE:  # only parts are arriving; the rest of the copy is older
             lag_ms = max(lag_ms, unheard_ms(imported, now_ms))
         if imported is not None and imported.incomplete:
-            lag_ms += int((now - figures.complete_s) * 1000)
+            lag_ms = max(lag_ms, int((now - figures.complete_s) * 1000))
         else:
-            figures.complete_s = now
+            figures.complete_s = now - lag_ms / 1000
         is_recovering = not (state.incarnation and state.covers(figures.our_copy))
         return replace(
             view,

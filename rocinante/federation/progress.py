@@ -44,7 +44,7 @@ class PullFigures:
         self.transit_ms = 0
         """How old the last message was when it arrived, including the lag of a hub."""
         self.complete_s = self.since
-        """The last time at which the copy lacked no skipped flows."""
+        """The time up to which the copy has all flows, although later ones were skipped."""
         self.skew_ms = 0
         self.reverse_state = ""
         """The state of the source's link from this datacenter, unless that is live."""

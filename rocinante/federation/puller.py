@@ -404,9 +404,9 @@ class Puller:
             )
         else:
             history = Copy(positions_from_messages(response.history))
-            self._source_state = SourceState(
-                response.place.epoch, self._round_trips.skew_ms, self._flows_max, self._is_causal, history
-            )
+            is_recovering = self._is_causal and response.HasField("step") and not response.step.incarnation
+            numbers = response.place.epoch, self._round_trips.skew_ms, self._flows_max
+            self._source_state = SourceState(*numbers, self._is_causal, is_recovering, history)
         body = encode_import(
             self._origin,
             self.source.name,

@@ -3,7 +3,8 @@ nothing."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from itertools import compress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import numpy as np
@@ -17,7 +18,7 @@ from rocinante.state import bounds
 from rocinante.state.bodies import WIDTHS, read_last_rows
 from rocinante.state.events import FlowChange, FlowChanges, KvChanges
 from rocinante.state.flow_order import end_late_records
-from rocinante.state.flow_rows import ReadBatch, are_held, keys_in, later, read_batch
+from rocinante.state.flow_rows import ReadBatch, are_held, by_width, held_rows, keys_in, later, read_batch
 from rocinante.state.flows import FlowTables
 from rocinante.state.frozen import OUTSIDE, OVER, Raw
 from rocinante.state.history import EpochPosition
@@ -128,10 +129,12 @@ def _change_flows(
         elif isinstance(change, ReadBatch):
             is_full = 0 < asked.source_state.flows_max <= tables.count_distinct()
             batch = _without_new_flows(tables, asked.origin, change) if is_full else change
+            skipped += change.info.count - (0 if batch is None else batch.info.count)
+            if batch is not None and asked.source_state.is_recovering:
+                batch = _without_older_records(tables, asked.origin, batch)
             if batch is not None:
                 _write(tables, asked.origin, batch, changes)
                 written += batch.info.count
-            skipped += change.info.count - (0 if batch is None else batch.info.count)
     return written, skipped
 
 
@@ -145,7 +148,7 @@ def _change_keys(state: State, asked: ImportCommand, frames: Sequence[Frame]) ->
 
 def _with_source_state(imported: Imported, asked: ImportCommand, skipped: int) -> Imported:
     """Adds the position of the copy, the clock skew and the skipped flows to the state of a link."""
-    epoch, skew_ms, _, _, copy = asked.source_state
+    epoch, skew_ms, *_, copy = asked.source_state
     epochs, position = imported.epochs, imported.position
     skipped += 0 if asked.flags & ImportFlags.BEGIN else imported.skipped
     incomplete = imported.incomplete and not asked.flags & ImportFlags.WHOLE
@@ -162,18 +165,38 @@ def _with_source_state(imported: Imported, asked: ImportCommand, skipped: int) -
 def _without_new_flows(tables: FlowTables, origin: str, batch: ReadBatch) -> ReadBatch | None:
     """Returns the records of a batch that need no capacity; None if there are none."""
 
-    def are_known(keys: Raw) -> Raw:
+    def are_known(keys: Raw, _updated_ms: Raw) -> Raw:
         store = tables.store(origin, keys.dtype.itemsize)
         known = are_held(tables.stores(), keys)
         return known if store is None else known | (store.find(keys) >= 0)
 
+    return _selected(batch, are_known)
+
+
+def _without_older_records(tables: FlowTables, origin: str, batch: ReadBatch) -> ReadBatch | None:
+    """Leaves out records that a recovering source wrote without knowing the later ones in this copy."""
+
+    def are_current(keys: Raw, updated_ms: Raw) -> Raw:
+        store, current = tables.store(origin, keys.dtype.itemsize), np.ones(len(keys), np.bool_)
+        if store is not None:
+            found, rows = held_rows(store, keys)
+            current[found] = updated_ms[found] >= store.updated_ms(rows)
+        return current
+
+    return _selected(batch, are_current)
+
+
+def _selected(batch: ReadBatch, select: Callable[[Raw, Raw], Raw]) -> ReadBatch | None:
+    """Returns the records that `select` chooses by their keys and timestamps; None if there are none."""
     if batch.pairs is not None:
-        known = {key for keys in keys_in(batch) for key in keys[are_known(keys)].tolist()}
-        pairs = [pair for pair in batch.pairs if pair[0] in known]
+        pairs: list[tuple[bytes, bytes]] = []
+        for width, values in by_width(dict(batch.pairs)).items():
+            updated_ms = np.array([times_ms(value)[1] for value in values.values()], np.uint64)
+            pairs += compress(values.items(), select(np.frombuffer(b"".join(values), f"V{width}"), updated_ms))
         return read_batch(variable_batch(pairs)) if pairs else None
     keys, slots = parts_of(unpacked(batch.written), batch.info.kind)
-    is_known = are_known(keys)
-    return read_batch(fixed_batch(keys[is_known], slots[is_known])) if is_known.any() else None
+    chosen = select(keys, values_of(slots)["updated_ms"])
+    return read_batch(fixed_batch(keys[chosen], slots[chosen])) if chosen.any() else None
 
 
 def sweep(tables: FlowTables, body: bytes | memoryview) -> tuple[int, list[FlowChanges]]:
@@ -299,8 +322,10 @@ def _delete(tables: FlowTables, origin: str, gone: _Gone, changes: list[FlowChan
     keeps_tombstones = tables.rules.causal_links and tables.entry.change is not None
     if keeps_tombstones and (is_unknown := ~are_held(tables.stores(origin), gone.keys)).any():
         # An older record may still arrive from a third datacenter.
-        keys, flows = gone.keys[is_unknown], store.live if store else 0
-        tables.traces.add_keys(origin, keys, gone.updated_ms[is_unknown], tables.entry, flows)
+        # The deletions in a recovered copy are this datacenter's own, and its next whole table has them again.
+        owner, keys = origin.partition("@")[0], gone.keys[is_unknown]
+        flows = sum(each.live for each in tables.stores(owner) if each.key_bytes == keys.dtype.itemsize)
+        tables.traces.add_keys(owner, keys, gone.updated_ms[is_unknown], tables.entry, flows)
     if store is not None and not gone.is_over:
         rows = store.find(gone.keys)
         found = np.flatnonzero(rows >= 0)

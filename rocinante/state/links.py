@@ -11,7 +11,7 @@ It also has the bodies of the LINK_* commands. Big endian.
     LINK_IMPORT: u8 length | origin | u8 length | source | expected place | following place | u64 source_ms
                  | u64 here_ms | u8 flags | [source state] | changes  place: u64 incarnation | u64 index | u32 part
         source state, from rules 5 on, if flags has 4: u64 epoch | i64 skew_ms | u32 flows_max | u8 is_causal
-                 | u8 incomplete | history
+                 | u8 is_recovering | u8 incomplete | history
 
 The command that has the data also moves the link's place, and only if the link is at the place that the command
 expects. So a repeated command, or one from a deposed leader, changes nothing.
@@ -40,7 +40,7 @@ from rocinante.state.sticks.travel import encode_change
 _FRAME: Final = struct.Struct(">BI")
 _IMPORT: Final = struct.Struct(">QQIQQIQQB")
 _NUMBER: Final = struct.Struct(">Q")
-_SOURCE_STATE: Final = struct.Struct(">QqI??")
+_SOURCE_STATE: Final = struct.Struct(">QqI???")
 _HAS_SOURCE_STATE: Final = 4
 _SILENT_MS: Final = 7_000
 SKEW_MS_MAX: Final = 3_600_000
@@ -127,6 +127,8 @@ class SourceState(NamedTuple):
     """New flows are skipped while the cluster has this many; 0: never."""
     is_causal: bool = False
     """Whether the source orders its writes by causality, so that none of its live records is older than a deletion."""
+    is_recovering: bool = False
+    """Whether these are new writes of a source that has not recovered its flows from this copy yet."""
     copy: Copy = Copy()
     """The source's earlier epochs, if they have changed. For a recovery: the copy that is imported."""
 
@@ -394,8 +396,8 @@ def read_import(body: memoryview, *, causal_links: bool = True) -> ImportCommand
     at, source_state = at + _IMPORT.size, SourceState()
     if causal_links and flags & _HAS_SOURCE_STATE:
         history, end = read_positions(body, at + _SOURCE_STATE.size)
-        epoch, skew_ms, flows_max, is_causal, incomplete = _SOURCE_STATE.unpack_from(body, at)
-        source_state = SourceState(epoch, skew_ms, flows_max, is_causal, Copy(history, incomplete))
+        *numbers_and_flags, incomplete = _SOURCE_STATE.unpack_from(body, at)
+        source_state = SourceState._make((*numbers_and_flags, Copy(history, incomplete)))
         at, flags = end, flags - _HAS_SOURCE_STATE
     if flags > ImportFlags.BEGIN | ImportFlags.WHOLE:
         raise InvalidArgument("flags", f"{flags} are not known")
