@@ -359,13 +359,13 @@ class Puller:
             figures.index = following.index
         if response.checkpoint_ms or figures.state is not LinkState.LIVE:
             await self._settle(0)  # the link is not live before its backlog is applied
-        await self._report_live()
+        await self._report_live(response)
         if response.checkpoint_ms:
             self._verifier.begin(response.checkpoint_ms)
         if self._verifier.has_found_difference(response.digest.buckets):
             await self._resync()
 
-    async def _report_live(self) -> None:
+    async def _report_live(self, response: pb.PullResponse) -> None:
         """Sets the state of a link that is receiving live changes. Requests skipped flows again when there is room."""
         figures, imported = self.figures, self._node.state.imports.get(self._origin, Imported())
         if imported.skipped:
@@ -375,6 +375,11 @@ class Puller:
                 await self._resync()
             problem = "no room: new flows are skipped above 90 % of flows.max; updates and deletions still arrive"
             self._log_failure(LinkState.DOWN, figures.endpoint, problem)
+            return
+        if response.relay_incomplete:
+            self._log_failure(
+                LinkState.DOWN, figures.endpoint, f"no room in the hub {self.source.name}: it skips new flows"
+            )
             return
         if self._said:
             logger.info("the link from %s is live again (%s)", self._origin, figures.endpoint)

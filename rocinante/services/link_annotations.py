@@ -57,6 +57,7 @@ class Annotator:
         response.echo_ms = sent_ms + int((self._clock() - heard_s) * 1000)
         response.reverse_state, response.relay_lag_ms = self._reverse_state, self._relay_lag_ms
         imported = state.imports.get(self._origin) if self._is_relayed else None
+        response.relay_incomplete = imported is not None and imported.incomplete
         response.clock_ms = max(0, self._node.now_ms() + (imported.skew_ms if imported else 0))
 
     async def _add_epoch(self, response: pb.PullResponse) -> None:

@@ -10,6 +10,7 @@ from tests.failover.scenario import run
 from tests.simulation.lives import campaign
 
 SEEDS = range(1, 16)
+REGRESSION_SEEDS = (169, 213, 238, 413, 523, 527, 540, 836, 1027, 1042, 1069)
 
 
 def test_failover_scenarios_keep_invariants() -> None:
@@ -19,6 +20,11 @@ def test_failover_scenarios_keep_invariants() -> None:
     expected += ["topology: hub", "takeovers", "writes confirmed", "health reports checked"]
     expected += ["requests refused by a full table", "flow: move", "key: delete", "stick: delete"]
     assert [what for what in expected if not total.counts[what]] == []
+
+
+@pytest.mark.parametrize("seed", REGRESSION_SEEDS)
+def test_scenario_that_found_a_fault_passes(seed: int) -> None:
+    assert not run(seed).failures
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tests.mutations.bug import linked_bug
+from tests.mutations.bug import Bug, bug, linked_bug
 
 PLACES: Final = (
     linked_bug(
@@ -179,4 +179,53 @@ TIME: Final = (
         script="tests/federation/test_lag.py::test_silence_is_lag_and_idleness_is_none",
     ),
 )
-LINKS: Final = (*PLACES, *TABLES, *DELETIONS, *LARGE, *TIME)
+
+
+def _failover_bug(name: str, seed: int, *patches: tuple[str, str, str]) -> Bug:
+    """Reverts the fix of a fault of version 0.4.0. The failover oracle must find it."""
+    return bug(name, "found here: version 0.4.0", *patches, seed=seed)._replace(lives="failover")
+
+
+FAILOVER: Final = (
+    _failover_bug(
+        "a full table rejects the deletions of a link",
+        11,
+        ("federation/puller.py", "not state.rules.causal_links and response.records", "response.records"),
+    ),
+    _failover_bug(
+        "a flow that was taken over counts twice",
+        14,
+        ("state/flows.py", " - (self.duplicates.count if self.duplicates else 0)", ""),
+    ),
+    _failover_bug(
+        "only the first datacenter that responds is recovered from",
+        14,
+        (
+            "state/link_reads.py",
+            "return not positions or any(",
+            "return not positions or (links.incarnation and not links.history.fork(copy)) or any(",
+        ),
+    ),
+    _failover_bug(
+        "flow writes are ordered by wall clocks",
+        2,
+        ("state/flow_order.py", "if tables.rules.causal_links and tables.links.imports:", "if False:"),
+        ("flows/timeouts.py", "[untimed] = now_ms + ahead_ms", "[untimed] = now_ms"),
+    ),
+    _failover_bug(
+        "a rewound log is not detected",
+        4,
+        (
+            "state/link_reads.py",
+            "return not positions or any(",
+            "return not positions or links.history.fork(copy) is not None or any(",
+        ),
+    ),
+    _failover_bug(
+        "a recovery keeps the ended flows of a backup",
+        2,
+        ("state/flow_recovery.py", "        outdated |= store.are_marked(rows)\n", "        pass\n"),
+        ("state/link_reads.py", "(self._state.rules.causal_links and tables.traces.has(origin))", "False"),
+    ),
+)
+LINKS: Final = (*PLACES, *TABLES, *DELETIONS, *LARGE, *TIME, *FAILOVER)

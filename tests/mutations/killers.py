@@ -113,7 +113,8 @@ def seen_by_script(name: str) -> str:
 
 def seen_by_seed(seed: int, lives: str) -> str:
     """The simulator's message about the bug, or "" if it finds nothing. `lives`: as `Bug.lives`."""
-    run = import_module(f"tests.{lives}.{'simulation' if lives == 'simulation' else 'life'}").run
+    module = {"simulation": "simulation", "failover": "scenario"}.get(lives, "life")
+    run = import_module(f"tests.{lives}.{module}").run
     try:
         with _at_most(SEED_S_MAX):
             run(seed)

@@ -104,7 +104,7 @@ class PullRequest(_message.Message):
     def __init__(self, cluster: _Optional[str] = ..., datacenter: _Optional[str] = ..., origin: _Optional[str] = ..., link_version: _Optional[int] = ..., place: _Optional[_Union[LinkPlace, _Mapping]] = ..., prefixes: _Optional[_Iterable[bytes]] = ..., incarnation: _Optional[int] = ..., step: _Optional[_Union[LinkStep, _Mapping]] = ..., copy: _Optional[_Union[LinkCopy, _Mapping]] = ..., origin_ms: _Optional[int] = ..., sent_ms: _Optional[int] = ..., verify: _Optional[bool] = ...) -> None: ...
 
 class PullResponse(_message.Message):
-    __slots__ = ("mode", "place", "now_ms", "changes", "records", "head", "since_ms", "version", "prefixes", "leads", "step", "copy", "history", "echo_ms", "clock_ms", "relay_lag_ms", "reverse_state", "checkpoint_ms", "digest")
+    __slots__ = ("mode", "place", "now_ms", "changes", "records", "head", "since_ms", "version", "prefixes", "leads", "step", "copy", "history", "echo_ms", "clock_ms", "relay_lag_ms", "reverse_state", "checkpoint_ms", "digest", "relay_incomplete")
     class Mode(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         LIVE: _ClassVar[PullResponse.Mode]
@@ -134,6 +134,7 @@ class PullResponse(_message.Message):
     REVERSE_STATE_FIELD_NUMBER: _ClassVar[int]
     CHECKPOINT_MS_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
+    RELAY_INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
     mode: PullResponse.Mode
     place: LinkPlace
     now_ms: int
@@ -153,7 +154,8 @@ class PullResponse(_message.Message):
     reverse_state: str
     checkpoint_ms: int
     digest: LinkDigest
-    def __init__(self, mode: _Optional[_Union[PullResponse.Mode, str]] = ..., place: _Optional[_Union[LinkPlace, _Mapping]] = ..., now_ms: _Optional[int] = ..., changes: _Optional[bytes] = ..., records: _Optional[int] = ..., head: _Optional[int] = ..., since_ms: _Optional[int] = ..., version: _Optional[str] = ..., prefixes: _Optional[_Iterable[bytes]] = ..., leads: _Optional[bool] = ..., step: _Optional[_Union[LinkStep, _Mapping]] = ..., copy: _Optional[_Union[LinkCopy, _Mapping]] = ..., history: _Optional[_Iterable[_Union[LinkEpoch, _Mapping]]] = ..., echo_ms: _Optional[int] = ..., clock_ms: _Optional[int] = ..., relay_lag_ms: _Optional[int] = ..., reverse_state: _Optional[str] = ..., checkpoint_ms: _Optional[int] = ..., digest: _Optional[_Union[LinkDigest, _Mapping]] = ...) -> None: ...
+    relay_incomplete: bool
+    def __init__(self, mode: _Optional[_Union[PullResponse.Mode, str]] = ..., place: _Optional[_Union[LinkPlace, _Mapping]] = ..., now_ms: _Optional[int] = ..., changes: _Optional[bytes] = ..., records: _Optional[int] = ..., head: _Optional[int] = ..., since_ms: _Optional[int] = ..., version: _Optional[str] = ..., prefixes: _Optional[_Iterable[bytes]] = ..., leads: _Optional[bool] = ..., step: _Optional[_Union[LinkStep, _Mapping]] = ..., copy: _Optional[_Union[LinkCopy, _Mapping]] = ..., history: _Optional[_Iterable[_Union[LinkEpoch, _Mapping]]] = ..., echo_ms: _Optional[int] = ..., clock_ms: _Optional[int] = ..., relay_lag_ms: _Optional[int] = ..., reverse_state: _Optional[str] = ..., checkpoint_ms: _Optional[int] = ..., digest: _Optional[_Union[LinkDigest, _Mapping]] = ..., relay_incomplete: _Optional[bool] = ...) -> None: ...
 
 class ReachedRequest(_message.Message):
     __slots__ = ("cluster", "datacenter", "place", "timeout_ms")
