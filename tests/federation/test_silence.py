@@ -15,7 +15,7 @@ from rocinante.federation.puller import Puller
 from rocinante.federation.reaching import Dialer
 from rocinante.formats.links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
-from rocinante.ports import ReadPoint
+from rocinante.ports import Outcome, ReadPoint
 from tests.support.local_node import LocalNode
 
 CONFIG: Final = ClusterConfig("test", (Controller("node1", "127.0.0.1", 35001, 8001),))
@@ -51,6 +51,11 @@ class _Node(LocalNode):
         answered: Future[ReadPoint] = Future()
         answered.set_result(ReadPoint(1, 0))
         return answered
+
+    def propose(self, *arguments: Any, **options: Any) -> Future[Outcome]:
+        proposed = super().propose(*arguments, **options)
+        proposed.exception(30)
+        return proposed
 
 
 class _Silent:
