@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from email.utils import formatdate
 from functools import lru_cache, partial
 from io import BytesIO
+from types import MappingProxyType
 from typing import IO, Final, NamedTuple, cast
 
 from rocinante.limits import KIB
@@ -63,8 +64,14 @@ class HttpRequest(NamedTuple):
     path: str
     query: bytes
     headers: Mapping[bytes, bytes]
-    """Names in small letters."""
+    """Names in small letters. The values of a repeated header are joined by commas."""
     body: bytes = b""
+    repeated: Mapping[bytes, Sequence[bytes]] = MappingProxyType({})
+    """The separate values of each header that occurs more than once."""
+
+    def values(self, name: bytes) -> Sequence[bytes]:
+        """Returns the value of each occurrence of a header. `name` is in lower case."""
+        return self.repeated.get(name) or ([self.headers[name]] if name in self.headers else [])
 
 
 class HttpReply(NamedTuple):
@@ -141,6 +148,7 @@ def request_of(head: bytes) -> HttpRequest:
     """The request that has this head. Raises Refused."""
     line, *fields = head.split(b"\r\n")
     headers: dict[bytes, bytes] = {}
+    repeated: dict[bytes, list[bytes]] = {}
     try:
         method, target, version = line.decode("latin-1").split(" ")
         if not version.startswith("HTTP/1."):
@@ -150,15 +158,20 @@ def request_of(head: bytes) -> HttpRequest:
             if not colon or not name or name != name.strip():
                 raise ValueError
             name, value = name.lower(), value.strip()
-            headers[name] = headers[name] + b", " + value if name in headers else value
+            if name in headers:
+                repeated.setdefault(name, [headers[name]]).append(value)
+            else:
+                headers[name] = value
     except ValueError:
         raise Refused(400, "this is no request of HTTP/1") from None
+    for name, values in repeated.items():
+        headers[name] = b", ".join(values)
     if version == "HTTP/1.0" and b"keep-alive" not in headers.get(b"connection", b"").lower():
         headers[b"connection"] = b"close"
     if target[:7].lower() == "http://":  # as a proxy is asked
         target = "/" + target[7:].partition("/")[2]
     path, _, query = target.partition("?")
-    return HttpRequest(method, path, query.encode("latin-1"), headers)
+    return HttpRequest(method, path, query.encode("latin-1"), headers, repeated=repeated)
 
 
 class Body:

@@ -25,6 +25,9 @@ DESCRIPTORS_MAX: Final = 100_000
 REQUESTS_MAX: Final = 0xFFFF_FFFF
 """The greatest `requests_per_unit` that the protocol can encode."""
 
+HEADER_VALUES_MAX: Final = 8
+"""Distinct values of repeated headers (or their combinations) that are counted for one HTTP request. A request with
+more is rejected."""
 PLANS_MAX: Final = 20_000
 """Requests whose limits are cached (about 1 KB each)."""
 PLAN_BYTES_MAX: Final = 4 * KIB

@@ -13,11 +13,14 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import socket
 from collections.abc import Callable, Mapping, Sequence
+from itertools import product
 from typing import Any, Final
 from urllib.parse import unquote_to_bytes
 
+from rocinante.agents.ratelimit import bounds
 from rocinante.agents.ratelimit.deciding import Decider, Verdict
 from rocinante.agents.ratelimit.figures import RatelimitTally
 from rocinante.agents.ratelimit.rules import Descriptor, Entry, Unit, text_of
@@ -117,6 +120,7 @@ def _unused(connection: socket.socket, _client: tuple[Any, ...], _names: Sequenc
 _LONG: Final = ("/metrics", "/rlconfig")
 """Paths whose answers can list thousands of rules. Decisions must not wait for them."""
 _THERE: Final = "there are /limit/DOMAIN, /auth/DOMAIN, /json, /rlconfig, /healthcheck, /ready and /metrics\n"
+_TOO_MANY_VALUES: Final = f"repeated headers have more than {bounds.HEADER_VALUES_MAX} different values\n"
 
 
 class Answers:
@@ -136,8 +140,7 @@ class Answers:
         root, _, domain = request.path[1:].partition("/")
         try:
             if root in ("limit", "auth"):
-                decision = self._decide(unquote_to_bytes(domain.encode("latin-1")), _entries(request))
-                return _reply(decision, 403 if root == "auth" else 429)
+                return self._decide(unquote_to_bytes(domain.encode("latin-1")), request, is_auth=root == "auth")
             if request.path == "/json":
                 return self._json(request)
         except InvalidArgument as error:
@@ -160,19 +163,31 @@ class Answers:
             text = "".join(map(_rule_line, rules.descriptors()))
         return text
 
-    def _decide(self, domain: bytes, entries: list[Entry] | None) -> Verdict | None:
-        """Decides a request over HTTP. None: it lacks a header that the limit depends on, so no limit applies."""
+    def _decide(self, domain: bytes, request: HttpRequest, *, is_auth: bool) -> HttpReply:
+        """Decides a request over HTTP. Each value of a repeated header is counted, because the application may read
+        any of them."""
         if not domain:
             raise InvalidArgument("domain", "is missing: /limit/DOMAIN?key=value")
-        if entries is None:
-            return None
-        if not entries:
+        choices = _entries(request)
+        if not choices:
             raise InvalidArgument("key", "is missing: /limit/DOMAIN?key=value")
-        asked = pb.RateLimitRequest(domain=domain)
-        described = asked.descriptors.add()
-        for key, value in entries:
-            described.entries.add(key=key, value=value)
-        return self._decider.decide(asked.SerializeToString())
+        combinations = math.prod(map(len, choices))
+        if not combinations:  # a header that the limit depends on is missing
+            return HttpReply(200)
+        if combinations > bounds.HEADER_VALUES_MAX:
+            self.tally.errors += 1
+            # nginx turns every status but 401 and 403 into 500.
+            return HttpReply(403 if is_auth else 400, _TOO_MANY_VALUES)
+        # One request for each value: within one request, `replaces` and `quota_mode` would let a value excuse another.
+        for entries in product(*choices):
+            asked = pb.RateLimitRequest(domain=domain)
+            described = asked.descriptors.add()
+            for key, value in entries:
+                described.entries.add(key=key, value=value)
+            verdict = self._decider.decide(asked.SerializeToString())
+            if not verdict.is_allowed:
+                break
+        return _reply(verdict, 403 if is_auth else 429)
 
     def _json(self, request: HttpRequest) -> HttpReply:
         if request.method != "POST":
@@ -190,25 +205,20 @@ def _rule_line(each: Descriptor) -> str:
     return f"{text_of(each.domain)}.{each.rule}: unit={unit} requests_per_unit={limit.requests}, {modes}\n"
 
 
-def _entries(request: HttpRequest) -> list[Entry] | None:
-    """Returns the keys and values of a query, in their order. None: one value refers to a header that the request
-    lacks."""
+def _entries(request: HttpRequest) -> list[list[Entry]]:
+    """Returns the entries for each key of the query, in their order. A key that refers to a header has one entry for
+    each distinct value of the header, and none if the request lacks it."""
     found = []
     for pair in request.query.split(b"&"):
         key, _, value = pair.partition(b"=")
         if value.startswith(b"@"):
-            named = request.headers.get(value[1:].lower())
-            if named is None:
-                return None
-            found.append((unquote_to_bytes(key), named))
+            found.append([(unquote_to_bytes(key), each) for each in dict.fromkeys(request.values(value[1:].lower()))])
         elif pair:
-            found.append((unquote_to_bytes(key), unquote_to_bytes(value.replace(b"+", b" "))))
+            found.append([(unquote_to_bytes(key), unquote_to_bytes(value.replace(b"+", b" ")))])
     return found
 
 
-def _reply(decision: Verdict | None, refused: int) -> HttpReply:
-    if decision is None:
-        return HttpReply(200)
+def _reply(decision: Verdict, refused: int) -> HttpReply:
     headers = decision.headers()
     if decision.is_allowed:
         return HttpReply(200, headers=headers)

@@ -321,6 +321,39 @@ def test_http_answers_with_the_usual_headers(running: Running) -> None:
     connection.close()
 
 
+def status_with_headers(running: Running, path: str, *values: str) -> int:
+    """Sends one `x-user` header for each value."""
+    connection = http.client.HTTPConnection("127.0.0.1", running.port, timeout=30)
+    try:
+        connection.putrequest("GET", path)
+        for value in values:
+            connection.putheader("X-User", value)
+        connection.endheaders()
+        return connection.getresponse().status
+    finally:
+        connection.close()
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize(("key", "limit"), [("user", 3), ("model", 2)])
+def test_repeated_header_counts_each_value(running: Running, key: str, limit: int, order: int) -> None:
+    statuses = [status_with_headers(running, f"/auth/shop?{key}=@x-user", *["ann", str(n)][::order]) for n in range(5)]
+    assert statuses == [200] * limit + [403] * (5 - limit)
+
+
+def test_repeated_header_counts_equal_values_once(running: Running) -> None:
+    statuses = [status_with_headers(running, "/limit/shop?user=@x-user", *["ann"] * 20) for _ in range(4)]
+    assert statuses == [200, 200, 200, 429]
+    assert status_with_headers(running, "/limit/shop?user=@x-user", "vip", "ann") == 429
+
+
+def test_repeated_header_with_too_many_values_is_rejected(running: Running) -> None:
+    values = [str(n) for n in range(bounds.HEADER_VALUES_MAX + 1)]
+    assert status_with_headers(running, "/auth/shop?user=@x-user", *values[1:]) == 200
+    assert status_with_headers(running, "/auth/shop?user=@x-user", *values) == 403
+    assert status_with_headers(running, "/limit/shop?user=@x-user", *values) == 400
+
+
 def test_the_limits_that_hold_are_shown_as_envoyproxy_does(running: Running) -> None:
     connection = http.client.HTTPConnection("127.0.0.1", running.port, timeout=30)
     connection.request("GET", "/rlconfig")
