@@ -81,6 +81,16 @@ def asked(port: int, path: str, **headers: str) -> int:
         connection.close()
 
 
+def send_repeated_header(port: int, *users: str) -> http.client.HTTPResponse:
+    """Sends a request with one `x-user` header for each user."""
+    with socket.create_connection(("127.0.0.1", port), PATIENCE_S) as connection:
+        headers = "".join(f"x-user: {user}\r\n" for user in users)
+        connection.sendall(f"GET / HTTP/1.1\r\nHost: shop\r\nConnection: close\r\n{headers}\r\n".encode())
+        with http.client.HTTPResponse(connection) as response:
+            response.begin()
+            return response
+
+
 def left(agent: Running, user: str = "ann") -> int:
     connection = http.client.HTTPConnection("127.0.0.1", agent.port, timeout=PATIENCE_S)
     descriptor = {"entries": [{"key": "user", "value": user}], "hits_addend": 0}
@@ -156,6 +166,7 @@ class App(SimpleHTTPRequestHandler):
 
     def end_headers(self) -> None:
         self.send_header("x-tokens", "2")
+        self.send_header("x-users", str(self.headers.get_all("x-user")))
         super().end_headers()
 
 
@@ -193,6 +204,12 @@ def test_a_stock_envoy_is_limited_by_the_configuration_of_the_docs(cluster: Clus
             until(lambda: asked(port, "/", **{"x-user": "bob"}) == 429)
             assert agent.figures().refused > 0
             assert [asked(port, "/", **{"x-user": "ann"}) for _ in range(5)] == [200] * 3 + [429] * 2
+            assert send_repeated_header(port, "ann", "new").status == 429
+            passed = send_repeated_header(port, "new", "ann")
+            assert (passed.status, passed.headers["x-users"]) == (200, "['new']"), (
+                "the application sees what is counted"
+            )
+            assert send_repeated_header(port).headers["x-users"] == "None"
             tokens = {"x-user": "tim", "x-tokens": "yes"}
             for used in (2, 4):
                 assert asked(port, "/", **tokens) == 200
@@ -239,7 +256,7 @@ def serve_by_nginx(directory: Path, text: str) -> Iterator[None]:
     """`text`: the body of its block `http`."""
     places = "".join(f"{each}_temp_path {directory}/{each}; " for each in NGINX_PLACES)
     (directory / "nginx.conf").write_text(
-        f"daemon off; pid {directory}/pid; error_log stderr warn; events {{}}\n"
+        f"daemon off; master_process off; pid {directory}/pid; error_log stderr warn; events {{}}\n"
         f"http {{ access_log off; {places} {text} }}\n"
     )
     command = ["nginx", "-p", str(directory), "-e", "stderr", "-c", str(directory / "nginx.conf")]
@@ -271,6 +288,8 @@ def test_nginx_is_limited_by_the_configuration_of_the_docs(cluster: Cluster, tmp
                 urllib.request.urlopen(refused, timeout=PATIENCE_S)
             assert 0 < int(error.value.headers["Retry-After"]) <= 86_400
             assert asked(port, "/", **{"x-user": "ann&x=1"}) == 200, "another user"
+            assert send_repeated_header(port, "ann", "new").status == 429
+            assert send_repeated_header(port, "new", "ann").status == 429
             banned = http.client.HTTPConnection("127.0.0.1", port, PATIENCE_S, source_address=("127.0.0.9", 0))
             banned.request("GET", "/")
             assert banned.getresponse().status == 403, "nginx refuses it for another reason"
