@@ -70,7 +70,9 @@ def clear(
     """Reset the count of a limited client in the present window."""
     with settings(ctx).client() as client:
         given_back = client.limits.clear(limit, key)
-    answer(ctx, {"given_back": given_back}, f"{key} has {given_back:,} more")
+    from rocinante.ratelimits import redact
+
+    answer(ctx, {"given_back": given_back}, f"{redact(limit, key)[1]} has {given_back:,} more")
 
 
 def _show(found: Sequence[Limited], count: int) -> None:

@@ -40,6 +40,7 @@ from rocinante.ratelimits import (
     ends_ms,
     limited_of,
     merged,
+    redact,
     refused_digests,
     window_at,
 )
@@ -160,7 +161,7 @@ class Limits:
         """The keys that were refused within the last seconds, by which limit and at which front ends. Those with the
         most refusals per second come first."""
         found = self._exchange.sticks.list(REFUSALS.name, timeout_s=timeout_s)
-        known = [limited_of(each.data, each.written_ms + each.age_ms) for each in found]
+        known = [limited_of(each.data, each.written_ms + each.age_ms, each.key) for each in found]
         return tuple(merged(each for each in known if each is not None))
 
     def clear(self, name: str, key: str, *, timeout_s: float | None = None) -> int:
@@ -172,7 +173,7 @@ class Limits:
         self.wait(timeout_s=timeout_s)
         places = self._counts.places(refused | digests_of_text(name, key), self.now_ms())
         if not (places or refused):
-            raise NotFound(f"nothing is counted for {key!r} by {name!r}")
+            raise NotFound(f"nothing is counted for {redact(name, key)[1]!r} by {name!r}")
         return sum(self._exchange.clear(window, digest, timeout_s) for window, digest in places)
 
     @property

@@ -3,7 +3,8 @@
 Each process counts its own requests, and publishes the counts as entries of a stick table (`entries.py`). All other
 processes read them, and keep the sums in memory (`counts.py`). So a decision needs no network: it adds this process's
 own count to the latest counts of all others. A window has the same number everywhere, because all processes use the
-cluster's time (`clock.py`). Rejected requests are published in a second table, with texts for people (`refusals.py`).
+cluster's time (`clock.py`). Rejected requests are published in a second table, with texts for people (`refusals.py`)
+that contain no credentials (`redaction.py`).
 
 `client.limits` (client/limits.py) adds the threads and the cluster.
 """
@@ -13,6 +14,7 @@ from __future__ import annotations
 from rocinante.ratelimits.clock import WindowClock
 from rocinante.ratelimits.counts import LimitCounts, OtherCounts
 from rocinante.ratelimits.entries import COUNTS, REFUSALS, clear_entry, digest_of, digests_of_text, ends_ms, window_at
+from rocinante.ratelimits.redaction import redact
 from rocinante.ratelimits.refusals import Limited, Refusals, limited_json, limited_of, merged, refused_digests
 
 __all__ = [
@@ -30,6 +32,7 @@ __all__ = [
     "limited_json",
     "limited_of",
     "merged",
+    "redact",
     "refused_digests",
     "window_at",
 ]

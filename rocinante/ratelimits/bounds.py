@@ -39,3 +39,7 @@ REFUSED_MS: Final = 10_000
 """How long a key is shown as limited after its last rejection."""
 TEXT_CHARACTERS_MAX: Final = 200
 """Characters that are shown of a limit's name, a key and a front end."""
+SCANNED_BYTES_MAX: Final = 4 * TEXT_CHARACTERS_MAX
+"""Bytes of a value that are searched for credentials. No more than these can be displayed."""
+CLEARED_CHARACTERS_MAX: Final = 16_384
+"""The longest text of a key that `limit clear` splits into entries. Tokens are longer than the displayed texts."""

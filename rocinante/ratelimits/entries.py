@@ -21,6 +21,7 @@ from itertools import islice, product
 from typing import Final
 
 from rocinante.ratelimits import bounds
+from rocinante.ratelimits.redaction import placeholder_digests
 from rocinante.sticks import TYPES, Column, KeyType, StickTable, read_varint, varint
 
 HEAD_BYTES: Final = 8
@@ -115,9 +116,10 @@ def digests_of_text(name: str, key: str) -> set[bytes]:
     domain ends. For a text that was shortened, or had bytes that are not UTF-8, there is none."""
     limit, text = name.encode(errors="replace"), key.encode(errors="replace")
     found = {digest_of(limit, text)}
-    if max(len(name), len(key)) > bounds.TEXT_CHARACTERS_MAX:
-        return found  # nobody is shown the text of entries that is as long
-    for entries in islice(_entries_in(text), _READINGS_MAX):
+    if len(name) > bounds.TEXT_CHARACTERS_MAX or len(key) > bounds.CLEARED_CHARACTERS_MAX:
+        return found
+    found |= placeholder_digests(key)
+    for entries in islice(_entries_in(text), _READINGS_MAX if len(key) <= bounds.TEXT_CHARACTERS_MAX else 1):
         first = entries[0][0]
         at = limit.find(b"." + first)
         while at >= 0:

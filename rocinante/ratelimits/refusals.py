@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from rocinante.ratelimits import bounds
 from rocinante.ratelimits.entries import DIGEST_BYTES, REFUSALS, ends_ms
+from rocinante.ratelimits.redaction import redact
 from rocinante.sticks import StickError, decode_data, encode_data
 
 _MILLE: Final = 1_000
@@ -49,6 +50,8 @@ class _Refused:
     is_lost: bool = False
     """Whether the last publication failed, so that it must be repeated."""
     was_repeated: bool = False
+    texts: tuple[str, str] | None = None
+    """The name and the key as they are published."""
 
 
 class Refusals:
@@ -91,7 +94,7 @@ class Refusals:
                 del self._refused[window, digest]
         news.sort(key=lambda each: -each[0])
         news = news[: bounds.REFUSED_SHOWN_MAX]
-        rows = [self._encoded(refused, units / max(passed_s, 0.1)) for units, _, refused in news]
+        rows = [self._encoded(refused, digest, units / max(passed_s, 0.1)) for units, digest, refused in news]
         self._told = [refused for _, _, refused in news]
         return [digest + self._identity for _, digest, _ in news], rows
 
@@ -101,16 +104,20 @@ class Refusals:
         for refused in self._told:
             refused.is_lost = not refused.was_repeated
 
-    def _encoded(self, refused: _Refused, per_second: float) -> bytes:
-        texts = [_text(refused.name), _text(refused.key), _text(self.front_end)]
+    def _encoded(self, refused: _Refused, digest: bytes, per_second: float) -> bytes:
+        if refused.texts is None:
+            name, key = redact(_decoded(refused.name), _decoded(refused.key), digest)
+            refused.texts = _text(name), _text(key)
+        texts = [*refused.texts, _text(self.front_end)]
         window = refused.window
         numbers = (refused.units, refused.limit, window >> 32, window & 0xFFFF_FFFF, int(per_second * _MILLE))
         gpc = tuple(min(number, bounds.LIMIT_MAX) for number in numbers)
         return encode_data(REFUSALS, {"server_key": json.dumps(texts, ensure_ascii=False), "gpc": gpc})
 
 
-def limited_of(data: bytes, now_ms: int) -> Limited | None:
-    """Decodes an entry's data. `now_ms` is the cluster's time. Returns None for data of an unknown format."""
+def limited_of(data: bytes, now_ms: int, entry_key: bytes = b"") -> Limited | None:
+    """Decodes an entry's data. `now_ms` is the cluster's time. With the entry's key, secrets that an older process has
+    published are redacted. Returns None for data of an unknown format."""
     try:
         values: Mapping[str, Any] = decode_data(REFUSALS, data)
         name, key, front_end = json.loads(values["server_key"])
@@ -121,7 +128,8 @@ def limited_of(data: bytes, now_ms: int) -> Limited | None:
         return None
     ends = ends_ms(length_s << 32 | number & 0xFFFF_FFFF)
     left_ms, per_second = max(0, ends - now_ms), per_mille / _MILLE
-    return Limited(str(name), str(key), limit, length_s, ends, left_ms, refused, per_second, {str(front_end): refused})
+    name, key = redact(str(name), str(key), entry_key[:DIGEST_BYTES]) if entry_key else (str(name), str(key))
+    return Limited(name, key, limit, length_s, ends, left_ms, refused, per_second, {str(front_end): refused})
 
 
 def refused_digests(entries: Iterable[tuple[bytes, bytes]], name: str, key: str) -> set[bytes]:
@@ -171,8 +179,11 @@ def limited_json(each: Limited) -> dict[str, Any]:
     return shown | {"per_second": round(each.per_second, 1), "front_ends": front_ends}
 
 
-def _text(given: str | bytes) -> str:
-    text = given.decode(errors="backslashreplace") if isinstance(given, bytes) else given
+def _decoded(given: str | bytes) -> str:
+    return given.decode(errors="backslashreplace") if isinstance(given, bytes) else given
+
+
+def _text(text: str) -> str:
     text = text.encode(errors="backslashreplace").decode()
     if len(text) > bounds.TEXT_CHARACTERS_MAX:
         text = text[: bounds.TEXT_CHARACTERS_MAX] + "…"

@@ -24,6 +24,7 @@ from rocinante.ratelimits import (
     limited_json,
     limited_of,
     merged,
+    redact,
     refused_digests,
 )
 from rocinante.rest import bounds
@@ -268,7 +269,7 @@ def list_limited(ask: Ask) -> Reply:
     now_ms = ask.node.now_ms()
     found: list[Limited] = []
     for part in islice(_pages(ask, REFUSALS.name), _PAGES_MAX):
-        known = [limited_of(entry.data, now_ms) for entry in part.entries()]
+        known = [limited_of(entry.data, now_ms, entry.key) for entry in part.entries()]
         found += [each for each in known if each is not None]
     return read_reply({"limited": [limited_json(each) for each in merged(found)[:_SHOWN_MAX]]}, point)
 
@@ -285,6 +286,8 @@ def list_limited(ask: Ask) -> Reply:
 def clear_limited(ask: Ask) -> Reply:
     """Let a limited key begin anew in its present windows."""
     name, key = ask[LIMIT_NAME], ask[LIMITED_KEY]
+    shown_name, shown_key = redact(name, key)
+    ask.about = f"{shown_name} {shown_key}"
     ask.run(ask.read(linearizable=True))
     refused = set[bytes]()
     for part in _pages(ask, REFUSALS.name):
@@ -296,7 +299,7 @@ def clear_limited(ask: Ask) -> Reply:
             counts.heard(*part.pairs(), now_ms)
     places = counts.places(digests, now_ms)
     if not (places or refused):
-        raise NotFound(f"nothing is counted for {key!r} by {name!r}")
+        raise NotFound(f"nothing is counted for {shown_key!r} by {shown_name!r}")
     if places:
         entries = [clear_entry(*place, counts.clears_of(*place), now_ms) for place in places]
         keys_, data, left_ms = map(list, zip(*entries, strict=True))

@@ -28,6 +28,7 @@ from rocinante.formats.fields import varint
 from rocinante.pb.envoy import ratelimit_pb2 as pb
 from rocinante.ratelimits import window_at
 from rocinante.ratelimits.entries import digest_of_entries, text_of_entries
+from rocinante.ratelimits.redaction import redact_entries
 
 log = logging.getLogger(__name__)
 
@@ -132,6 +133,8 @@ _UNLIMITED: Final = DescriptorStatus(left=_MOST)
 
 Quota = tuple[Entry, ...]
 """Limits in quota mode that count as one: those for the same model of the same backend, or for the same descriptor."""
+SecretKeys = tuple[bytes, ...]
+"""Descriptor keys whose values come from headers with credentials."""
 _QUOTA_KEYS: Final = (b"backend_name", b"model_name_override")
 
 
@@ -173,7 +176,7 @@ class Decider:
 
     def __init__(self, limits: Limits, rules: LimitRules, tally: RatelimitTally, *, is_shadow: bool = False) -> None:
         self.limits, self._rules, self._tally, self._is_shadow = limits, rules, tally, is_shadow
-        self._plans: OrderedDict[bytes, _Plan] = OrderedDict()
+        self._plans: OrderedDict[tuple[bytes, SecretKeys], _Plan] = OrderedDict()
         self._now_s = 0
         self._windows: dict[Unit, tuple[int, int]] = {}
         """The cached results of `_window` for the present second."""
@@ -196,15 +199,15 @@ class Decider:
             yield
         yield from old.freed()
 
-    def decide(self, request: bytes) -> Verdict:
+    def decide(self, request: bytes, secret_keys: SecretKeys = ()) -> Verdict:
         """Answers an encoded RateLimitRequest. Raises InvalidArgument."""
-        plan = self._plans.get(request)
+        plan = self._plans.get((request, secret_keys))
         if plan is None:
-            plan = self._plan(request)
+            plan = self._plan(request, secret_keys)
             if len(request) <= bounds.PLAN_BYTES_MAX:
                 if len(self._plans) >= bounds.PLANS_MAX:
                     self._plans.popitem(last=False)
-                self._plans[request] = plan
+                self._plans[request, secret_keys] = plan
         now_s = self.limits.now_ms() // 1000
         if now_s != self._now_s:
             self._now_s, self._windows = now_s, {}
@@ -278,7 +281,7 @@ class Decider:
 
     # --- plans
 
-    def _plan(self, request: bytes) -> _Plan:
+    def _plan(self, request: bytes, secret_keys: SecretKeys) -> _Plan:
         try:
             asked = pb.RateLimitRequest.FromString(request)
         except DecodeError:
@@ -288,14 +291,16 @@ class Decider:
         if not asked.descriptors:
             raise InvalidArgument("descriptors", "there are none")
         self._log_unknown_domain(asked.domain)
-        found = [(each, self._match(asked.domain, each)) for each in asked.descriptors]
+        found = [(each, self._match(asked.domain, each, secret_keys)) for each in asked.descriptors]
         replaced = {name for _, match in found if match is not None for name in match.limit.replaces}
         found = [(each, None if match is None or match.limit.name in replaced else match) for each, match in found]
         quotas = [_quota(each) if match is not None and match.limit.is_quota else None for each, match in found]
         has_several = len({quota for quota in quotas if quota is not None}) > 1
         hits: Counter[tuple[bytes, Unit]] = Counter()
         steps = tuple(
-            None if match is None else self._step(asked, descriptor, match, quota if has_several else None, hits)
+            None
+            if match is None
+            else self._step(asked, descriptor, match, quota if has_several else None, hits, secret_keys)
             for (descriptor, match), quota in zip(found, quotas, strict=True)
         )
         return _Plan(steps, tuple(step for step in steps if step is not None and not step.limit.is_unlimited))
@@ -308,10 +313,10 @@ class Decider:
         known = ", ".join(sorted(map(text_of, self._rules.domains)))
         log.warning("requests of the domain %r pass: the files have limits of %s", text_of(domain), known)
 
-    def _match(self, domain: bytes, descriptor: pb.Descriptor) -> Match | None:
+    def _match(self, domain: bytes, descriptor: pb.Descriptor, secret_keys: SecretKeys) -> Match | None:
         entries = [(entry.key, entry.value) for entry in descriptor.entries]
         if not descriptor.HasField("limit"):
-            return self._rules.find(domain, entries)
+            return self._rules.find(domain, entries, secret_keys)
         if domain not in self._rules.domains:
             return None
         asked = descriptor.limit
@@ -328,6 +333,7 @@ class Decider:
         match: Match,
         quota: Quota | None,
         before: Counter[tuple[bytes, Unit]],
+        secret_keys: SecretKeys,
     ) -> _Step:
         """Finds the limit of one descriptor. `before`: the hits of the request's earlier descriptors; this one's are
         added to it."""
@@ -337,7 +343,7 @@ class Decider:
         rule = f"{text_of(asked.domain)}.{match.rule}"
         figures = self._tally.of_rule(text_of(asked.domain), match.rule)
         digest = digest_of_entries(asked.domain, match.counted)
-        key = text_of(text_of_entries(match.counted))
+        key = text_of(text_of_entries(redact_entries(match.counted, digest, secret_keys)))
         place, is_given_back = (digest, limit.unit), descriptor.is_negative_hits
         earlier = before[place]
         if not is_given_back:

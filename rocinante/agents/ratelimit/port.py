@@ -21,11 +21,12 @@ from typing import Any, Final
 from urllib.parse import unquote_to_bytes
 
 from rocinante.agents.ratelimit import bounds
-from rocinante.agents.ratelimit.deciding import Decider, Verdict
+from rocinante.agents.ratelimit.deciding import Decider, SecretKeys, Verdict
 from rocinante.agents.ratelimit.figures import RatelimitTally
 from rocinante.agents.ratelimit.rules import Descriptor, Entry, Unit, text_of
 from rocinante.errors import InvalidArgument
 from rocinante.pb.envoy import ratelimit_pb2 as pb
+from rocinante.ratelimits.redaction import is_secret_name
 from rocinante.security.tls import Tls
 from rocinante.wire.codes import Status
 from rocinante.wire.http1 import JSON, METRICS, HttpReply, HttpRequest, HttpServer
@@ -168,7 +169,7 @@ class Answers:
         any of them."""
         if not domain:
             raise InvalidArgument("domain", "is missing: /limit/DOMAIN?key=value")
-        choices = _entries(request)
+        choices, secret_keys = _entries(request)
         if not choices:
             raise InvalidArgument("key", "is missing: /limit/DOMAIN?key=value")
         combinations = math.prod(map(len, choices))
@@ -184,7 +185,7 @@ class Answers:
             described = asked.descriptors.add()
             for key, value in entries:
                 described.entries.add(key=key, value=value)
-            verdict = self._decider.decide(asked.SerializeToString())
+            verdict = self._decider.decide(asked.SerializeToString(), secret_keys)
             if not verdict.is_allowed:
                 break
         return _reply(verdict, 403 if is_auth else 429)
@@ -205,17 +206,21 @@ def _rule_line(each: Descriptor) -> str:
     return f"{text_of(each.domain)}.{each.rule}: unit={unit} requests_per_unit={limit.requests}, {modes}\n"
 
 
-def _entries(request: HttpRequest) -> list[list[Entry]]:
+def _entries(request: HttpRequest) -> tuple[list[list[Entry]], SecretKeys]:
     """Returns the entries for each key of the query, in their order. A key that refers to a header has one entry for
-    each distinct value of the header, and none if the request lacks it."""
-    found = []
+    each distinct value of the header, and none if the request lacks it. Also returns the keys whose headers carry
+    credentials."""
+    found, secret_keys = [], []
     for pair in request.query.split(b"&"):
-        key, _, value = pair.partition(b"=")
+        quoted, _, value = pair.partition(b"=")
+        key = unquote_to_bytes(quoted)
         if value.startswith(b"@"):
-            found.append([(unquote_to_bytes(key), each) for each in dict.fromkeys(request.values(value[1:].lower()))])
+            found.append([(key, each) for each in dict.fromkeys(request.values(value[1:].lower()))])
+            if is_secret_name(value[1:]):
+                secret_keys.append(key)
         elif pair:
-            found.append([(unquote_to_bytes(key), unquote_to_bytes(value.replace(b"+", b" ")))])
-    return found
+            found.append([(key, unquote_to_bytes(value.replace(b"+", b" ")))])
+    return found, tuple(secret_keys)
 
 
 def _reply(decision: Verdict, refused: int) -> HttpReply:

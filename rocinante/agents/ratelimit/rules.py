@@ -8,12 +8,14 @@ envoyproxy/ratelimit, whose files these rules use, does the same.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final, NamedTuple
 
 from rocinante.agents.ratelimit import bounds
+from rocinante.ratelimits import digest_of
+from rocinante.ratelimits.redaction import is_secret, placeholder
 
 Entry = tuple[bytes, bytes]
 """An entry of a request's descriptor: a key and its value."""
@@ -132,6 +134,7 @@ class Match(NamedTuple):
     """The key of the count: the request's keys and values, or the pattern if its values share a limit."""
 
 
+_NAME_DIGEST_BYTES: Final = 6
 _NO_PATTERNS: Final[dict[bytes, ValuePattern]] = {}
 
 Domain = RuleNode
@@ -186,21 +189,25 @@ class LimitRules:
                     waiting.append(patterns.popitem()[1].node)
                     yield
 
-    def find(self, domain: bytes, entries: Sequence[Entry]) -> Match | None:
-        """Returns the limit for a descriptor, or None if it has no limit."""
+    def find(self, domain: bytes, entries: Sequence[Entry], secret_keys: Container[bytes] = ()) -> Match | None:
+        """Returns the limit for a descriptor, or None if it has no limit. `secret_keys`: keys whose values are known to
+        be secret."""
         node = self.domains.get(domain)
         names: list[bytes] = []
         counted: list[Entry] = []
         for key, value in entries:
             if node is None:
                 return None
-            node, shown, meant = _step(node, key, value)
+            node, shown, meant = _step(node, key, value, secret_keys)
             names.append(shown)
             counted.append((key, meant))
         if node is None or node.limit is None:
             return None
         if node.limit.is_detailed:
-            names = [_named(key, value) for key, value in counted]
+            names = [
+                _named(key, value, secret_keys) if meant == value else _named_pattern(key, meant)
+                for (key, value), (_, meant) in zip(entries, counted, strict=True)
+            ]
         return Match(node.limit, text_of(b".".join(names)), tuple(counted))
 
 
@@ -209,21 +216,31 @@ def text_of(value: bytes) -> str:
     return value[: bounds.TEXT_BYTES_MAX].decode(errors="backslashreplace")
 
 
-def _step(node: RuleNode, key: bytes, value: bytes) -> tuple[RuleNode | None, bytes, bytes]:
+def _step(
+    node: RuleNode, key: bytes, value: bytes, secret_keys: Container[bytes]
+) -> tuple[RuleNode | None, bytes, bytes]:
     """Returns the node of the next level, the name of this level, and the counted value."""
     if (found := node.exact.get((key, value))) is not None:
-        return found, _named(key, value), value
+        return found, _named(key, value, secret_keys), value
     for pattern in node.patterns.get(key, _NO_PATTERNS).values():
         if pattern.matches(value):
             meant = pattern.value if pattern.node.shares else value
-            shown = meant if pattern.node.shows_value else pattern.value
-            return pattern.node, _named(key, shown), meant
+            if pattern.node.shows_value and not pattern.node.shares:
+                return pattern.node, _named(key, value, secret_keys), meant
+            return pattern.node, _named_pattern(key, pattern.value), meant
     found = node.any_value.get(key)
-    return found, _named(key, value if found is not None and found.shows_value else b""), value
+    return found, _named(key, value if found is not None and found.shows_value else b"", secret_keys), value
 
 
-def _named(key: bytes, value: bytes) -> bytes:
+def _named(key: bytes, value: bytes, secret_keys: Container[bytes] = ()) -> bytes:
+    """Returns one level of a rule's name. A secret is replaced by a short hash, because names appear in metrics."""
+    if value and (key in secret_keys or is_secret(key, value)):
+        value = placeholder(digest_of(key, value)[:_NAME_DIGEST_BYTES]).encode()
     return b"%b_%b" % (key, value) if value else key
+
+
+def _named_pattern(key: bytes, pattern: bytes) -> bytes:
+    return b"%b_%b" % (key, pattern)
 
 
 def _descriptors(
@@ -232,7 +249,7 @@ def _descriptors(
     """Yields the descriptors below `above`. `is_open`: a descriptor above matches several values, which are counted
     separately. `shows_open`: the figures are divided by such a value."""
     for key, value, node in above.below():
-        named = (*names, _named(key, value))
+        named = (*names, _named_pattern(key, value) if b"*" in value else _named(key, value))
         opens = not node.shares and (not value or b"*" in value)
         is_open_here, shows_here = is_open or opens, shows_open or (opens and node.shows_value)
         is_divided = shows_here or (is_open_here and node.limit is not None and node.limit.is_detailed)

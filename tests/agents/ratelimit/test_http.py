@@ -94,7 +94,7 @@ class Asked:
     def __init__(self) -> None:
         self.domains: list[bytes] = []
 
-    def decide(self, request: bytes) -> Verdict:
+    def decide(self, request: bytes, _secret_keys: object = ()) -> Verdict:
         self.domains.append(pb.RateLimitRequest.FromString(request).domain)
         return Verdict(True, [])
 
