@@ -25,7 +25,7 @@ from rocinante.services.log_watch import EarlyChanges
 from rocinante.services.request import entries_checked
 from rocinante.state.bodies import read_put
 from rocinante.state.events import AppliedEvents, FlowChange, FlowChanges
-from rocinante.state.flow_reads import packed_keys_array
+from rocinante.state.flow_lookup import packed_keys_array
 from rocinante.state.flow_rows import FlowEntry
 from rocinante.state.tally import Group, grouped
 

@@ -26,7 +26,7 @@ from rocinante.flows.key import twin
 from rocinante.flows.mapped import plain_batch, widened, with_mapped
 from rocinante.state.bodies import encode_delete, encode_put
 from rocinante.state.command import Kind
-from rocinante.state.flow_reads import IN_VARIABLE, PackedFlows
+from rocinante.state.flow_lookup import IN_VARIABLE, PackedFlows
 from tests.state.harness import Driver
 from tests.state.linked import delete_where, put
 
