@@ -39,6 +39,9 @@ SESSION_IDLE_MS_MAX: Final = 3_600_000
 # --- flows
 FLOW_BATCH_RECORDS_MAX: Final = 65_536
 FLOW_BATCH_BYTES_MAX: Final = 8 * MIB
+FLOW_UPDATE_RECORDS_MAX: Final = 4_096
+"""Records of one conditional or partial write. Its session keeps the response for a retry, so it must stay small."""
+FLOW_TTL_MS_MAX: Final = 100 * 366 * 86_400_000
 FLOW_APPLICATION_DATA_BYTES_MAX: Final = 1 * KIB
 FLOW_BACKEND_NAME_BYTES_MAX: Final = 255
 FLOW_ORIGIN_BYTES_MAX: Final = 63

@@ -107,23 +107,27 @@ class FlowsFound:
     def entries(self, numbers: Container[int] | None = None) -> tuple[FlowEntry | None, ...]:
         """All flows as objects, in the order of the request. With `numbers`, only those at these positions; the others
         are None."""
-        return self._read(lambda: self._entries(numbers))
+        decode = self.decoder()
+        return tuple(decode(number) if numbers is None or number in numbers else None for number in range(len(self)))
 
-    def _entries(self, numbers: Container[int] | None) -> tuple[FlowEntry | None, ...]:
+    def decoder(self) -> Callable[[int], FlowEntry | None]:
+        """Returns a function that decodes the flow at a position."""
+        marks, origins = self.packed.found, list(self.packed.origins)
+        pairs = self._read(self._pairs)
+
+        def entry(number: int) -> FlowEntry | None:
+            if (pair := pairs[number]) is None:
+                return None
+            return FlowEntry(unpack_record(*pair), origins[(marks[number] & ~_IN_VARIABLE) - 1], pair[0].hex())
+
+        return lambda number: self._read(lambda: entry(number))
+
+    def _pairs(self) -> list[tuple[bytes, bytes] | None]:
         fixed, variable = _pairs(self.packed.batch), _pairs(self.packed.variable)
-        made: list[FlowEntry | None] = []
-        for number, mark in enumerate(self.packed.found):
-            if not mark:
-                made.append(None)
-                continue
-            pair = next(variable if mark & _IN_VARIABLE else fixed, None)
-            if pair is None:
-                raise FlowError("found", "says more flows than there are")
-            if numbers is None or number in numbers:
-                made.append(FlowEntry(unpack_record(*pair), self.origin(number), pair[0].hex()))
-            else:
-                made.append(None)
-        return tuple(made)
+        try:
+            return [next(variable if mark & _IN_VARIABLE else fixed) if mark else None for mark in self.packed.found]
+        except StopIteration:
+            raise FlowError("found", "says more flows than there are") from None
 
     @property
     def _marks(self) -> NDArray[np.uint8]:

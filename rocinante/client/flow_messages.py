@@ -35,6 +35,7 @@ _NOW_IN_SECONDS: Final = range(1_000_000_000, 5_000_000_000)
 _CHOICES: Final = ("address", "port", "protocol", "tcp_state")
 Address = str | IPv4Address | IPv6Address | IPv4Network | IPv6Network
 FLOW_PUT: Final = Method("/rocinante.v1.Flow/Put", flow_pb2.PutFlowsRequest, flow_pb2.PutFlowsResponse)
+FLOW_UPDATE: Final = Method("/rocinante.v1.Flow/Update", flow_pb2.UpdateFlowsRequest, flow_pb2.UpdateFlowsResponse)
 FLOW_GET: Final = Method("/rocinante.v1.Flow/Get", flow_pb2.GetFlowsRequest, flow_pb2.GetFlowsResponse)
 FLOW_LIST: Final = Method("/rocinante.v1.Flow/List", flow_pb2.ListFlowsRequest, flow_pb2.ListFlowsResponse)
 FLOW_COUNT: Final = Method("/rocinante.v1.Flow/Count", flow_pb2.CountFlowsRequest, flow_pb2.CountFlowsResponse)

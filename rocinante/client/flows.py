@@ -13,8 +13,6 @@ from numpy.typing import NDArray
 
 from rocinante.client import bounds
 from rocinante.client.bounds import MIRROR_BYTES_MAX
-from rocinante.client.connection import Connection
-from rocinante.client.flow_barrier import check_place, wait_applied
 from rocinante.client.flow_cut import cut_flows
 from rocinante.client.flow_lookup import FlowsFound, pack_keys
 from rocinante.client.flow_messages import (
@@ -22,21 +20,19 @@ from rocinante.client.flow_messages import (
     FLOW_DELETE,
     FLOW_GET,
     FLOW_LIST,
-    FLOW_PUT,
     FLOW_RANK,
     AllConditions,
     Conditions,
-    Ended,
     Flow,
     FlowSelection,
     entry_from_pb,
-    invalid,
     is_one,
     keys_of,
-    records_of,
     selected,
     selection_to_pb,
 )
+from rocinante.client.flow_writes import FlowWrites
+from rocinante.client.flow_writes import encode_batches as encode_batches
 from rocinante.client.log_watch import FlowWatch
 from rocinante.client.retry import Timeout
 from rocinante.client.types import (
@@ -48,7 +44,6 @@ from rocinante.client.types import (
     FlowCounts,
     FlowEntry,
     FlowPage,
-    PutFlowsResult,
 )
 from rocinante.client.waiting import beside
 from rocinante.client.writer.pending import BatchReport
@@ -57,72 +52,20 @@ from rocinante.errors import InvalidArgument
 from rocinante.flows import (
     Backend,
     FlowColumns,
-    FlowError,
-    FlowRecord,
     TcpState,
-    encode_batch,
-    encode_columns,
-    unpacked,
-    validate_batch,
 )
-from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX, FLOW_LIST_RECORDS_MAX
+from rocinante.limits import FLOW_LIST_RECORDS_MAX
 from rocinante.pb.v1 import flow_pb2
 
 if TYPE_CHECKING:
     from rocinante.client.mirror.flow_mirror import FlowMirror
 
 
-def encode_batches(flows: FlowRecord | Iterable[FlowRecord] | FlowColumns | bytes) -> list[bytes]:
-    """Encodes one record, several, or columns into batches within the cluster's limits. An encoded batch is checked and
-    passed on. Raises InvalidArgument."""
-    try:
-        if isinstance(flows, FlowColumns):
-            return list(encode_columns(flows))
-        if isinstance(flows, bytes):
-            most = {"records_max": FLOW_BATCH_RECORDS_MAX, "bytes_max": FLOW_BATCH_BYTES_MAX}
-            validate_batch(unpacked(flows, **most), **most)
-            return [flows]
-        return encode_batch(records_of(flows), records_max=FLOW_BATCH_RECORDS_MAX, bytes_max=FLOW_BATCH_BYTES_MAX)
-    except FlowError as error:
-        raise invalid(error) from None
-
-
-class CommonFlows:
+class CommonFlows(FlowWrites):
     """The methods that the REST client has, too."""
 
     _DELETED_KEYS_MAX = bounds.FLOW_DELETE_KEYS_MAX
     """Flows that one request deletes."""
-
-    def __init__(self, connection: Connection) -> None:
-        self._connection = connection
-
-    def put(
-        self,
-        flows: FlowRecord | Iterable[FlowRecord] | FlowColumns | bytes,
-        *,
-        origin: str = "",
-        until: str = "committed",
-        timeout_s: float | None = None,
-    ) -> PutFlowsResult:
-        """Writes a record, several, columns, or one encoded batch (docs/internals/flow-format.md). `origin`: "" is the
-        cluster's own datacenter. `until`: where the records must have arrived before this returns: "committed",
-        "applied:<member or datacenter>" or "all" (client/flow_barrier.py).
-
-        Records of different kinds (IPv4, IPv6, with names or data) become several batches. Each is applied as a whole
-        and once; when one fails, the earlier ones are written. Without records nothing happens. Raises InvalidArgument
-        naming the record, OutcomeUnknown, Unavailable, ResourceExhausted; NotApplied: written, but not known to have
-        arrived where `until` says.
-        """
-        deadline = self._connection.caller.deadline(timeout_s)
-        check_place(self._connection, until, deadline)
-        records = index = 0
-        ended = Ended()
-        for batch in encode_batches(ended.among(flows)):
-            request = flow_pb2.PutFlowsRequest(batch=batch, origin=origin)
-            answer = self._connection.write(FLOW_PUT, request, deadline)
-            records, index = records + answer.records, answer.index
-        wait_applied(self._connection, index, until, deadline)
-        return PutFlowsResult(records, index, ended.count)
 
     @overload
     def get(  # type: ignore[overload-overlap]  # text is one id, though it could be iterated over

@@ -46,12 +46,17 @@ Ttl = float | timedelta | str
 
 def seconds_of(ttl: Ttl) -> int:
     """The life of a key in whole seconds, as leases have it. Raises InvalidArgument."""
+    return math.ceil(exact_seconds_of(ttl))
+
+
+def exact_seconds_of(ttl: Ttl) -> float:
+    """Converts a time to live to seconds. Raises InvalidArgument."""
     seconds = parse_duration(ttl) if isinstance(ttl, str) else ttl
     if isinstance(seconds, timedelta):
         seconds = seconds.total_seconds()
     try:
-        if seconds is not None and seconds > 0:
-            return math.ceil(seconds)
+        if seconds is not None and 0 < seconds < math.inf:
+            return seconds
     except (TypeError, ValueError, OverflowError):
         pass
     raise InvalidArgument("ttl", f"is {ttl!r}, must be above 0: a number of seconds, or text like {EXAMPLES}")

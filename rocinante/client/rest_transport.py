@@ -138,6 +138,8 @@ def carried(request: Any) -> tuple[Ask, Callable[[Any], Any]]:
         case flow_pb2.PutFlowsRequest():
             ask = Ask("POST", "/v1/flows", query_of(origin=request.origin), request.batch, BYTES)
             return ask, lambda answer: flow_pb2.PutFlowsResponse(records=answer["records"], index=answer["index"])
+        case flow_pb2.UpdateFlowsRequest():
+            return _update_request(request), _update_response
         case flow_pb2.DeleteFlowsRequest(keys=[key]):
             ask = Ask("DELETE", f"/v1/flows/{key.hex()}", query_of(origin=request.origin))
             return ask, lambda answer: flow_pb2.DeleteFlowsResponse(deleted=answer["deleted"], index=answer["index"])
@@ -202,6 +204,23 @@ def _flow(item: Any) -> flow_pb2.FlowRecord:
     message = record_to_message(entry.record, entry.origin)
     message.id = entry.id
     return message
+
+
+def _update_request(request: flow_pb2.UpdateFlowsRequest) -> Ask:
+    ttl = f"{request.ttl_ms}ms" if request.ttl_ms else ""
+    query = query_of(origin=request.origin, if_backend=request.if_backend, ttl=ttl)
+    if request.fields:
+        query |= query_of(fields=list(request.fields), create=request.if_absent)
+        return Ask("PATCH", "/v1/flows", query, request.batch, BYTES)
+    return Ask("POST", "/v1/flows", query | query_of(if_absent=request.if_absent), request.batch, BYTES)
+
+
+def _update_response(body: Any) -> flow_pb2.UpdateFlowsResponse:
+    response = flow_pb2.UpdateFlowsResponse(index=body["index"], records=body["records"])
+    response.applied = bytes(bool(result["applied"]) for result in body["results"])
+    for result in body["results"]:
+        response.results.add(applied=result["applied"], flow=_flow(result["flow"]) if "flow" in result else None)
+    return response
 
 
 def _flows(answer: Any) -> flow_pb2.ListFlowsResponse:

@@ -22,6 +22,7 @@ from rocinante.state.accounts import read_change
 from rocinante.state.bodies import Rows, read_delete, read_delete_where, read_expire, read_last_rows, read_put
 from rocinante.state.command import Command, Kind
 from rocinante.state.flow_recovery import RecoveryStep
+from rocinante.state.flow_update import read_update
 from rocinante.state.leases import read_grant, read_leases, read_uptime
 from rocinante.state.links import read_import, read_link_keys, read_link_set, read_take
 from rocinante.state.sticks.bodies import read_clear, table_of
@@ -207,6 +208,7 @@ _DESCRIBE: Final[dict[Kind, Callable[[bytes], str]]] = {
     Kind.KV_TXN: _txn,
     Kind.KV_COMPACT: lambda body: f"compact to revision {rpc_pb2.CompactionRequest.FromString(body).revision}",
     Kind.FLOW_PUT: _flow_put,
+    Kind.FLOW_UPDATE: lambda body: _flow_put(bytes(read_update(body)[1])).replace("put", "update", 1),
     Kind.FLOW_DELETE: _flow_delete,
     Kind.FLOW_END: lambda body: _flow_delete(body[8:]),
     Kind.LINK_EPOCH: lambda body: f"link epoch: {body.hex()}",

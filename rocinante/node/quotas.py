@@ -23,6 +23,7 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import command
 from rocinante.state.bodies import read_put
 from rocinante.state.command import Kind
+from rocinante.state.flow_update import Existence, read_update
 from rocinante.state.machine import StateMachine
 from rocinante.state.rows import OUTSIDE_BYTES_BESIDE, ROW_BYTES_BESIDE
 from rocinante.state.sticks.bounds import ENTRIES_MAX as STICK_ENTRIES_MAX
@@ -33,7 +34,9 @@ logger = logging.getLogger(__name__)
 _KEYS: Final = frozenset({Kind.KV_PUT, Kind.KV_TXN})
 _FULL_KEYS: Final = "etcdserver: mvcc: database space exceeded"
 """etcd's text without any addition, because its clients recognise the error by it. The alarm has the figures."""
-_NEEDS_ROOM: Final = frozenset({*_KEYS, Kind.FLOW_PUT, Kind.LINK_IMPORT, Kind.STICK_PUT, Kind.LEASE_GRANT})
+_NEEDS_ROOM: Final = frozenset(
+    {*_KEYS, Kind.FLOW_PUT, Kind.FLOW_UPDATE, Kind.LINK_IMPORT, Kind.STICK_PUT, Kind.LEASE_GRANT}
+)
 """All other commands free space, or are needed for that (a session). `frees` decides about transactions."""
 _LAST_RESERVE_BYTES: Final = 4 * limits.LOG_SEGMENT_BYTES
 """With less free space than this (or half of `diskReserveBytes`, if that is less) deletes are refused, too: they go to
@@ -81,6 +84,9 @@ class Quotas:
             return
         if not refusal and kind is Kind.FLOW_PUT:
             refusal = self._check_flows(body)
+        elif not refusal and kind is Kind.FLOW_UPDATE:
+            update, put_body = read_update(body)
+            refusal = self._check_flows(put_body, may_create=Existence.ABSENT in update.existence)
         if refusal:
             self.refused += 1
             raise ResourceExhausted(refusal)
@@ -114,7 +120,7 @@ class Quotas:
             for operation in (txn.success if chosen.succeeded else txn.failure)
         )
 
-    def _check_flows(self, body: bytes) -> str:
+    def _check_flows(self, body: bytes | memoryview, *, may_create: bool = True) -> str:
         """Why a batch does not fit, or "". Near the limits it counts how many of its flows are new, because updates go
         on in a full table. Batches in flight are not counted, so a limit may be exceeded by that much."""
         self._certain_bytes -= len(body)
@@ -133,7 +139,7 @@ class Quotas:
         if records + count <= options.max_records and size + more_bytes <= options.max_bytes:
             return ""
         try:
-            fresh = state.flows_new(bytes(batch))
+            fresh = state.flows_new(bytes(batch)) if may_create else 0
         except FlowError:
             return ""
         if fresh and records + fresh > options.max_records:

@@ -42,7 +42,7 @@ INLINE_RECORDS_MAX: Final = 2_048
 is packed and gets its deadlines here), and two hand-overs between threads cost more. …"""
 _INLINE_PACKED_RECORDS_MAX: Final = 32_768
 """… The limit is this if the batch is packed and states its deadlines: its columns are checked as they are (0.7 ms)."""
-_INLINE_FLOWS_MAX: Final = 64
+INLINE_FLOWS_MAX: Final = 64
 """Up to this many flows are looked up and returned at once. More go through `Asking.offload`."""
 _PAGES_MAX: Final = 256
 """Short pages of the state machine that one answer joins. If a filter matches few flows, the answer then ends with a
@@ -81,8 +81,8 @@ async def put(
     entered then, and left when the flows are written.
     """
     prepare = partial(prepared, ask, given, origin or ask.datacenter, where)
-    is_quick = size_bytes <= INLINE_BYTES_MAX or (not callable(given) and _is_quick(given))
-    body, ended = prepare() if is_quick else await ask.prepare(prepare)
+    is_inline = size_bytes <= INLINE_BYTES_MAX or (not callable(given) and is_quick(given))
+    body, ended = prepare() if is_inline else await ask.prepare(prepare)
     with nullcontext() if during is None else during(body):
         outcome = await ask.propose(Kind.FLOW_PUT, body)
     return FlowsWritten(count_of(outcome), outcome.index, ended)
@@ -110,7 +110,7 @@ def prepared(
     return encode_put(origin, ask.node.prepare_flows(batch)), ended
 
 
-def _is_quick(batch: Buffer) -> bool:
+def is_quick(batch: Buffer) -> bool:
     """Whether the check of this batch takes little time, judging by its header. A batch that has more records than its
     header says is refused."""
     try:
@@ -160,7 +160,7 @@ async def get(
     def found() -> T:
         return form(ask.node.state.flows_get(keys, ask.node.now_ms(), origin), point)
 
-    return found() if len(keys) <= _INLINE_FLOWS_MAX else await ask.offload(found)
+    return found() if len(keys) <= INLINE_FLOWS_MAX else await ask.offload(found)
 
 
 async def page(

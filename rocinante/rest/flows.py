@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections import Counter
 from collections.abc import Sequence
+from functools import partial
 from time import monotonic
 from typing import Any, Final
 
@@ -12,8 +14,10 @@ from rocinante import limits
 from rocinante.access.need import READ_FLOWS, WRITE_FLOWS
 from rocinante.errors import InvalidArgument, NotApplied, NotFound, OutcomeUnknown, RocinanteError
 from rocinante.flows import FlowError, FlowFilter, FlowRecord, TcpState, check_key, unpack_record
+from rocinante.flows.field_mask import FIELD_NAMES
+from rocinante.formats.duration import EXAMPLES, parse_duration
 from rocinante.formats.flow_json import count_to_json, record_from_json, record_to_json
-from rocinante.operations import cluster, flows
+from rocinante.operations import cluster, flow_updates, flows
 from rocinante.ports import ReadPoint
 from rocinante.rest import bounds
 from rocinante.rest.context import Ask
@@ -138,6 +142,14 @@ UNTIL: Final = text(
     COMMITTED,
 )
 _APPLIED: Final = "applied:"
+IF_ABSENT: Final = flag("if_absent", "Claim: write a record only if its flow has no live record")
+IF_BACKEND: Final = text("if_backend", "Write a record only if its flow has this backend: address:port, or a name")
+TTL: Final = text("ttl", "Set the deadlines to this time from now: seconds, or a duration such as `10m`")
+FIELDS: Final = several(
+    "fields", STRING | {"enum": list(FIELD_NAMES)}, "The fields to change; default: the members of the JSON objects"
+)
+CREATE: Final = flag("create", "Write the whole record if its flow is missing")
+UPDATED: Final = answer("The live record of each flow, and whether it was written", "FlowsWritten")
 WRITTEN: Final = answer("How many, and where in the log", "FlowsWritten")
 DELETED: Final = answer("How many were deleted, and how far it is", "FlowsDeleted")
 CUT_OFF: Final = answer("How many were cut off", "FlowsCut")
@@ -197,9 +209,14 @@ def get_flow(ask: Ask) -> Reply:
     return ask.run(flows.get(ask, [key], told, linearizable=ask[LINEARIZABLE], origin=origin))
 
 
-@routes("POST /v1/flows", WRITE_FLOWS, OWNER, UNTIL, SESSION, body=FLOWS, gives=WRITTEN)
+@routes("POST /v1/flows", WRITE_FLOWS, OWNER, IF_ABSENT, IF_BACKEND, TTL, UNTIL, SESSION, body=FLOWS, gives=WRITTEN)
 def put_flows(ask: Ask) -> Reply:
-    """Write flows: all or none."""
+    """Write whole records: all or none, or with a condition those for which it holds.
+
+    If both conditions are given, either suffices."""
+    options = _update_options(ask)._replace(if_absent=ask[IF_ABSENT])
+    if any(options):
+        return _update(ask, _body(ask), options)
     origin, elsewhere, until_s = ask[OWNER], _elsewhere(ask), monotonic() + ask.timeout_s()
     if ask.content_type() == BYTES_TYPE:
         body = ask.body()
@@ -213,6 +230,59 @@ def put_flows(ask: Ask) -> Reply:
         _wait_applied(ask, done.index, elsewhere, until_s)
     answered = {"records": done.records, "index": done.index}
     return json_reply(answered | ({"ended": done.ended} if done.ended else {}), index=done.index)
+
+
+@routes(
+    "PATCH /v1/flows", WRITE_FLOWS, OWNER, FIELDS, IF_BACKEND, CREATE, TTL, UNTIL, SESSION, body=FLOWS, gives=UPDATED
+)
+def update_flows(ask: Ask) -> Reply:
+    """Change some fields of live flows, or renew them with `ttl`."""
+    ask.query.refuse_blank(("fields",))
+    options, body = _update_options(ask), _body(ask)
+    fields = ask[FIELDS] or _members_given(ask, body) or ["deadline_ms"] * bool(options.ttl_ms)
+    if not fields:
+        raise InvalidArgument("fields", "nothing would change: give `fields`, `ttl`, or JSON objects with new values")
+    options = options._replace(fields=fields, if_absent=ask[CREATE], if_present=not options.if_backend)
+    return _update(ask, body, options)
+
+
+def _update_options(ask: Ask) -> flow_updates.UpdateOptions:
+    ask.query.refuse_blank(("if_backend", "ttl"))
+    ttl_s = parse_duration(ask[TTL]) if ask[TTL] else 0
+    if ttl_s is None or (ask[TTL] and not 0 < ttl_s * 1000 <= limits.FLOW_TTL_MS_MAX):
+        raise InvalidArgument("ttl", f"{ask[TTL]!r:.40} must be above 0 and at most 100 years, like {EXAMPLES}")
+    return flow_updates.UpdateOptions(if_backend=ask[IF_BACKEND], ttl_ms=math.ceil(round(ttl_s * 1000, 3)))
+
+
+def _body(ask: Ask) -> bytes:
+    return ask.body() if ask.content_type() == BYTES_TYPE else ask.json_body()
+
+
+def _members_given(ask: Ask, body: bytes) -> list[str]:
+    """Returns the fields that the JSON objects of the request have. Raises InvalidArgument if they differ."""
+    if ask.content_type() == BYTES_TYPE:
+        return []
+    items = read_list(_list_in(body), limits.FLOW_UPDATE_RECORDS_MAX, "flows")
+    members = [[name for name in FIELD_NAMES if item.get(name) is not None] for item in items if isinstance(item, dict)]
+    for number, names in enumerate(members):
+        if names != members[0]:
+            raise InvalidArgument(f"flows[{number}]", "changes other fields than flows[0]: send it separately")
+    return members[0] if members else []
+
+
+def _update(ask: Ask, body: bytes, options: flow_updates.UpdateOptions) -> Reply:
+    origin, elsewhere, until_s = ask[OWNER], _elsewhere(ask), monotonic() + ask.timeout_s()
+    is_batch = ask.content_type() == BYTES_TYPE
+    given, where = (body, "records") if is_batch else (partial(_records, body), "body")
+    done = ask.run(flow_updates.update(ask, given, options, size_bytes=len(body), origin=origin, where=where))
+    ask.number = done.records
+    if elsewhere:
+        _wait_applied(ask, done.index, elsewhere, until_s)
+    results = [
+        {"applied": bool(applied)} | ({"flow": _entry_to_json(entry)} if entry else {})
+        for applied, entry in zip(done.applied, flow_updates.live_entries(done), strict=True)
+    ]
+    return json_reply({"records": done.records, "index": done.index, "results": results}, index=done.index)
 
 
 def _elsewhere(ask: Ask) -> str:

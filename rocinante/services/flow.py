@@ -15,7 +15,7 @@ from rocinante.flows import FlowError, check_key, unpack_record
 from rocinante.flows.key import KEY_V4_BYTES
 from rocinante.flows.selecting import zones_of_array
 from rocinante.formats import flow_messages
-from rocinante.operations import cluster, flows
+from rocinante.operations import cluster, flow_updates, flows
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.ports import ReadPoint
 from rocinante.services import bounds
@@ -44,9 +44,11 @@ class FlowService(Service):
     def methods(self) -> dict[str, Method]:
         keys_checked = entries_checked(limits.FLOW_GET_KEYS_MAX, "tuples")
         flows_checked = entries_checked(limits.FLOW_BATCH_RECORDS_MAX, "flows")
+        updates_checked = entries_checked(limits.FLOW_UPDATE_RECORDS_MAX, "flows")
         return {
             "Watch": Method(READ_FLOWS, self.watch),
             "Put": Method(WRITE_FLOWS, self.put_flows, has_lead=True, check=flows_checked, is_quick=True),
+            "Update": Method(WRITE_FLOWS, self.update_flows, has_lead=True, check=updates_checked),
             "Get": Method(READ_FLOWS, self.get_flows, check=keys_checked),
             "List": Method(READ_FLOWS, self.list_flows),
             "Delete": Method(WRITE_FLOWS, self.delete_flows, check=keys_checked),
@@ -74,6 +76,22 @@ class FlowService(Service):
         return pb.PutFlowsResponse(
             records=done.records, index=done.index, ended=done.ended, leader=self._status().leader
         )
+
+    async def update_flows(self, call: Call, request: pb.UpdateFlowsRequest) -> pb.UpdateFlowsResponse:
+        batch = request.batch or call.lead
+        if batch and request.flows:
+            raise InvalidArgument("flows", "give either a batch or flows, not both")
+        options = flow_updates.UpdateOptions(*(getattr(request, name) for name in flow_updates.UpdateOptions._fields))
+        given = batch or partial(flow_messages.records_from_messages, request.flows)
+        where = "batch" if batch else "flows"
+        response = await flow_updates.update(
+            call, given, options, size_bytes=len(call.raw), origin=request.origin, where=where
+        )
+        response.leader = self._status().leader
+        if batch:
+            return response
+        is_small = len(request.flows) <= flows.INLINE_FLOWS_MAX
+        return _with_results(response) if is_small else await call.offload(partial(_with_results, response))
 
     def _passed_on(self, reader: str, body: bytes) -> AbstractContextManager[None]:
         """Passes the flows of a write on while it is under way. `body`: of its command."""
@@ -196,6 +214,15 @@ def _listed(leader: int, page: flows.Page) -> bytes:
 
 def flow_message(entry: FlowEntry) -> pb.FlowRecord:
     return flow_messages.record_to_message(unpack_record(entry.key, entry.value), entry.origin)
+
+
+def _with_results(packed: pb.UpdateFlowsResponse) -> pb.UpdateFlowsResponse:
+    """Converts a packed response to one with objects."""
+    results = [
+        pb.UpdateFlowsResponse.Result(applied=bool(applied), flow=flow_message(entry) if entry else None)
+        for applied, entry in zip(packed.applied, flow_updates.live_entries(packed), strict=True)
+    ]
+    return pb.UpdateFlowsResponse(index=packed.index, records=packed.records, leader=packed.leader, results=results)
 
 
 def _count_message(group: Group, count: int) -> pb.FlowCount:

@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError, Message
 from rocinante import native
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.state import bounds, flow_order, flow_recovery, importing
+from rocinante.state import bounds, flow_order, flow_recovery, flow_update, importing
 from rocinante.state.accounts import OLD_REVISION, Accounts, changed, read_change
 from rocinante.state.command import (
     Applied,
@@ -143,6 +143,7 @@ class Applier:
             Kind.UPTIME: (3, self._uptime),
             Kind.KV_REFUSED: (3, refuse_values),
             Kind.FLOW_END: (5, self._by(flow_order.end)),
+            Kind.FLOW_UPDATE: (5, self._flow_update),
             Kind.LINK_EPOCH: (5, partial(flow_recovery.start_epoch, state)),
             Kind.LINK_REWIND: (5, partial(flow_recovery.rewind, state)),
             Kind.LINK_RECOVER: (5, self._by(flow_recovery.recover)),
@@ -407,6 +408,12 @@ class Applier:
         self.flow_records += count
         self._flows_changed([change])
         return count
+
+    def _flow_update(self, body: memoryview) -> Result:
+        response, changes = flow_update.apply(self._state.tables, body, self._state.now_ms)
+        self.flow_records += response.records
+        self._flows_changed(changes)
+        return response
 
     def _link_incarnation(self, body: memoryview) -> Result:
         number, links = read_incarnation(body), self._state.tables.links

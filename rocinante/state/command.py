@@ -14,10 +14,9 @@ propose them again after a change of leader.
 
 The result or the error of a command has an encoding, too. Sessions keep it for a retry, and snapshots contain it.
 
-    u8 tag | content     tags 0 None, 1 int (u64), 2.. an etcd response (protobuf), 64.. an error (u16 length | field |
-    text)
+    u8 tag | content     tags 0 None, 1 int (u64), 2.. a response (protobuf), 64.. an error (u16 length | field | text)
 
-The etcd messages have no maps, so their bytes are the same on all nodes. A result is kept as bytes, so that a caller
+These messages have no maps, so their bytes are the same on all nodes. A result is kept as bytes, so that a caller
 who changes the object that it got does not change the kept result.
 """
 
@@ -33,6 +32,7 @@ from google.protobuf.message import Message
 from rocinante import errors
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.pb.etcd import rpc_pb2
+from rocinante.pb.v1 import flow_pb2
 from rocinante.state.events import AppliedEvents
 
 _HEADER: Final = struct.Struct(">BQQQ")
@@ -69,6 +69,8 @@ class Kind(IntEnum):
     deletes the flows in these rows that match the filter"""
     FLOW_END = 20
     """u64 now (unix ms) | body of a FLOW_DELETE : from rules 5 on, ends flows in all linked datacenters"""
+    FLOW_UPDATE = 21
+    """options (flow_update.py) | body of a FLOW_PUT : from rules 5 on, a conditional or partial write"""
     SESSION_OPEN = 32
     """empty; opens `session`. Opening it again has no effect."""
     SESSION_CLOSE = 33
@@ -211,11 +213,17 @@ def unpack(data: bytes, at: int = 0) -> Iterator[Command]:
 
 
 Result = (
-    rpc_pb2.PutResponse | rpc_pb2.DeleteRangeResponse | rpc_pb2.TxnResponse | rpc_pb2.CompactionResponse | int | None
+    rpc_pb2.PutResponse
+    | rpc_pb2.DeleteRangeResponse
+    | rpc_pb2.TxnResponse
+    | rpc_pb2.CompactionResponse
+    | flow_pb2.UpdateFlowsResponse
+    | int
+    | None
 )
-"""The result of a command. KV_*: etcd's response, whose header has only `revision`. Commands that change flows, stick
-entries or several leases: how many of them. LINK_INCARNATION, LINK_IMPORT, LINK_SET and LINK_KEYS: 1 if the command had
-an effect, otherwise 0. All others: None."""
+"""The result of a command. KV_*: etcd's response, whose header has only `revision`. FLOW_UPDATE: its response. Other
+commands that change flows, stick entries or several leases: how many of them. LINK_INCARNATION, LINK_IMPORT, LINK_SET
+and LINK_KEYS: 1 if the command had an effect, otherwise 0. All others: None."""
 
 Made = Result | RocinanteError | bytes
 """An outcome, or its bytes."""
@@ -228,6 +236,7 @@ _MESSAGE_TAGS: Final[dict[type[Message], bytes]] = {
     rpc_pb2.DeleteRangeResponse: b"\x03",
     rpc_pb2.TxnResponse: b"\x04",
     rpc_pb2.CompactionResponse: b"\x05",
+    flow_pb2.UpdateFlowsResponse: b"\x06",
 }
 _MESSAGES: Final = {tag[0]: message for message, tag in _MESSAGE_TAGS.items()}
 _ERROR_TAGS: Final[dict[type[RocinanteError], int]] = {

@@ -189,6 +189,10 @@ class LookUp:
                 f"packed_keys: their records with names or data are more than {most} bytes: page through fewer keys"
             )
 
+    def slots(self) -> tuple[NDArray[np.uint8], Raw]:
+        """Returns the bytes of `PackedFlows.found`, and a slot for each key. Only those of found flows are valid."""
+        return self._found, self._slots
+
     def entries(self) -> Iterator[tuple[bytes, FlowEntry]]:
         """The found flows by their keys."""
         origins = list(self._origins)

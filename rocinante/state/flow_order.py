@@ -27,11 +27,16 @@ _NOW_BYTES: Final = 8
 
 
 def put(tables: FlowTables, body: bytes | memoryview) -> tuple[int, FlowChanges]:
-    """Writes a local batch. Records that would lose against what this datacenter already has get a later timestamp."""
+    """Applies a FLOW_PUT."""
     origin, batch = tables.checked(body)
+    return batch.info.count, write(tables, origin, batch)
+
+
+def write(tables: FlowTables, origin: str, batch: ReadBatch) -> FlowChanges:
+    """Writes a local batch. Records that would lose against what this datacenter already has get a later timestamp."""
     if tables.rules.causal_links and tables.links.imports:
         batch = _with_later_timestamps(tables, batch)
-    return batch.info.count, tables.write(origin, batch)
+    return tables.write(origin, batch)
 
 
 def end(tables: FlowTables, body: bytes) -> tuple[int, list[FlowChanges]]:

@@ -331,9 +331,9 @@ class FlowTables:
 
     # --- reads
 
-    def get(self, key: bytes, now_ms: int, origin: str) -> FlowEntry | None:
+    def get(self, key: bytes, now_ms: int, origin: str, links: Links | None = None) -> FlowEntry | None:
         """The newest record of a flow among all origins, or that of one origin. Of equally new records, it takes that
-        of the origin whose name sorts first.
+        of the origin whose name sorts first. `links` replaces this node's clocks of linked origins.
 
         If datacenters are linked, an expired newest record ends the flow. Otherwise an older one may count."""
         found: FlowEntry | None = None
@@ -343,7 +343,7 @@ class FlowTables:
             if entry is None:
                 continue
             deadline_ms, updated_ms = times_ms(entry.value)
-            is_past = 0 < deadline_ms <= self.links.now_ms(table.origin, now_ms)
+            is_past = 0 < deadline_ms <= (links or self.links).now_ms(table.origin, now_ms)
             if updated_ms <= newest_ms or (is_past and not self.links.imports):
                 continue
             newest_ms, found = updated_ms, None if is_past else entry

@@ -26,6 +26,7 @@ from rocinante.client.aio.bridge import (
     run,
     same,
 )
+from rocinante.client.aio.flow_writes import FlowWrites
 from rocinante.client.connection import Options
 from rocinante.client.flow_lookup import FlowsFound
 from rocinante.client.flow_messages import Flow
@@ -206,10 +207,9 @@ class _Flows(flows.Flows):
         return SharedFlowMirror if shared else FlowCopy
 
 
-class Flows(Part):
+class Flows(FlowWrites):
     """`client.flows`."""
 
-    put = awaited(flows.Flows.put)
     get = awaited(flows.Flows.get)
     get_many = awaited(flows.Flows.get_many)
     get_columns = awaited(flows.Flows.get_columns)

@@ -96,6 +96,49 @@ class PutFlowsResponse(_message.Message):
     ended: int
     def __init__(self, index: _Optional[int] = ..., records: _Optional[int] = ..., leader: _Optional[int] = ..., ended: _Optional[int] = ...) -> None: ...
 
+class UpdateFlowsRequest(_message.Message):
+    __slots__ = ("batch", "flows", "origin", "if_absent", "if_present", "if_backend", "fields", "ttl_ms")
+    BATCH_FIELD_NUMBER: _ClassVar[int]
+    FLOWS_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    IF_ABSENT_FIELD_NUMBER: _ClassVar[int]
+    IF_PRESENT_FIELD_NUMBER: _ClassVar[int]
+    IF_BACKEND_FIELD_NUMBER: _ClassVar[int]
+    FIELDS_FIELD_NUMBER: _ClassVar[int]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    batch: bytes
+    flows: _containers.RepeatedCompositeFieldContainer[FlowRecord]
+    origin: str
+    if_absent: bool
+    if_present: bool
+    if_backend: str
+    fields: _containers.RepeatedScalarFieldContainer[str]
+    ttl_ms: int
+    def __init__(self, batch: _Optional[bytes] = ..., flows: _Optional[_Iterable[_Union[FlowRecord, _Mapping]]] = ..., origin: _Optional[str] = ..., if_absent: _Optional[bool] = ..., if_present: _Optional[bool] = ..., if_backend: _Optional[str] = ..., fields: _Optional[_Iterable[str]] = ..., ttl_ms: _Optional[int] = ...) -> None: ...
+
+class UpdateFlowsResponse(_message.Message):
+    __slots__ = ("index", "records", "leader", "results", "applied", "packed")
+    class Result(_message.Message):
+        __slots__ = ("applied", "flow")
+        APPLIED_FIELD_NUMBER: _ClassVar[int]
+        FLOW_FIELD_NUMBER: _ClassVar[int]
+        applied: bool
+        flow: FlowRecord
+        def __init__(self, applied: _Optional[bool] = ..., flow: _Optional[_Union[FlowRecord, _Mapping]] = ...) -> None: ...
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    RECORDS_FIELD_NUMBER: _ClassVar[int]
+    LEADER_FIELD_NUMBER: _ClassVar[int]
+    RESULTS_FIELD_NUMBER: _ClassVar[int]
+    APPLIED_FIELD_NUMBER: _ClassVar[int]
+    PACKED_FIELD_NUMBER: _ClassVar[int]
+    index: int
+    records: int
+    leader: int
+    results: _containers.RepeatedCompositeFieldContainer[UpdateFlowsResponse.Result]
+    applied: bytes
+    packed: PackedFlows
+    def __init__(self, index: _Optional[int] = ..., records: _Optional[int] = ..., leader: _Optional[int] = ..., results: _Optional[_Iterable[_Union[UpdateFlowsResponse.Result, _Mapping]]] = ..., applied: _Optional[bytes] = ..., packed: _Optional[_Union[PackedFlows, _Mapping]] = ...) -> None: ...
+
 class GetFlowsRequest(_message.Message):
     __slots__ = ("tuples", "keys", "consistency", "packed_keys")
     TUPLES_FIELD_NUMBER: _ClassVar[int]

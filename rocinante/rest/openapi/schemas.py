@@ -304,8 +304,12 @@ SCHEMAS: Final[dict[str, Schema]] = {
         ),
     ),
     "FlowsWritten": record(
-        records=NUMBER, index=NUMBER, ended=maybe(described(NUMBER, "Those whose deadline_ms was past already"))
+        records=NUMBER,
+        index=NUMBER,
+        ended=maybe(described(NUMBER, "Those whose deadline_ms was past already")),
+        results=maybe(described(list_of(ref("FlowOutcome")), "In the request's order; not for a plain put")),
     ),
+    "FlowOutcome": record(applied=described(FLAG, "The record was written"), flow=maybe(ref("Flow"))),
     "FlowsDeleted": record(
         deleted=described(NUMBER, "By this request"),
         index=described(NUMBER, "0 where nothing was deleted"),

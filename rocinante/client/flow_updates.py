@@ -1,0 +1,214 @@
+"""Conditional and partial writes of flows: their requests and their results."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Final, overload
+
+import numpy as np
+from numpy.typing import NDArray
+
+from rocinante.client.connection import Connection
+from rocinante.client.flow_lookup import FlowsFound
+from rocinante.client.flow_messages import FLOW_UPDATE, Flow, entry_from_pb, invalid, is_one, keys_of, records_of
+from rocinante.client.key_types import Ttl, exact_seconds_of
+from rocinante.client.retry import Deadline
+from rocinante.client.types import FlowEntry
+from rocinante.errors import InvalidArgument
+from rocinante.flows import (
+    Backend,
+    BatchKind,
+    FlowColumns,
+    FlowError,
+    FlowRecord,
+    encode_columns,
+    iter_pairs,
+    unpack_key,
+    unpacked,
+    validate_batch,
+)
+from rocinante.flows.batch import PAIRS, claim_of, encode_record, joined, payload, variable_batch
+from rocinante.flows.field_mask import parse_fields
+from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX, FLOW_TTL_MS_MAX, FLOW_UPDATE_RECORDS_MAX
+from rocinante.pb.v1 import flow_pb2
+
+Records = Iterable[FlowRecord] | FlowColumns | bytes
+_BATCH_RECORDS: Final = FLOW_UPDATE_RECORDS_MAX
+
+
+@dataclass(frozen=True, slots=True)
+class FlowOutcome:
+    """The result of a conditional or partial write of one flow."""
+
+    applied: bool
+    """Whether the condition held, and the record was written."""
+    entry: FlowEntry | None
+    """The flow's live record after the write, whoever wrote it. None: there is none."""
+    index: int
+    """The log index of the write."""
+
+    @property
+    def record(self) -> FlowRecord | None:
+        """The live record."""
+        return None if self.entry is None else self.entry.record
+
+    @property
+    def backend(self) -> Backend | None:
+        """The backend of the live record."""
+        return None if self.entry is None else self.entry.backend
+
+
+class FlowOutcomes(Sequence[FlowOutcome]):
+    """The result of a write of several flows, in the order of the request. An outcome is decoded when it is read."""
+
+    def __init__(self, responses: Sequence[flow_pb2.UpdateFlowsResponse], order: Sequence[int] | None = None) -> None:
+        """`order` has the position in the request of each record that was sent; None: they were sent in order."""
+        self._responses, self._order = responses, order
+        self.records = sum(response.records for response in responses)
+        """The number of records that were written."""
+        self.index = max((response.index for response in responses), default=0)  # type: ignore[assignment]
+        """The log index of the last batch."""
+
+    @cached_property
+    def applied(self) -> NDArray[np.bool_]:
+        """Whether each record was written."""
+        sent = np.frombuffer(b"".join(response.applied for response in self._responses), np.bool_)
+        return sent if self._order is None else sent[self._sent_at]
+
+    @cached_property
+    def _sent_at(self) -> NDArray[np.intp]:
+        return np.arange(len(self)) if self._order is None else np.argsort(self._order)
+
+    @cached_property
+    def _starts(self) -> list[int]:
+        return np.cumsum([0, *(len(response.applied) for response in self._responses)]).tolist()  # type: ignore[no-any-return]
+
+    @cached_property
+    def _decoders(self) -> list[Callable[[int], FlowEntry | None]]:
+        return [_decoder(response) for response in self._responses]
+
+    def __len__(self) -> int:
+        return self._starts[-1]
+
+    @overload
+    def __getitem__(self, position: int) -> FlowOutcome: ...
+
+    @overload
+    def __getitem__(self, position: slice) -> list[FlowOutcome]: ...
+
+    def __getitem__(self, position: int | slice) -> FlowOutcome | list[FlowOutcome]:
+        if isinstance(position, slice):
+            return [self[number] for number in range(len(self))[position]]
+        sent_at = int(self._sent_at[position])
+        part = bisect_right(self._starts, sent_at) - 1
+        response, number = self._responses[part], sent_at - self._starts[part]
+        return FlowOutcome(bool(self.applied[position]), self._decoders[part](number), response.index)
+
+    def __repr__(self) -> str:
+        return f"FlowOutcomes({self.records} of {len(self)} applied, index={self.index})"
+
+
+def update_request(
+    *,
+    origin: str,
+    if_absent: bool = False,
+    if_present: bool = False,
+    if_backend: Backend | str | None = None,
+    fields: Iterable[str] | str | None = None,
+    ttl: Ttl | None = None,
+) -> flow_pb2.UpdateFlowsRequest:
+    """Returns a request without records. `fields` None: the whole record. Raises InvalidArgument."""
+    names = [] if fields is None else [fields] if isinstance(fields, str) else list(fields)
+    if fields is not None and not names:
+        raise InvalidArgument("fields", "is empty: name the fields to change")
+    try:
+        parse_fields(names)
+    except FlowError as error:
+        raise invalid(error) from None
+    if if_backend is not None and not (isinstance(if_backend, Backend | str) and str(if_backend).strip()):
+        raise InvalidArgument("if_backend", f'is {if_backend!r}, must be a Backend, "10.0.0.5:8443" or a name')
+    ttl_ms = 0 if ttl is None else math.ceil(exact_seconds_of(ttl) * 1000)
+    if ttl_ms > FLOW_TTL_MS_MAX:
+        raise InvalidArgument("ttl", f"is {ttl!r}, must be at most 100 years")
+    return flow_pb2.UpdateFlowsRequest(
+        origin=origin,
+        if_absent=if_absent,
+        if_present=if_present,
+        if_backend="" if if_backend is None else str(if_backend),
+        fields=names,
+        ttl_ms=ttl_ms,
+    )
+
+
+def send_updates(
+    connection: Connection, flows: FlowRecord | Records, request: flow_pb2.UpdateFlowsRequest, deadline: Deadline
+) -> FlowOutcome | FlowOutcomes:
+    """Sends the records in as many requests as they need, one after the other."""
+    try:
+        batches, order = _encode(flows)
+    except FlowError as error:
+        raise invalid(error) from None
+    responses: list[flow_pb2.UpdateFlowsResponse] = []
+    for batch in batches:
+        request.batch = batch
+        responses.append(connection.write(FLOW_UPDATE, request, deadline))
+    if isinstance(flows, FlowRecord):
+        (response,) = responses
+        return FlowOutcome(bool(response.records), _decoder(response)(0), response.index)
+    return FlowOutcomes(responses, order)
+
+
+def blank_records(flows: Flow | Iterable[Flow] | FlowColumns) -> FlowRecord | Records:
+    """Returns records that only name these flows."""
+    if isinstance(flows, FlowColumns):
+        return flows
+    records = [FlowRecord(unpack_key(key)) for key in keys_of(flows)]
+    return records[0] if is_one(flows) else records
+
+
+def _encode(flows: FlowRecord | Records) -> tuple[list[bytes], list[int] | None]:
+    """Returns batches, and the position in `flows` of each of their records, unless they are in order."""
+    if isinstance(flows, bytes):
+        return list(_split(flows)), None
+    if isinstance(flows, FlowColumns):
+        batches = encode_columns(flows, records_max=_BATCH_RECORDS)
+        if batches and claim_of(batches[0]).kind != claim_of(batches[-1]).kind:
+            raise InvalidArgument("flows", "has IPv4 and IPv6 columns: write each address family in its own call")
+        return batches, None
+    kinds: dict[BatchKind, list[tuple[int, bytes]]] = {}
+    for position, record in enumerate(records_of(flows)):
+        kind, encoded = encode_record(record, position)
+        kinds.setdefault(kind, []).append((position, encoded))
+    batches = []
+    for kind, records in kinds.items():
+        for first in range(0, len(records), _BATCH_RECORDS):
+            part = [encoded for _, encoded in records[first : first + _BATCH_RECORDS]]
+            batches.append(joined(kind, len(part), part))
+    return batches, [position for records in kinds.values() for position, _ in records] if len(kinds) > 1 else None
+
+
+def _split(encoded: bytes) -> Iterator[bytes]:
+    bounds = {"records_max": FLOW_BATCH_RECORDS_MAX, "bytes_max": FLOW_BATCH_BYTES_MAX}
+    batch = unpacked(encoded, **bounds)
+    info = validate_batch(batch, **bounds)
+    if info.count <= _BATCH_RECORDS:
+        yield encoded
+    elif info.kind in PAIRS:
+        record_bytes, records = PAIRS[info.kind].size, payload(batch)
+        for first in range(0, len(records), _BATCH_RECORDS * record_bytes):
+            part = records[first : first + _BATCH_RECORDS * record_bytes]
+            yield joined(info.kind, len(part) // record_bytes, (part,))
+    else:
+        pairs = list(iter_pairs(batch, info))
+        yield from (variable_batch(pairs[at : at + _BATCH_RECORDS]) for at in range(0, len(pairs), _BATCH_RECORDS))
+
+
+def _decoder(response: flow_pb2.UpdateFlowsResponse) -> Callable[[int], FlowEntry | None]:
+    """Returns a function that decodes the live record at a position of a response."""
+    if results := response.results:  # over REST
+        return lambda number: entry_from_pb(results[number].flow) if results[number].HasField("flow") else None
+    return FlowsFound(response.packed, response.index, 0).decoder()

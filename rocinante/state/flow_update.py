@@ -1,0 +1,273 @@
+"""Applies FLOW_UPDATE: conditional and partial writes of flows, from rules 5 on.
+
+Each record of the batch is compared with the flow's live record, which is the one that a read would return, and may
+belong to a linked datacenter. The records that pass are written as by a FLOW_PUT. A key that occurs twice sees the
+effect of its first occurrence.
+
+`_Updater.in_bulk` handles the usual batch with numpy. `one_by_one` handles every batch, and defines the result.
+"""
+
+from __future__ import annotations
+
+import struct
+from copy import copy
+from enum import IntFlag
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from rocinante import limits
+from rocinante.errors import InvalidArgument
+from rocinante.flows import FlowError, FlowFilter, iter_pairs, times_ms, unpacked
+from rocinante.flows.batch import (
+    PAIRS,
+    SLOT_BYTES,
+    BatchInfo,
+    BatchKind,
+    Buffer,
+    Mask,
+    Raw,
+    fixed_batch,
+    joined,
+    parts_of,
+    validate_batch,
+    values_of,
+    variable_batch,
+)
+from rocinante.flows.field_mask import (
+    ALL_FIELDS,
+    WHOLE_RECORD,
+    FieldMask,
+    have_same_direction,
+    merge_slots,
+    merge_value,
+)
+from rocinante.flows.filter import BackendMatch, Network
+from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES, plain_key, twin
+from rocinante.flows.mapped import are_mapped
+from rocinante.flows.record import U16_MAX, U64_MAX
+from rocinante.flows.selecting import matches
+from rocinante.flows.value import NARROW_BYTES, widened
+from rocinante.pb.v1 import flow_pb2 as pb
+from rocinante.state import flow_order
+from rocinante.state.bodies import read_put, read_text, write_text
+from rocinante.state.events import FlowChanges
+from rocinante.state.flow_lookup import IN_VARIABLE, LookUp, PackedFlows
+from rocinante.state.flow_rows import FlowEntry, later, read_batch
+from rocinante.state.flows import FlowTables
+
+_HEADER: Final = struct.Struct(">QQQQBI")
+_PORT: Final = struct.Struct(">i")
+_NETWORK: Final = struct.Struct(">B16s16s")
+_TIMES: Final = struct.Struct(">QQ")
+_BULK_RECORDS_MIN: Final = 24
+"""Fewer records are faster one by one."""
+_HASH_FACTOR: Final = np.uint64(0x9E3779B97F4A7C15)
+_FIXED_KINDS: Final = {KEY_V4_BYTES: BatchKind.V4, KEY_V6_BYTES: BatchKind.V6}
+
+
+class Existence(IntFlag):
+    """The flows that pass whatever their backend is."""
+
+    ABSENT = 1
+    PRESENT = 2
+
+
+class FlowUpdate(NamedTuple):
+    """The options of a FLOW_UPDATE. A record is written if `existence` or `if_backend` admits its flow."""
+
+    existence: Existence
+    if_backend: BackendMatch | None = None
+    fields: FieldMask = WHOLE_RECORD
+    deadline_ms: int = 0
+    """Replaces the deadline of every given record; 0: they keep theirs."""
+    now_ms: int = 0
+    hold_ms: int = 0
+    began_ms: int = 0
+    """These three decide which records have expired (`Links.now_ms`). The command carries the proposing node's values,
+    because each node has its own."""
+
+
+def encode_update(update: FlowUpdate, put_body: bytes) -> bytes:
+    """Encodes `u64 deadline | u64 now | u64 hold | u64 began | u8 existence | u32 fields | u16 length | backend | body
+    of a FLOW_PUT`."""
+    header = _HEADER.pack(*update[3:], update.existence, update.fields)
+    condition = b"" if update.if_backend is None else _encode_backend(update.if_backend)
+    return b"".join((header, write_text(condition), put_body))
+
+
+def read_update(body: bytes | memoryview) -> tuple[FlowUpdate, memoryview]:
+    """Returns the options and the body of a FLOW_PUT. Raises InvalidArgument."""
+    condition, end = read_text(body, _HEADER.size)
+    *times, existence, fields = _HEADER.unpack_from(body)
+    if existence > Existence.ABSENT | Existence.PRESENT or fields > ALL_FIELDS:
+        raise InvalidArgument("body", "has unknown conditions or fields")
+    if_backend = _decode_backend(condition) if condition else None
+    return FlowUpdate(Existence(existence), if_backend, FieldMask(fields), *times), memoryview(body)[end:]
+
+
+def _encode_backend(backend: BackendMatch) -> bytes:
+    """Encodes `i32 port, or -1 | u16 length | name | (u8 key width | u128 base | u128 mask)…`."""
+    networks = [
+        _NETWORK.pack(each.key_bytes, each.base.to_bytes(16), each.mask.to_bytes(16)) for each in backend.networks
+    ]
+    return b"".join((_PORT.pack(-1 if backend.port is None else backend.port), write_text(backend.name), *networks))
+
+
+def _decode_backend(encoded: bytes) -> BackendMatch:
+    name, end = read_text(encoded, _PORT.size)
+    (port,) = _PORT.unpack_from(encoded)
+    if (len(encoded) - end) % _NETWORK.size or not -1 <= port <= U16_MAX:
+        raise InvalidArgument("if_backend", "is malformed")
+    networks = tuple(
+        Network(key_bytes, int.from_bytes(base), int.from_bytes(mask))
+        for key_bytes, base, mask in _NETWORK.iter_unpack(encoded[end:])
+    )
+    if any(each.key_bytes not in SLOT_BYTES or (each.base | each.mask) >> 8 * each.address_bytes for each in networks):
+        raise InvalidArgument("if_backend", "has an invalid network")
+    return BackendMatch(port=None if port < 0 else port, name=name, networks=networks)
+
+
+def apply(tables: FlowTables, body: memoryview, now_ms: int) -> tuple[pb.UpdateFlowsResponse, list[FlowChanges]]:
+    """Applies the command at the cluster's time `now_ms`. The response has each flow's live record afterwards."""
+    update, put_body = read_update(body)
+    origin, encoded = read_put(put_body)
+    if not origin:
+        raise InvalidArgument("origin", "is empty")
+    tables.check_own(origin)
+    updater = _Updater(tables, origin, update, max(now_ms, update.now_ms))
+    bounds = {"records_max": limits.FLOW_UPDATE_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
+    try:
+        batch = unpacked(encoded, **bounds)
+        info = validate_batch(batch, **bounds)
+        applied, found = updater.in_bulk(batch, info) or updater.one_by_one(list(iter_pairs(batch, info)))
+    except FlowError as error:
+        raise InvalidArgument("batch", str(error)) from error
+    response = pb.UpdateFlowsResponse(records=applied.count(1), applied=applied, packed=found._asdict())
+    return response, updater.changes
+
+
+class _Updater:
+    def __init__(self, tables: FlowTables, origin: str, update: FlowUpdate, now_ms: int) -> None:
+        self._tables, self._origin, self._update, self._now_ms = tables, origin, update, now_ms
+        self._links = tables.links
+        if self._links.imports:
+            self._links = copy(self._links)
+            self._links.hold_ms, self._links.began_ms = update.hold_ms, update.began_ms
+        self._if_absent = Existence.ABSENT in update.existence
+        self._if_present = Existence.PRESENT in update.existence
+        self.changes: list[FlowChanges] = []
+
+    def one_by_one(self, pairs: list[tuple[bytes, bytes]]) -> tuple[bytes, PackedFlows]:
+        """Applies any records. Returns a byte for each (1: written), and the live records."""
+        keys = [plain_key(key) for key, _ in pairs]
+        written: dict[bytes, bytes] = {}
+        applied = bytearray(len(keys))
+        for number, (key, (_, given)) in enumerate(zip(keys, pairs, strict=True)):
+            if key not in written:
+                live = self._get(key)
+            elif 0 < times_ms(written[key])[0] <= self._now_ms:
+                live = None
+            else:
+                live = FlowEntry(self._origin, key, written[key])
+            if self._admits(live):
+                written[key], applied[number] = self._new_value(live, given), 1
+        self._write(_batches(written))
+        return bytes(applied), _packed_flows(keys, [self._get(key) for key in keys])
+
+    def _get(self, key: bytes) -> FlowEntry | None:
+        entry = self._tables.get(key, self._now_ms, "", self._links)
+        if entry is None and (mapped := twin(key)):
+            return self._tables.get(mapped, self._now_ms, "", self._links)
+        return entry
+
+    def _admits(self, live: FlowEntry | None) -> bool:
+        if live is None:
+            return self._if_absent
+        condition = self._update.if_backend
+        return self._if_present or (condition is not None and condition.matches(live.value))
+
+    def _new_value(self, live: FlowEntry | None, given: bytes) -> bytes:
+        deadline_ms, updated_ms = times_ms(given)
+        if live is not None:  # the new record must be the one that reads return
+            updated_ms = max(updated_ms, min(times_ms(live.value)[1] + 1, U64_MAX))
+        value = _TIMES.pack(self._update.deadline_ms or deadline_ms, updated_ms) + given[_TIMES.size :]
+        fields = self._update.fields
+        return merge_value(fields, live.value, value) if live is not None and fields else value
+
+    def in_bulk(self, batch: Buffer, info: BatchInfo) -> tuple[bytes, PackedFlows] | None:
+        """Does the same as `one_by_one`. Returns None, and changes nothing, for a batch that needs `one_by_one`."""
+        if info.kind not in PAIRS or info.count < _BULK_RECORDS_MIN:
+            return None
+        keys, slots = (part.copy() for part in parts_of(batch, info.kind))
+        if _may_repeat(keys) or (info.kind is BatchKind.V6 and are_mapped(keys).any()):
+            return None
+        update, lookup = self._update, self._look_up(keys)
+        marks, stored = lookup.slots()
+        is_live = marks != 0
+        passes: Mask = np.where(is_live, self._if_present, self._if_absent)
+        if (self._if_present or update.if_backend is not None) and (marks >= IN_VARIABLE).any():
+            return None
+        if update.if_backend is not None:
+            passes |= is_live & matches(FlowFilter(backend=update.if_backend), keys, stored)
+        if update.deadline_ms:
+            values_of(slots)["deadline_ms"] = update.deadline_ms
+        if (replaced := np.flatnonzero(passes & is_live)).size:
+            old, new = stored[replaced], slots[replaced]
+            if update.fields and not have_same_direction(old, new):
+                return None
+            updated_ms = values_of(new)["updated_ms"]
+            updated_ms[:] = np.maximum(updated_ms, later(values_of(old)["updated_ms"], 1))
+            slots[replaced] = merge_slots(update.fields, old, new) if update.fields else new
+        if passes.any():
+            self._write([fixed_batch(keys, slots) if passes.all() else fixed_batch(keys[passes], slots[passes])])
+            lookup = self._look_up(keys)
+        return passes.tobytes(), lookup.answer()
+
+    def _look_up(self, keys: Raw) -> LookUp:
+        tables, lookup = self._tables.of(""), LookUp(keys, self._now_ms, self._links)
+        lookup.piece(tables, 0, len(keys))
+        if (twins := lookup.twins(tables)) is not None:
+            places, mapped = twins
+            other = LookUp(mapped, self._now_ms, self._links)
+            other.piece(tables, 0, len(mapped))
+            lookup.adopt(other, places)
+        return lookup
+
+    def _write(self, encoded: list[bytes]) -> None:
+        batches = [read_batch(batch) for batch in encoded]
+        self._tables.check_room(self._origin, batches)
+        self.changes = [flow_order.write(self._tables, self._origin, batch) for batch in batches]
+
+
+def _may_repeat(keys: Raw) -> bool:
+    """Checks whether two keys have the same 64-bit hash, which is much faster than sorting the keys."""
+    hashes = np.zeros(len(keys), np.uint64)
+    for words in keys.view("<u8").reshape(len(keys), -1).T:
+        hashes = (hashes ^ (hashes >> np.uint64(32)) ^ words) * _HASH_FACTOR
+    hashes.sort()
+    return bool((hashes[1:] == hashes[:-1]).any())
+
+
+def _batches(values: dict[bytes, bytes]) -> list[bytes]:
+    """Encodes values of any layout as one batch for each kind."""
+    fixed: dict[BatchKind, list[bytes]] = {}
+    variable: list[tuple[bytes, bytes]] = []
+    for key, value in values.items():
+        if len(value) == SLOT_BYTES[len(key)]:
+            fixed.setdefault(_FIXED_KINDS[len(key)], []).append(key + value)
+        else:
+            variable.append((key, value))
+    batches = [joined(kind, len(records), records) for kind, records in fixed.items()]
+    return [*batches, variable_batch(variable)] if variable else batches
+
+
+def _packed_flows(keys: list[bytes], entries: list[FlowEntry | None]) -> PackedFlows:
+    """Encodes entries of any layout, all as records of the variable kind."""
+    origins: dict[str, int] = {}
+    marks, pairs = bytearray(len(keys)), list[tuple[bytes, bytes]]()
+    for number, (key, entry) in enumerate(zip(keys, entries, strict=True)):
+        if entry is not None:
+            marks[number] = origins.setdefault(entry.origin, len(origins) + 1) | IN_VARIABLE
+            pairs.append((key, widened(entry.value) if len(entry.value) == NARROW_BYTES else entry.value))
+    return PackedFlows(bytes(marks), tuple(origins), b"", variable_batch(pairs) if pairs else b"")
