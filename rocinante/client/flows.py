@@ -300,6 +300,7 @@ class Flows(CommonFlows):
         timeout_s: float | None = None,
         on_batch: Callable[[BatchReport], object] | None = None,
         early: bool = False,
+        when_unavailable: str = "keep",
     ) -> FlowWriter:
         """A writer for a stream of updates: it collects records and keeps several batches in flight
         (client/writer/writer.py). Close it before the client.
@@ -309,6 +310,7 @@ class Flows(CommonFlows):
         writer holds; `when_full`: "block" or "raise". `timeout_s`: for a batch with all its attempts. `on_batch` is
         called after each batch, in a thread of the writer: it must be short and not raise. `early`: watches with
         `early` get small batches before they are committed, so their flows must be true even if the write fails.
+        `when_unavailable`: "keep" retries a batch for as long as an outage lasts, "fail" only for `timeout_s`.
         """
         return FlowWriter(
             self._connection,
@@ -323,6 +325,7 @@ class Flows(CommonFlows):
             timeout_s=timeout_s,
             on_batch=on_batch,
             early=early,
+            when_unavailable=when_unavailable,
         )
 
     def cut(

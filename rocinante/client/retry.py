@@ -218,6 +218,8 @@ class Attempts:
     """Ask only this node."""
     is_once: bool = False
     """Ask each node once at most: no answer is a result, too."""
+    keeps_name: bool = False
+    """The write keeps its name when `run` fails, so that it can `resume`. The owner ends the `ticket`."""
     unknown: bool = field(default=False, init=False)
     """An attempt may have been carried out."""
     ticket: Ticket | None = field(default=None, init=False)
@@ -254,8 +256,13 @@ class Attempts:
                     break
             raise self._gave_up()
         finally:
-            if self.sessions is not None and self.ticket is not None:
+            if self.sessions is not None and self.ticket is not None and not self.keeps_name:
                 self.sessions.end(self.ticket)
+
+    def resume(self, deadline: Deadline) -> None:
+        """Prepares a call that timed out for another `run`."""
+        self.deadline, self.patience, self._backoff = deadline, 1.0, None
+        self._tried.clear()
 
     def _pause(self) -> None:
         """Waits before all nodes are asked again."""

@@ -302,7 +302,7 @@ def test_what_is_refused_for_good_is_reported(client: Client, one: Cluster) -> N
 
 
 def test_a_failure_that_nobody_was_told_of_is_raised_by_the_next_flush(client: Client, one: Cluster) -> None:
-    writer = client.flows.writer(timeout_s=WHILE_S)
+    writer = client.flows.writer(timeout_s=WHILE_S, when_unavailable="fail")
     writer.put(record(0), until="committed")
     one.node.be_without_leader()
     writer.put(record(1))
@@ -422,7 +422,7 @@ def test_a_batch_that_arrives_late_never_overtakes(
             return Future()
         return propose(kind, body, **more)
 
-    with client.flows.writer(timeout_s=WHILE_S, linger_s=0) as writer:
+    with client.flows.writer(timeout_s=WHILE_S, linger_s=0, when_unavailable="fail") as writer:
         writer.put(record(0), until="committed")
         monkeypatch.setattr(one.node, "propose", lose)
         with pytest.raises(OutcomeUnknown):
@@ -527,6 +527,7 @@ def test_a_barrier_after_everything_was_acknowledged_still_waits_for_the_members
         {"in_flight": 0},
         {"linger_s": -1},
         {"when_full": "drop"},
+        {"when_unavailable": "drop"},
         {"timeout_s": 0},
     ],
 )

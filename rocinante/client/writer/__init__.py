@@ -1,7 +1,7 @@
 """The writer of `client.flows.writer()`: collects records and sends them in batches, a few at a time.
 
 `writer.py` is the application's interface; `pending.py` has the waiting records and the results, `sending.py` the
-batches in flight.
+batches in flight, `options.py` the checks of the options.
 """
 
 __all__: list[str] = []

@@ -11,6 +11,7 @@ writer's lock guards it.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable
 from concurrent.futures import Future, InvalidStateError
 from dataclasses import asdict, dataclass
@@ -260,6 +261,14 @@ class Pending:
         self._busy.difference_update(keys)
         self.busy_bytes -= size_bytes
 
+    def drain(self, records_max: int, bytes_max: int) -> list[Taken]:
+        """Removes all waiting records and returns them as batches. For a writer that has ended."""
+        self._busy.clear()
+        batches = list(iter(lambda: self.take(records_max, bytes_max), None))
+        self._busy.clear()
+        self.busy_bytes = 0
+        return batches
+
 
 @dataclass(frozen=True, slots=True)
 class BatchReport:
@@ -299,6 +308,17 @@ class WriterCounters:
     refused: int = 0
     """Puts that found no room in time."""
 
+    def count_batch(self, records: int, tries: int, slowed: int, *, failed: bool) -> None:
+        """Counts a batch that has ended."""
+        self.retries += max(0, tries - 1)
+        self.slowed += slowed
+        if failed:
+            self.failed_batches += 1
+            self.failed_records += records
+        else:
+            self.batches += 1
+            self.acknowledged += records
+
     def metrics(self) -> dict[str, float]:
         """The counters by Prometheus name, without a prefix."""
         return {f"flow_writer_{name}_total": float(value) for name, value in asdict(self).items()}
@@ -308,13 +328,15 @@ class Waiter:
     """A caller that waits until certain flows are committed. `flows` are those that are in no batch yet. The writer's
     lock guards it."""
 
-    __slots__ = ("error", "flows", "future", "index", "records", "under_way")
+    __slots__ = ("error", "expires_s", "flows", "future", "index", "records", "under_way")
 
     def __init__(self, flows: set[bytes]) -> None:
         self.flows = flows
         self.records = len(flows)
         self.under_way = 0
         self.index = 0
+        self.expires_s = math.inf
+        """For `submit`: the monotonic time after which an outage fails the future. Other callers have a timeout."""
         self.error: RocinanteError | None = None
         self.future: Future[PutFlowsResult] = Future()
 

@@ -13,9 +13,10 @@ retries and changes of the leader. A batch is applied once, because it has a nam
 batch ends with an unknown outcome, later updates of its flows wait until the cluster is certain to refuse it (`ack`,
 state/sessions.py).
 
-Memory is bounded: `put` waits for room, or raises ResourceExhausted. A batch that a busy cluster refuses is sent again
-later, and fails only when its time is up. The error goes to `on_batch`, to callers that wait for the records, or to the
-next `barrier`, `flush` or `close`. An open writer is closed with its client, or at the end of the process (ending.py).
+Memory is bounded: `put` waits for room, or raises ResourceExhausted. Records are kept for as long as the cluster is
+unavailable (sending.py), unless `when_unavailable` is "fail". A batch that a busy cluster refuses is retried until its
+timeout. The error goes to `on_batch`, to callers that wait for the records, or to the next `barrier`, `flush` or
+`close`. An open writer is closed with its client, or at the end of the process (ending.py).
 
 Updates through different writers, or through a writer and `Flows.put` or `.delete`, have no order: call `flush` in
 between.
@@ -24,6 +25,7 @@ between.
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable
@@ -37,6 +39,7 @@ from rocinante.client.flow_barrier import check_place, wait_applied
 from rocinante.client.retry import Deadline
 from rocinante.client.types import PutFlowsResult
 from rocinante.client.waiting import Changed, aside, result_of
+from rocinante.client.writer.options import WriterOptions
 from rocinante.client.writer.pending import (
     RECORD_BYTES_MAX,
     BatchReport,
@@ -49,9 +52,8 @@ from rocinante.client.writer.pending import (
     pairs_of,
 )
 from rocinante.client.writer.sending import Flight, Sender
-from rocinante.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, RocinanteError, Unavailable
+from rocinante.errors import OutcomeUnknown, ResourceExhausted, RocinanteError, Unavailable
 from rocinante.flows import FlowRecord
-from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX
 
 logger = logging.getLogger(__name__)
 _BLOCK: Final = "block"
@@ -75,24 +77,15 @@ class FlowWriter(Closing):
         timeout_s: float | None = None,
         on_batch: Callable[[BatchReport], object] | None = None,
         early: bool = False,
+        when_unavailable: str = "keep",
     ) -> None:
-        for name, value, most in (
-            ("batch_records", batch_records, FLOW_BATCH_RECORDS_MAX),
-            ("batch_bytes", batch_bytes, FLOW_BATCH_BYTES_MAX),
-            ("in_flight", in_flight, bounds.WRITER_IN_FLIGHT_MAX),
-        ):
-            if not 1 <= value <= most:
-                raise InvalidArgument(name, f"{value} is not in 1 to {most}")
-        if when_full not in (_BLOCK, "raise"):
-            raise InvalidArgument("when_full", f'{when_full!r} is neither "block" nor "raise"')
-        if not 0 <= linger_s <= 60 or records_max < 1 or bytes_max < 1:
-            raise InvalidArgument("linger_s", "must be from 0 to 60 s, records_max and bytes_max at least 1")
+        self._options = WriterOptions(
+            batch_records, batch_bytes, linger_s, in_flight, records_max, bytes_max, when_full, when_unavailable
+        )
         self._connection = connection
-        self._batch_records, self._batch_bytes, self._linger_s = batch_records, batch_bytes, linger_s
-        self._records_max, self._bytes_max, self._when_full = records_max, bytes_max, when_full
         self._timeout_s = connection.caller.deadline(timeout_s).timeout_s
         self._on_batch = on_batch
-        self._origin, self._in_flight, self._early = origin, in_flight, early
+        self._origin, self._early = origin, early
         self._begin()
         forks.keep(self)
         ending.keep(self)
@@ -120,7 +113,8 @@ class FlowWriter(Closing):
         """The log index of the last acknowledged batch."""
         self._untold: RocinanteError | None = None
         self.counters = WriterCounters()
-        self._sender = Sender(self._connection, self._origin, early=self._early)
+        keeps = self._options.when_unavailable == "keep"
+        self._sender = Sender(self._connection, self._origin, early=self._early, keeps=keeps)
         self._threads = self._resting = 0
         """The threads, and those that wait for work."""
         self._reporting = threading.RLock()
@@ -158,9 +152,10 @@ class FlowWriter(Closing):
 
     def submit(self, flows: Given, *, timeout_s: float | None = None) -> Future[PutFlowsResult]:
         """As `put`. The future is done when all these records are committed. Its callbacks run in a thread of the
-        writer and must be short."""
+        writer and must be short. If an outage outlasts the writer's timeout, it fails with OutcomeUnknown."""
         waiter = self._put(flows, self._deadline(timeout_s), waits=True)
         assert waiter is not None
+        waiter.expires_s = time.monotonic() + self._timeout_s
         return waiter.future
 
     def _deadline(self, timeout_s: float | None) -> Deadline:
@@ -187,7 +182,7 @@ class FlowWriter(Closing):
                     self._oldest_s = time.monotonic()
                 if waiter is not None and not number:
                     self._waiters.append(waiter)
-                if not before or self._pending.most_of_a_kind() >= self._batch_records or not self._flights:
+                if not before or self._pending.most_of_a_kind() >= self._options.batch_records or not self._flights:
                     self._call_thread()
             self._certain_room = self._count_room()
         if waiter is not None and not parts:
@@ -215,9 +210,9 @@ class FlowWriter(Closing):
         """Single records for which there is certainly room, and which do not fill a batch: its thread must be woken
         then. Called with the lock."""
         pending = self._pending
-        records = self._records_max - len(pending) - pending.busy
-        size_bytes = self._bytes_max - pending.size_bytes - pending.busy_bytes
-        return max(0, min(records, size_bytes // RECORD_BYTES_MAX, self._batch_records - 1 - len(pending)))
+        records = self._options.records_max - len(pending) - pending.busy
+        size_bytes = self._options.bytes_max - pending.size_bytes - pending.busy_bytes
+        return max(0, min(records, size_bytes // RECORD_BYTES_MAX, self._options.batch_records - 1 - len(pending)))
 
     def _wait_for_room(self, part: Pairs, deadline: Deadline, taken: int) -> None:
         """Waits with the lock. An empty writer always has room."""
@@ -226,7 +221,7 @@ class FlowWriter(Closing):
             while not self._fits(part):
                 if self._closing:
                     break
-                if self._when_full == _BLOCK and not deadline.passed():
+                if self._options.when_full == _BLOCK and not deadline.passed():
                     self._room.wait(deadline.remaining_s())
                     continue
                 self.counters.refused += 1
@@ -243,8 +238,8 @@ class FlowWriter(Closing):
         pending = self._pending
         held = len(pending) + pending.busy
         return not held or (
-            held + len(part.records) <= self._records_max
-            and pending.size_bytes + pending.busy_bytes + part.size_bytes <= self._bytes_max
+            held + len(part.records) <= self._options.records_max
+            and pending.size_bytes + pending.busy_bytes + part.size_bytes <= self._options.bytes_max
         )
 
     # --- waiting
@@ -287,11 +282,22 @@ class FlowWriter(Closing):
         try:
             result = result_of(waiter.future, deadline.remaining_s())
         except FutureTimeoutError:
-            raise OutcomeUnknown(
-                f"not committed within {round(deadline.timeout_s, 2):g} s: the writer goes on trying"
-            ) from None
+            with self._lock:
+                self._forget({waiter})
+            raise waiter.error or self._not_committed(deadline.timeout_s) from None
         wait_applied(self._connection, result.index, until, deadline)
         return result
+
+    def _not_committed(self, timeout_s: float) -> OutcomeUnknown:
+        cause = f" ({outage.message})" if (outage := self._sender.outage) else ""
+        then = "the writer is closing" if self._closing else "the writer goes on trying"
+        return OutcomeUnknown(f"not committed within {round(timeout_s, 2):g} s: {then}{cause}")
+
+    def _forget(self, waiters: set[Waiter]) -> None:
+        """Removes waiters that timed out, which would pile up during an outage. Called with the lock."""
+        self._waiters = [one for one in self._waiters if one not in waiters]
+        for flight in self._flights:
+            flight.waiters = [one for one in flight.waiters if one not in waiters]
 
     def close(self, *, timeout_s: float | None = None) -> None:
         """Writes the remaining records, then ends the threads and the session. Records that are not written in time
@@ -302,7 +308,7 @@ class FlowWriter(Closing):
         try:
             if not self._closing:
                 with self._lock:
-                    self._closing = True
+                    self._closing, self._sender.close_deadline = True, self._deadline(timeout_s)
                     self._room.notify_all()
                 self.flush(timeout_s=timeout_s)
         finally:
@@ -337,7 +343,7 @@ class FlowWriter(Closing):
         """Has a thread look at the waiting records: one that rests, or a new one. Called with the lock."""
         if self._resting:
             self._work.notify()
-        elif self._threads < self._in_flight and not self._ended:
+        elif self._threads < self._options.in_flight and not self._ended:
             try:
                 threading.Thread(target=self._run, name="flow-writer", daemon=True).start()
                 self._threads += 1
@@ -371,11 +377,23 @@ class FlowWriter(Closing):
     def _send(self, flight: Flight) -> None:
         index, failure = 0, None
         try:
-            index = self._sender.send(flight)
+            index = self._sender.send(flight, self._expire_futures)
         except RocinanteError as error:
             failure = error
         if self._note(flight, index, failure):
             self._report(flight, index, failure)
+        self._settle()
+
+    def _expire_futures(self, kept: Flight) -> None:
+        """Fails the futures of `submit` that an outage has delayed beyond the timeout. Their records stay."""
+        with self._lock:
+            now_s = time.monotonic()
+            expired = {one for one in kept.waiters if one.expires_s < math.inf}
+            expired.update(one for one in self._waiters if one.expires_s <= now_s)
+            self._forget(expired)
+            for waiter in expired:
+                waiter.error = waiter.error or self._not_committed(self._timeout_s)
+            self._settled += expired
         self._settle()
 
     def _settle(self) -> None:
@@ -391,12 +409,15 @@ class FlowWriter(Closing):
             return None
         if not self._flights or self._hurry or self._closing:
             return 0.0
-        is_full = self._pending.most_of_a_kind() >= self._batch_records or self._pending.size_bytes >= self._batch_bytes
-        return 0.0 if is_full else max(0.0, self._oldest_s + self._linger_s - time.monotonic())
+        is_full = (
+            self._pending.most_of_a_kind() >= self._options.batch_records
+            or self._pending.size_bytes >= self._options.batch_bytes
+        )
+        return 0.0 if is_full else max(0.0, self._oldest_s + self._options.linger_s - time.monotonic())
 
     def _seal(self) -> Flight | None:
         """Takes the next batch; None: every waiting record has to wait for one in flight. Called with the lock."""
-        taken = self._pending.take(self._batch_records, self._batch_bytes)
+        taken = self._pending.take(self._options.batch_records, self._options.batch_bytes)
         if taken is None:
             return None
         now_s = time.monotonic()
@@ -417,7 +438,7 @@ class FlowWriter(Closing):
             self._flights.remove(flight)
             self._doubtful.append(flight)  # only for this moment if its outcome is certain
             self._doubtful = [one for one in self._doubtful if not self._released(one)]
-            self._count(flight, error)
+            self.counters.count_batch(flight.records, flight.tries, flight.slowed, failed=error is not None)
             for waiter in flight.waiters:
                 waiter.batch_done(index, error)
                 if waiter.done:
@@ -447,17 +468,6 @@ class FlowWriter(Closing):
         self._pending.release(flight.taken.keys, len(flight.taken.batch))
         return True
 
-    def _count(self, flight: Flight, error: RocinanteError | None) -> None:
-        counters = self.counters
-        counters.retries += max(0, flight.tries - 1)
-        counters.slowed += flight.slowed
-        if error is None:
-            counters.batches += 1
-            counters.acknowledged += flight.records
-        else:
-            counters.failed_batches += 1
-            counters.failed_records += flight.records
-
     def _end_all(self, error: RocinanteError) -> None:
         """Ends the threads. Fails all waiting records with this error, and those in flight with an unknown outcome."""
         lost = OutcomeUnknown("the writer ended while this was on its way: it may or may not be written")
@@ -472,10 +482,13 @@ class FlowWriter(Closing):
             self._waiters = []
             flights, self._flights = self._flights, []
             for flight in flights:
-                self._count(flight, error)
+                self.counters.count_batch(flight.records, flight.tries, flight.slowed, failed=True)
             self.counters.failed_records += len(self._pending)
+            unsent = self._pending.drain(self._options.batch_records, self._options.batch_bytes)
             self._work.notify_all()
             self._room.notify_all()
         for flight in flights:
             self._report(flight, 0, lost)
+        for taken in unsent:
+            self._report(Flight(taken, [], self._sender.call(self._timeout_s), time.monotonic(), 0.0), 0, error)
         self._settle()
