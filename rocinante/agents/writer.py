@@ -83,7 +83,10 @@ class ClientCluster:
 
     def __init__(self, client: Client, timeout_s: float) -> None:
         self._client, self.timeout_s = client, timeout_s
-        self._writer = client.flows.writer(timeout_s=timeout_s, linger_s=0, early=self.is_early)
+        # An agent takes failed flows back and writes their latest state after the outage.
+        self._writer = client.flows.writer(
+            timeout_s=timeout_s, linger_s=0, early=self.is_early, when_unavailable="fail"
+        )
 
     def look_up(self, keys: Sequence[bytes], /) -> Future[FlowsFound]:
         return self._client.flows.look_up(b"".join(keys), timeout_s=self.timeout_s)

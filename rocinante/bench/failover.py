@@ -78,7 +78,7 @@ def write(endpoints: tuple[str, ...], plan: FlowPlan, control: Control) -> Writt
     with Client(endpoints, timeout_s=BENCH_WRITE_TIMEOUT_S) as client:
         client.cluster.members()
         # The writer packs its batches, whatever the plan's encoding is.
-        with client.flows.writer(timeout_s=BENCH_WRITE_TIMEOUT_S) as writer:
+        with client.flows.writer(timeout_s=BENCH_WRITE_TIMEOUT_S, when_unavailable="fail") as writer:
             control.ready()
             due_s = time.monotonic()
             for turn in control.while_needed(itertools.count()):

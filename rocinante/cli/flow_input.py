@@ -112,7 +112,7 @@ def write_file(run: Settings, file: str, given: dict[str, Any], origin: str, unt
     with opened(file) as (source, name, size), run.client() as client, ending_by_signal():
         # A pipe may be slow, so each of its flows is sent within the time, whether another one follows or not.
         at_once, linger_s = (_RECORDS_AT_ONCE, 0.0) if size else (1, _LINGER_S)
-        writer = client.flows.writer(origin=origin, linger_s=linger_s)
+        writer = client.flows.writer(origin=origin, linger_s=linger_s, when_unavailable="fail")
         try:
             with progress("writing") as advance, writer:
                 for records in _groups(records_of(source, name, given, now_ms), at_once):
