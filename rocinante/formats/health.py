@@ -72,6 +72,14 @@ class Event:
 
 
 @dataclass(frozen=True, slots=True)
+class Episode:
+    """An uninterrupted period in which a problem was present."""
+
+    from_ms: Annotated[int, "Unix time"]
+    to_ms: Annotated[int, "Unix time; 0: it lasts"]
+
+
+@dataclass(frozen=True, slots=True)
 class Incident:
     """A problem from its beginning to its end, or something that happened at a moment."""
 
@@ -82,6 +90,7 @@ class Incident:
     from_ms: Annotated[int, "Unix time; 0: not known"]
     to_ms: Annotated[int, "Unix time; 0: it lasts"]
     times: Annotated[int, "How often it began. A problem that comes back within 10 minutes is the same one"] = 1
+    episodes: Annotated[tuple[Episode, ...], "If it began more than once: when it was present, oldest first"] = ()
 
 
 def moment(event: Event) -> Incident:

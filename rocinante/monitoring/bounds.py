@@ -29,6 +29,8 @@ REPORT_OLD_S: Final = 60.0
 # --- thresholds of concerns
 STARTING_MS: Final = 5_000
 """For this long after its start, a node does not report peers that it has never heard."""
+CONNECTING_MS: Final = 30_000
+"""For this long after its start, a node records no event about a peer that it has never heard."""
 ELECTING_MS: Final = 3_000
 """A node tells its peers that it knows no leader after this time without one. An election takes less."""
 AGREED_MS: Final = 8_000

@@ -24,7 +24,7 @@ from rocinante.limits import LINK_SKEW_MS_MAX
 from rocinante.monitoring import bounds
 from rocinante.monitoring.changes import Grown
 from rocinante.monitoring.incidents import name_of
-from rocinante.monitoring.problems import NO_LEADER, SILENT, alarm_concern, concern, end_of, explained
+from rocinante.monitoring.problems import NO_LEADER, PROBLEMS, SILENT, alarm_concern, concern, end_of, explained
 from rocinante.monitoring.reports import Report
 from rocinante.ports import NodeStatus, PeerView
 from rocinante.version import __version__
@@ -123,6 +123,14 @@ def may_pass(concern: Concern, now_ms: int) -> bool:
     return concern.kind == NO_LEADER and (not concern.since_ms or now_ms - concern.since_ms < bounds.ELECTING_MS)
 
 
+def is_recordable(concern: Concern, uptime_ms: int) -> bool:
+    """Decides whether a node's own concern goes into its events. A grown backend does not, because it outlasts the
+    leader that reports it. Nor does a peer that a recently started node has never heard: on a busy host the first
+    connection can take many seconds."""
+    is_connecting = concern.kind == SILENT and not concern.since_ms and uptime_ms < bounds.CONNECTING_MS
+    return concern.kind != GROWN and not is_connecting
+
+
 def _is_unheard(status: NodeStatus, peer: PeerView) -> bool:
     """Whether the node has just started, and the peer may be well although it was not heard yet."""
     return not peer.connected and peer.heard_ms < 0 and status.uptime_ms < bounds.STARTING_MS
@@ -198,7 +206,9 @@ def _outbound_concerns(link: LinkView, own: str) -> list[Concern]:
         command = f"{remote} link list" if remote else ""
         found.append(concern("link-out-down", name, f"{name} does not get our flows", command=command))
     elif _is_old(link.out_state, link.out_lag_ms):
-        found.append(concern("link-out-behind", name, f"{name} has an old copy of our flows"))
+        is_down = not {link.state, link.out_state}.isdisjoint((LinkState.DOWN, LinkState.REFUSED))
+        remedy = {"advice": PROBLEMS["link-down"].advice, "runbook": PROBLEMS["link-down"].runbook} if is_down else {}
+        found.append(concern("link-out-behind", name, f"{name} has an old copy of our flows", **remedy))
     return found
 
 

@@ -41,6 +41,7 @@ from rocinante.monitoring.concerns import (
     agent_concerns,
     grown_concerns,
     headline,
+    is_recordable,
     link_concerns,
     may_pass,
     outdated,
@@ -327,8 +328,9 @@ class Monitor:
         its leader and its peers yet."""
         if status.uptime_ms < bounds.STARTING_MS:
             return
-        changes = self._own_tracker.look(own, now_ms)
-        around = self._around_tracker.look(self._concerns_around(status, now_ms), now_ms)
+        changes = self._own_tracker.look((each for each in own if is_recordable(each, status.uptime_ms)), now_ms)
+        shared = self._concerns_around(status, now_ms) + grown_concerns(self._changes.grown)
+        around = self._around_tracker.look(shared, now_ms)
         if status.leader == status.id:
             changes += around
         for change in changes:
@@ -339,7 +341,7 @@ class Monitor:
     ) -> list[Concern]:
         directory = str(self._directory.parent) if self._directory else ""
         found = own_concerns(status, self._strain.now, now_ms, failed, directory)
-        return found + grown_concerns(self._grown(status))
+        return found + [self._around_tracker.with_since(each) for each in grown_concerns(self._grown(status))]
 
     def _grown(self, status: NodeStatus) -> Sequence[Grown]:
         """Only the leader reports backends that have grown."""

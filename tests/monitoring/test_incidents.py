@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-from rocinante.formats.health import Concern, Event, Incident, Level
+from dataclasses import replace
+
+from rocinante.formats.alike import message_of, view_of
+from rocinante.formats.health import Concern, Episode, Event, Incident, Level
 from rocinante.monitoring.incidents import Incidents
+from rocinante.pb.v1 import monitoring_pb2
 
 
 def event(at_s: int, level: Level, text: str, kind: str = "alarm", subject: str = "node1") -> Event:
@@ -47,3 +51,18 @@ def test_an_incident_lasts_as_long_as_its_problem() -> None:
     assert told(events, down, alarm) == [(60, 0, 2, "dc2 is down"), (70, 0, 1, "node1: a has 9")]
     assert told(events) == [(60, 90, 2, "dc2 is down")], "its end was not recorded"
     assert told([link(75, is_down=False)]) == [(0, 75, 1, "flows of dc2 come again")], "its beginning was dropped"
+
+
+def test_incident_lists_episodes_of_recurring_problem() -> None:
+    events = [link(at_s, is_down=is_down) for at_s, is_down in ((60, True), (70, False), (400, True), (405, False))]
+    assert Incidents(events[:2]).beside([])[0].episodes == ()
+    (incident,) = Incidents(events).beside([])
+    assert incident.episodes == (Episode(60_000, 70_000), Episode(400_000, 405_000))
+    assert view_of(Incident, message_of(monitoring_pb2.Incident, incident)) == incident
+    (lasting,) = Incidents(events[:3]).beside([Concern("link-down", Level.BAD, "dc2", "dc2 is down")])
+    assert lasting.episodes == (Episode(60_000, 70_000), Episode(400_000, 0))
+
+
+def test_second_reporter_does_not_count_as_recurrence() -> None:
+    events = [link(60, is_down=True), replace(link(90, is_down=True), node=2), link(120, is_down=False)]
+    assert told(events) == [(60, 120, 1, "dc2 is down")]

@@ -59,7 +59,7 @@ class Event(_message.Message):
     def __init__(self, node: _Optional[int] = ..., at_ms: _Optional[int] = ..., node_name: _Optional[str] = ..., kind: _Optional[str] = ..., level: _Optional[str] = ..., subject: _Optional[str] = ..., text: _Optional[str] = ...) -> None: ...
 
 class Incident(_message.Message):
-    __slots__ = ("kind", "level", "subject", "text", "from_ms", "to_ms", "times")
+    __slots__ = ("kind", "level", "subject", "text", "from_ms", "to_ms", "times", "episodes")
     KIND_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     SUBJECT_FIELD_NUMBER: _ClassVar[int]
@@ -67,6 +67,7 @@ class Incident(_message.Message):
     FROM_MS_FIELD_NUMBER: _ClassVar[int]
     TO_MS_FIELD_NUMBER: _ClassVar[int]
     TIMES_FIELD_NUMBER: _ClassVar[int]
+    EPISODES_FIELD_NUMBER: _ClassVar[int]
     kind: str
     level: str
     subject: str
@@ -74,7 +75,16 @@ class Incident(_message.Message):
     from_ms: int
     to_ms: int
     times: int
-    def __init__(self, kind: _Optional[str] = ..., level: _Optional[str] = ..., subject: _Optional[str] = ..., text: _Optional[str] = ..., from_ms: _Optional[int] = ..., to_ms: _Optional[int] = ..., times: _Optional[int] = ...) -> None: ...
+    episodes: _containers.RepeatedCompositeFieldContainer[Episode]
+    def __init__(self, kind: _Optional[str] = ..., level: _Optional[str] = ..., subject: _Optional[str] = ..., text: _Optional[str] = ..., from_ms: _Optional[int] = ..., to_ms: _Optional[int] = ..., times: _Optional[int] = ..., episodes: _Optional[_Iterable[_Union[Episode, _Mapping]]] = ...) -> None: ...
+
+class Episode(_message.Message):
+    __slots__ = ("from_ms", "to_ms")
+    FROM_MS_FIELD_NUMBER: _ClassVar[int]
+    TO_MS_FIELD_NUMBER: _ClassVar[int]
+    from_ms: int
+    to_ms: int
+    def __init__(self, from_ms: _Optional[int] = ..., to_ms: _Optional[int] = ...) -> None: ...
 
 class NodeReport(_message.Message):
     __slots__ = ("concerns", "figures", "events", "known", "before", "silent_agents", "now_ms", "watched")
