@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import pytest
 from selenium import webdriver
 
-from rocinante.formats.health import Level
+from rocinante.formats.health import Episode, Incident, Level
 from rocinante.monitoring.problems import alarm_concern
 from tests.browser.conftest import Page, serving
 from tests.browser.demo import DemoNode
@@ -66,3 +67,22 @@ def test_more_than_three_nodes_are_lines(chromium: webdriver.Chrome) -> None:
         page.open()
         page.until(lambda: page.count(".nodes.many .node") == 5, "five lines")
         assert page.run("return document.querySelector('.node').offsetHeight") < 80
+
+
+def test_band_is_coloured_only_while_problem_was_present(page: Page, monkeypatch: pytest.MonkeyPatch) -> None:
+    def ago(minutes: int) -> int:
+        return now_ms - 60_000 * minutes
+
+    now_ms = page.node.now_ms()
+    episodes = tuple(Episode(ago(start), ago(start - 3)) for start in (66, 54, 42))
+    incidents = [
+        Incident("member-silent", Level.BAD, "node2", "node2 does not answer", ago(66), ago(39), 3, episodes),
+        Incident("disk-slow", Level.WARN, "node3", "node3 is slow", from_ms=0, to_ms=0),
+    ]
+    monkeypatch.setattr(page.node.monitor, "incidents", lambda *_, **__: incidents)
+    page.open()
+    expected = {"node1": [], "node2": ["bad", "bad"], "node3": ["warn"]}
+    page.until(lambda: page.run(BANDS) == expected, lambda: str(page.run(BANDS)))
+    minutes = """return [...document.querySelectorAll('#hour-bands i:not(.unknown)')].map((i) =>
+        [i.offsetLeft, i.offsetWidth].map((pixels) => Math.round(60 * pixels / i.parentNode.offsetWidth)))"""
+    assert page.run(minutes) == [[6, 3], [18, 3], [60, 0]]

@@ -351,3 +351,20 @@ def test_a_person_logs_in_and_out_and_a_session_ends_with_its_token(page: Page) 
     page.click_text("#session", "Log out")
     page.until(lambda: page.count("#login") == 1, "the login")
     assert page.console("401") == []
+
+
+def test_tab_raises_no_alarm_after_being_hidden(page: Page) -> None:
+    page.open()
+    page.sees("link", "Live")
+    page.run(HIDE, True)
+    page.run("""
+        const now = performance.now.bind(performance), pill = document.getElementById("link"), send = fetch;
+        performance.now = () => now() + 15_000;
+        window.states = [];
+        new MutationObserver(() => states.push(pill.textContent)).observe(pill, { childList: true });
+        window.fetch = (url, options) => send(url, options).finally(() => { window.polled ||= url === "/v1/status"; });
+    """)
+    page.run(HIDE, False)
+    page.until(lambda: page.run("return window.polled"), "the next status")
+    assert page.run("return window.states") == []
+    assert not page.driver.title.startswith("!")

@@ -33,7 +33,7 @@ def test_a_dead_node_shows_how_far_it_was(page: Page) -> None:
     behind = page.node.status().peers[-1].lag
     card = page.run("return document.querySelector('.node.away').innerText")
     assert f"Lag\n{behind:,}" in card
-    assert "cut off, heard 41 s ago" in card
+    assert "unreachable, heard 41 s ago" in card
 
 
 def test_durations_go_by_the_clusters_clock(page: Page) -> None:
@@ -91,3 +91,22 @@ def test_the_names_of_all_views_fit_beside_each_other(page: Page) -> None:
         page.sees("health-text", "")
         rest = "const tabs = document.querySelector('.tabs'); return tabs.scrollWidth - tabs.clientWidth"
         assert page.run(rest) <= 0, f"at {width} pixels"
+
+
+def test_csv_has_no_formula_with_any_separator(page: Page, tmp_path: Path) -> None:
+    values = ["x;=4+4", " =2+2", "x\t@SUM(1)", "x\n+1", 'x;"=1', "a-b; c=d"]
+    for number, value in enumerate(values):
+        page.node.put(f"formulas/{number}", value.encode())
+    page.command("Browser.setDownloadBehavior", behavior="allow", downloadPath=str(tmp_path))
+    page.open("keys?prefix=formulas/")
+    page.sees("keys-list", "5")
+    page.click_text("#keys-save button", "Save as CSV")
+    file = tmp_path / "keys.csv"
+    page.until(file.exists, "the download")
+    lines = file.read_text().splitlines(keepends=True)
+    for separator in ",;\t":
+        cells = [cell.strip() for row in csv.reader(lines, delimiter=separator) for cell in row]
+        assert [cell for cell in cells if cell.startswith(("=", "+", "-", "@"))] == [], repr(separator)
+    saved = [row["value"] for row in csv.DictReader(lines)]
+    assert [value.replace("'", "") for value in saved] == values
+    assert saved[-1] == values[-1]

@@ -92,6 +92,7 @@ function makeRow({ kind }) {
   let shown = "";
   const update = (carrier) => {
     setText(name, carrier.name);
+    setClass(name, kind === "services" || carrier.name === carrier.address ? "endpoint" : "");
     setText(where, kind === "backends" && carrier.address !== carrier.name ? carrier.address : ""); // several may have the same name
     setAttribute(name, "href", flowsOf(carrier));
     const about = carrier.about ? "≈ " : "";
@@ -103,7 +104,7 @@ function makeRow({ kind }) {
     if (details === shown) return;
     shown = details;
     const states = Object.entries(carrier.states).sort(([, one], [, other]) => other - one);
-    cells.states.replaceChildren(...states.map(([state, number]) => h("span", {}, `${state === "NONE" ? "no TCP" : stateName(state)} ${about}${compact(number)}`)));
+    cells.states.replaceChildren(...states.map(([state, number]) => h("span", {}, `${state === "NONE" ? "UDP/other" : stateName(state)} ${about}${compact(number)}`)));
     const clients = carrier.clients.map((client) => h("a", { href: flowsOf(carrier, client.address) }, client.address, h("small", { class: "faint" }, client.bytes_per_second ? ` ${rateOf(client.bytes_per_second)}` : ` ${about}${compact(client.flows)}`)));
     cells.clients.replaceChildren(...clients);
     setClass(cells.clients, "clients mono");

@@ -5,7 +5,7 @@ import { byId, setText, toast } from "./dom.js";
 import { showFlow } from "./flow-details.js";
 import { flowKey, makeRow as makeFlowRow } from "./flow-row.js";
 import { count } from "./format.js";
-import { limitKey, makeRow as makeLimitRow } from "./limits.js";
+import { isAbout, limitKey, makeRow as makeLimitRow } from "./limits.js";
 import { Repeating } from "./repeating.js";
 import { enable } from "./rights.js";
 import { address } from "./router.js";
@@ -17,16 +17,17 @@ const FLOWS = 20;
 const STICKS = 50;
 const REFRESH_MS = 2500;
 
-/** Whether a limited key, such as `address=192.0.2.7`, is about this address. */
-const isAbout = ({ key }, who) => key.split(/[\s,;|&=]+/).includes(who);
+const flowCount = (number) => `${count(number)} ${number === 1 ? "flow" : "flows"}`;
 
 export class Client extends Repeating {
   constructor(live) {
     super();
     this.live = live;
     this.who = "";
+    const flowRows = (id) => new Rows(byId(id), { key: flowKey, make: (flow) => makeFlowRow(flow, ({ id, origin }) => showFlow(id, origin, live)) });
     this.parts = {
-      flows: new Rows(byId("client-flows"), { key: flowKey, make: (flow) => makeFlowRow(flow, ({ id, origin }) => showFlow(id, origin, live)) }),
+      flows: flowRows("client-flows"),
+      served: flowRows("client-served"),
       sticks: new Rows(byId("client-sticks"), { key: stickKey, make: (entry) => makeStickRow(entry, (now) => clearEntry(now).then(() => this.load())) }),
       limits: new Rows(byId("client-limits"), { key: limitKey, make: makeLimitRow }),
     };
@@ -44,23 +45,28 @@ export class Client extends Repeating {
     this.isOpen = true;
     setText(byId("client-title"), who || "Nobody");
     byId("client-more").href = address("flows", { address: who });
+    byId("client-served-all").href = address("flows", { backend: who });
     this.load();
   }
 
   async load() {
     clearTimeout(this.timer);
     const { who } = this;
-    const [flows, sticks, limits] = await Promise.allSettled([
+    const [flows, served, sticks, limits] = await Promise.allSettled([
       get(`/v1/flows${query({ address: who, limit: FLOWS, count: true, consistency: "stale" })}`),
+      get(`/v1/flows${query({ backend: who, limit: FLOWS, count: true, consistency: "stale" })}`),
       get(`${pathOf("")}${query({ key: who, limit: STICKS, consistency: "stale" })}`),
       get("/v1/limits?consistency=stale"),
     ]);
     if (!this.isOpen || who !== this.who) return;
     this.matching = flows.value?.matching ?? flows.value?.flows.length ?? 0;
-    this.show("flows", flows, (found) => found.flows, "It has no flow.");
+    const asBackend = who ? (served.value?.matching ?? served.value?.flows.length ?? 0) : 0;
+    this.show("served", served, (found) => found.flows, "");
+    byId("client-backend").hidden = !asBackend && !(served.reason && flows.value);
+    this.show("flows", flows, (found) => found.flows, asBackend || served.reason ? "No flow has it as its source or destination." : "It has no flow.");
     this.show("sticks", sticks, (found) => found.entries.filter(isOfUsers), "No load balancer remembers it.");
     this.show("limits", limits, (found) => found.limited.filter((one) => isAbout(one, who)), "No limit refuses it now.");
-    setText(byId("client-sub"), `${count(this.matching)} ${this.matching === 1 ? "flow" : "flows"}`);
+    setText(byId("client-sub"), [asBackend && `${flowCount(asBackend)} as a backend`, (this.matching || !asBackend) && flowCount(this.matching)].filter(Boolean).join(", "));
     setText(byId("client-cut"), this.matching === 1 ? "Cut off its flow …" : `Cut off all ${count(this.matching)} …`);
     byId("client-cut").hidden = !this.matching;
     enable(byId("client-cut"), true, "write_flows");

@@ -3,12 +3,15 @@ import { h, toast } from "./dom.js";
 import { count } from "./format.js";
 
 const ROWS_MAX = 100_000;
-/** A spreadsheet would run a text that begins like this as a formula. */
-const FORMULA = /^[=+\-@\t\r]/;
+/**
+ * The positions at which a spreadsheet could see the start of a formula. It may trim spaces, and if it splits at
+ * semicolons or tabs it ignores our quotes, so a cell can also start after one of these or after a line break.
+ */
+const FORMULA = /^(?=[\t\r])|(?<=^|[;\t\r\n])(?=(?:[^\S\t\r\n]|")*[=+\-@])/g;
 
 function cell(value) {
-  const text = typeof value === "string" && FORMULA.test(value) ? `'${value}` : String(value ?? "");
-  return /[",\r\n]/.test(text) ? `"${text.replaceAll('"', '""')}"` : text;
+  const text = typeof value === "string" ? value.replace(FORMULA, "'") : String(value ?? "");
+  return /[",;\t\r\n]/.test(text) ? `"${text.replaceAll('"', '""')}"` : text;
 }
 
 /**

@@ -1,15 +1,14 @@
-// The search field in the header: "/" goes there, and Enter shows what the text names.
-import { get, query } from "./api.js";
-import { byId, toast } from "./dom.js";
-import { pageOf } from "./elsewhere.js";
+// The search field in the header: "/" focuses it. Enter opens the only match, or else the list of results.
+import { byId, h, setText } from "./dom.js";
 import { isAddress } from "./format.js";
 import { address } from "./router.js";
-import { pathOf } from "./sticks.js";
+import { search } from "./search.js";
 
 export class Finder {
   constructor(router, live) {
     const form = byId("find");
     const field = form.elements.text;
+    let latest = 0;
     addEventListener("keydown", (event) => {
       const isTyping = event.target.closest?.("input, select, textarea, dialog");
       if (event.key !== "/" || isTyping || event.ctrlKey || event.metaKey || event.altKey) return;
@@ -24,31 +23,47 @@ export class Finder {
       event.preventDefault();
       const text = field.value.trim();
       if (!text) return;
-      try {
-        const place = await placeOf(text, live.status);
-        field.blur();
-        if (place.startsWith("#")) router.go(place);
-        else location.assign(place);
-      } catch (error) {
-        toast(error.message, "bad");
-      }
+      const request = (latest += 1);
+      const url = await destinationOf(text, live);
+      if (request !== latest) return;
+      field.blur();
+      if (url.startsWith("#")) router.go(url);
+      else location.assign(url);
     });
   }
 }
 
-/** The address of the view that shows this: a client, a network, a backend, a node, a key, or an entry's key. */
-async function placeOf(text, status) {
+async function destinationOf(text, live) {
   if (isAddress(text)) return address("client", { address: text });
-  if (/^[\da-f.:]+\/\d+$/i.test(text)) return address("flows", { address: text });
-  const node = status?.peers.find((peer) => peer.name === text && peer.rest);
-  if (node) return pageOf(node, status);
-  const [, host, port] = /^\[?([\da-f.:]+?)\]?:(\d+)$/i.exec(text) ?? [];
-  if (host && isAddress(host)) {
-    const { flows } = await get(`/v1/flows/count${query({ backend: text, consistency: "stale" })}`);
-    return address("flows", flows ? { backend: text } : { address: host, port });
+  const { matches } = await search(text, live);
+  return matches.length === 1 && !matches[0].isSimilar ? matches[0].url : address("search", { text });
+}
+
+/** The view that lists the matches of a search, or says that there are none. */
+export class SearchResults {
+  constructor(live) {
+    this.live = live;
+    this.text = "";
   }
-  const below = await get(`/v1/kv${query({ prefix: text, limit: 1, keys_only: true, serializable: true })}`);
-  if (below.keys.length) return address("keys", { prefix: text });
-  const { entries } = await get(`${pathOf("")}${query({ key: text, limit: 1, consistency: "stale" })}`).catch(() => ({ entries: [] }));
-  return entries.length ? address("sticks", { key: text }) : address("flows", { backend: text });
+
+  address() {
+    return address("search", { text: this.text });
+  }
+
+  async open(parameters) {
+    const text = parameters.get("text") ?? "";
+    this.text = text;
+    setText(byId("search-sub"), "Searching …");
+    byId("search-rows").replaceChildren();
+    byId("search-hint").hidden = byId("search-errors").hidden = true;
+    const { matches, errors } = await search(text, this.live);
+    if (text !== this.text) return;
+    setText(byId("search-sub"), matches.length ? `${matches.length} ${matches.length === 1 ? "result" : "results"} for “${text}”` : `Nothing found for “${text}”`);
+    byId("search-rows").replaceChildren(...matches.map(({ label, detail, url }) => h("li", {}, h("a", { href: url }, label), " ", h("span", { class: "faint" }, detail))));
+    byId("search-hint").hidden = matches.length > 0;
+    byId("search-errors").hidden = !errors.length;
+    setText(byId("search-errors"), `The search is incomplete: ${errors.join("; ")}`);
+  }
+
+  close() {}
 }

@@ -5,9 +5,9 @@ import { address } from "./router.js";
 import { Rows } from "./rows.js";
 
 /**
- * The incidents of an answer of /v1/history/events, newest first: {kind, subject, level, text, from_ms, to_ms, times}.
- * `to_ms` is 0 while the problem lasts, `from_ms` if its beginning is not known. Nodes of version 0.3.0 send events
- * alone.
+ * The incidents of an answer of /v1/history/events, newest first: {kind, subject, level, text, from_ms, to_ms, times,
+ * episodes}. `to_ms` is 0 while the problem lasts, `from_ms` if its beginning is not known. Nodes of version 0.3.0 send
+ * events alone, and those of 0.4.0 no episodes.
  */
 export const incidentsOf = ({ incidents, events }) => (incidents ?? events.map((event) => ({ ...event, from_ms: event.at_ms, to_ms: event.at_ms, times: 1 }))).reverse();
 

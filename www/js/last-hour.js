@@ -69,7 +69,7 @@ export class LastHour {
       setText(value, band.value);
       setText(told, band.problems.map((one) => `${one.text}, ${spanOf(one, band.nowMs)}`).join("; "));
       const unknown = band.gaps.map(([from, to]) => ({ level: "unknown", text: "not known", from_ms: from, to_ms: to, times: 1 }));
-      const spans = [...unknown, ...band.problems].map((one) => placed(one, band.nowMs)).sort((a, b) => LEVELS.indexOf(a.level) - LEVELS.indexOf(b.level));
+      const spans = [...unknown, ...band.problems.flatMap((one) => episodesOf(one, band.nowMs))].map((one) => placed(one, band.nowMs)).sort((a, b) => LEVELS.indexOf(a.level) - LEVELS.indexOf(b.level));
       const now = JSON.stringify(spans);
       if (now === drawn) return;
       drawn = now;
@@ -134,6 +134,16 @@ function gapsOf({ nodes, count, first_ms: first, step_ms: step }) {
   };
   const isMissing = ({ figures }, place) => figures.processor[place] === null;
   return new Map([[null, gapsWhere((place) => nodes.every((node) => isMissing(node, place)))], ...nodes.map((node) => [node.id, gapsWhere((place) => isMissing(node, place))])]);
+}
+
+/**
+ * The periods of the last hour in which an incident's problem was present. A problem whose start is not known yet has
+ * only just been found.
+ */
+function episodesOf(incident, nowMs) {
+  const episodes = incident.episodes?.length ? incident.episodes : [incident];
+  const visible = episodes.filter(({ to_ms: to }) => !to || nowMs - to < HOUR_MS);
+  return visible.map(({ from_ms: from, to_ms: to }) => ({ ...incident, from_ms: from || to || nowMs, to_ms: to, times: 1 }));
 }
 
 /** Where a problem is on its band, in thousandths. Its end, and the start of a short one, may be drawn too wide. */

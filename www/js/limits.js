@@ -13,6 +13,9 @@ const REFRESH_MS = 2000;
 const addressIn = (key) => key.split(/[\s,;|&=]+/).find(isAddress);
 const perSecond = (value) => `${rate(value)}/s`;
 
+/** Whether a limited key, such as `address=192.0.2.7`, is this text or has it as one of its parts. */
+export const isAbout = ({ key }, text) => key === text || [/[\s,;|&]+/, /[\s,;|&=]+/].some((separator) => key.split(separator).includes(text));
+
 export const limitKey = (one) => JSON.stringify([one.name, one.key, one.window_s]);
 
 export class Limits extends Repeating {

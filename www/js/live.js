@@ -18,6 +18,8 @@ const SOON_MS = 1000;
 /** The status is read every two seconds. This is less, because timers are not exact. */
 const STATUS_MS = 1900;
 const SILENCE_MS = 4500;
+/** A longer time between two looks means that the tab was hidden or frozen, or that the computer slept. */
+const PAUSE_MS = 2000;
 /** The time span of the curves. */
 export const WINDOW_MS = 60_000;
 const NOW_MS = 3500;
@@ -57,6 +59,9 @@ export class Live {
     this.status = null;
     this.rates = new Rates();
     this.seenAt = -Infinity;
+    this.lookedAt = -Infinity;
+    /** When the page last resumed its requests. The node cannot be blamed for the silence before that. */
+    this.resumedAt = -Infinity;
     this.link = "connecting";
     this.listeners = [];
     this.polling = false;
@@ -75,6 +80,10 @@ export class Live {
     return this.link === "unreachable" || this.link === "refused";
   }
 
+  get isSilent() {
+    return performance.now() - Math.max(this.seenAt, this.resumedAt) > SILENCE_MS;
+  }
+
   onChange(listener) {
     this.listeners.push(listener);
   }
@@ -89,8 +98,10 @@ export class Live {
   look() {
     if (document.hidden || this.link === "refused") return; // without a session each request would be refused
     const now = performance.now();
+    if (now - this.lookedAt > PAUSE_MS) this.resumedAt = now;
+    this.lookedAt = now;
     if (now - this.seenAt >= STATUS_MS) this.poll();
-    if (this.status && now - this.seenAt > SILENCE_MS) this.setLink("unreachable");
+    if (this.status && this.isSilent) this.setLink("unreachable");
     if (!this.cut) for (const source of this.sources) if (now >= source.nextAt) this.read(source);
     this.tell();
   }
@@ -115,7 +126,7 @@ export class Live {
       this.take(await get("/v1/status"));
     } catch (error) {
       if (error.status === 401) this.setLink("refused");
-      else if (performance.now() - this.seenAt > SILENCE_MS || !this.status) this.setLink("unreachable");
+      else if (this.isSilent || !this.status) this.setLink("unreachable");
     } finally {
       this.polling = false;
     }

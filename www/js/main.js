@@ -6,7 +6,7 @@ import { Concerns } from "./concerns.js";
 import { closeDialogs } from "./dialog.js";
 import { byId, h, setAttribute, setClass, setText } from "./dom.js";
 import { others } from "./elsewhere.js";
-import { Finder } from "./finder.js";
+import { Finder, SearchResults } from "./finder.js";
 import { Flows } from "./flows.js";
 import { zone } from "./format.js";
 import { describe, notices, title } from "./health.js";
@@ -27,7 +27,7 @@ const LINKS = { live: "Live", unreachable: "Not reachable", refused: "Not let in
 const live = new Live();
 const router = new Router(show);
 const keys = new Keys(router);
-const views = { overview: new Overview(live, router), history: new History(router), backends: new Backends(router), flows: new Flows(router, live), sticks: new Sticks(router), limits: new Limits(router), client: new Client(live), keys, log: new Log(router) };
+const views = { overview: new Overview(live, router), history: new History(router), backends: new Backends(router), flows: new Flows(router, live), sticks: new Sticks(router), limits: new Limits(router), client: new Client(live), search: new SearchResults(live), keys, log: new Log(router) };
 const tabs = new Map([...document.querySelectorAll(".tabs a")].map((link) => [link.dataset.view, link]));
 const noticeRows = new Rows(byId("notices"), { key: (notice) => notice.text, make: makeNotice });
 const concernRows = new Concerns(byId("concerns"));

@@ -194,7 +194,7 @@ export class Overview {
 function makeCard() {
   const card = { name: h("h3"), own: h("span", { class: "tag" }, "this node"), role: h("span"), where: h("p", { class: "where-line" }), state: h("p"), cells: {} };
   const list = h("dl");
-  for (const name of ["Processor", "Memory", "Disk free", "Version", "Term", "Commit", "Applied", "Lag"]) {
+  for (const name of ["CPU", "Memory", "Disk free", "Version", "Term", "Commit", "Applied", "Lag"]) {
     card.cells[name] = h("dd");
     list.append(h("div", {}, h("dt", {}, name), card.cells[name]));
   }
@@ -205,7 +205,7 @@ function makeCard() {
 
 function showNode(card, node, status, cut) {
   const leads = node.id === status.leader && node.connected;
-  const role = node.own ? node.role : !node.connected ? "cut off" : roleName(node.role);
+  const role = node.own ? node.role : !node.connected ? "unreachable" : roleName(node.role);
   setText(card.name, node.name);
   setText(card.role, roleName(node.learner && role === "follower" ? "learner" : role));
   setClass(card.role, `role ${leads ? "leader" : role.replace(" ", "-").replace("_", "-")}`);
@@ -222,7 +222,7 @@ function showNode(card, node, status, cut) {
   const worst = status.headline?.concerns.find((concern) => concern.subject === node.name);
   setClass(card.cells["Disk free"], worst?.kind === "disk-full" ? "late" : "");
   const own = cut ? "not answering" : node.grpc_enabled ? "answering" : "gRPC is off";
-  setText(card.state, node.own ? own : node.connected ? `connected, heard ${heard(node.heard_ms)}` : `cut off, heard ${heard(node.heard_ms)}`);
+  setText(card.state, node.own ? own : node.connected ? `connected, heard ${heard(node.heard_ms)}` : `unreachable, heard ${heard(node.heard_ms)}`);
   setClass(card.state, `line ${(node.own ? !cut && node.grpc_enabled : node.connected) ? (worst?.level ?? "good") : "bad"}`);
   card.link.hidden = node.own || !node.rest;
   if (!node.own && node.rest) {

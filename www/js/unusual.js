@@ -39,7 +39,7 @@ export class Unusual {
   show({ minutes, changes }) {
     byId("unusual").hidden = !minutes;
     const nothing = "No backend, service or client has twice the flows of the hour before, or half of them.";
-    const learning = `What is ordinary is known in ${LEARNING + 1 - minutes} min.`;
+    const learning = `Collecting a baseline (${LEARNING + 1 - minutes} min left).`;
     setText(byId("unusual-sub"), minutes <= LEARNING ? learning : changes.length ? "Flows now, against the hour before" : nothing);
     this.rows.show(changes, { hold: true });
     byId("unusual-rows").closest(".table-wrap").hidden = !changes.length;
@@ -85,7 +85,7 @@ function causeOf({ makers, unanswered, flows, usual }) {
   const made = makers.reduce((sum, maker) => sum + maker.share, 0);
   const words = [];
   if (makers.length) words.push(`${share(Math.min(1, made))} of the growth`);
-  else if (flows > usual) words.push("many together");
+  else if (flows > usual) words.push("spread over many clients");
   if (unanswered >= UNANSWERED) words.push(`${share(unanswered)} of the connections have no answer`);
   return [...links.flatMap((link) => [link, " "]), h("span", { class: "faint" }, words.join(", "))];
 }
