@@ -302,9 +302,7 @@ class Monitor:
             after = f", after {former.name}" if former is not None and former.id != status.id else ""
             self._happened("leader", Level.INFO, f"{status.name} leads in term {status.term}{after}")
         if before.rules != status.rules:
-            text = (
-                f"all nodes know the rules {status.rules}, so the cluster applies them now; older versions are refused"
-            )
+            text = f"cluster version is now {status.rules}; older nodes are refused"
             self._happened("rules", Level.INFO, text)
         self._compare_members(before, status)
 

@@ -106,7 +106,7 @@ def test_new_rules_are_told_also_where_no_version_is_newer(monkeypatch: pytest.M
         monkeypatch.setattr(node, "status", lambda: replace(status, rules=status.rules + 1))
         monitor.look()
         (event,) = [event for event in monitor.events(0, 0) if event.kind == "rules"]
-        assert event.text.startswith(f"all nodes know the rules {status.rules + 1}")
+        assert event.text.startswith(f"cluster version is now {status.rules + 1}")
 
 
 def test_peers_hear_that_a_node_knows_no_leader_once_an_election_takes_too_long(
