@@ -16,7 +16,9 @@ from rocinante.flows import TcpState
 
 _TCP: Final = "6"
 _FAMILIES: Final = frozenset({"ipv4", "ipv6"})
-_TUPLE: Final = frozenset({"src", "dst", "sport", "dport", "type", "id", "packets", "bytes"})
+_TUPLE: Final = frozenset({"src", "dst", "sport", "dport", "srckey", "dstkey", "type", "id", "packets", "bytes"})
+_OFFLOADED: Final = frozenset({"[OFFLOAD]", "[HW_OFFLOAD]"})
+_GRE_KEY: Final = re.compile(r"(0x)?[0-9a-f]{1,4}", re.IGNORECASE)
 _LINE: Final = re.compile(r"(\[(NEW|UPDATE|DESTROY)\]\s+)?[a-z][a-z0-9-]*\s+\d.*\ssrc=|conntrack v\d", re.ASCII)
 
 
@@ -60,11 +62,11 @@ def _flow(
     head: list[str], original: dict[str, str], reply: dict[str, str], words: set[str], where: str
 ) -> dict[str, Any]:
     flow: dict[str, Any] = {"protocol": int(head[1]), **_ends(original, where)}
-    flags = [
-        name
-        for name, is_set in (("SEEN_REPLY", "[UNREPLIED]" not in words), ("ASSURED", "[ASSURED]" in words))
-        if is_set
-    ]
+    # The line of an offloaded flow has no TCP state, and has that mark in place of [ASSURED].
+    is_offloaded = not _OFFLOADED.isdisjoint(words)
+    has_reply = "[UNREPLIED]" not in words
+    is_assured = "[ASSURED]" in words or (is_offloaded and has_reply)
+    flags = [name for name, is_set in (("SEEN_REPLY", has_reply), ("ASSURED", is_assured)) if is_set]
     answers = _ends(reply, where)
     if answers["destination"] != flow["source"]:
         flags.append("NAT_SRC")
@@ -75,6 +77,8 @@ def _flow(
     flow["flags"] = flags
     if head[1] == _TCP and head[-1] in TcpState.__members__:
         flow["tcp_state"] = head[-1]
+    elif head[1] == _TCP and is_offloaded:
+        flow["tcp_state"] = TcpState.ESTABLISHED.name
     for direction, counted in (("original", original), ("reply", reply)):
         for name in ("packets", "bytes"):
             if name in counted:
@@ -83,12 +87,20 @@ def _flow(
 
 
 def _ends(part: dict[str, str], where: str) -> dict[str, Any]:
-    """The ports of both ends. For ICMP both are the identifier; a protocol without ports has 0."""
-    identifier = part.get("id", "0") if "type" in part else "0"
     return {
-        end: {"address": part[address], "port": _number(part.get(port, identifier), f"{where}.{port}")}
-        for end, address, port in (("source", "src", "sport"), ("destination", "dst", "dport"))
+        end: {"address": part[address], "port": _port(part, port, key, where)}
+        for end, address, port, key in (("source", "src", "sport", "srckey"), ("destination", "dst", "dport", "dstkey"))
     }
+
+
+def _port(part: dict[str, str], port: str, key: str, where: str) -> int:
+    """Read the port of one end. For GRE it is the key, for ICMP the identifier; a protocol without ports has 0."""
+    if key in part:
+        if not _GRE_KEY.fullmatch(part[key]):
+            raise InvalidArgument(f"{where}.{key}", f"{part[key][:40]!r} is not a GRE key from 0x0 to 0xffff")
+        return int(part[key], 16)
+    identifier = part.get("id", "0") if "type" in part else "0"
+    return _number(part.get(port, identifier), f"{where}.{port}")
 
 
 def _number(text: str, where: str) -> int:
