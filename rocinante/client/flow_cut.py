@@ -10,12 +10,14 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from rocinante.client.bounds import CLIENT_LIST_PAGE_RECORDS
-from rocinante.client.flow_messages import Flow, FlowSelection
+from rocinante.client.cluster import ClusterClient
+from rocinante.client.flow_messages import Flow, FlowSelection, keys_of
 from rocinante.client.types import CutFlowsResult, FlowEntry
-from rocinante.errors import InvalidArgument
+from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.flows import encode_batch, iter_pairs, validate_batch
 from rocinante.flows.extras import cut_batch
-from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX
+from rocinante.formats.agents import connected_gateways
+from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX, FLOW_GET_KEYS_MAX
 
 if TYPE_CHECKING:
     from rocinante.client.flows import Flows
@@ -46,7 +48,15 @@ def cut_flows(
             cut += count
             if on_progress is not None:
                 on_progress(cut)
-    return CutFlowsResult(cut, index)
+    return CutFlowsResult(cut, index, _gateways(table, timeout_s))
+
+
+def _gateways(table: Flows, timeout_s: float | None) -> int | None:
+    """Count the connected gateways. The records are written already, so a failure here only makes the count unknown."""
+    try:
+        return connected_gateways(ClusterClient(table._connection).agents(timeout_s=timeout_s))
+    except RocinanteError:
+        return None
 
 
 def _found(
@@ -56,8 +66,9 @@ def _found(
         if flows == FlowSelection() and not everything:
             raise InvalidArgument("flows", "has no condition: this would cut off all connections (everything=True)")
         return table.list(flows, timeout_s=timeout_s)
-    found = table.get(flows, timeout_s=timeout_s)
-    return filter(None, [found] if isinstance(found, FlowEntry) else found or ())
+    keys = keys_of(flows)
+    pages = (keys[at : at + FLOW_GET_KEYS_MAX] for at in range(0, len(keys), FLOW_GET_KEYS_MAX))
+    return (entry for page in pages for entry in table.get(page, timeout_s=timeout_s) if entry is not None)
 
 
 def _pairs(entries: Iterable[FlowEntry]) -> Iterator[tuple[bytes, bytes]]:

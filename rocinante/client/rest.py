@@ -209,7 +209,7 @@ class RestFlows(CommonFlows):
             cut, index = cut + int(answer["cut"]), max(index, int(answer["index"]))
             cursor = str(answer["cursor"])
             if not cursor:
-                return CutFlowsResult(cut, index)
+                return CutFlowsResult(cut, index, answer.get("gateways"))
 
 
 class RestClient(CommonClient):

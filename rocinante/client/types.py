@@ -125,8 +125,10 @@ class DeleteFlowsResult:
 @dataclass(frozen=True, slots=True)
 class CutFlowsResult:
     cut: int
-    """Connections that were cut off."""
+    """Records that were marked as cut off."""
     index: int
+    gateways: int | None = field(default=None, compare=False)
+    """Gateways that are connected to this cluster; with 0, nothing here closes the connections. None: unknown."""
 
 
 @dataclass(frozen=True, slots=True)

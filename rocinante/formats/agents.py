@@ -58,6 +58,11 @@ def newest(views: Iterable[AgentView]) -> tuple[AgentView, ...]:
     return tuple(sorted(shown, key=lambda view: (_who(view), view.instance)))
 
 
+def connected_gateways(views: Iterable[AgentView]) -> int:
+    """Count the conntrack agents that are still reporting. Only these close connections that are cut off."""
+    return sum(view.kind == "conntrack" and view.state is not AgentState.SILENT for view in views)
+
+
 def _who(view: AgentView) -> tuple[str, str, str]:
     return view.kind, view.host, view.place
 

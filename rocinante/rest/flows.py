@@ -15,6 +15,7 @@ from rocinante.access.need import READ_FLOWS, WRITE_FLOWS
 from rocinante.errors import InvalidArgument, NotApplied, NotFound, OutcomeUnknown, RocinanteError
 from rocinante.flows import FlowError, FlowFilter, FlowRecord, TcpState, check_key, unpack_record
 from rocinante.flows.field_mask import FIELD_NAMES
+from rocinante.formats.agents import connected_gateways
 from rocinante.formats.duration import EXAMPLES, parse_duration
 from rocinante.formats.flow_json import count_to_json, record_from_json, record_to_json
 from rocinante.operations import cluster, flow_updates, flows
@@ -361,7 +362,8 @@ def cut_flows(ask: Ask) -> Reply:
     keys = [*map(_key, ids)]
     done = ask.run(flows.cut(ask, keys, ask[CUT_FILTER], cursor=ask[CURSOR], everything=ask[ALL_CUT]))
     ask.number = done.cut
-    return json_reply(done._asdict() | {"cursor": encode_cursor(done.cursor)}, index=done.index)
+    gateways = connected_gateways(ask.node.agents.views())
+    return json_reply(done._asdict() | {"cursor": encode_cursor(done.cursor), "gateways": gateways}, index=done.index)
 
 
 def _key(text: str) -> bytes:

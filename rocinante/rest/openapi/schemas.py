@@ -320,6 +320,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
     "FlowsCut": record(
         cut=described(NUMBER, "By this request"),
         index=described(NUMBER, "0 where nothing was cut off"),
+        gateways=described(NUMBER, "Connected gateways; with 0, the records are marked but no connection is closed"),
         cursor=described(TEXT, "For the next request; empty: that was all"),
     ),
     "FlowDeleted": record(
