@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -27,7 +27,9 @@ from rocinante.cli.output import (
     Output,
     Table,
     complain,
+    refuse_csv,
     say,
+    say_csv,
     say_json,
     say_json_list,
     show,
@@ -80,6 +82,15 @@ class Settings:
     def json(self) -> bool:
         """Whether programs read what is printed: `say_json` and its like write it, as JSON or as YAML."""
         return self.output in (Output.JSON, Output.YAML)
+
+    @property
+    def csv(self) -> bool:
+        return self.output is Output.CSV
+
+    @property
+    def is_live(self) -> bool:
+        """Whether a command that can refresh its table on a terminal does so, instead of printing it once."""
+        return sys.stdout.isatty() and not (self.json or self.csv)
 
     def endpoints(self) -> tuple[str, ...]:
         """The nodes to ask: those of --cluster, otherwise of --config, otherwise of the environment, otherwise of this
@@ -207,7 +218,7 @@ OutputOption = Annotated[
     Output | None,
     _common(
         "--output -o",
-        "The form of the output: table for people, wide with all columns, json or yaml for programs (default table).",
+        "The output format: table (the default), wide with all columns, json or yaml for programs, or csv.",
         lambda run, value: run.print_as(value),
     ),
 ]
@@ -372,6 +383,8 @@ def answer(ctx: typer.Context, document: Any, text: str | Iterable[str] | Table)
         say_json_list(document) if isinstance(document, Iterator) else say_json(document)
     elif isinstance(text, Table):
         show(text)
+    elif settings(ctx).csv and isinstance(document, Mapping):
+        say_csv(Table.of_documents([document], list(document)))
     else:
         say(*([text] if isinstance(text, str) else text))
 
@@ -385,6 +398,7 @@ def show_changes(
 ) -> None:
     """Prints changes as they come, until Ctrl-C or after so many (0: all): a document each for programs, lines for
     people."""
+    refuse_csv()
     with suppress(KeyboardInterrupt):
         for change in islice(changes, count or None):
             if settings(ctx).json:

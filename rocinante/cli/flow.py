@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import sys
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from enum import StrEnum
 from itertools import islice
-from shlex import quote
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
@@ -27,14 +25,14 @@ from rocinante.cli.common import (
     verb,
 )
 from rocinante.cli.flow_input import record_of, write_file, write_one
+from rocinante.cli.flow_removal import delete_named, delete_selected, report_cut
 from rocinante.cli.help import argument, option
-from rocinante.cli.output import Table, complain, say_json
+from rocinante.cli.output import Table, say_json
 from rocinante.cli.quantities import duration, endpoint, whole
 from rocinante.errors import NotFound
-from rocinante.limits import FLOW_LIST_RECORDS_MAX
 
 if TYPE_CHECKING:
-    from rocinante.client import DeleteProgress, FlowEntry
+    from rocinante.client import FlowEntry
 
 
 app = typer.Typer(
@@ -50,6 +48,12 @@ class Sort(StrEnum):
 
     BYTES = "bytes"
     PACKETS = "packets"
+
+
+class Grouping(StrEnum):
+    BACKEND = "backend"
+    SOURCE = "source"
+    DESTINATION = "destination"
 
 
 class Order(StrEnum):
@@ -175,6 +179,7 @@ def get(
     "list",
     "rocinante flow list 192.0.2.7",
     "rocinante flow list --state ESTABLISHED --port 443",
+    "rocinante flow list --source 192.0.2.0/24 --destination 198.51.100.7:443 -o csv",
     "rocinante flow list --address 192.0.2.0/24 --ids -n 20",
     "rocinante flow list -o json --lines > flows.jsonl",
     "rocinante flow list --sort bytes -n 10",
@@ -203,13 +208,12 @@ def list_(
     wanted = options.selected(ctx)
     with settings(ctx).client() as client:
         if count:
-            flows = client.flows.count(wanted, stale=stale).flows
+            flows = wanted.total(client, stale=stale)
             answer(ctx, {"flows": flows}, str(flows))
         elif sort is not None:
-            first = client.flows.first(sort.value, wanted, limit=limit or FLOW_LIST_RECORDS_MAX, stale=stale)
-            _show(ctx, iter(first), ids=ids, lines=lines)
+            _show(ctx, iter(wanted.first(client, sort.value, limit, stale=stale)), ids=ids, lines=lines)
         else:
-            listed = client.flows.list(wanted, stale=stale)
+            listed = wanted.entries(client, stale=stale)
             _show(ctx, islice(listed, limit) if limit else listed, ids=ids, lines=lines)
 
 
@@ -217,19 +221,30 @@ def list_(
     app,
     "count",
     "rocinante flow count",
+    "rocinante flow count --by source -n 10",
     "rocinante flow count --port https --protocol tcp",
     "rocinante flow count --backend 10.0.0.0/24 -o json",
     cls=options.SelectingCommand,
 )
-def count(ctx: typer.Context, stale: StaleOption = False) -> None:
-    """Count flows by backend and TCP state, beginning with the backend that has most.
+def count(
+    ctx: typer.Context,
+    by: Annotated[
+        Grouping, option("--by", "A row for each backend, client address, or destination with its port.")
+    ] = Grouping.BACKEND,
+    limit: Annotated[int, limit_option("Show at most this many rows (0: all).")] = 0,
+    stale: StaleOption = False,
+) -> None:
+    """Count flows by backend, source or destination, and by TCP state, beginning with the largest count.
 
-    A flow that several datacenters have counts for each of them.
+    --by source and --by destination read all selected flows, which takes longer on a large table.
     """
     wanted = options.selected(ctx)
     with settings(ctx).client() as client:
-        found = client.flows.count(wanted, by_backend=True, by_tcp_state=True, stale=stale)
-    answer(ctx, views.counts_json(found), views.counts_table(found))
+        if by is Grouping.BACKEND:
+            document, table = views.backend_counts(wanted.counts(client, stale=stale), limit)
+        else:
+            document, table = views.endpoint_counts(wanted.entries(client, stale=stale), by.value, limit)
+    answer(ctx, document, table)
 
 
 @verb(
@@ -255,10 +270,10 @@ def watch(
     with (
         settings(ctx).client() as client,
         client.flows.watch(
-            wanted, from_index=from_index, snapshot=snapshot, timeout_s=settings(ctx).patience_s
+            wanted.selection, from_index=from_index, snapshot=snapshot, timeout_s=settings(ctx).patience_s
         ) as changes,
     ):
-        show_changes(ctx, changes, views.change_json, views.change_lines, count)
+        show_changes(ctx, wanted.changes(changes), views.change_json, views.change_lines, count)
 
 
 @verb(
@@ -291,7 +306,7 @@ def top(
     wanted = options.selected(ctx)
     with settings(ctx).client() as client:
         rates = Top(client, wanted, by_packets=sort is Sort.PACKETS, timeout_s=settings(ctx).patience_s)
-        if settings(ctx).json or not sys.stdout.isatty():
+        if not settings(ctx).is_live:
             show_once(rates, count or _TOP_ROWS, interval, json=settings(ctx).json)
         else:
             show_live(rates, count, interval)
@@ -322,23 +337,18 @@ def delete(
     A flow that is named by its id or its ends is deleted in all linked datacenters, whichever of them wrote it.
     Conditions match only this datacenter's flows, unless --origin names a linked one.
 
-    The answer has the number of deleted flows; a missing flow is no error. With conditions the table is searched in
-    steps, so flows that are written at the same time may remain.
+    The command prints the number of deleted flows; a missing flow is no error. The exit status is 1 if matching
+    flows of another origin were skipped, except with --all. With conditions the table is searched in steps, so flows
+    that are written at the same time may remain.
     """
     flows = options.named_or_selected(ctx, everything=everything, suffices=origin)
     with settings(ctx).client() as client:
         if isinstance(flows, list):
-            done = client.flows.delete(flows, origin=origin)
-            if done.deleted < len(flows):
-                _tell_of_others(client.flows.get(flows))
-        else:
-            if everything:
-                make_sure(f"this deletes all flows of {origin or 'this datacenter'}", yes=yes)
-            show = None if settings(ctx).json else _progress
-            done = client.flows.delete_where(flows, origin=origin, everything=everything, on_progress=show)
-            if not done.deleted and not origin:
-                _tell_of_others(client.flows.page(flows, limit=1).flows)
-    answer(ctx, {"deleted": done.deleted, "index": done.index}, f"deleted {done.deleted}")
+            delete_named(ctx, client, flows, origin)
+            return
+        if everything:
+            make_sure(f"this deletes all flows of {origin or 'this datacenter'}", yes=yes)
+        delete_selected(ctx, client, flows, origin, everything=everything)
 
 
 @verb(
@@ -360,41 +370,29 @@ def cut(
 
     The gateways' agents delete them from their kernels, and no gateway restores them. A gateway that is unreachable
     deletes them when it reconnects within a day. New connections are not blocked: add a firewall rule first.
+
+    The exit status is 1 if no gateway is connected: the records are marked, but nothing closes the connections.
     """
     flows = options.named_or_selected(ctx, everything=everything, origin=origin)
     with settings(ctx).client() as client:
         if isinstance(flows, list):
             done = client.flows.cut(flows)
         else:
-            selection = flows
+            query = flows
             which = "all connections" if everything else "the connections that meet the conditions"
             make_sure(
                 f"this cuts off {which}, on all gateways",
                 yes=yes,
-                how_much=lambda: f"there are {client.flows.count(selection).flows:,}",
+                how_much=lambda: f"there are {query.total(client):,}",
             )
-            done = client.flows.cut(selection, everything=everything)
-    answer(ctx, {"cut": done.cut, "index": done.index}, f"cut off {done.cut}")
+            done = client.flows.cut(query.entries(client) if query.is_local else query.selection, everything=everything)
+    report_cut(ctx, done)
 
 
 verb(
     app, "delete", "rocinante flow delete 00000406c0000201c6336407a11201bb", cls=options.NamingCommand, hidden=True,
     help="Delete flows: the same as `rocinante flow del`.",
 )(delete)  # fmt: skip
-
-
-def _tell_of_others(entries: Iterable[FlowEntry | None]) -> None:
-    """Reports flows that still exist because another datacenter owns them."""
-    for entry in entries:
-        if entry is not None:
-            how = f"--origin {quote(entry.origin)} deletes it"
-            complain(f"{entry.record.original} belongs to {entry.origin}: {how}")
-
-
-def _progress(done: DeleteProgress) -> None:
-    """Shown on a terminal, and only if there is more than one step."""
-    if sys.stderr.isatty() and done.looked_at < done.places:
-        print(f"deleted {done.deleted}, {done.looked_at * 100 // done.places} % of the table", file=sys.stderr)
 
 
 def _show(ctx: typer.Context, flows: Iterator[FlowEntry], *, ids: bool = False, lines: bool = False) -> None:
@@ -407,5 +405,6 @@ def _show(ctx: typer.Context, flows: Iterator[FlowEntry], *, ids: bool = False, 
     now_ms = int(time.time() * 1000)
     columns = [*views.FLOW_COLUMNS, *(["ID"] if ids else [])]
     rows = (views.flow_row(entry, now_ms, ids=ids) for entry in flows)
-    table = Table(columns, rows, right=views.FLOW_NUMBERS, spare=views.FLOW_SPARE)
+    export = Table(views.CSV_COLUMNS, map(views.csv_row, flows))
+    table = Table(columns, rows, right=views.FLOW_NUMBERS, spare=views.FLOW_SPARE, export=export)
     answer(ctx, map(entry_to_json, flows), table)

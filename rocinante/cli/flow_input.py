@@ -77,6 +77,7 @@ def record_of(given: dict[str, Any], now_ms: int) -> FlowRecord:
         return record_from_json(given, "", now_ms)
     except InvalidArgument as error:
         field, problem = error.field.removeprefix("."), error.message.removeprefix(f"{error.field}: ")
+        problem = problem.replace("a name goes into backend_name", "for a name, use --backend-name")
         raise InvalidArgument(option_of(field), problem) from None
 
 

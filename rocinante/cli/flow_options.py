@@ -17,7 +17,7 @@ from rocinante.errors import InvalidArgument
 from rocinante.identity import is_ip
 
 if TYPE_CHECKING:
-    from rocinante.client import FlowSelection
+    from rocinante.cli.flow_query import EndpointFilter, FlowQuery
     from rocinante.flows import FlowTuple
 
 
@@ -68,9 +68,13 @@ Until = Annotated[
 ]
 Address = Annotated[
     list[str] | None,
-    option("--address IP|NETWORK[,…]", "An address or network of either end, or several, with commas between them."),
+    option("--address IP[:PORT]|NETWORK[,…]", "An address or network of either end; separate several by commas."),
 ]
-Ends = Annotated[list[str] | None, argument("IP|NETWORK", "As --address.")]
+Sources = Annotated[list[str] | None, option("--source IP[:PORT]|NETWORK[,…]", "As --address, for the source only.")]
+Destinations = Annotated[
+    list[str] | None, option("--destination IP[:PORT]|NETWORK[,…]", "As --address, for the destination only.")
+]
+Ends = Annotated[list[str] | None, argument("IP[:PORT]|NETWORK", "As --address.")]
 Port = Annotated[
     list[Any] | None, option("--port N|NAME[,…]", "A port of either end: 443, https, or several: 80,443.", parser=ports)
 ]
@@ -183,6 +187,8 @@ def named_flows(
 def _conditions(
     ends: Ends = None,
     address: Address = None,
+    source: Sources = None,
+    destination: Destinations = None,
     port: Port = None,
     protocol: Protocols = None,
     state: States = None,
@@ -227,7 +233,7 @@ class NamingCommand(SelectingCommand):
 
 def named_or_selected(
     ctx: typer.Context, *, everything: bool, suffices: str = "", origin: str = ""
-) -> list[str | FlowTuple] | FlowSelection:
+) -> list[str | FlowTuple] | FlowQuery:
     """The flows that a command line names, or else those that meet its conditions. Raises BadParameter where it does
     both or neither. `suffices` is an option that is no condition, but with which there need not be one."""
     ids, protocol, source, destination, zone, *rest = ctx.meta[_SELECTED].values()
@@ -242,22 +248,30 @@ def named_or_selected(
     return selection(**conditions, protocol=[protocol] if protocol else None, zone=zone)
 
 
-def selected(ctx: typer.Context) -> FlowSelection:
+def selected(ctx: typer.Context) -> FlowQuery:
     """The flows that the options of a SelectingCommand select. Raises InvalidArgument, which names the option."""
     conditions = dict(ctx.meta[_SELECTED])
     conditions["address"] = [*(conditions.pop("ends") or ()), *(conditions["address"] or ())]
     return selection(tcp_state=conditions.pop("state"), **conditions)
 
 
-def selection(**conditions: Any) -> FlowSelection:
-    """The selection from the given conditions; `port` as Port parses it. Raises InvalidArgument, which names the
-    option."""
+def selection(**conditions: Any) -> FlowQuery:
+    """The query for the given conditions; `port` as Port parses it. Raises InvalidArgument, which names the option."""
+    from rocinante.cli.flow_query import FlowQuery
     from rocinante.client import FlowSelection
     from rocinante.flows import FlowError, FlowFilter
 
+    either, sources, destinations = (
+        _endpoint_filters(name, conditions.pop(name, None)) for name in ("address", "source", "destination")
+    )
+    # The cluster's filter has one list of addresses and one of ports. Any group of filters gives a superset.
+    conditions["address"] = [each.address for each in either or sources or destinations]
     conditions["port"] = [number for some in conditions.get("port") or () for number in some]
-    for name in ("address", "protocol", "tcp_state"):
-        conditions[name] = [one.strip() for some in conditions.get(name) or () for one in some.split(",")]
+    for group in (either, sources, destinations):
+        if not conditions["port"] and all(each.port is not None for each in group):
+            conditions["port"] = [each.port for each in group]
+    for name in ("protocol", "tcp_state"):
+        conditions[name] = _split(conditions.get(name))
     given = {name: value for name, value in conditions.items() if value not in (None, (), [], "")}
     try:
         found = FlowFilter.parse(**given)
@@ -265,4 +279,19 @@ def selection(**conditions: Any) -> FlowSelection:
         raise InvalidArgument(option_of(error.field), error.problem) from None
     if found.backend is not None and _LIKE_ADDRESS.fullmatch(name := found.backend.name.decode()):
         complain(f"--backend: {name!r} is no address, so it is taken for a backend's name")
-    return FlowSelection(**given)
+    has_ports = any(each.port is not None for each in either)
+    return FlowQuery(FlowSelection(**given), sources, destinations, either if has_ports else ())
+
+
+def _split(values: Sequence[str] | None) -> list[str]:
+    return [one.strip() for some in values or () for one in some.split(",")]
+
+
+def _endpoint_filters(name: str, values: Sequence[str] | None) -> list[EndpointFilter]:
+    from rocinante.cli.flow_query import EndpointFilter
+    from rocinante.flows import FlowError
+
+    try:
+        return [EndpointFilter.parse(endpoint(text), name) for text in _split(values)]
+    except FlowError as error:
+        raise InvalidArgument(option_of(error.field), error.problem) from None

@@ -24,17 +24,19 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rocinante import limits
 from rocinante.cli import bounds
+from rocinante.cli.flow_query import FlowQuery
+from rocinante.cli.flow_views import CSV_COLUMNS, csv_row
 from rocinante.cli.output import Table, again_and_again, amount, say_json, show
 from rocinante.client.flow_messages import entry_to_json
 from rocinante.client.key_types import EventKind
 from rocinante.client.types import FlowEntry
 from rocinante.errors import OutOfRange, RocinanteError
-from rocinante.flows import format_endpoint, iter_pairs, unpack_record, validate_batch
+from rocinante.flows import FlowTuple, format_endpoint, iter_pairs, unpack_record, validate_batch
 from rocinante.flows.key import PROTOCOL_NAMES
 from rocinante.flows.value import WIDE_BYTES
 
 if TYPE_CHECKING:
-    from rocinante.client import Client, FlowChange, FlowSelection
+    from rocinante.client import Client, FlowChange
     from rocinante.flows import BatchInfo, FlowRecord
 
 TOP_COLUMNS: Final = ("BYTES/S", "PACKETS/S", "PROTO", "SOURCE", "DESTINATION", "STATE", "BACKEND", "ORIGIN")
@@ -98,10 +100,13 @@ class FlowRates:
         """The whole table follows anew: its counters are not compared with old ones."""
         self._flows.clear()
 
-    def put(self, origin: str, batch: bytes, info: BatchInfo, now_ms: int) -> None:
-        """Takes a valid batch."""
-        self.updates += info.count
-        for key, value in dict(iter_pairs(batch, info)).items():
+    def put(
+        self, origin: str, batch: bytes, info: BatchInfo, now_ms: int, only: Callable[[FlowTuple], bool] | None = None
+    ) -> None:
+        """Takes a valid batch, or those of its flows that `only` accepts."""
+        pairs = [pair for pair in iter_pairs(batch, info) if only is None or only(unpack_record(*pair).original)]
+        self.updates += len(pairs)
+        for key, value in dict(pairs).items():
             before = self._flows.pop((origin, key), None)
             if len(self._flows) >= self._flows_max:
                 self._forget_quiet()
@@ -140,10 +145,11 @@ def _now_ms() -> int:
 class Top:
     """Rates computed from a watch. `error` is set when the watch has ended."""
 
-    def __init__(self, client: Client, selection: FlowSelection, *, by_packets: bool, timeout_s: float) -> None:
+    def __init__(self, client: Client, query: FlowQuery, *, by_packets: bool, timeout_s: float) -> None:
         """`timeout_s`: how long it waits for a cluster that does not answer."""
         self._client, self._timeout_s = client, timeout_s
-        self._selection = selection
+        self._selection = selection = query.selection
+        self._only = query.matches if query.is_local else None
         self._by_packets = by_packets
         self._lock = threading.Lock()
         self._rates = FlowRates()
@@ -200,7 +206,8 @@ class Top:
         with self._lock:
             if change.kind is EventKind.PUT:
                 most = {"records_max": limits.FLOW_BATCH_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
-                self._rates.put(change.origin, change.batch, validate_batch(change.batch, **most), _now_ms())
+                info = validate_batch(change.batch, **most)
+                self._rates.put(change.origin, change.batch, info, _now_ms(), self._only)
             elif change.kind is EventKind.RESET:
                 self._rates.clear()
             else:
@@ -215,7 +222,8 @@ def show_once(top: Top, count: int, seconds: float, *, json: bool) -> None:
         if json:
             say_json([_to_json(rate) for rate in busiest])
         else:
-            show(Table(TOP_COLUMNS, map(_top_row, busiest), _TOP_NUMBERS))
+            export = Table(("bytes_per_second", "packets_per_second", *CSV_COLUMNS), map(_csv_row, busiest))
+            show(Table(TOP_COLUMNS, map(_top_row, busiest), _TOP_NUMBERS, export=export))
 
 
 def show_live(top: Top, count: int | None, seconds: float) -> None:
@@ -242,6 +250,11 @@ def _top_row(rate: FlowRate) -> list[str]:
         format_endpoint(*record.backend) if record.backend is not None else "-",
         rate.origin,
     ]
+
+
+def _csv_row(rate: FlowRate) -> list[Any]:
+    entry = FlowEntry(rate.record, rate.origin, rate.record.key.hex())
+    return [round(rate.bytes_s, 1), round(rate.packets_s, 1), *csv_row(entry)]
 
 
 def _to_json(rate: FlowRate) -> dict[str, Any]:

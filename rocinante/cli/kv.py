@@ -6,9 +6,10 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -28,7 +29,7 @@ from rocinante.cli.common import (
 from rocinante.cli.help import argument, option
 from rocinante.cli.output import Table, complain, say_json, shown, value_cell, write
 from rocinante.cli.quantities import duration, whole
-from rocinante.errors import InvalidArgument, NotFound
+from rocinante.errors import InvalidArgument, NotFound, RocinanteError
 from rocinante.formats.key_json import bytes_to_json, kv_to_json
 from rocinante.limits import VALUE_BYTES_MAX
 
@@ -37,6 +38,9 @@ if TYPE_CHECKING:
 
 
 app = typer.Typer(cls=ClusterGroup, help="Put, get, delete, list and watch keys.", no_args_is_help=True)
+
+_CSV_COLUMNS: Final = ("key", "key_encoding", "value", "value_encoding", "mod_revision", "version", "lease")
+"""The same as in the web page's export."""
 
 
 def _keys(client: Client, begin: str) -> list[str]:
@@ -114,8 +118,11 @@ def get(
             _show(ctx, client.kv.prefix(name, revision=revision, serializable=stale), raw=raw)
             return
         item = client.kv.get(name, revision=revision, serializable=stale)
-    if item is None:
-        raise NotFound(f"there is no key '{shown(name)}'" + (f" at revision {revision}" if revision else ""))
+        if item is None:
+            when = f" at revision {revision}" if revision else ""
+            below = _keys_below(client, name, revision=revision, stale=stale)
+            advice = f"; {below}: add --prefix to show them" if below else ""
+            raise NotFound(f"there is no key '{shown(name)}'{when}{advice}")
     if settings(ctx).json and not raw:
         say_json(kv_to_json(item))
     else:
@@ -145,6 +152,8 @@ def delete(
         if everything:
             make_sure("this deletes all keys", yes=yes, how_much=lambda: f"there are {_count(client)}")
         done = client.kv.delete(name, prefix=prefix or everything)
+        if not (done.deleted or prefix or everything) and (below := _keys_below(client, name)):
+            complain(f"there is no key '{shown(name)}'; {below}: add --prefix to delete them")
     answer(
         ctx,
         {**bytes_to_json("key", name), "deleted": done.deleted, "revision": done.revision},
@@ -196,6 +205,14 @@ def watch(
         show_changes(ctx, events, _event_json, _event_lines, count)
 
 
+def _keys_below(client: Client, prefix: bytes, *, revision: int = 0, stale: bool = False) -> str:
+    """Say how many keys have this prefix. Returns "" if there are none, or if they cannot be counted."""
+    with suppress(RocinanteError):  # a caller may have access to the key, but not to the range
+        if count := client.kv.range(prefix, prefix=True, count_only=True, revision=revision, serializable=stale).count:
+            return f"{count:,} {'key has' if count == 1 else 'keys have'} this prefix"
+    return ""
+
+
 def _count(client: Client) -> int:
     return client.kv.range(b"", prefix=True, count_only=True).count
 
@@ -225,7 +242,9 @@ def _show(ctx: typer.Context, items: Iterator[KeyValue], *, raw: bool = False, w
         [shown(item.key), *([value_cell(item.value)] if with_value else []), item.version, item.mod_revision]
         for item in items
     )
-    answer(ctx, (kv_to_json(item, with_value=with_value) for item in items), Table(columns, rows))
+    documents = (kv_to_json(item, with_value=with_value) for item in items)
+    exported = [name for name in _CSV_COLUMNS if with_value or not name.startswith("value")]
+    answer(ctx, documents, Table(columns, rows, export=Table.of_documents(documents, exported)))
 
 
 def _event_lines(event: KvEvent) -> list[str]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Sequence
 from functools import partial
 from shutil import get_terminal_size
@@ -21,6 +20,7 @@ if TYPE_CHECKING:
 app = typer.Typer(cls=ClusterGroup, help="Show who is refused by rate limits.", no_args_is_help=True)
 
 _NUMBERS: Final = ("REFUSED/S", "REFUSED")
+_CSV_COLUMNS: Final = ("name", "key", "limit", "window_s", "resets_ms", "refused", "per_second", "front_ends")
 _HEAD_LINES: Final = 4
 _COUNT_MAX: Final = 1_000
 
@@ -37,7 +37,8 @@ def list_(ctx: typer.Context, count: Count = None) -> None:
         found = client.limits.limited()[:count]
     from rocinante.ratelimits import limited_json
 
-    answer(ctx, [limited_json(each) for each in found], _table(found))
+    documents = [limited_json(each) for each in found]
+    answer(ctx, documents, _table(found)._replace(export=Table.of_documents(documents, _CSV_COLUMNS)))
 
 
 @verb(app, "top", "rocinante limit top", "rocinante limit top -n 20 --interval 5s")
@@ -49,7 +50,7 @@ def top(
     ] = 1.0,
 ) -> None:
     """Show who is refused now, live until Ctrl-C. Without a terminal it prints once, as `list` does."""
-    if settings(ctx).json or not sys.stdout.isatty():
+    if not settings(ctx).is_live:
         list_(ctx, count)
         return
 

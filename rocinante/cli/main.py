@@ -17,6 +17,7 @@ import signal
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from difflib import SequenceMatcher
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 
@@ -26,7 +27,7 @@ from typer.core import TyperGroup
 from rocinante import errors
 from rocinante.cli import RELOADING, let_hangup_in
 from rocinante.cli.common import ClusterGroup, Settings, examples, exit_status, hint
-from rocinante.cli.help import Command, meant, option
+from rocinante.cli.help import COMMON, Command, option
 from rocinante.cli.output import Output, complain, reader_gone, say, write, write_documents_as
 from rocinante.version import __version__
 
@@ -66,7 +67,7 @@ VERBS: Final[dict[str, Verb]] = {
     "leader": Verb("Show the leader, or hand leadership over.", _USE, "members:leader_app"),
     "kv": Verb("Put, get, delete, list and watch keys.", _USE),
     "flow": Verb("Put, get, list, watch, rank and delete flows.", _USE),
-    "stick": Verb("List, get, watch and clear HAProxy's stick tables.", _USE),
+    "stick": Verb("List, get, put, watch and clear HAProxy's stick tables.", _USE),
     "limit": Verb("Show who is refused by rate limits, live.", _USE),
     "link": Verb("Show the links to other datacenters, and act on them.", _USE),
     "snapshot": Verb("Save the state to a file, and restore from it.", _USE),
@@ -93,8 +94,20 @@ _ELSEWHERE: Final = {
 """Names that other programs give to a verb."""
 
 
-_OPTIONS: Final = {"--source": "--address", "--destination": "--address", "--max": "--limit", "--host": "--cluster"}
+_VIEWS: Final = {
+    "backends": ("flow count",),
+    "services": ("flow count --by destination",),
+    "clients": ("flow count --by source",),
+    **dict.fromkeys(("find", "search"), ("flow list ADDRESS", "stick get ADDRESS")),
+}
+"""Views of the web page, and the commands that show the same."""
+_OPTIONS: Final = {"--max": "--limit", "--host": "--cluster"}
 """Options that people try, and those that do it."""
+_OWN_SIMILARITY: Final = 0.6
+_TYPO_SIMILARITY: Final = 0.8
+"""How similar an unknown option must be to one of the command's own, or to a global one, for a suggestion."""
+_FREE_TEXT: Final = frozenset({"KEY", "VALUE", "PREFIX"})
+"""Arguments that may begin with a dash."""
 
 
 def load_verb(name: str) -> Any:
@@ -142,8 +155,8 @@ class Verbs(ClusterGroup):
         return self.commands[cmd_name]
 
     def instead_of(self, ctx: Context, name: str) -> str:
-        if found := _BELOW.get(name):
-            return f", did you mean {' or '.join(f'`{PROGRAM} {verb} {name}`' for verb in found.split())}?"
+        if found := _VIEWS.get(name) or [f"{verb} {name}" for verb in _BELOW.get(name, "").split()]:
+            return f", did you mean {' or '.join(f'`{PROGRAM} {command}`' for command in found)}?"
         return super().instead_of(ctx, _ELSEWHERE.get(name, name))
 
     def format_help(self, ctx: Context, formatter: Any) -> None:
@@ -286,20 +299,32 @@ def _wrong_use(error: Any) -> int:
         error.param_hint = f"'{error.param.opts[0]}'"  # without its old names
     message = error.format_message().rstrip(".").replace("Value error, ", "") or "missing verb"
     if name := getattr(error, "option_name", "") if hasattr(error, "possibilities") else "":
-        known = [name for each in ctx.command.params for name in each.opts] if ctx is not None else []
-        message = f"no such option {name!r}{meant(_OPTIONS.get(name, name), known)}"
+        message = f"no such option {name!r}{_similar_option(name, ctx.command.params if ctx is not None else ())}"
     message = message[:1].lower() + message[1:]
     complain(f"{verb + ': ' if verb else ''}{message}{_dashes(error, path)}; see `{path} --help`")
     return int(error.exit_code)
 
 
+def _similar_option(name: str, parameters: Sequence[Any]) -> str:
+    """Suggest the option that may be meant. Names are compared without their dashes, which all of them share."""
+    wanted, best, suggestion = _OPTIONS.get(name, name).lstrip("-"), 0.0, ""
+    for parameter in parameters:
+        least = _TYPO_SIMILARITY if getattr(parameter, "rich_help_panel", "") == COMMON else _OWN_SIMILARITY
+        for known in (each for each in parameter.opts if each.startswith("--")):
+            similarity = SequenceMatcher(None, wanted, known.lstrip("-")).ratio()
+            if similarity >= least and similarity > best:
+                best, suggestion = similarity, f", did you mean {known!r}?"
+    return suggestion
+
+
 def _dashes(error: Any, path: str) -> str:
     """Explains how to give a command a key or a value that looks like an option."""
-    ctx, misspelt = getattr(error, "ctx", None), getattr(error, "possibilities", None)
-    if ctx is None or misspelt or not hasattr(error, "option_name"):
+    ctx = getattr(error, "ctx", None)
+    if ctx is None or not hasattr(error, "possibilities") or error.option_name.startswith("--"):
         return ""
     names = [str(each.metavar or each.name) for each in ctx.command.params if each.param_type_name == "argument"]
-    return f"; a {' or '.join(names)} that begins with - goes behind --: {path} -- {' '.join(names)}" if names else ""
+    texts = " or ".join(name for name in names if name in _FREE_TEXT)
+    return f"; a {texts} that begins with - goes behind --: {path} -- {' '.join(names)}" if texts else ""
 
 
 def _open_what_is_closed() -> None:

@@ -1,9 +1,10 @@
-"""The command's output: tables for people, JSON or YAML for programs, and one line on standard error for an error.
+"""The command's output: tables for people, JSON, YAML or CSV for programs, and errors as one line on standard error.
 
 Contract: colours only on a terminal, and never with NO_COLOR (no-color.org). Without a terminal a table is plain text,
 one line a row, never cut or wrapped; a narrow terminal gets fewer columns of the wide tables. JSON is UTF-8 whatever
 the locale. Keys and values may have any bytes: unprintable ones are escaped, in tables and in JSON, so that no terminal
-takes them for a command. If the reader has gone away (`| head`), the command ends quietly with status 0.
+takes them for a command. If the reader has gone away (`| head`), the command ends quietly with status 0. With
+`-o csv`, standard output has only the table, and all other text goes to standard error.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from typing import IO, Any, Final, NamedTuple, NoReturn
 
 import typer
 
+from rocinante.cli.csv_text import csv_line
 from rocinante.errors import RocinanteError
 
 _PLAIN_WIDTH = 32_000
@@ -46,6 +48,7 @@ class Output(StrEnum):
     WIDE = "wide"
     JSON = "json"
     YAML = "yaml"
+    CSV = "csv"
 
 
 _form = Output.TABLE
@@ -155,6 +158,13 @@ class Table(NamedTuple):
     """The text in place of an empty table; "": the titles."""
     notes: Iterable[str] = ()
     """Lines after the table."""
+    export: Table | None = None
+    """The table for `-o csv`, with exact values instead of rounded or shortened ones. None: the cells as shown."""
+
+    @classmethod
+    def of_documents(cls, documents: Iterable[Mapping[str, Any]], columns: Sequence[str]) -> Table:
+        """Make a row of each JSON object, with the members that `columns` names."""
+        return cls(columns, ([document.get(name) for name in columns] for document in documents))
 
     @classmethod
     def of(cls, items: Iterable[Any], columns: Columns, **more: Any) -> Table:
@@ -169,6 +179,10 @@ def show(table: Table, *before: str) -> None:
     The first rows determine the width of the columns; a wider cell later widens its column from there on.
     """
     say(*before)
+    if _form is Output.CSV:
+        say_csv(table.export or _without_placeholders(table))
+        say(*table.notes)
+        return
     columns, source = table.columns, iter(table.rows)
     first = list(islice(source, _ROWS_AT_ONCE))
     if not first and table.empty:
@@ -196,6 +210,21 @@ def show(table: Table, *before: str) -> None:
     if is_terminal and (missing := [title for at, title in enumerate(columns) if at not in kept]):
         write(styled(f"not shown: {', '.join(missing)} (-o wide)", "2") + "\n")
     say(*table.notes)
+
+
+def say_csv(table: Table) -> None:
+    """Print a header line, and then the rows as they arrive."""
+    rows = iter(table.rows)
+    text = csv_line(table.columns)
+    while text := text + "".join(map(csv_line, islice(rows, _ROWS_AT_ONCE))):
+        write(text)
+        text = ""
+
+
+def _without_placeholders(table: Table) -> Table:
+    """Convert a table for people: titles become lowercase names, and the `-` of a missing value an empty field."""
+    names = [title.lower().replace(" ", "_") for title in table.columns]
+    return Table(names, ([None if cell == "-" else cell for cell in row] for row in table.rows))
 
 
 def screen_table(
@@ -281,7 +310,11 @@ def _that_fit(columns: Sequence[str], widths: Sequence[int], spare: Sequence[str
 
 def say(*lines: str) -> None:
     """Prints lines of text, with all unprintable characters escaped."""
-    write("".join(f"{shown(line)}\n" for line in lines))
+    if _form is not Output.CSV:
+        write("".join(f"{shown(line)}\n" for line in lines))
+        return
+    with suppress(BrokenPipeError):
+        sys.stderr.write("".join(f"{shown(line)}\n" for line in lines if line))
 
 
 def complain(text: str) -> None:
@@ -368,6 +401,12 @@ def ending_by_signal() -> Iterator[None]:
         signal.signal(signal.SIGTERM, before)
 
 
+def refuse_csv() -> None:
+    """Reject `-o csv` for output that continues until Ctrl-C. Raises BadParameter."""
+    if _form is Output.CSV:
+        raise typer.BadParameter("csv is for a single table; use json to follow changes", param_hint="'--output'")
+
+
 INTERVAL_S: Final = 2.0
 _CLEAR: Final = "\x1b[H\x1b[2J"
 
@@ -385,6 +424,7 @@ def again_and_again(
     because operators watch this when things go wrong. `for_programs`: the answers are documents, with nothing between
     them. `wait` waits between two outputs, and may raise what ends the loop.
     """
+    refuse_csv()
     is_terminal = sys.stdout.isatty()
     with suppress(KeyboardInterrupt):
         while True:

@@ -29,6 +29,7 @@ from rocinante.cli.output import (
     amount,
     complain,
     duration,
+    refuse_csv,
     say,
     say_json,
     show,
@@ -301,6 +302,8 @@ def top(
         if options.json:
             status = client.cluster.status()
             say_json({"headline": headline_json(status), "figures": figures_json(status)})
+        elif options.csv:
+            _show_load(client.cluster.status(), ())
         elif sys.stdout.isatty():
             again_and_again(lambda: _look_at_load(client), interval_s)
         else:
@@ -362,6 +365,8 @@ def events(
     Each node stores the events of all nodes, also of removed ones. With --follow, new events follow, a line each.
     """
     is_json = settings(ctx).json
+    if follow:
+        refuse_csv()
     with settings(ctx).client() as client, suppress(KeyboardInterrupt):
         known: set[Event] = set(client.cluster.events(within_s=_FOLLOWED_S)) if follow else set()
         found = client.cluster.events(within_s=since_s, limit=limit) if is_json else ()
@@ -370,7 +375,7 @@ def events(
         if is_json and not follow:
             events, joined = map(event_to_json, found), map(values_of, incidents)
             say_json({"events": [*events], "incidents": [*joined]})
-        elif incidents:
+        elif incidents or settings(ctx).csv:
             say_incidents(incidents)
         elif not follow:
             say("nothing happened in this time")

@@ -1,13 +1,17 @@
-"""`rocinante stick`: HAProxy's stick tables, with the tables, lines and JSON of their entries and changes."""
+"""`rocinante stick`: HAProxy's stick tables."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from itertools import chain, groupby, islice
-from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
+from operator import attrgetter
+from shlex import quote
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from rocinante.cli import stick_input
 from rocinante.cli.common import (
     ClusterGroup,
     StaleOption,
@@ -21,21 +25,38 @@ from rocinante.cli.common import (
     verb,
 )
 from rocinante.cli.help import argument, option
-from rocinante.cli.output import Columns, Table, duration, say, say_json_list, show, shown
-from rocinante.client.key_types import EventKind
-from rocinante.client.sticks import FoundStick, StickChange, StickTableInfo
+from rocinante.cli.output import Columns, Table, complain, duration, say, say_csv, say_json_list, show
+from rocinante.cli.quantities import duration as parse_duration
+from rocinante.cli.stick_views import (
+    Shown,
+    added_up,
+    change_json,
+    change_lines,
+    columns_of,
+    csv_table,
+    numbers_of,
+    row_of,
+    shown_json,
+    single,
+    table_json,
+)
+from rocinante.client.sticks import FoundStick, StickTableInfo
 from rocinante.errors import InvalidArgument, NotFound
-from rocinante.formats.stick_json import data_to_json, table_to_json, values_to_json
-from rocinante.sticks import Column, Rate, Shape, StickError, StickTable, Value, decode_data
+from rocinante.sticks import StickEntry, StickError, StickTable, Value, encode_data
 from rocinante.sticks.keys import typed
 from rocinante.sticks.values import Counted, Selection, add_up, read_above
 
 if TYPE_CHECKING:
     from rocinante.client import Client
 
-app = typer.Typer(cls=ClusterGroup, help="List, get, watch and clear HAProxy's stick tables.", no_args_is_help=True)
+app = typer.Typer(
+    cls=ClusterGroup, help="List, get, put, watch and clear HAProxy's stick tables.", no_args_is_help=True
+)
 
 _COUNT_MAX = 2**31
+_TTL_S_MAX: Final = (2**31 - 1) // 1000
+"""HAProxy's largest `expire`."""
+_NAMES_SHOWN_MAX: Final = 10
 
 _names = from_cluster(lambda client, _: (each.table.name for each in client.sticks.tables()))
 TableArgument = Annotated[str, argument("TABLE", "Name of the table, as in `stick list`.", autocompletion=_names)]
@@ -47,6 +68,7 @@ SourceOption = Annotated[
         callback=lambda name: "" if name == "-" else name,  # as tables show the empty name
     ),
 ]
+_KEY_HELP: Final = "The key: an address, a number, a text, or hex digits. A long key is truncated as by HAProxy."
 SumOption = Annotated[bool, option("--sum", "Add up the counts of all load balancers.")]
 
 
@@ -85,11 +107,11 @@ def list_(
     asked = _selection(server, above)
     _check_sum(is_sum, source)
     with settings(ctx).client() as client:
-        _tables(client, table, stale=stale)
+        tables = _tables(client, table, stale=stale)
         # A sum has the server of the whole sum, not the entries' own.
         found = client.sticks.list(table, source=source, server=None if is_sum else server, stale=stale)
         entries = added_up(found) if is_sum else map(single, found)
-        _show(ctx, islice((entry for entry in entries if entry.is_meant(asked)), count))
+        _show(ctx, islice((entry for entry in entries if entry.is_meant(asked)), count), tables, is_sum=is_sum)
 
 
 def _list_tables(ctx: typer.Context, stale: bool) -> None:
@@ -104,26 +126,110 @@ def _list_tables(ctx: typer.Context, stale: bool) -> None:
         "EXPIRES": lambda each: duration(each.table.expire_ms) if each.table.expire_ms else "never",
         "DATA": lambda each: ",".join(column.type.name for column in each.table.columns) or "-",
     }
-    answer(ctx, list(map(table_json, tables)), Table.of(tables, columns, spare=("DATA", "EXPIRES"), empty=empty))
+    documents = list(map(table_json, tables))
+    export = Table.of_documents(documents, ("table", "source", "key_type", "entries", "expire_ms", "columns"))
+    answer(ctx, documents, Table.of(tables, columns, spare=("DATA", "EXPIRES"), empty=empty, export=export))
 
 
-@verb(app, "get", "rocinante stick get web 192.0.2.7", "rocinante stick get web 192.0.2.7 --sum -o json")
+@verb(
+    app,
+    "get",
+    "rocinante stick get web 192.0.2.7",
+    "rocinante stick get 192.0.2.7",
+    "rocinante stick get web 192.0.2.7 --sum -o json",
+)
 def get(
     ctx: typer.Context,
-    table: TableArgument,
-    key: Annotated[str, argument("KEY", "The key: an address, a number, a text, or hex digits.")],
+    table: Annotated[str, argument("TABLE|KEY", "A table, or a key to search in all tables.", autocompletion=_names)],
+    key: Annotated[str | None, argument("KEY", _KEY_HELP)] = None,
     is_sum: SumOption = False,
     stale: StaleOption = False,
 ) -> None:
     """Show the entry of a key, for each load balancer that has its own.
 
-    The exit status is 1 if there is none.
+    With one argument, that is the key, and all tables are searched. The exit status is 1 if there is no entry.
     """
+    name, key = ("", table) if key is None else (table, key)
+    found: list[FoundStick] = []
     with settings(ctx).client() as client:
-        found = client.sticks.get(table, key, stale=stale)
+        if name:
+            tables = _tables(client, name, stale=stale)
+            found = _find(client, name, tables, key, stale=stale)
+        elif tables := client.sticks.tables(stale=stale):
+            with suppress(InvalidArgument):  # no table has keys of this form
+                found = _find(client, name, tables, key, stale=stale)
     if not found:
-        raise NotFound(f"{table} has no entry for {typed(key)}")
-    _show(ctx, added_up(found) if is_sum else map(single, found))
+        is_table = not name and any(each.table.name == key for each in tables)
+        advice = f"; `rocinante stick list {quote(key)}` shows the table of that name" if is_table else ""
+        raise NotFound(f"{f'{name} has no' if name else 'no stick table has an'} entry for {typed(key)}{advice}")
+    tables = [each for each in tables if any(entry.table == each.table for entry in found)]
+    _show(ctx, added_up(found) if is_sum else map(single, found), tables, is_sum=is_sum, with_names=not name)
+
+
+@verb(
+    app,
+    "put",
+    "rocinante stick put banned 192.0.2.7 gpt0=1",
+    "rocinante stick put banned 192.0.2.7 gpt0=1 --ttl 10m",
+    "rocinante stick put tokens ann gpc0=5 --type string:64",
+)
+def put(
+    ctx: typer.Context,
+    table: TableArgument,
+    key: Annotated[str, argument("KEY", _KEY_HELP)],
+    values: Annotated[
+        list[str] | None, argument("COLUMN=VALUE", "Columns to set: gpt0=1, gpc[2]=5, server_key=s1.")
+    ] = None,
+    ttl: Annotated[
+        float | None,
+        option(
+            "--ttl DURATION",
+            "The entry expires after this time (default: the table's `expire`; 1h for a new table).",
+            parser=parse_duration(least_s=0.001, most_s=_TTL_S_MAX),
+        ),
+    ] = None,
+    key_type: Annotated[
+        str | None,
+        option(
+            "--type ip|ipv6|integer|string[:LEN]|binary[:LEN]",
+            "The key type of HAProxy's table. The command then defines the table itself, from the columns and --ttl.",
+        ),
+    ] = None,
+) -> None:
+    """Write an entry to all HAProxys that have the table, in all datacenters. Other columns keep their values.
+
+    The cluster knows a table only while it has entries. If it has none of this name, the command creates it, with
+    the key type of --type or of the address. That type must be the one in HAProxy's configuration.
+    """
+    if not table:
+        raise typer.BadParameter("is empty", param_hint="'TABLE'")
+    assignments, ttl_ms = stick_input.parse_assignments(values or ()), round((ttl or 0) * 1000)
+    with settings(ctx).client() as client:
+        tables = client.sticks.tables(table)
+        if tables and key_type is None:
+            definition = stick_input.existing_table(tables, key, assignments, ttl_ms)
+        else:
+            definition = stick_input.new_table(table, key_type, key, assignments, ttl_ms)
+        try:
+            packed = stick_input.table_key(definition, key)
+            present = _present_values(client, definition, packed) if tables else add_up(definition, ())
+            data = encode_data(definition, stick_input.assign(present, assignments))
+        except StickError as error:
+            raise InvalidArgument(error.field, error.problem) from None
+        index = client.sticks.put(definition, [StickEntry(packed, data, ttl_ms or None)]).index
+    if not tables:
+        complain(f"created the table {table!r} with `{stick_input.describe(definition)}`; HAProxy's type must match")
+    text = definition.key_text(packed)
+    answer(ctx, {"table": table, "key": text, "index": index}, f"wrote {text} to {table} at log index {index}")
+
+
+def _present_values(client: Client, table: StickTable, key: bytes) -> Mapping[str, Value]:
+    """Read the values of a shared entry as they are now. Missing ones are 0 or empty."""
+    found: Sequence[FoundStick] = ()
+    with suppress(InvalidArgument, NotFound):  # the cluster's definitions have other keys, or have just expired
+        found = client.sticks.get(table.name, table.key_text(key))
+    entries = sorted((single(each) for each in found if not each.source and each.key == key), key=attrgetter("age_ms"))
+    return add_up(table, [Counted(each.values, each.age_ms) for each in entries[:1] if each.values is not None])
 
 
 @verb(app, "watch", "rocinante stick watch", "rocinante stick watch web -o json", "rocinante stick watch --snapshot")
@@ -169,6 +275,9 @@ def clear(
             tables = _tables(client, table)
             what = f"this clears all of {table}" + (f" that {source} has" if source else "")
             make_sure(what, yes=yes, how_much=lambda: _entries(tables, source))
+        if key is not None:
+            # Of several definitions, the one with the longest keys decides: no other key is cleared by accident.
+            key = max(_key_texts(_tables(client, table), key), key=len)
         result = client.sticks.clear(table, key, server=server, source=source)
     of_server = f" that stuck to {typed(server)}" if server is not None else ""
     text = f"{_entries_text(result.cleared)} of {table}{of_server} cleared"
@@ -179,7 +288,45 @@ def _tables(client: Client, name: str, *, stale: bool = False) -> Sequence[Stick
     """The tables of this name. Raises NotFound where there is none."""
     if found := client.sticks.tables(name, stale=stale):
         return found
-    raise NotFound(f"there is no stick table {name!r}")
+    raise NotFound(f"there is no stick table {name!r}{_other_tables(client, stale)}")
+
+
+def _other_tables(client: Client, stale: bool) -> str:
+    """Name the tables that exist. The table of a sum is not among them: only the agents compute it."""
+    tables = client.sticks.tables(stale=stale)
+    if not (names := sorted({each.table.name for each in tables})):
+        return ""
+    text = f"; there are: {', '.join(names[:_NAMES_SHOWN_MAX])}{', …' if len(names) > _NAMES_SHOWN_MAX else ''}"
+    summed = sorted({each.table.name for each in tables if each.source})[:_NAMES_SHOWN_MAX]
+    commands = " or ".join(f"`rocinante stick list {quote(name)} --sum`" for name in summed)
+    return text + (f"; for the table of a sum, use {commands}" if summed else "")
+
+
+def _key_texts(tables: Sequence[StickTableInfo], key: str) -> dict[str, set[StickTable]]:
+    """Group the tables that can have this key by the text to look up, which is truncated for some of them. Raises
+    InvalidArgument if no table can have it."""
+    texts: dict[str, set[StickTable]] = {}
+    problem = ""
+    for table in (each.table for each in tables):
+        try:
+            text = stick_input.lookup_text(table, key)
+        except StickError as error:
+            problem = error.problem
+        else:
+            texts.setdefault(text, set()).add(table)
+    if not texts:
+        raise InvalidArgument("key", problem)
+    return texts
+
+
+def _find(client: Client, name: str, tables: Sequence[StickTableInfo], key: str, *, stale: bool) -> list[FoundStick]:
+    """Look up a key in these tables, which have this name ("": any name)."""
+    return [
+        entry
+        for text, group in _key_texts(tables, key).items()
+        for entry in client.sticks.get(name, text, stale=stale)
+        if entry.table in group
+    ]
 
 
 def _entries(tables: Iterable[StickTableInfo], source: str | None) -> str:
@@ -190,7 +337,18 @@ def _entries_text(count: int) -> str:
     return f"{count} {'entry' if count == 1 else 'entries'}"
 
 
-def _show(ctx: typer.Context, entries: Iterable[Shown]) -> None:
+def _show(
+    ctx: typer.Context,
+    entries: Iterable[Shown],
+    tables: Sequence[StickTableInfo],
+    *,
+    is_sum: bool = False,
+    with_names: bool = False,
+) -> None:
+    """Print entries of these tables. `with_names`: each group of entries begins with the name of its table."""
+    if settings(ctx).csv:
+        say_csv(csv_table(entries, [each.table for each in tables], is_sum=is_sum))
+        return
     if settings(ctx).json:
         say_json_list(map(shown_json, entries))
         return
@@ -199,7 +357,8 @@ def _show(ctx: typer.Context, entries: Iterable[Shown]) -> None:
     for _, some in groupby(entries, key=lambda entry: (entry.table, entry.is_sum)):
         group = iter(some)
         first = next(group)
-        show(Table(columns_of(first), map(row_of, chain((first,), group)), numbers_of(first)))
+        title = [*([""] if has_some else []), f"{first.table.name}:"] if with_names else []
+        show(Table(columns_of(first), map(row_of, chain((first,), group)), numbers_of(first)), *title)
         has_some = True
     if not has_some:
         say("no entries")
@@ -215,151 +374,3 @@ def _selection(server: str | None, above: list[str] | None) -> Selection:
 def _check_sum(is_sum: bool, source: str | None) -> None:
     if is_sum and source is not None:
         raise typer.BadParameter("--sum is of all sources: leave --source out")
-
-
-_UNREADABLE: Final = "?"
-
-
-class Shown(NamedTuple):
-    """An entry, or the sum of several."""
-
-    table: StickTable
-    key: bytes
-    sources: tuple[str, ...]
-    is_sum: bool
-    left_ms: int | None
-    written_ms: int
-    values: Mapping[str, Value] | None
-    """Column → value; None: the data cannot be decoded."""
-    data: bytes
-    """The encoded data; empty for a sum."""
-    age_ms: int
-
-    def is_meant(self, asked: Selection) -> bool:
-        if self.values is None:
-            return asked == Selection()
-        return asked.means_values(self.table, self.values, self.age_ms)
-
-
-def single(found: FoundStick) -> Shown:
-    try:
-        values: Mapping[str, Value] | None = found.values()
-    except StickError:
-        values = None
-    sources = (found.source,)
-    return Shown(
-        found.table, found.key, sources, False, found.left_ms, found.written_ms, values, found.data, found.age_ms
-    )
-
-
-def added_up(found: Iterable[FoundStick]) -> Iterator[Shown]:
-    """One sum for each key of a table, in the order of their first entries. Data that cannot be decoded counts
-    nothing."""
-    together: dict[tuple[StickTable, bytes], list[FoundStick]] = {}
-    for each in found:
-        together.setdefault((each.table, each.key), []).append(each)
-    for (table, key), some in together.items():
-        counted = [Counted(entry.values, entry.age_ms) for each in some if (entry := single(each)).values is not None]
-        left = [each.left_ms for each in some]
-        yield Shown(
-            table,
-            key,
-            tuple(each.source for each in some),
-            True,
-            None if None in left else max(each or 0 for each in left),
-            max(each.written_ms for each in some),
-            add_up(table, counted) if counted else None,
-            b"",
-            0,
-        )
-
-
-def columns_of(first: Shown) -> Sequence[str]:
-    names = [column.type.name.upper() for column in first.table.columns]
-    return ["KEY", "SOURCES" if first.is_sum else "SOURCE", *names, "LEFT"]
-
-
-def numbers_of(first: Shown) -> Sequence[str]:
-    return [column.type.name.upper() for column in first.table.columns if column.type.shape is not Shape.TEXT]
-
-
-def row_of(entry: Shown) -> list[str]:
-    """Shows a rate as the number of events in its present period."""
-    source = str(len(entry.sources)) if entry.is_sum else shown(entry.sources[0]) or "-"
-    left = "never" if entry.left_ms is None else duration(entry.left_ms)
-    return [shown(entry.table.key_text(entry.key)), source, *_cells(entry), left]
-
-
-def _cells(entry: Shown) -> list[str]:
-    if entry.values is None:
-        return [_UNREADABLE for _ in entry.table.columns]
-    return [_cell(column, entry.values[column.type.name], entry.age_ms) for column in entry.table.columns]
-
-
-def _cell(column: Column, value: Value, age_ms: int) -> str:
-    if isinstance(value, Rate):
-        return f"{value.per_period(column.period_ms, age_ms)}/{duration(column.period_ms).replace(' ', '')}"
-    if isinstance(value, tuple):
-        return ",".join(_cell(column, item, age_ms) for item in value)
-    if isinstance(value, str):
-        return shown(value.encode(errors="surrogateescape")) or "-"
-    return str(value)
-
-
-def shown_json(entry: Shown) -> dict[str, Any]:
-    """As in the REST API, with the table's name."""
-    table = entry.table
-    head: dict[str, Any] = {"table": table.name, "key": table.key_text(entry.key)}
-    head |= {"sources": list(entry.sources)} if entry.is_sum else {"source": entry.sources[0]}
-    head |= {"left_ms": entry.left_ms, "written_ms": entry.written_ms}
-    if entry.values is None:
-        return head | data_to_json(table, entry.data, entry.age_ms)
-    return head | {"values": values_to_json(table, entry.values, entry.age_ms)}
-
-
-def table_json(info: StickTableInfo) -> dict[str, Any]:
-    return table_to_json(info.table) | {
-        "source": info.source,
-        "entries": info.entries,
-        "size_bytes": info.size_bytes,
-        "written_ms": info.written_ms,
-    }
-
-
-def change_json(change: StickChange) -> dict[str, Any]:
-    """One change of a watch: {"type": PUT, DELETE, RESET or SYNCED, "index", …}. DELETE without keys: the whole table
-    was cleared."""
-    value: dict[str, Any] = {"type": change.kind.name, "index": change.index}
-    table = change.table
-    if table is None:
-        return value
-    value |= {"table": table.name, "source": change.source, "writer": change.writer, "datacenter": change.datacenter}
-    if change.kind is EventKind.PUT:
-        entries = [
-            {"key": table.key_text(entry.key), "left_ms": entry.left_ms} | data_to_json(table, entry.data, 0)
-            for entry in change.entries
-        ]
-        return value | {"entries": entries}
-    return value | ({"keys": list(map(table.key_text, change.keys))} if change.keys else {})
-
-
-def change_lines(change: StickChange) -> list[str]:
-    table = change.table
-    head = f"{change.index}  {change.kind.name:<6}"
-    if table is None:
-        return [f"{head}  {'all that there is follows' if change.kind is EventKind.RESET else 'changes follow'}"]
-    head += f"  {shown(table.name)}" + (f" ({shown(change.source)})" if change.source else "")
-    if change.kind is EventKind.PUT:
-        return [
-            f"{head}  {shown(table.key_text(entry.key))}  {_data_text(table, entry.data)}" for entry in change.entries
-        ]
-    return [f"{head}  {shown(table.key_text(key))}" for key in change.keys] or [f"{head}  all of it"]
-
-
-def _data_text(table: StickTable, data: bytes) -> str:
-    try:
-        values = decode_data(table, data)
-    except StickError:
-        return data.hex()
-    cells = [(column.type.name, _cell(column, values[column.type.name], 0)) for column in table.columns]
-    return " ".join(f"{name}={cell}" for name, cell in cells if cell not in ("0", "-"))

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 
 import pytest
 
 from rocinante.client import Client, DeleteProgress, FlowSelection, RestClient
 from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowRecord, FlowTuple
+from rocinante.formats.agents import SILENT_MS, AgentView, connected_gateways
 from tests.cli.conftest import Run
 from tests.client.serving import Cluster, serving
+
+GATEWAY = AgentView("conntrack", "gateway1", instance=1)
 
 
 def fill(cluster: Cluster, origin: str = "") -> None:
@@ -30,6 +34,9 @@ def fill(cluster: Cluster, origin: str = "") -> None:
         (["--protocol", "udp"], 20),
         (["--protocol", "udp", "--address", "192.0.2.0/29"], 3),
         (["--protocol", "udp", "--source", "192.0.2.2:1000", "--destination", "198.51.100.7:443"], 1),
+        (["--address", "192.0.2.3:1000"], 1),
+        (["--address", "192.0.2.3:443"], 0),
+        (["--address", "198.51.100.7:https", "--origin", "*"], 80),
         (["--zone", "0"], 40),
         (["--zone", "4"], 0),
         (["--state", "established"], 0),
@@ -52,14 +59,53 @@ def test_conditions(on: Run, cluster: Cluster, arguments: list[str], deleted: in
         (["--protocol", "udp", "--port", "443"], 20),
         (["--protocol", "udp", "--source", "192.0.2.2:1000", "--destination", "198.51.100.7:443"], 1),
         (["--zone", "4"], 0),
+        (["--address", "192.0.2.3:1000"], 1),
+        (["--address", "192.0.2.3:443"], 0),
         (["--all"], 40),
     ],
 )
 def test_conditions_of_a_cut(on: Run, cluster: Cluster, arguments: list[str], cut: int) -> None:
     fill(cluster)
-    assert on("flow", "cut", *arguments, "--yes").text == f"cut off {cut}\n"
+    cluster.node.agents.heard(GATEWAY)
+    assert on("flow", "cut", *arguments, "--yes").text == f"cut off {cut}{'; 1 gateway is connected' if cut else ''}\n"
     assert json.loads(on("flow", "cut", *arguments, "--yes", "-o", "json").out)["cut"] == 0
     assert on("flow", "list").text.count("cut off") == cut
+
+
+def test_delete_reports_skipped_flows_of_other_origins(on: Run, cluster: Cluster) -> None:
+    fill(cluster, "dc2")
+    for filters in (["--protocol", "udp"], ["--protocol", "udp", "--address", "198.51.100.7:443"]):
+        ran = on("flow", "del", *filters)
+        assert (ran.status, ran.text) == (1, "deleted 0\n")
+        assert ran.err == "rocinante: skipped 20 flows that belong to dc2: --origin dc2 deletes them\n"
+    assert json.loads(on("flow", "del", "--protocol", "udp", "-o", "json").out)["skipped"] == 20
+    assert on("flow", "del", "--protocol", "udp", "--origin", "dc1").status == 0
+    ran = on("flow", "del", "--all", "--yes")
+    assert (ran.status, "skipped 40 flows" in ran.err) == (0, True)
+
+
+def test_cut_fails_without_gateway(on: Run, cluster: Cluster) -> None:
+    fill(cluster)
+    cluster.node.agents.heard(AgentView("haproxy", "lb1", instance=2))
+    ran = on("flow", "cut", "--protocol", "udp", "--yes")
+    assert (ran.status, ran.text) == (1, "20 records marked\n")
+    assert "no gateway is connected to this cluster, so no connection was closed" in ran.err
+    ran = on("flow", "cut", "--protocol", "tcp", "--yes", "-o", "json")
+    assert (ran.status, json.loads(ran.out)["cut"], json.loads(ran.out)["gateways"]) == (1, 20, 0)
+
+
+def test_cut_result_counts_gateways_in_both_clients() -> None:
+    with serving(rest=True) as cluster, Client(cluster.endpoints) as grpc, RestClient(cluster.urls[0]) as rest:
+        fill(cluster)
+        for gateways in (0, 1, 2):
+            for number, client in enumerate((grpc, rest), 1 + 2 * gateways):
+                done = client.flows.cut(FlowSelection(address=f"192.0.2.{number}"))
+                assert (done.cut, done.gateways) == (1, gateways)
+            cluster.node.agents.heard(AgentView("conntrack", f"gateway{gateways}", instance=gateways + 1))
+
+
+def test_connected_gateways_excludes_silent_agents() -> None:
+    assert connected_gateways([GATEWAY, replace(GATEWAY, heard_ms=SILENT_MS + 1)]) == 1
 
 
 @pytest.mark.parametrize("verb", ["del", "cut"])
@@ -81,7 +127,7 @@ def test_a_group_of_gateways_is_a_zone(on: Run, cluster: Cluster) -> None:
     ends = ["--source", "192.0.2.1:1", "--destination", "198.51.100.7:443"]
     on("flow", "put", "--protocol", "tcp", *ends, "--zone", "berlin")
     fill(cluster)
-    assert on("flow", "cut", "--zone", "berlin", "--yes").text == "cut off 1\n"
+    assert on("flow", "cut", "--zone", "berlin", "--yes").text == "1 record marked\n"
     assert on("flow", "list", "--zone", "ber/lin").status == 2
 
 

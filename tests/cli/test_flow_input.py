@@ -152,11 +152,36 @@ def test_deleting_a_flow_of_another_datacenter_says_how(on: Run) -> None:
     ends = ("--protocol", "tcp", "--source", "192.0.2.1:1", "--destination", "192.0.2.2:443")
     assert on("flow", "put", *ends, "--origin", "dc2").status == 0
     ran = on("flow", "del", *ends)
-    assert (ran.status, ran.text) == (0, "deleted 0\n")
-    assert "tcp 192.0.2.1:1 > 192.0.2.2:443 belongs to dc2: --origin dc2 deletes it" in ran.err
+    assert (ran.status, ran.text) == (1, "deleted 0\n")
+    assert "skipped 1 flow that belongs to dc2: --origin dc2 deletes it" in ran.err
     ran = on("flow", "del", "--port", "https")
     assert (ran.text, "--origin dc2 deletes it" in ran.err) == ("deleted 0\n", True)
     ran = on("flow", "del", *ends, "--origin", "dc2")
     assert (ran.text, ran.err) == ("deleted 1\n", "")
     ran = on("flow", "put", *ends, "--origin", "dc 2\n")
     assert (ran.status, "no datacenter's name" in ran.err) == (2, True)
+
+
+def test_conntrack_gre_keys_are_ports(on: Run, tmp_path: Path) -> None:
+    line = (
+        "gre      47 179 timeout=30, stream_timeout=180 src=192.0.2.1 dst=192.0.2.2 srckey={0} dstkey={1} "
+        "src=192.0.2.2 dst=192.0.2.1 srckey={1} dstkey={0} [ASSURED] mark=0 use=1\n"
+    )
+    (file := tmp_path / "table").write_text(line.format("0x1", "0xa0ff") + line.format("0x2", "0x10"))
+    assert on("flow", "put", str(file)).status == 0
+    listed = json.loads(on("flow", "list", "-o", "json").out)
+    assert {(one["source"]["port"], one["destination"]["port"]) for one in listed} == {(1, 0xA0FF), (2, 0x10)}
+    assert not any("reply" in one for one in listed)
+    file.write_text(line.format("0x10000", "0x1"))
+    assert "srckey: '0x10000' is not a GRE key" in on("flow", "put", str(file)).err
+
+
+@pytest.mark.parametrize("mark", ["[OFFLOAD]", "[HW_OFFLOAD]"])
+def test_conntrack_offloaded_tcp_is_established(on: Run, tmp_path: Path, mark: str) -> None:
+    (file := tmp_path / "table").write_text(
+        "tcp      6 src=192.0.2.1 dst=192.0.2.2 sport=1000 dport=443 "
+        f"src=192.0.2.2 dst=192.0.2.1 sport=443 dport=1000 {mark} mark=0 use=2\n"
+    )
+    assert on("flow", "put", str(file)).status == 0
+    (flow,) = json.loads(on("flow", "list", "-o", "json").out)
+    assert (flow["tcp_state"], flow["flags"]) == ("ESTABLISHED", ["SEEN_REPLY", "ASSURED"])

@@ -322,3 +322,13 @@ def test_an_unknown_outcome_is_status_3_and_says_so(on: Run, cluster: Cluster) -
     assert (ran.status, ran.err.count("\n")) == (3, 1)
     assert "may or may not have been carried out" in ran.err
     assert "read it back before you repeat it" in ran.err
+
+
+def test_kv_get_and_del_suggest_prefix(on: Run) -> None:
+    for name in ("config/a", "config/b"):
+        on("kv", "put", name, "1")
+    ran = on("kv", "get", "config/")
+    assert (ran.status, "2 keys have this prefix: add --prefix" in ran.err) == (1, True)
+    ran = on("kv", "del", "config/")
+    assert (ran.status, ran.text, "2 keys have this prefix: add --prefix" in ran.err) == (0, "deleted 0\n", True)
+    assert "--prefix" not in on("kv", "get", "other/").err + on("kv", "del", "other/").err

@@ -1,0 +1,112 @@
+"""Reads the flows that a command line selects.
+
+The cluster's filter matches addresses and ports at either end of a flow, independently of each other. `--source`,
+`--destination` and `--address IP:PORT` are stricter. For these, the cluster returns a superset, which is filtered here.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple
+
+from rocinante.client import Client, FlowChange, FlowCounts, FlowEntry, FlowSelection
+from rocinante.client.types import FlowCount
+from rocinante.flows import FlowError, FlowRecord, FlowTuple, format_address, parse_endpoint, unpack_key
+from rocinante.flows.filter import Network, networks_of
+from rocinante.flows.timeouts import NO_DEADLINE
+from rocinante.limits import FLOW_LIST_RECORDS_MAX
+
+_RANKS: Final[Mapping[str, Callable[[FlowRecord], int]]] = {
+    "bytes": lambda record: -(record.bytes_original + record.bytes_reply),
+    "packets": lambda record: -(record.packets_original + record.packets_reply),
+    "updated": lambda record: -record.updated_ms,
+    "expires": lambda record: record.deadline_ms or NO_DEADLINE,
+}
+"""The orders of `flows.first`, as sort keys."""
+
+
+class EndpointFilter(NamedTuple):
+    """An address, a network, or an address with a port."""
+
+    address: str
+    """The address or network, for the cluster's filter."""
+    networks: tuple[Network, ...]
+    port: int | None
+
+    @classmethod
+    def parse(cls, text: str, field: str) -> EndpointFilter:
+        """Parse IP, NETWORK, IP:PORT or [IPv6]:PORT. Raises FlowError."""
+        try:
+            return cls(text, networks_of(text, field), None)
+        except FlowError:
+            if text.count(":") != 1 and "]:" not in text:
+                raise
+        address, port = parse_endpoint(text, field)
+        return cls(format_address(address), networks_of(format_address(address), field), port)
+
+    def matches(self, address: bytes, port: int) -> bool:
+        return self.port in (None, port) and any(network.has(address) for network in self.networks)
+
+
+@dataclass(frozen=True, slots=True)
+class FlowQuery:
+    """A filter for the cluster, and the filters that are applied here. A flow must match one of each nonempty group."""
+
+    selection: FlowSelection
+    sources: Sequence[EndpointFilter] = ()
+    destinations: Sequence[EndpointFilter] = ()
+    either: Sequence[EndpointFilter] = ()
+
+    @property
+    def is_local(self) -> bool:
+        """Whether `selection` alone selects too much."""
+        return bool(self.sources or self.destinations or self.either)
+
+    def of_origin(self, origin: str) -> FlowQuery:
+        return replace(self, selection=replace(self.selection, origin=origin))
+
+    def matches(self, flow: FlowTuple) -> bool:
+        source, destination = (flow.source, flow.source_port), (flow.destination, flow.destination_port)
+        groups = ((self.sources, [source]), (self.destinations, [destination]), (self.either, [source, destination]))
+        return all(any(each.matches(*end) for each in group for end in ends) for group, ends in groups if group)
+
+    def entries(self, client: Client, *, stale: bool = False) -> Iterator[FlowEntry]:
+        listed = client.flows.list(self.selection, stale=stale)
+        return (entry for entry in listed if self.matches(entry.record.original)) if self.is_local else listed
+
+    def total(self, client: Client, *, stale: bool = False) -> int:
+        if self.is_local:
+            return sum(1 for _ in self.entries(client, stale=stale))
+        return client.flows.count(self.selection, stale=stale).flows
+
+    def counts(self, client: Client, *, stale: bool = False) -> FlowCounts:
+        """Count the flows by backend and TCP state."""
+        if not self.is_local:
+            return client.flows.count(self.selection, by_backend=True, by_tcp_state=True, stale=stale)
+        records = (entry.record for entry in self.entries(client, stale=stale))
+        groups = Counter((record.tcp_state, record.backend, record.backend_name) for record in records)
+        return FlowCounts(groups.total(), tuple(FlowCount(flows, *group) for group, flows in groups.most_common()))
+
+    def first(self, client: Client, order: str, limit: int, *, stale: bool = False) -> Sequence[FlowEntry]:
+        limit = limit or FLOW_LIST_RECORDS_MAX
+        if not self.is_local:
+            return client.flows.first(order, self.selection, limit=limit, stale=stale)
+        return heapq.nsmallest(limit, self.entries(client, stale=stale), key=lambda entry: _RANKS[order](entry.record))
+
+    def changes(self, watch: Iterable[FlowChange]) -> Iterator[FlowChange]:
+        """Filter the events of a watch. The key of a removed flow has no direction, so either direction matches."""
+        for change in watch:
+            if not (self.is_local and (change.flows or change.keys)):
+                yield change
+                continue
+            flows = tuple(entry for entry in change.flows if self.matches(entry.record.original))
+            keys = tuple(
+                key
+                for key in change.keys
+                if self.matches(unpack_key(key)) or self.matches(unpack_key(key, reverse=True))
+            )
+            if flows or keys:
+                yield replace(change, flows=flows, keys=keys)
