@@ -50,8 +50,9 @@ def test_all_flows_of_an_address_are_cut_off_at_once(page: Page) -> None:
     page.sees("client-sub", f"{number} flow")
     page.click("#client-cut")
     page.asks(f"Cut off all flows of {who}?")
+    page.asks("No gateway is connected to this cluster, so no connection will be closed here.")
     page.click("dialog .danger")
-    page.sees("toasts", "cut off")
+    page.sees("toasts", "marked. No gateway is connected to this cluster")
 
 
 def test_a_backend_a_network_and_a_key_are_found(page: Page) -> None:

@@ -8,7 +8,7 @@ from rocinante.access.policy import Listed
 from rocinante.ports import LinkState, LinkView
 from rocinante.security.tokens import Tokens
 from tests.browser.conftest import Page
-from tests.browser.demo import FLOWS, make_flows
+from tests.browser.demo import FLOWS, make_flows, tell_of_agents
 from tests.support.tools import requires
 
 pytestmark = requires("chromium", "chromedriver")
@@ -51,12 +51,14 @@ def test_a_flow_of_another_datacenter_leads_to_its_page(page: Page) -> None:
 
 
 def test_a_connection_is_cut_off_after_a_question(page: Page) -> None:
+    tell_of_agents(page.node)
     page.open("flows")
     page.click("#flows-rows tr:first-child button")
     page.click("#flow-cut")
     page.asks("Cut this connection off?")
+    page.asks("2 gateways are connected.")
     page.click("dialog:last-of-type .danger")
-    page.sees("toasts", "The connection is cut off.")
+    page.sees("toasts", "The connection is cut off. 2 gateways are connected.")
     page.until(lambda: page.count("dialog") == 0, "both are closed")
 
 

@@ -1,5 +1,6 @@
 // All about one address: its flows, the servers that it sticks to, and its limits, with what can be done about each.
 import { call, get, post, query } from "./api.js";
+import { cutQuestion, cutResult } from "./cut-texts.js";
 import { ask } from "./dialog.js";
 import { byId, setText, toast } from "./dom.js";
 import { showFlow } from "./flow-details.js";
@@ -86,9 +87,10 @@ export class Client extends Repeating {
   async cut() {
     const { who } = this;
     let number = 0;
+    let gateways;
     const done = await ask({
       title: `Cut off all flows of ${who}?`,
-      text: "All gateways end them for good: both sides see them break. New connections of the same client are let through.",
+      text: await cutQuestion(this.live),
       confirm: "Cut off",
       danger: true,
       work: async () => {
@@ -96,12 +98,12 @@ export class Client extends Repeating {
         do {
           const part = await post(`/v1/flows/cut${query({ address: who, cursor })}`);
           number += part.cut;
-          ({ cursor } = part);
+          ({ cursor, gateways } = part);
         } while (cursor);
       },
     });
     if (!done) return;
-    toast(`${count(number)} ${number === 1 ? "flow is" : "flows are"} cut off.`);
+    toast(...cutResult(number, gateways, `${count(number)} ${number === 1 ? "flow is" : "flows are"} cut off.`));
     this.load();
   }
 }

@@ -1,5 +1,6 @@
 // A dialog with all details of one flow. It is updated while it is open, and has a button to delete the flow.
 import { call, get, post, query } from "./api.js";
+import { cutQuestion, cutResult } from "./cut-texts.js";
 import { ask, closeDialogs, look } from "./dialog.js";
 import { h, setText, toast } from "./dom.js";
 import { pageAt } from "./elsewhere.js";
@@ -47,7 +48,7 @@ export async function showFlow(id, origin, live) {
   const list = h("dl", { class: "facts pick" });
   let flow = null;
   const remove = h("button", { type: "button", class: "danger-quiet", disabled: true, onclick: () => removeFlow(path, flow) }, "Delete this record …");
-  const cut = h("button", { type: "button", class: "danger-quiet", id: "flow-cut", disabled: true, onclick: () => cutFlow(flow) }, "Cut off …");
+  const cut = h("button", { type: "button", class: "danger-quiet", id: "flow-cut", disabled: true, onclick: () => cutFlow(flow, live) }, "Cut off …");
   const foreign = h("p", { class: "note", hidden: true });
   const update = async () => {
     try {
@@ -75,20 +76,20 @@ export async function showFlow(id, origin, live) {
   clearInterval(timer);
 }
 
-async function cutFlow(flow) {
-  let number = 0;
+async function cutFlow(flow, live) {
+  let result;
   const done = await ask({
     title: "Cut this connection off?",
-    text: "All gateways end it for good: both sides see it break. A new connection of the same client is let through.",
+    text: await cutQuestion(live),
     fields: [h("p", { class: "key-title mono" }, `${flow.protocol} ${endpoint(flow.source)} to ${endpoint(flow.destination)}`)],
     confirm: "Cut off",
     danger: true,
     work: async () => {
-      number = (await post(`/v1/flows/cut${query({ id: flow.id })}`)).cut;
+      result = await post(`/v1/flows/cut${query({ id: flow.id })}`);
     },
   });
   if (!done) return;
-  toast(number ? "The connection is cut off." : "The connection had ended already.");
+  toast(...cutResult(result.cut, result.gateways, result.cut ? "The connection is cut off." : "The connection had ended already."));
   closeDialogs();
 }
 
