@@ -86,6 +86,8 @@ def own_concerns(
     disk with this node's data."""
     name = status.name
     found = [alarm_concern(name, alarm, directory) for alarm in status.alarms]
+    if status.not_ready_reason in status.alarms:
+        return found  # the alarm has the remedy
     if status.role == "not_ready":
         reason = status.not_ready_reason or "not ready"
         level = Level.WARN if reason.startswith("starting") else Level.BAD

@@ -136,6 +136,10 @@ PROBLEMS: Final = {
         BAD, "make room on this host's disk, but delete nothing in a data directory", "a-full-disk",
         "Clients cannot write through {subject}; if it leads, through no node.", "df -h",
         "the disk is nearly full"),
+    "log-conflict": Problem(
+        BAD, "stop {subject}, move its data directory away and keep it, then start the node again", "a-conflicting-log",
+        "Acknowledged writes may be missing in the cluster. Clients of {subject} use the other nodes.",
+        "systemctl stop rocinante@{subject}", "the committed log conflicts"),
     "no-snapshot": Problem(
         BAD, "give the node what the alarm names: room, inodes or file descriptors", "alarms",
         f"{_SERVED} The log grows until the disk of {{subject}} is full.", "df -h; df -i",

@@ -14,6 +14,7 @@ The start
     data_directory  finds or makes the node's data directory
     opening         from the data directory to the core, the state and the members
     recovery        a node that lost its data holds back its vote
+    log_conflict    takes a node out of service whose committed log conflicts with the leader's
     restoring       data directories made from a saved snapshot (offline)
 Requests and the Raft core
     node            one node, as the services see it

@@ -270,6 +270,7 @@ class Driver:
         if kind == "info":
             self._transport.keep_info(sender, frame.info, self.core.log.commit)
             self._recovery.heard(sender, frame.info)
+            self.core.check_leader(frame.info.term, frame.info.term_start)
             self.core.attend(sender, frame.info.watched, frame.info.counts)
             if frame.info.recovering:
                 self.core.peer_lost_its_log(sender, frame.info.last_index)

@@ -11,6 +11,7 @@ from typing import Final
 
 from rocinante.errors import EXIT_STORAGE, EXIT_TEMPORARY, StorageError
 from rocinante.node import bounds
+from rocinante.raft.types import LostEntries
 from rocinante.storage import is_full, is_passing, is_scarce
 from rocinante.storage.base import KeysError
 
@@ -46,7 +47,13 @@ def die(error: Exception) -> None:
     again once it was opened anew.
     """
     is_worth_a_start = is_scarce(error) or (isinstance(error, KeysError) and is_passing(error))
-    if is_worth_a_start:
+    if isinstance(error, LostEntries):
+        logger.critical(
+            "FATAL: this node has lost entries that it had acknowledged (%s): its data directory is an old copy, or "
+            "its disk lost synced writes. Move the directory away and start the node again.",
+            error,
+        )
+    elif is_worth_a_start:
         logger.critical(
             "FATAL: the data directory cannot be used now: %s. The node stops, and can be started again at once; "
             "nothing that it acknowledged is lost.",
@@ -79,7 +86,7 @@ def or_die(work: Callable[[], None], what: str, end: Callable[[Exception], None]
     def run() -> None:
         try:
             work()
-        except StorageError as error:
+        except (StorageError, LostEntries) as error:
             end(error)
         except Exception as error:  # others would wait for this thread for ever, or the replicas would differ
             logger.exception("%s failed", what)

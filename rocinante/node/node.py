@@ -294,6 +294,7 @@ class Node:
         )
 
     def _alarms(self) -> Iterator[str]:
+        yield self.admission.log_conflict
         yield from self._quotas.alarms
         yield self.replica.snapshotter.alarm
         yield self.clock.alarm

@@ -101,6 +101,8 @@ class Opened:
     """The source of the key stores; None if the keys are only in memory."""
     base: tuple[int, int] = (BOOTSTRAP_INDEX, BOOTSTRAP_INDEX)
     """The index and term with which this cluster began."""
+    directory: Path | None = None
+    """The data directory; None if the data is only in memory."""
 
 
 def described_members(config: ClusterConfig) -> dict[int, Member]:
@@ -144,7 +146,8 @@ def open_node(
         engine = parts.open_storage(directory, identity, cleanup_on_failure=config.cleanup_on_failure)
         marker = parts.marker(directory / CATCHING_UP)
     try:
-        return _load(config, engine, identity, marker, parts, join=join, progress=progress)
+        opened = _load(config, engine, identity, marker, parts, join=join, progress=progress)
+        return replace(opened, directory=None if in_memory else directory)
     except BaseException as error:
         engine.abandon()
         if isinstance(error, (OSError, StorageError)) and not isinstance(error, DiskFailedError):

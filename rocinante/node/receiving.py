@@ -271,7 +271,7 @@ class Receiver:
             self._ingress.put_messages([message], [])
             return None
         with self._lock:
-            if self._receiving:
+            if self._receiving or self._core.conflict:
                 return None
             self._receiving = True
         logger.info(

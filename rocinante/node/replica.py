@@ -25,6 +25,7 @@ from rocinante.node.cluster_clock import ClusterClock
 from rocinante.node.compaction import Compaction
 from rocinante.node.driver import Beat, Driver
 from rocinante.node.leadership import Leadership
+from rocinante.node.log_conflict import LogConflict
 from rocinante.node.membership import Membership
 from rocinante.node.opening import Opened, Parts, make_core, own_member
 from rocinante.node.proposing import Proposer
@@ -71,6 +72,7 @@ class Replica:
         around = parts.around
         core = make_core(opened, self.id, parts.options(admission.config), around.chance)
         self.admission = admission
+        self._log_conflict = LogConflict(core, admission, opened.directory)
         self.ingress = Ingress()
         self.hub = WatchHub()
         self.transport = parts.transport(
@@ -214,6 +216,8 @@ class Replica:
     def _on_beat(self, beat: Beat) -> None:
         """On the driver's thread, whenever the role, the term or the leader changed, and at every tick."""
         status = beat.status
+        if self._log_conflict.check():
+            self.switch.abandon(f"not ready: {self.admission.log_conflict}")
         if status.role is Role.LEADER and not self._clock.began_ms:
             # After the whole cluster was down, writes must not be stamped with the time at which it stopped.
             self._clock.lead()
@@ -267,6 +271,7 @@ class Replica:
             links=self.links.encoded(),
             watched=self.hub.is_busy(self.around.monotonic()),
             counts=True,
+            term_start=core.term_start,
             report=self.monitor.report,
         )
         frame = pb.PeerMessage(info=info)

@@ -109,6 +109,8 @@ class Admission:
         """Whether gRPC is switched on."""
         self.removed = False
         """The latest configuration that this node knows does not have it; a later one may."""
+        self.log_conflict = ""
+        """The alarm of a node whose committed log conflicts with the leader's (`log_conflict.py`), or ""."""
         self.leaves = ""
         """Why the node will soon take no more requests, although it still serves those that come; "": it is not so. Set
         it before the state that makes the node not ready."""
@@ -120,6 +122,8 @@ class Admission:
         """Why the node takes no client request; "" when it does."""
         if self.stopping.is_set():
             return "the node is stopping"
+        if self.log_conflict:
+            return self.log_conflict
         if not self.replayed.is_set():
             return "starting: replaying the log"  # in which it may meet its own removal, and its return later
         if self.removed:
@@ -144,7 +148,7 @@ class Admission:
     def admit(self, timeout_s: float | None = None) -> float:
         """Returns the deadline of a client's request. Raises Unavailable when the node takes none. While clients leave
         the node, it still takes their requests."""
-        if not self.leaves and (reason := self.refusal):
+        if (self.log_conflict or not self.leaves) and (reason := self.refusal):
             raise Unavailable(f"not ready: {reason}", leader=self.leader)
         return self.deadline(timeout_s)
 

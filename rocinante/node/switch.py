@@ -49,6 +49,8 @@ class Switch:
         self.server: GrpcServer | None = None
         self._is_open = False
         """All clients may connect."""
+        self._is_halted = False
+        """The clients were sent away because of a log conflict. Peers stay connected, so that they show the alarm."""
         self._reading: Future[ReadPoint] | None = None
         self._leaderless_at: float | None = None
         self._membership.on_removed, self._membership.on_member = self.remove, self.take_back
@@ -64,7 +66,11 @@ class Switch:
 
         A node that finds no leader for a while lets them in, too. They can read from it what it has. Some may be nodes:
         those of version 0.1.0, or behind a proxy, look like any other client. There may be no leader without them."""
-        server = self.server
+        server, conflict = self.server, self._admission.log_conflict
+        if conflict and not self._is_halted and server is not None and server.is_serving:
+            self._is_halted = True
+            server.end_streams(f"not ready: {conflict}")
+            threading.Thread(target=server.send_away, args=(conflict,), name="grpc-switch", daemon=True).start()
         if server is None or not server.is_serving or self._admission.refusal:
             self._is_open, self._leaderless_at = False, None
             return

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from random import Random
 
 from .candidate import Candidate, PreCandidate
-from .follower import Follower
+from .follower import Follower, check_term_start
 from .leader import Leader
 from .log import RaftLog, Read, nowhere
 from .membership import check_config, config_after
@@ -110,8 +110,8 @@ class Raft(Server):
 
     def set_ready(self) -> None:
         """Begins, or begins again, as a follower with a new election timeout. Does nothing if the node is ready
-        already."""
-        if self.role is Role.NOT_READY:
+        already, or has halted."""
+        if self.role is Role.NOT_READY and not self.conflict:
             self.become_follower(self.term, NONE)
 
     def set_not_ready(self) -> None:
@@ -121,6 +121,21 @@ class Raft(Server):
         self.outbox.clear()
         self.outbox_after_persist.clear()
         self.behaviour = NotReady(self)
+
+    def halt(self, conflict: str) -> None:
+        """Leaves the protocol permanently, because the committed log conflicts with the leader's."""
+        self.conflict = conflict
+        self.set_not_ready()
+
+    @property
+    def term_start(self) -> int:
+        """The index of the first entry of this leader's term; 0 on other nodes."""
+        return self.behaviour.replication.term_start if isinstance(self.behaviour, Leader) else 0
+
+    def check_leader(self, term: int, term_start: int) -> None:
+        """Halts if the `term_start` that a peer reports for its term conflicts with the committed log."""
+        if term_start:
+            check_term_start(self, term, term_start)
 
     def become_follower(self, term: int, leader: int) -> None:
         self.behaviour.leave()

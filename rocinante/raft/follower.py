@@ -2,6 +2,9 @@
 
 Contract: nothing is answered before it is durable; a late or repeated append erases nothing (paper, figure 2:
 AppendEntries, InstallSnapshot). The append answers say up to where the logs are known to agree.
+
+The leader of the current term has every committed entry (leader completeness), unless a voter has lost data. If it
+contradicts one, the follower halts instead of acknowledging or replacing anything (`Server.halt`).
 """
 
 from __future__ import annotations
@@ -66,7 +69,11 @@ def on_append(server: Server, message: Message) -> None:
     if entries and not _well_formed(message, entries):
         server.ignored += 1
         return
+    if message.log_index <= log.commit and _halts(server, message.log_index, message.log_term):
+        return
     if message.log_index < log.commit:
+        if any(_halts(server, entry.index, entry.term) for entry in entries[: log.commit - message.log_index]):
+            return
         # An old append. Its entries are known or were compacted, so answer up to where this log certainly agrees.
         _acknowledge(server, message.sender, log.commit)
         return
@@ -83,6 +90,26 @@ def on_append(server: Server, message: Message) -> None:
         _acknowledge(server, message.sender, last)
     # Otherwise the message only brings the commit index. The leader knows what this node has, or finds out by its next
     # heartbeat.
+
+
+def _halts(server: Server, index: int, term: int) -> bool:
+    """Halts the node if this entry of the leader contradicts the committed log. Returns whether it does."""
+    if not server.log.contradicts(index, term):
+        return False
+    server.halt(f"entry {index} is not of term {term} here")
+    return True
+
+
+def check_term_start(server: Server, term: int, start: int) -> None:
+    """Halts the node unless the committed log is consistent with a leader whose term begins at index `start`.
+
+    This finds conflicts that appends do not show: if the leader has compacted the entries and sends a snapshot, and if
+    a voter that lost its vote has elected a second leader for the same term."""
+    if term < server.term or server.conflict or _halts(server, start, term):
+        return
+    before = min(start - 1, server.log.commit)
+    if server.log.term(before) >= term:
+        server.halt(f"term {term} begins before entry {start} here")
 
 
 def _well_formed(message: Message, entries: tuple[Entry, ...]) -> bool:
@@ -136,6 +163,8 @@ def on_snapshot(server: Server, message: Message) -> None:
     log, snapshot = server.log, message.snapshot
     if snapshot is None or snapshot.index < 1 or not 1 <= snapshot.term <= message.term:
         server.ignored += 1
+        return
+    if _halts(server, snapshot.index, snapshot.term):
         return
     if snapshot.index > log.commit:
         if log.matches(snapshot.index, snapshot.term):

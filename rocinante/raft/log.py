@@ -26,7 +26,7 @@ from itertools import accumulate
 from operator import attrgetter
 from typing import Final
 
-from .types import Entry, EntryKind, FatalInconsistency, SnapshotMeta
+from .types import Entry, EntryKind, FatalInconsistency, LostEntries, SnapshotMeta
 
 ENTRY_OVERHEAD_BYTES: Final = 24
 """The bytes that each entry counts in every limit beside its data: index, term, kind and framing on the wire."""
@@ -138,6 +138,13 @@ class RaftLog:
     def matches(self, index: int, term: int) -> bool:
         """Whether the entry at `index` is here with `term` (the consistency check of AppendEntries, paper 5.3)."""
         return self.low <= index <= self.last_index and self.term(index) == term
+
+    def contradicts(self, index: int, term: int) -> bool:
+        """Checks whether the committed entries rule out an entry with this index and term. Of a compacted entry it is
+        only known that its term is not above that of the first known one."""
+        if index > self.commit:
+            return False
+        return term > self.term(self.low) if index < self.low else term != self.term(index)
 
     def is_up_to_date(self, index: int, term: int) -> bool:
         """Whether a log that ends with (index, term) is at least as up-to-date as this one (paper 5.4.1)."""
@@ -293,10 +300,7 @@ class RaftLog:
         if index <= self.commit:
             return False
         if index > self.last_index:
-            raise FatalInconsistency(
-                f"told that {index} is committed, but the log ends at {self.last_index}: this node lost entries that "
-                "it had acknowledged; it must be wiped, removed and added again"
-            )
+            raise LostEntries(f"the leader has committed entry {index}, but the log here ends at {self.last_index}")
         self.commit = index
         return True
 

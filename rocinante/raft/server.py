@@ -173,6 +173,7 @@ class Server(ABC):
         "abstains",
         "behaviour",
         "config",
+        "conflict",
         "durable",
         "elapsed",
         "id",
@@ -206,6 +207,8 @@ class Server(ABC):
         self.leader = NONE
         self.abstains = False
         """Whether the caller keeps this node from campaigning."""
+        self.conflict = ""
+        """How the committed log contradicts the leader's; "" if it does not. Once set, the node stays not ready."""
         self.durable = hard_state
         """The last hard state that is known to be on disk."""
         self.elapsed = 0
@@ -222,6 +225,9 @@ class Server(ABC):
         """Messages dropped: for another node, from a stranger, stale, malformed, or while not ready."""
 
     # --- transitions, see core.py -------------------------------------------------------------------------------
+
+    @abstractmethod
+    def halt(self, conflict: str) -> None: ...
 
     @abstractmethod
     def become_follower(self, term: int, leader: int) -> None: ...

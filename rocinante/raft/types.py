@@ -251,3 +251,7 @@ class TransferRefused(RaftError):  # the name says what happened, better than on
 
 class FatalInconsistency(RaftError):  # the name says what happened, better than one that ends in Error
     """An invariant of the log is broken (a committed entry would be overwritten, ...). The node must stop."""
+
+
+class LostEntries(FatalInconsistency):
+    """The leader relies on entries that this node has acknowledged and no longer has."""

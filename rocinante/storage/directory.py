@@ -54,7 +54,7 @@ _READ_BYTES: Final = 1024 * 1024
 
 ADVICE: Final = (
     "a damaged node must not vote: move its directory away and start it again; it will join again with what the others "
-    "have. A copy of a data directory must be made while its node is stopped"
+    "have. Never put back a copy of a data directory"
 )
 
 
