@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import mmap
 import secrets
+import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final, TypeAlias
@@ -39,7 +40,10 @@ I64 = NDArray[np.int64]
 U32 = NDArray[np.uint32]
 U64 = NDArray[np.uint64]
 
-_NORESERVE: Final[int] = getattr(mmap, "MAP_NORESERVE", 0x4000)
+_IS_LINUX: Final = sys.platform == "linux"
+"""The numbers below mean something else on other systems, where the client's mirror also uses this module."""
+
+_NORESERVE: Final[int] = getattr(mmap, "MAP_NORESERVE", 0x4000) if _IS_LINUX else 0
 """mmap has no such name in Python 3.11. This is Linux's number on x86-64 and aarch64."""
 
 _HUGEPAGE: Final[int] = getattr(mmap, "MADV_HUGEPAGE", 14)
@@ -91,7 +95,7 @@ def populate(array: NDArray[Any], first: int, stop: int) -> None:
     space = _space_of(array)
     first = first // mmap.PAGESIZE * mmap.PAGESIZE
     stop = min(stop, len(space))
-    if stop > first:
+    if stop > first and _IS_LINUX:
         try:
             space.madvise(_POPULATE_WRITE, first, stop - first)
         except OSError:
@@ -101,7 +105,7 @@ def populate(array: NDArray[Any], first: int, stop: int) -> None:
 def large_pages(array: NDArray[Any], first: int) -> None:
     """Asks the kernel for huge pages from this byte on. It is only a hint."""
     space = _space_of(array)
-    if first < len(space):
+    if first < len(space) and _IS_LINUX:
         with suppress(OSError):
             space.madvise(_HUGEPAGE, first, len(space) - first)
 

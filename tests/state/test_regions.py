@@ -1,0 +1,35 @@
+"""Reserved arrays on systems other than Linux, where a client's mirror uses them."""
+
+from __future__ import annotations
+
+import mmap
+import runpy
+import sys
+from typing import Any
+
+import numpy as np
+import pytest
+
+from rocinante.state import regions
+
+
+def test_reserve_uses_no_linux_constants_on_macos(monkeypatch: pytest.MonkeyPatch) -> None:
+    calls: list[tuple[str, int]] = []
+
+    class Recording(mmap.mmap):
+        def __new__(cls, descriptor: int, length: int, flags: int) -> Any:
+            calls.append(("mmap", flags))
+            return super().__new__(cls, descriptor, length, flags)
+
+        def madvise(self, option: int, *_range: Any) -> None:  # type: ignore[override]
+            calls.append(("madvise", option))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "platform", "darwin")
+        module = runpy.run_path(regions.__file__)
+    monkeypatch.setattr(mmap, "mmap", Recording)
+    array = module["reserve"](10_000, np.uint64)
+    module["populate"](array, 0, array.nbytes)
+    module["large_pages"](array, 0)
+    assert calls == [("mmap", mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)]
+    assert not array.any()
