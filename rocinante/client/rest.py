@@ -59,6 +59,19 @@ from rocinante.flows import parse_address as parse_address
 from rocinante.state.tally import ORDERS as ORDERS
 # isort: on
 
+__all__ = ["RestClient", "RestFlows", "RestKv"]
+# Not public, but `import *` gave these names up to 0.4.0.
+__all__ += [
+    "BYTES", "CLIENT_ENDPOINTS_MAX", "CLIENT_LIST_PAGE_RECORDS", "CLIENT_RANGE_PAGE_KEYS", "HTTP", "JSON", "ORDERS",
+    "AgentView", "AllConditions", "Any", "Ask", "Backend", "ClusterClient", "CommonClient", "CommonFlows", "Connection",
+    "Counter", "CutFlowsResult", "DeleteResult", "Flow", "FlowCount", "FlowCounts", "FlowEntry", "FlowPage",
+    "FlowSelection", "InvalidArgument", "Iterable", "Iterator", "KeyValue", "Member", "Members", "NotFound", "Options",
+    "PutResult", "ResourceExhausted", "RestConnection", "RestTransport", "Sequence", "TcpState", "Timeout", "Ttl",
+    "Unpack", "agent_from_json", "annotations", "bytes_from_json", "checked_limit", "conditions_of", "entry_from_json",
+    "key_from_json", "key_path", "keys_of", "parse_address", "query_of", "seconds_of", "selected", "selection_to_pb",
+    "smaller_page", "timedelta", "to_bytes",
+]  # fmt: skip
+
 
 def _base_urls(endpoints: str | Iterable[str] | None) -> tuple[str, ...]:
     """The base URLs, checked and without a slash at the end. Raises InvalidArgument."""

@@ -28,6 +28,17 @@ from rocinante.client.key_types import (
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.pb.etcd import rpc_pb2
 
+__all__ = [
+    "Condition", "Operation", "Txn", "create_revision", "delete", "get", "mod_revision", "nested", "put", "value",
+    "version",
+]  # fmt: skip
+# Not public, but `import *` gave these names up to 0.4.0.
+__all__ += [
+    "KV_END_LEASE", "KV_GRANT_LEASE", "KV_TXN", "Connection", "DeleteResult", "Final", "InvalidArgument", "Iterable",
+    "Iterator", "PutResult", "RangeResult", "RocinanteError", "Self", "Ttl", "TxnResult", "annotations", "dataclass",
+    "key_range", "put_request", "seconds_of", "suppress", "to_bytes",
+]  # fmt: skip
+
 Operation = rpc_pb2.RequestOp
 Condition = rpc_pb2.Compare
 
