@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any, Final
 from rocinante.client.client import Client
 
 if TYPE_CHECKING:
+    from rocinante.client.affinity.affinity import FlowAffinity
+    from rocinante.client.affinity.assignment import AffinityConflict, AffinityStats
     from rocinante.client.flow_lookup import FlowsFound
     from rocinante.client.flow_messages import FlowSelection
     from rocinante.client.flow_updates import FlowOutcome, FlowOutcomes
@@ -29,64 +31,20 @@ if TYPE_CHECKING:
     from rocinante.formats.links import KeyConflict, KeyConflicts, KeyWrite, LinkAction, LinkDone, LinkState, LinkView
 
 __all__ = [
-    "AgentState",
-    "AgentView",
-    "BatchReport",
-    "Client",
-    "CutFlowsResult",
-    "Decision",
-    "DeleteFlowsResult",
-    "DeleteProgress",
-    "DeleteResult",
-    "EventKind",
-    "FlowChange",
-    "FlowCount",
-    "FlowCounts",
-    "FlowEntry",
-    "FlowMirror",
-    "FlowOutcome",
-    "FlowOutcomes",
-    "FlowPage",
-    "FlowSelection",
-    "FlowWatch",
-    "FlowWriter",
-    "FlowsFound",
-    "FoundStick",
-    "KeyConflict",
-    "KeyConflicts",
-    "KeyMirror",
-    "KeyValue",
-    "KeyWrite",
-    "KvEvent",
-    "KvWatch",
-    "LinkAction",
-    "LinkDone",
-    "LinkState",
-    "LinkView",
-    "LogEntry",
-    "Member",
-    "Members",
-    "MirroredFlow",
-    "PeerStatus",
-    "PutFlowsResult",
-    "PutResult",
-    "RangeResult",
-    "RestClient",
-    "SnapshotResult",
-    "SortTarget",
-    "StateDigest",
-    "Status",
-    "StickChange",
-    "StickPage",
-    "StickTableInfo",
-    "StickWatch",
-    "Txn",
-    "TxnResult",
-    "WriterCounters",
+    "AffinityConflict", "AffinityStats", "AgentState", "AgentView", "BatchReport", "Client", "CutFlowsResult",
+    "Decision", "DeleteFlowsResult", "DeleteProgress", "DeleteResult", "EventKind", "FlowAffinity", "FlowChange",
+    "FlowCount", "FlowCounts", "FlowEntry", "FlowMirror", "FlowOutcome", "FlowOutcomes", "FlowPage", "FlowSelection",
+    "FlowWatch", "FlowWriter", "FlowsFound", "FoundStick", "KeyConflict", "KeyConflicts", "KeyMirror", "KeyValue",
+    "KeyWrite", "KvEvent", "KvWatch", "LinkAction", "LinkDone", "LinkState", "LinkView", "LogEntry", "Member",
+    "Members", "MirroredFlow", "PeerStatus", "PutFlowsResult", "PutResult", "RangeResult", "RestClient",
+    "SnapshotResult", "SortTarget", "StateDigest", "Status", "StickChange", "StickPage", "StickTableInfo", "StickWatch",
+    "Txn", "TxnResult", "WriterCounters",
 ]  # fmt: skip
 
 _FROM: Final = {
     "formats.agents": "AgentState AgentView",
+    "client.affinity.affinity": "FlowAffinity",
+    "client.affinity.assignment": "AffinityConflict AffinityStats",
     "client.flow_lookup": "FlowsFound",
     "client.flow_messages": "FlowSelection",
     "client.flow_updates": "FlowOutcome FlowOutcomes",

@@ -42,6 +42,23 @@ WRITER_IN_FLIGHT_MAX: Final = 256
 WRITER_RECORDS_MAX: Final = 131_072
 """Records in a writer, waiting and in flight (about 450 bytes of memory each)."""
 WRITER_BYTES_MAX: Final = 64 * MIB
+AFFINITY_TIMEOUT_S: Final = 0.5
+"""How long a new flow waits for its claim by default. It is below TCP's first retransmission timeout."""
+AFFINITY_FLOWS_MAX: Final = 1_000_000
+"""Flows in use that an affinity tracks by default."""
+AFFINITY_TTL_S_MIN: Final = 1.0
+AFFINITY_BATCH_RECORDS: Final = 1024
+"""Flows in one claim or renewal, and in one step under the affinity's lock."""
+AFFINITY_REQUEST_TIMEOUT_S: Final = 5.0
+"""The timeout of a background request with its retries."""
+AFFINITY_TICK_S: Final = 0.5
+"""The longest sleep of an affinity's threads."""
+AFFINITY_PROBE_INTERVAL_S: Final = 0.1
+"""How often an affinity that has fallen back checks whether the cluster responds in time again."""
+AFFINITY_MIRROR_WAIT_S: Final = 5.0
+"""How long a vanished flow waits for a stale mirror to show whether it was released."""
+AFFINITY_CLOSE_S: Final = 2.0
+"""How long closing waits for pending writes while the cluster is available."""
 CLIENT_RANGE_PAGE_KEYS: Final = 500
 LOCK_TTL_S: Final = 30.0
 """Default time after which the lock of a dead holder is free."""

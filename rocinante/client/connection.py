@@ -28,6 +28,7 @@ from rocinante.pb.v1 import cluster_pb2
 from rocinante.security.tokens import own_token
 
 if TYPE_CHECKING:
+    from rocinante.client.affinity.affinity import FlowAffinity
     from rocinante.client.limits import Limits
     from rocinante.client.lock import Lock
     from rocinante.client.mirror.follower import Mirror
@@ -95,8 +96,8 @@ class Connection:
         """The name of this client's watches. They are told its own writes only once, when these are committed."""
         self.datacenters: set[str] = set()
         """Names that are known to be other datacenters, not members."""
-        self.writers: WeakSet[FlowWriter | Limits | Lock] = WeakSet()
-        """Writers on this connection, counts of limits, and locks, which are closed before it."""
+        self.writers: WeakSet[FlowWriter | FlowAffinity | Limits | Lock] = WeakSet()
+        """Writers and affinities on this connection, counts of limits, and locks, which are closed before it."""
         self.mirrors: WeakSet[Mirror] = WeakSet()
         """Mirrors on this connection, which end with it."""
         self._begin()

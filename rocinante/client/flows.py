@@ -58,6 +58,9 @@ from rocinante.limits import FLOW_LIST_RECORDS_MAX
 from rocinante.pb.v1 import flow_pb2
 
 if TYPE_CHECKING:
+    from rocinante.client.affinity.affinity import FlowAffinity
+    from rocinante.client.affinity.assignment import AffinityConflict
+    from rocinante.client.key_types import Ttl
     from rocinante.client.mirror.flow_mirror import FlowMirror
 
 
@@ -409,6 +412,38 @@ class Flows(CommonFlows):
             **({"shared": shared} if shared else {"columns_only": columns_only}),
         )
         return made
+
+    def affinity(
+        self,
+        selection: FlowSelection | None = None,
+        *,
+        ttl: Ttl = "10m",
+        timeout_s: float = bounds.AFFINITY_TIMEOUT_S,
+        on_conflict: Callable[[AffinityConflict], object] | None = None,
+        flows_max: int = bounds.AFFINITY_FLOWS_MAX,
+        bytes_max: int = MIRROR_BYTES_MAX,
+        **conditions: Unpack[AllConditions],
+    ) -> FlowAffinity:
+        """Returns the object with which a load balancer looks up and assigns the backends of flows (client/affinity).
+        It returns at once, even if the cluster is down. Close it, or use it as a context manager.
+
+        `ttl`: how long a flow outlives its last lookup. `timeout_s`: the longest wait for the cluster, after which the
+        local choice is used. `on_conflict` is called in a background thread when a backend that this process has used
+        loses to another one; it must be short. `flows_max` bounds the flows in use that are tracked. The selection and
+        `bytes_max` are those of `mirror`. Raises InvalidArgument.
+        """
+        from rocinante.client.affinity.affinity import FlowAffinity
+
+        return FlowAffinity(
+            self,
+            self._connection,
+            selected(selection, conditions),
+            ttl=ttl,
+            timeout_s=timeout_s,
+            on_conflict=on_conflict,
+            flows_max=flows_max,
+            bytes_max=bytes_max,
+        )
 
     def _mirror_kind(self, *, shared: bool) -> Any:
         """The class of `mirror`; asyncio has others."""

@@ -15,6 +15,8 @@ TEST_FUNCTION_LINES_MAX = 120
 
 BROAD_EXCEPTS: dict[str, str] = {
     # `except Exception` (or everything) that does not raise again: file and function, and why it may
+    "rocinante/client/affinity/workers.py: Workers._run": "the top of the thread: logged, and retried",
+    "rocinante/client/affinity/workers.py: Workers._report_conflicts": "the application's callback: logged",
     "rocinante/client/aio/bridge.py: finish": "raised again in the code that waits",
     "rocinante/client/waiting.py: beside.run": "raised again in the code that waits",
     "rocinante/client/limits_exchange.py: Exchange._publish_all": "the top of the thread: logged, and tried again",

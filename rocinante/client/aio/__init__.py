@@ -13,6 +13,16 @@ out then, once at most. A cancelled step of a watch or a list loses nothing: the
 from __future__ import annotations
 
 from rocinante.client.aio.bridge import FlowWatch, KvWatch, StickWatch
-from rocinante.client.aio.client import Client, FlowMirror, FlowWriter, KeyMirror, Txn
+from rocinante.client.aio.client import Client, FlowAffinity, FlowMirror, FlowWriter, KeyMirror, Txn
 
-__all__ = ["Client", "FlowMirror", "FlowWatch", "FlowWriter", "KeyMirror", "KvWatch", "StickWatch", "Txn"]
+__all__ = [
+    "Client",
+    "FlowAffinity",
+    "FlowMirror",
+    "FlowWatch",
+    "FlowWriter",
+    "KeyMirror",
+    "KvWatch",
+    "StickWatch",
+    "Txn",
+]

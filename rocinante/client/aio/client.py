@@ -13,6 +13,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
 
 from rocinante import client as threads
 from rocinante.client import cluster, flows, kv, limits, lock, sticks, txn
+from rocinante.client.affinity import affinity
 from rocinante.client.aio.bridge import (
     ClosingPart,
     Each,
@@ -37,7 +38,7 @@ from rocinante.client.types import DeleteFlowsResult, PutFlowsResult
 from rocinante.client.waiting import result_of
 from rocinante.client.writer import writer
 from rocinante.client.writer.pending import Given, WriterCounters
-from rocinante.flows import FlowColumns
+from rocinante.flows import Backend, FlowColumns, FlowTuple
 
 
 class _Closes(Protocol):
@@ -202,6 +203,25 @@ class FlowWriter(ClosingPart):
         return self._part.counters
 
 
+class FlowAffinity(ClosingPart):
+    """As `rocinante.client.FlowAffinity`. `choose` runs in the event loop, `on_conflict` in another thread."""
+
+    _part: affinity.FlowAffinity
+    reassign = awaited(affinity.FlowAffinity.reassign)
+    release = awaited(affinity.FlowAffinity.release)
+    close = awaited(affinity.FlowAffinity.close)
+    stats = same(affinity.FlowAffinity.stats)
+    problem = same(affinity.FlowAffinity.problem)
+
+    def get(self, flow: FlowTuple | str) -> Backend | None:
+        """Returns the flow's backend from memory, and marks the flow as in use."""
+        return self._part.get(flow)
+
+    async def get_or_assign(self, flow: FlowTuple | str, choose: affinity.Choose) -> Backend:
+        """Returns the flow's backend, and claims `choose()` for a new flow. A known flow does not suspend the task."""
+        return self._part.get(flow) or await run(self._part._assign, flow, choose)
+
+
 class _Flows(flows.Flows):
     def _mirror_kind(self, *, shared: bool) -> Any:
         return SharedFlowMirror if shared else FlowCopy
@@ -223,6 +243,7 @@ class Flows(FlowWrites):
     cut = awaited(flows.Flows.cut)
     watch = made(FlowWatch, flows.Flows.watch)
     mirror = opening(FlowMirror, flows.Flows.mirror)
+    affinity = made(FlowAffinity, flows.Flows.affinity)
 
     async def look_up(
         self, flows: bytes | FlowColumns | Flow | Iterable[Flow], *, timeout_s: float | None = None

@@ -39,7 +39,7 @@ from rocinante.flows.filter import backend_of
 from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES, plain_address
 from rocinante.flows.record import FlowFlag
 from rocinante.flows.selecting import matches, select_batch
-from rocinante.flows.value import BACKEND_OFFSET, FLAGS_OFFSET, NARROW_BYTES
+from rocinante.flows.value import BACKEND_OFFSET, FLAGS_OFFSET, NARROW_BYTES, times_ms
 from rocinante.limits import FLOW_BATCH_RECORDS_MAX, FLOW_LOOKUP_KEYS_MAX, GRPC_MESSAGE_BYTES_MAX
 from rocinante.state.applier import State
 from rocinante.state.events import FlowChange as RowChange
@@ -87,6 +87,11 @@ class MirroredFlow(FlowEntry):
             return Backend._make(_NARROW_BACKEND.unpack_from(value, BACKEND_OFFSET))
         found = backend_of(value)
         return None if found is None else Backend(plain_address(found[0]), found[1])
+
+    @property
+    def deadline_ms(self) -> int:
+        """The record's deadline, without decoding the rest."""
+        return times_ms(self._value)[0]  # type: ignore[attr-defined]
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, FlowEntry):

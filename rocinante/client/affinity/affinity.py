@@ -1,0 +1,215 @@
+"""`client.flows.affinity()`: the backend of each flow, shared by all load balancers.
+
+    with client.flows.affinity(ttl="10m") as affinity:
+        backend = affinity.get_or_assign(flow, choose=next_backend)
+
+Contract. Thread-safe. A flow in use is one dictionary lookup without a lock. A flow that only the mirror has is local
+too. A new flow waits for its claim, but at most `timeout_s`; after one timeout or error, no call waits until the
+cluster responds in time again. Calls raise only InvalidArgument, Closed, and the exceptions of `choose`.
+
+A forked child starts empty, with its own mirror and threads, at its first call.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable
+from concurrent.futures import TimeoutError as FutureTimeoutError
+from time import monotonic
+from typing import TYPE_CHECKING, Final
+
+from rocinante.client import bounds, forks
+from rocinante.client.affinity.assignment import AffinityConflict, AffinityStats, Assignment
+from rocinante.client.affinity.table import AssignmentTable
+from rocinante.client.affinity.view import AffinityMirror
+from rocinante.client.affinity.workers import Workers
+from rocinante.client.connection import Closing, Connection
+from rocinante.client.flow_messages import FlowSelection, key_of
+from rocinante.client.key_types import Ttl, exact_seconds_of
+from rocinante.client.retry import CLOSED, check_timeout
+from rocinante.client.waiting import aside, result_of
+from rocinante.errors import Closed, InvalidArgument, RocinanteError
+from rocinante.flows import Backend, FlowError, FlowTuple
+from rocinante.flows.key import ADDRESS_BYTES, parse_endpoint, plain_address, single_key
+from rocinante.limits import FLOW_TTL_MS_MAX
+
+if TYPE_CHECKING:
+    from rocinante.client.flows import Flows
+
+logger = logging.getLogger(__name__)
+Choose = Callable[[], Backend | str]
+_CHOOSE_TRIES: Final = 8
+"""How often `reassign` calls `choose` to get a backend other than the failed one."""
+
+
+class FlowAffinity(Closing):
+    """See the module; made by `client.flows.affinity`."""
+
+    def __init__(
+        self,
+        flows: Flows,
+        connection: Connection,
+        selection: FlowSelection | None,
+        *,
+        ttl: Ttl,
+        timeout_s: float,
+        on_conflict: Callable[[AffinityConflict], object] | None,
+        flows_max: int,
+        bytes_max: int,
+    ) -> None:
+        self._ttl_s, self._timeout_s = exact_seconds_of(ttl), check_timeout(timeout_s)
+        if not bounds.AFFINITY_TTL_S_MIN <= self._ttl_s <= FLOW_TTL_MS_MAX / 1000:
+            raise InvalidArgument("ttl", f"is {ttl!r}, must be from {bounds.AFFINITY_TTL_S_MIN:g} s to 100 years")
+        if not isinstance(flows_max, int) or flows_max < 1:
+            raise InvalidArgument("flows_max", f"is {flows_max!r}, must be an integer of at least 1")
+        if on_conflict is not None and not callable(on_conflict):
+            raise InvalidArgument("on_conflict", f"must be a function, not {type(on_conflict).__name__}")
+        self._flows, self._connection, self._selection = flows, connection, selection
+        self._on_conflict, self._flows_max, self._bytes_max = on_conflict, flows_max, bytes_max
+        self._is_closed = False
+        self.after_fork()
+        self._start()
+        forks.keep(self)
+        connection.writers.add(self)
+
+    def after_fork(self) -> None:
+        """Resets the state, in a forked child too. The parent completes its own pending writes."""
+        self._table = AssignmentTable(self._ttl_s, self._flows_max)
+        self._find = self._table.assignments.get
+        self._choosing = threading.RLock()
+        """Held from a miss until its claim is queued, so that `choose` runs once for a flow, and never concurrently."""
+        self._running: tuple[AffinityMirror, Workers] | None = None
+        self._hits = 0
+
+    def _start(self) -> None:
+        with self._choosing:
+            if self._connection.caller.closed:
+                raise Closed(f"{CLOSED}: make another one")
+            if self._is_closed:
+                raise Closed("this affinity is closed: make another one")
+            if self._running is None:
+                mirror = AffinityMirror(self._connection, self._selection, self._bytes_max, self._table)
+                self._table.find_mirrored = mirror.find
+                workers = Workers(
+                    self._flows,
+                    self._connection.caller,
+                    self._table,
+                    ttl_s=self._ttl_s,
+                    timeout_s=self._timeout_s,
+                    on_conflict=self._on_conflict,
+                )
+                self._running = mirror, workers
+
+    def get(self, flow: FlowTuple | str) -> Backend | None:
+        """Returns the flow's backend, and marks the flow as in use. Never waits. None: this process knows none yet."""
+        key = single_key(flow) or key_of(flow)
+        assignment = self._find(key)
+        if assignment is None or (backend := assignment.backend) is None:
+            assignment = self._use(key, flow)
+            if assignment is None or (backend := assignment.backend) is None:
+                return None
+        assignment.used_s = monotonic()
+        self._hits += 1
+        return backend
+
+    def get_or_assign(self, flow: FlowTuple | str, choose: Choose) -> Backend:
+        """Returns the flow's backend. For a new flow it claims the result of `choose()`, and returns the backend that
+        won. If the cluster does not respond within `timeout_s`, it returns the local choice and claims it later."""
+        return self.get(flow) or self._assign(flow, choose)
+
+    def _assign(self, flow: FlowTuple | str, choose: Choose) -> Backend:
+        """The part of `get_or_assign` that may wait, which the asyncio client runs separately."""
+        flow, key = _parse_flow(flow)
+        with self._choosing:
+            assignment = self._use(key, flow) or self._table.assign(key, flow, _parse_backend(choose()), None)
+        return self._result(assignment)
+
+    def reassign(self, flow: FlowTuple | str, failed: Backend | str, choose: Choose) -> Backend:
+        """Moves a flow off a failed backend by compare-and-set, and returns the backend that won. A flow that another
+        load balancer has already moved keeps its new backend. Waits and falls back as `get_or_assign` does."""
+        (flow, key), failed = _parse_flow(flow), _parse_backend(failed, "failed")
+        if (assignment := self._use(key, flow)) is not None and (backend := self._result(assignment)) != failed:
+            return backend
+        with self._choosing:
+            assignment = self._use(key, flow)
+            if assignment is None or assignment.choice == failed:
+                choices = (_parse_backend(choose()) for _ in range(_CHOOSE_TRIES))
+                choice = next((backend for backend in choices if backend != failed), failed)
+                assignment = self._table.assign(key, flow, choice, failed)
+        return self._result(assignment)
+
+    def release(self, flow: FlowTuple | str) -> None:
+        """Ends a flow on all load balancers. Waits at most `timeout_s`; after that the deletion continues in the
+        background."""
+        flow, key = _parse_flow(flow)
+        self._start()
+        self._wait(self._table.release(key, flow))
+
+    @property
+    def stats(self) -> AffinityStats:
+        """A snapshot of the counters."""
+        return self._table.stats(self._hits)
+
+    @property
+    def problem(self) -> RocinanteError | None:
+        """Why writes fail or the mirror is not current; None while both work."""
+        if self._running is None:
+            return None
+        mirror, workers = self._running
+        return workers.problem or mirror.problem
+
+    def close(self) -> None:
+        """Waits briefly for pending writes, logs those that are lost, and ends the threads. The flows stay in the
+        cluster until they expire. May be repeated."""
+        with self._choosing:
+            running, self._running, self._is_closed = self._running, None, True
+        if running is None:
+            return
+        mirror, workers = running
+        try:
+            if lost := self._table.close(self._timeout_s if self._table.is_degraded else bounds.AFFINITY_CLOSE_S):
+                logger.warning("flow affinity closed with %d flows that the cluster has not confirmed", lost)
+        finally:
+            mirror.end()
+            aside(workers.stop)
+
+    def _use(self, key: bytes, flow: FlowTuple | str) -> Assignment | None:
+        if self._running is None:
+            self._start()
+        return self._table.use(key, flow if isinstance(flow, FlowTuple) else key)
+
+    def _result(self, assignment: Assignment) -> Backend:
+        if assignment.backend is None:
+            self._wait(assignment)
+        return self._table.backend_of(assignment)
+
+    def _wait(self, assignment: Assignment) -> None:
+        if (future := self._table.future_of(assignment)) is not None:
+            try:
+                result_of(future, self._timeout_s)
+            except FutureTimeoutError:
+                self._table.degrade()
+
+
+def _parse_flow(flow: FlowTuple | str) -> tuple[FlowTuple, bytes]:
+    """Returns a flow's tuple and key. Raises InvalidArgument."""
+    if isinstance(flow, str):
+        try:
+            flow = FlowTuple.from_text(flow)
+        except FlowError as error:
+            raise InvalidArgument(f"flow.{error.field}".rstrip("."), error.problem) from None
+    if not isinstance(flow, FlowTuple):
+        raise InvalidArgument("flow", f"must be a FlowTuple or its text, not {type(flow).__name__}")
+    return flow, single_key(flow) or key_of(flow)
+
+
+def _parse_backend(backend: object, field: str = "choose") -> Backend:
+    """Checks a backend here, because a bad one would fail the batch of other callers too. Raises InvalidArgument."""
+    try:
+        match parse_endpoint(backend, field) if isinstance(backend, str) else backend:
+            case (bytes(address), int(port)) if len(address) in ADDRESS_BYTES and 0 <= port <= 0xFFFF:
+                return Backend(plain_address(address), port)
+    except FlowError as error:
+        raise InvalidArgument(field, error.problem) from None
+    raise InvalidArgument(field, f"{backend!r} is neither a Backend nor text like '10.0.0.5:8443'")

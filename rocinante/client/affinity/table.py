@@ -1,0 +1,441 @@
+"""The flows that an affinity uses, and every transition between their phases. It does no I/O.
+
+Two sources describe a flow: the responses to this process's writes, and the mirror. Log indexes order them, so a stale
+mirror never undoes a write. A reassignment or release creates a new `Assignment`, so a late response finds that its own
+is obsolete. Renewals never create a record or change its backend.
+
+Contract: thread-safe. Lookups read `assignments` without the lock.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future
+from dataclasses import fields
+from itertools import islice
+from typing import Final, TypeVar
+
+from rocinante.client import bounds
+from rocinante.client.affinity.assignment import AffinityConflict, AffinityStats, Assignment, Phase, Release
+from rocinante.client.flow_updates import FlowOutcome
+from rocinante.client.mirror.table import MirroredFlow
+from rocinante.client.waiting import Changed
+from rocinante.flows import Backend, FlowTuple
+
+T = TypeVar("T")
+_RENEW_SHARE: Final = 2 / 3
+"""A flow in use is renewed when less than this share of the TTL is left."""
+_EVICTION_CANDIDATES: Final = 8
+
+
+class AssignmentTable:
+    """See the module. It is the `Listener` of its mirror."""
+
+    def __init__(self, ttl_s: float, flows_max: int) -> None:
+        self._ttl_s, self._flows_max = ttl_s, flows_max
+        self._lock = threading.Lock()
+        self._queued = threading.Condition(self._lock)
+        self._idle = Changed(self._lock)
+        self.find_mirrored: Callable[[FlowTuple | bytes], MirroredFlow | None] = lambda _flow: None
+        self.assignments: OrderedDict[bytes, Assignment] = OrderedDict()
+        self._queue: OrderedDict[bytes, Assignment] = OrderedDict()
+        """Pending writes that are not in flight."""
+        self._in_flight = 0
+        self._awaited: set[Assignment] = set()
+        self._ahead: OrderedDict[bytes, Assignment] = OrderedDict()
+        """Flows to compare with the mirror when it reaches their index."""
+        self._urgent: dict[bytes, Assignment] = {}
+        """Flows to renew or claim again before the next sweep."""
+        self._mirror_index = 0
+        self.conflicts: deque[AffinityConflict] = deque(maxlen=flows_max)
+        """Conflicts that the application has not received yet."""
+        self.attention = threading.Event()
+        """Set when there are conflicts, and when the table is closed."""
+        self._counters = Counter[str]()
+        self.is_degraded = False
+        """Whether callers skip waiting, because the cluster was recently slow or unavailable."""
+        self.is_closed = False
+
+    def stats(self, hits: int) -> AffinityStats:
+        with self._lock:
+            values = {field.name: self._counters[field.name] for field in fields(AffinityStats)}
+            values.update(hits=hits, flows=len(self.assignments), pending=len(self._queue) + self._in_flight)
+        return AffinityStats(**values)
+
+    def count_error(self) -> None:
+        with self._lock:
+            self._counters["errors"] += 1
+
+    # --- the application's calls
+
+    def use(self, key: bytes, flow: FlowTuple | bytes) -> Assignment | None:
+        """Marks a flow as in use and returns its assignment, which may come from the mirror. None: it has none."""
+        now_s = time.monotonic()
+        with self._lock:
+            assignment = self.assignments.get(key)
+            if assignment is None:
+                index, found = self._mirror_index, self.find_mirrored(flow)
+                if found is None or (backend := found.backend) is None:
+                    return None
+                assignment = Assignment(key, found, Phase.CONFIRMED, backend, now_s, backend, index)
+                self._insert(assignment)
+                self._adopt_deadline(assignment, found.deadline_ms, now_s)
+            elif assignment.choice is None:
+                return None
+            elif assignment.phase is Phase.MISSING:
+                assignment.backend, self._urgent[key] = assignment.choice, assignment
+            assignment.used_s = now_s
+            return assignment
+
+    def assign(self, key: bytes, flow: FlowTuple, choice: Backend, failed: Backend | None) -> Assignment:
+        """Queues a claim, or a compare-and-set if `failed` is given."""
+        assignment = Assignment(key, flow, Phase.PENDING, choice, time.monotonic(), expected=failed)
+        with self._lock:
+            previous = self.assignments.get(key)
+            if failed is not None:
+                self._counters["reassignments"] += 1
+                assignment.failed = frozenset((failed, *(previous.failed if previous else ())))
+            self._replace(previous, assignment)
+        return assignment
+
+    def release(self, key: bytes, flow: FlowTuple) -> Assignment:
+        """Queues a deletion."""
+        now_s = time.monotonic()
+        assignment = Assignment(key, flow, Phase.PENDING, None, now_s)
+        with self._lock:
+            self._counters["releases"] += 1
+            backends: set[Backend | None] = set()
+            if (previous := self.assignments.get(key)) is not None:
+                earlier = previous.pending_release
+                backends.update((previous.choice, *previous.failed, *(earlier.backends if earlier else ())))
+            elif (found := self.find_mirrored(flow)) is not None:
+                backends.add(found.backend)
+            self._replace(previous, assignment)
+            assignment.release = Release(frozenset(filter(None, backends)), now_s)
+        return assignment
+
+    def future_of(self, assignment: Assignment) -> Future[None] | None:
+        """Returns the future that callers share for a pending write. None: they should not wait."""
+        with self._lock:
+            if self.is_degraded or assignment.phase is not Phase.PENDING or not self._is_current(assignment):
+                return None
+            if assignment.waiters is None:
+                assignment.waiters = Future()
+                self._awaited.add(assignment)
+            return assignment.waiters
+
+    def backend_of(self, assignment: Assignment) -> Backend:
+        """Returns the cluster's backend, or falls back to the local choice if the write is still pending."""
+        with self._lock:
+            if assignment.phase is Phase.PENDING and assignment.backend is None:
+                self._adopt_existing(assignment)
+            assert assignment.choice is not None
+            if assignment.phase is Phase.PENDING and assignment.backend is None:
+                self._counters["fallbacks"] += 1
+                assignment.backend = assignment.choice
+            return assignment.choice
+
+    def degrade(self) -> None:
+        """Ends all waits, and starts no new ones until `recover`."""
+        with self._lock:
+            self.is_degraded = True
+            for assignment in list(self._awaited):
+                self._wake(assignment)
+
+    def close(self, timeout_s: float) -> int:
+        """Waits for the pending writes, stops the workers, and frees the memory. Returns the number of lost writes."""
+        ends_s = time.monotonic() + timeout_s
+        with self._lock:
+            while (self._queue or self._in_flight) and (remaining_s := ends_s - time.monotonic()) > 0:
+                self._idle.wait(remaining_s)
+            lost, self.is_closed = len(self._queue) + self._in_flight, True
+            for flows in (self.assignments, self._queue, self._ahead, self._urgent):
+                flows.clear()
+            self._queued.notify_all()
+        self.attention.set()
+        self.degrade()
+        return lost
+
+    # --- the thread that writes
+
+    def take_writes(self, timeout_s: float) -> list[Assignment]:
+        """Waits for pending writes and takes one batch. `finish_writes` must follow."""
+        with self._lock:
+            if not self._queue and not self.is_closed:
+                self._queued.wait(timeout_s)
+            self._in_flight = min(len(self._queue), bounds.AFFINITY_BATCH_RECORDS)
+            return [self._queue.popitem(last=False)[1] for _ in range(self._in_flight)]
+
+    def finish_writes(self, batch: Sequence[Assignment]) -> None:
+        """Queues the writes of a batch again that are still pending."""
+        with self._lock:
+            self._in_flight = 0
+            for assignment in batch:
+                if assignment.phase is Phase.PENDING and self._is_current(assignment):
+                    self._queue[assignment.key] = assignment
+            if not self._queue:
+                self._idle.notify_all()
+
+    def recover(self) -> None:
+        """Lets callers wait again after a timely response, unless a backlog would delay them."""
+        with self._lock:
+            if len(self._queue) <= bounds.AFFINITY_BATCH_RECORDS:
+                self.is_degraded = self.is_closed
+
+    def on_released(self, batch: Sequence[Assignment], index: int) -> None:
+        """Records that the releases of these flows are done as of a log index."""
+        now_s = time.monotonic()
+        with self._lock:
+            for sent in batch:
+                assert sent.release is not None
+                sent.release.is_done = True
+                assignment = self.assignments.get(sent.key)
+                if assignment is not None and assignment.release is sent.release:
+                    assignment.index, assignment.confirmed_s = index, now_s
+                    if assignment.choice is None:
+                        assignment.phase, assignment.is_changed = Phase.RELEASED, True
+                        self._wake(assignment)
+                        self._compare(assignment)
+
+    def on_written(self, results: Iterable[tuple[Assignment, FlowOutcome]], sent_s: float) -> None:
+        """Applies the outcomes of claims and reassignments."""
+        now_s = time.monotonic()
+        with self._lock:
+            for assignment, outcome in results:
+                self._counters["claims"] += not (assignment.failed or assignment.fills)
+                winner = assignment.choice if outcome.applied else outcome.backend
+                if not self._is_current(assignment):
+                    if (successor := self.assignments.get(assignment.key)) is not None:
+                        successor.index = max(successor.index, outcome.index)
+                elif outcome.index < assignment.index and assignment.phase is not Phase.PENDING:
+                    continue  # the mirror was faster
+                elif winner is None:
+                    assignment.fills = True
+                elif winner in assignment.failed - {assignment.expected, assignment.choice}:
+                    assignment.expected, assignment.fills = winner, False
+                else:
+                    assignment.confirmed_s = now_s
+                    self._confirm(assignment, winner, outcome.index)
+                    self._set_deadline(assignment, outcome, sent_s)
+                    self._compare(assignment)
+
+    # --- the thread that renews
+
+    def take_urgent(self) -> list[Assignment]:
+        """Queues the claims of vanished flows, and returns the flows whose renewal cannot wait for a sweep."""
+        now_s, due = time.monotonic(), []
+        with self._lock:
+            urgent, self._urgent = self._urgent, {}
+        for chunk in chunks(urgent.values()):
+            with self._lock:
+                for assignment in filter(self._is_current, chunk):
+                    if assignment.phase is Phase.CONFIRMED:
+                        due.append(assignment)
+                    elif assignment.phase is Phase.MISSING:
+                        self._reclaim(assignment, now_s)
+        return due
+
+    def sweep(self) -> Iterator[list[Assignment]]:
+        """Drops idle flows, and yields the flows to renew in batches."""
+        with self._lock:
+            everything = list(dict.values(self.assignments))  # much faster than in the OrderedDict's order
+        for chunk in chunks(everything):
+            now_s, due = time.monotonic(), []
+            renew_s = now_s + _RENEW_SHARE * self._ttl_s
+            with self._lock:
+                for assignment in filter(self._is_current, chunk):
+                    if now_s - assignment.used_s >= self._ttl_s:
+                        if not self._hides_mirror(assignment):
+                            self._drop(assignment)
+                    elif assignment.phase is Phase.CONFIRMED and assignment.expires_s <= renew_s:
+                        due += [assignment] * (assignment.used_s > assignment.renewed_s)
+            yield due
+
+    def on_renewed(self, results: Iterable[tuple[Assignment, FlowOutcome]], sent_s: float) -> None:
+        """Applies the outcomes of renewals."""
+        now_s = time.monotonic()
+        with self._lock:
+            for assignment, outcome in results:
+                self._counters["renewals"] += outcome.applied
+                if assignment.phase is not Phase.CONFIRMED or not self._is_current(assignment):
+                    continue
+                if outcome.applied:
+                    self._set_deadline(assignment, outcome, sent_s)
+                if outcome.index >= assignment.index:
+                    assignment.confirmed_s = now_s
+                    if (winner := outcome.backend) is not None:
+                        self._confirm(assignment, winner, outcome.index)
+                    else:
+                        assignment.index = outcome.index
+                        self._vanish(assignment, now_s)
+
+    # --- the mirror's thread
+
+    def on_changed(self, keys: Iterable[bytes], *, is_deleted: bool) -> None:
+        for chunk in chunks(keys):
+            with self._lock:
+                for assignment in filter(None, map(self.assignments.get, chunk)):
+                    assignment.is_changed, assignment.is_deleted = True, is_deleted
+                    self._ahead[assignment.key] = assignment
+
+    def on_progress(self, index: int) -> None:
+        self._mirror_index = index
+        while self._ahead:
+            with self._lock:
+                reached = list(islice(self._ahead.values(), bounds.AFFINITY_BATCH_RECORDS))
+                for assignment in reached:
+                    if assignment.index > index:
+                        return
+                    del self._ahead[assignment.key]
+                    self._compare(assignment)
+
+    def on_loaded(self, index: int, as_of_s: float) -> None:
+        with self._lock:
+            self._mirror_index = index
+            everything = list(dict.values(self.assignments))
+        for chunk in chunks(everything):
+            with self._lock:
+                for assignment in filter(self._is_current, chunk):
+                    if assignment.confirmed_s < as_of_s:  # a restored cluster has lower indexes
+                        assignment.index = min(assignment.index, index)
+                    assignment.is_changed, assignment.is_deleted = True, False
+                    self._compare(assignment)
+
+    # --- transitions, all with the lock
+
+    def _is_current(self, assignment: Assignment) -> bool:
+        return self.assignments.get(assignment.key) is assignment
+
+    def _hides_mirror(self, assignment: Assignment) -> bool:
+        """Returns whether the mirror has a record that this assignment supersedes."""
+        is_ahead = assignment.phase is Phase.PENDING or assignment.index > self._mirror_index
+        return is_ahead and self.find_mirrored(assignment.key) is not None
+
+    def _insert(self, assignment: Assignment) -> None:
+        if len(self.assignments) >= self._flows_max:
+            self._evict()
+        self.assignments[assignment.key] = assignment
+
+    def _evict(self) -> None:
+        """Drops the least recently used of the oldest flows, preferably one that the mirror can restore."""
+        candidates = list(islice(self.assignments.values(), _EVICTION_CANDIDATES))
+        for assignment in candidates:
+            self.assignments.move_to_end(assignment.key)
+        self._counters["evictions"] += 1
+        self._drop(min(candidates, key=lambda a: (a.phase is Phase.PENDING, a.index > self._mirror_index, a.used_s)))
+
+    def _replace(self, previous: Assignment | None, assignment: Assignment) -> None:
+        if previous is not None:
+            assignment.index, assignment.release = previous.index, previous.pending_release
+            assignment.confirmed_s = previous.confirmed_s
+            self._drop(previous)
+        self._insert(assignment)
+        self._enqueue(assignment)
+
+    def _enqueue(self, assignment: Assignment) -> None:
+        self._queue[assignment.key] = assignment
+        self._queued.notify()
+
+    def _drop(self, assignment: Assignment) -> None:
+        for flows in (self.assignments, self._queue, self._ahead, self._urgent):
+            flows.pop(assignment.key, None)
+        self._wake(assignment)
+
+    def _wake(self, assignment: Assignment) -> None:
+        if (waiters := assignment.waiters) is not None:
+            assignment.waiters = None
+            self._awaited.discard(assignment)
+            waiters.set_result(None)
+
+    def _confirm(self, assignment: Assignment, winner: Backend, index: int) -> None:
+        """Takes the cluster's backend, and reports a conflict if the application has used another."""
+        used = assignment.choice if assignment.phase is Phase.MISSING else assignment.backend
+        if used is not None and used != winner:
+            self._counters["conflicts"] += 1
+            self.conflicts.append(AffinityConflict(assignment.flow, used, winner))
+            self.attention.set()
+        assignment.phase, assignment.index = Phase.CONFIRMED, index
+        assignment.choice = assignment.backend = winner
+        assignment.failed, assignment.expected, assignment.fills = frozenset(), None, False
+        self._queue.pop(assignment.key, None)
+        self._wake(assignment)
+
+    def _set_deadline(self, assignment: Assignment, outcome: FlowOutcome, sent_s: float) -> None:
+        if outcome.applied:
+            assignment.renewed_s, assignment.expires_s = sent_s, sent_s + self._ttl_s
+        elif outcome.record is not None:
+            self._adopt_deadline(assignment, outcome.record.deadline_ms, time.monotonic())
+
+    def _adopt_deadline(self, assignment: Assignment, deadline_ms: int, now_s: float) -> None:
+        """Takes the deadline of another writer's record, by this host's clock."""
+        remaining_s = deadline_ms / 1000 - time.time() if deadline_ms else math.inf
+        assignment.expires_s = now_s + remaining_s
+        if remaining_s <= _RENEW_SHARE * self._ttl_s:
+            self._urgent[assignment.key] = assignment
+
+    def _adopt(self, assignment: Assignment, found: MirroredFlow, winner: Backend) -> None:
+        if assignment.phase is not Phase.CONFIRMED or winner != assignment.choice:
+            self._adopt_deadline(assignment, found.deadline_ms, time.monotonic())
+        self._confirm(assignment, winner, self._mirror_index)
+
+    def _adopt_existing(self, assignment: Assignment) -> None:
+        """Resolves a pending write from the mirror, if that shows a record against which the write would lose."""
+        if assignment.pending_release or assignment.index > self._mirror_index or not self._is_current(assignment):
+            return
+        found = self.find_mirrored(assignment.key)
+        if found is not None and (winner := found.backend) is not None and winner not in assignment.failed:
+            self._adopt(assignment, found, winner)
+
+    def _compare(self, assignment: Assignment) -> None:
+        """Processes a change that the mirror has reported, now or when the mirror has caught up."""
+        if not assignment.is_changed:
+            return
+        if assignment.phase is Phase.PENDING:
+            if assignment.backend is not None:
+                self._adopt_existing(assignment)
+            return
+        if assignment.index > self._mirror_index:
+            self._ahead[assignment.key] = assignment
+            return
+        assignment.is_changed = False
+        found = self.find_mirrored(assignment.key)
+        if assignment.phase is Phase.RELEASED or (found is None and assignment.is_deleted):
+            self._drop(assignment)
+        elif found is not None and (winner := found.backend) is not None:
+            self._adopt(assignment, found, winner)
+        elif assignment.phase is Phase.CONFIRMED:
+            self._vanish(assignment, time.monotonic())
+
+    def _vanish(self, assignment: Assignment, now_s: float) -> None:
+        """Handles a record that is gone. If it vanished before its deadline, another process may have released it, so
+        only a further use claims it again."""
+        assignment.phase = Phase.MISSING
+        if now_s < assignment.expires_s:
+            assignment.backend = None
+        elif now_s - assignment.used_s < self._ttl_s:
+            self._urgent[assignment.key] = assignment
+        else:
+            self._drop(assignment)
+
+    def _reclaim(self, assignment: Assignment, now_s: float) -> None:
+        """Claims a vanished flow again, once the mirror has had time to report a deletion."""
+        if assignment.backend is None:
+            return
+        if assignment.is_changed and assignment.is_deleted:
+            self._drop(assignment)
+        elif assignment.index > self._mirror_index and now_s - assignment.confirmed_s < bounds.AFFINITY_MIRROR_WAIT_S:
+            self._urgent[assignment.key] = assignment
+        else:
+            assignment.phase, assignment.is_deleted = Phase.PENDING, False
+            self._enqueue(assignment)
+
+
+def chunks(items: Iterable[T]) -> Iterator[list[T]]:
+    """Splits items into lists of one batch, which also bounds how long the lock is held."""
+    iterator = iter(items)
+    while chunk := list(islice(iterator, bounds.AFFINITY_BATCH_RECORDS)):
+        yield chunk

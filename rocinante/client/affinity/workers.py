@@ -1,0 +1,205 @@
+"""The two threads of an affinity.
+
+`affinity-write` sends the pending writes. It has one batch in flight, so the writes of a flow keep their order, and
+claims that arrive meanwhile form the next batch. `affinity-renew` renews flows and calls `on_conflict`, so neither
+delays a claim. Every error is logged once and retried with a backoff; none reaches the application's calls.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from itertools import chain
+from typing import TYPE_CHECKING, Final
+
+from rocinante.client import bounds
+from rocinante.client.affinity.assignment import AffinityConflict, Assignment
+from rocinante.client.affinity.table import AssignmentTable, chunks
+from rocinante.client.retry import Caller
+from rocinante.errors import Internal, OutcomeUnknown, RocinanteError, Unavailable
+from rocinante.flows import Backend, FlowRecord
+
+if TYPE_CHECKING:
+    from rocinante.client.flows import Flows
+
+logger = logging.getLogger(__name__)
+_SWEEPS_PER_TTL: Final = 6
+_REQUEST_S: Final = bounds.AFFINITY_REQUEST_TIMEOUT_S
+
+
+class Workers:
+    """See the module. The threads end when the table is closed."""
+
+    def __init__(
+        self,
+        flows: Flows,
+        caller: Caller,
+        table: AssignmentTable,
+        *,
+        ttl_s: float,
+        timeout_s: float,
+        on_conflict: Callable[[AffinityConflict], object] | None,
+    ) -> None:
+        self._flows, self._caller, self._table = flows, caller, table
+        self._ttl_s, self._timeout_s, self._on_conflict = ttl_s, timeout_s, on_conflict
+        self._problems: dict[str, RocinanteError] = {}
+        """The last error of each thread, until it succeeds again."""
+        self._stopped = threading.Event()
+        self._backoff = caller.backoff()
+        self._probe_key = b""
+        """The flow that was written last."""
+        self._sweep_s = 0.0
+        """When the next sweep is due."""
+        self._threads = [
+            threading.Thread(target=self._run, args=(self._write_batch,), name="affinity-write", daemon=True),
+            threading.Thread(target=self._run, args=(self._maintain,), name="affinity-renew", daemon=True),
+        ]
+        for thread in self._threads:
+            thread.start()
+
+    @property
+    def problem(self) -> RocinanteError | None:
+        return self._problems.get("write") or self._problems.get("renew")
+
+    def stop(self) -> None:
+        """Waits briefly for the threads. One that is in a request ends with that request."""
+        self._stopped.set()
+        ends_s = time.monotonic() + bounds.CLIENT_CLOSE_TIMEOUT_S
+        for thread in self._threads:
+            if thread is not threading.current_thread():
+                thread.join(max(0.0, ends_s - time.monotonic()))
+
+    def _run(self, step: Callable[[], None]) -> None:
+        while not self._table.is_closed and not self._caller.closed:
+            try:
+                step()
+            except Exception as error:  # top of the thread: lookups must go on, with local choices
+                logger.exception("flow affinity failed, and tries again")
+                self._problems["write"] = Internal(f"{type(error).__name__}: {error}")
+                self._table.degrade()
+                self._stopped.wait(bounds.CLIENT_BACKOFF_S_MAX)
+
+    def _send(self, verb: str, requests: Iterable[Callable[[], object]]) -> bool:
+        """Makes the requests, and returns whether all succeeded. One that is rejected does not block the others."""
+        failure = None
+        for request in requests:
+            try:
+                request()
+            except RocinanteError as error:
+                failure = error
+                self._table.count_error()
+                if isinstance(error, Unavailable | OutcomeUnknown):
+                    break
+        if failure is not None:
+            if self.problem is None and not self._table.is_closed:
+                logger.warning("flow affinity cannot %s flows, and continues locally: %s", verb, failure.message)
+            self._problems[verb] = failure
+        elif self._problems.pop(verb, None) and self.problem is None:
+            logger.warning("flow affinity can %s flows again", verb)
+        return failure is None
+
+    # --- the thread `affinity-write`
+
+    def _write_batch(self) -> None:
+        table = self._table
+        batch = table.take_writes(bounds.AFFINITY_PROBE_INTERVAL_S if table.is_degraded else bounds.AFFINITY_TICK_S)
+        began_s = time.monotonic()
+        if batch:
+            self._probe_key = batch[-1].key
+            try:
+                succeeded = self._send("write", chain(self._releases(batch), self._writes(batch)))
+            finally:
+                table.finish_writes(batch)
+        elif table.is_degraded and self._probe_key and not table.is_closed:
+            # Without a probe, the first new flow after an outage would not wait for its claim.
+            succeeded = self._send("write", [partial(self._probe, self._probe_key)])
+        else:
+            return
+        if not succeeded:
+            table.degrade()
+            self._stopped.wait(self._backoff.pause_s())
+        elif table.is_degraded and time.monotonic() - began_s < self._timeout_s:
+            self._backoff, self._sweep_s = self._caller.backoff(), 0.0
+            table.recover()
+
+    def _probe(self, key: bytes) -> None:
+        """Makes a conditional write that changes nothing, because no server has the unspecified address."""
+        self._flows.renew(key, self._ttl_s, if_backend="0.0.0.0:1", timeout_s=_REQUEST_S)
+
+    def _releases(self, batch: Sequence[Assignment]) -> list[Callable[[], object]]:
+        families: dict[int, list[Assignment]] = defaultdict(list)
+        for assignment in batch:
+            if assignment.pending_release:
+                families[len(assignment.key)].append(assignment)
+        return [partial(self._delete, group) for group in families.values()]
+
+    def _delete(self, group: list[Assignment]) -> None:
+        """Deletes flows of one address family. A delayed release spares a flow that has got another backend since."""
+        index, keys = 0, [assignment.key for assignment in group]
+        releases = [assignment.release for assignment in group if assignment.release]
+        if time.monotonic() - min(release.requested_s for release in releases) > self._timeout_s:
+            found = self._flows.get_many(b"".join(keys), timeout_s=_REQUEST_S)
+            index = found.index
+            keys = [
+                key
+                for key, release, entry in zip(keys, releases, found.entries(), strict=True)
+                if entry is not None and (not release.backends or entry.backend in release.backends)
+            ]
+        self._table.on_released(group, max(index, self._flows.delete(keys, timeout_s=_REQUEST_S).index))
+
+    def _writes(self, batch: Sequence[Assignment]) -> Iterator[Callable[[], object]]:
+        """Yields a request for each condition. It is lazy, because a claim must follow its flow's release."""
+        groups: dict[tuple[Backend | None, bool], list[Assignment]] = defaultdict(list)
+        for assignment in batch:
+            if assignment.choice is not None and not assignment.pending_release:
+                groups[None if assignment.fills else assignment.expected, assignment.fills].append(assignment)
+        for (expected, fills), group in groups.items():
+            yield partial(self._write, group, expected, fills=fills)
+
+    def _write(self, group: list[Assignment], expected: Backend | None, *, fills: bool) -> None:
+        records = [FlowRecord(assignment.flow, backend=assignment.choice) for assignment in group]
+        sent_s = time.monotonic()
+        if expected is None and not fills:
+            outcomes = self._flows.put(records, if_absent=True, ttl=self._ttl_s, timeout_s=_REQUEST_S)
+        else:
+            outcomes = self._flows.update(
+                records, fields="backend", if_backend=expected, create=True, ttl=self._ttl_s, timeout_s=_REQUEST_S
+            )
+        self._table.on_written(list(zip(group, outcomes, strict=True)), sent_s)
+
+    # --- the thread `affinity-renew`
+
+    def _maintain(self) -> None:
+        table, interval_s = self._table, self._ttl_s / _SWEEPS_PER_TTL
+        table.attention.wait(min(bounds.AFFINITY_TICK_S, interval_s / 2))
+        table.attention.clear()
+        self._report_conflicts()
+        batches: Iterable[list[Assignment]] = chunks(table.take_urgent())
+        if (now_s := time.monotonic()) >= self._sweep_s:
+            self._sweep_s = now_s + interval_s
+            batches = chain(batches, table.sweep())
+        is_available = True
+        for batch in batches:  # after a failure the sweep still drops idle flows
+            if batch and is_available and not table.is_closed:
+                is_available = self._send("renew", [partial(self._renew, batch)])
+            self._report_conflicts()
+        if not is_available:
+            self._sweep_s = min(self._sweep_s, time.monotonic() + bounds.CLIENT_BACKOFF_S_MAX)
+
+    def _renew(self, batch: list[Assignment]) -> None:
+        sent_s = time.monotonic()
+        outcomes = self._flows.renew([assignment.key for assignment in batch], self._ttl_s, timeout_s=_REQUEST_S)
+        self._table.on_renewed(list(zip(batch, outcomes, strict=True)), sent_s)
+
+    def _report_conflicts(self) -> None:
+        while self._table.conflicts:
+            conflict = self._table.conflicts.popleft()
+            try:
+                if self._on_conflict is not None:
+                    self._on_conflict(conflict)
+            except Exception:  # the application's callback must not stop renewals
+                logger.exception("on_conflict failed")
