@@ -10,11 +10,13 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from rocinante.client import AffinityConflict, Client, FlowAffinity, aio
 from rocinante.client.mirror.flow_mirror import FlowFollower
+from rocinante.client.waiting import result_of
 from rocinante.errors import Closed, FailedPrecondition, InvalidArgument, ResourceExhausted
 from rocinante.flows import FlowRecord, FlowTuple
 from rocinante.ports import Outcome
@@ -166,9 +168,9 @@ def test_affinity_falls_back_and_reconciles(client: Client, one: Cluster, outage
         if outage != "at startup":
             wait_mirror(client, affinity)
             one.shut(0) if outage == "down" else one.node.be_slow()
-        began_s = time.monotonic()
-        assert [affinity.get_or_assign(flow(n), choose=lambda: A) for n in range(500)] == [A] * 500
-        assert time.monotonic() - began_s < 250 * SHORT_S, "new flows must not each wait for the timeout"
+        with mock.patch("rocinante.client.affinity.affinity.result_of", wraps=result_of) as wait:
+            assert [affinity.get_or_assign(flow(n), choose=lambda: A) for n in range(500)] == [A] * 500
+        assert wait.call_count <= 1, "only the first new flow waits for the timeout"
         assert affinity.get_or_assign(flow(1), choose=never) == A
         assert (affinity.stats.fallbacks, affinity.stats.pending) == (500, 500)
         one.node.be_normal() if outage == "hanging" else one.open(0)
@@ -200,10 +202,11 @@ def test_affinity_falls_back_while_claims_are_rejected(client: Client, one: Clus
 
 
 def test_affinity_renews_only_flows_in_use(client: Client) -> None:
-    client.flows.put(FlowRecord(flow(2), backend=B, mark=7), ttl=2)
     client.flows.put(FlowRecord(flow(3), backend=B, deadline_ms=2**64 - 1))
-    with patient(client, ttl=2) as affinity:
+    with patient(client, ttl=3) as affinity:
         wait_mirror(client, affinity)
+        client.flows.put(FlowRecord(flow(2), backend=B, mark=7), ttl=3)
+        until(lambda: affinity.get(flow(2)) == B)
         for number in (0, 1):
             affinity.get_or_assign(flow(number), choose=lambda: A)
         deadline_ms = client.flows.get(flow(1)).record.deadline_ms
@@ -230,6 +233,14 @@ def test_affinity_claims_vanished_flow_again(client: Client, selection: dict[str
     with patient(client, ttl=2, **selection) as affinity:
         affinity.get_or_assign(flow(), choose=lambda: A)
         client.flows.put(FlowRecord(flow(), backend=A, deadline_ms=1))
+        until(lambda: affinity.get_or_assign(flow(), choose=never) == A and stored(client) == A)
+
+
+def test_affinity_claims_flow_again_that_expired_during_outage(client: Client, one: Cluster) -> None:
+    with patient(client, ttl=1) as affinity:
+        affinity.get_or_assign(flow(), choose=lambda: A)
+        with rejecting_updates(one, FailedPrecondition("not now")):
+            until(lambda: affinity.get_or_assign(flow(), choose=never) == A and stored(client) is None)
         until(lambda: affinity.get_or_assign(flow(), choose=never) == A and stored(client) == A)
 
 
@@ -360,7 +371,7 @@ def test_affinity_memory_is_bounded(client: Client, one: Cluster) -> None:
         assert stats.evictions > 900
 
 
-def test_affinity_works_without_room_for_its_mirror(client: Client) -> None:
+def test_affinity_works_when_its_mirror_exceeds_bytes_max(client: Client) -> None:
     client.flows.put(FlowRecord(flow(), backend=B))
     affinity = patient(client, bytes_max=1)
     until(lambda: isinstance(affinity.problem, ResourceExhausted))

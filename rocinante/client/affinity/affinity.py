@@ -16,6 +16,7 @@ import logging
 import threading
 from collections.abc import Callable
 from concurrent.futures import TimeoutError as FutureTimeoutError
+from functools import lru_cache
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
@@ -41,10 +42,12 @@ logger = logging.getLogger(__name__)
 Choose = Callable[[], Backend | str]
 _CHOOSE_TRIES: Final = 8
 """How often `reassign` calls `choose` to get a backend other than the failed one."""
+_parse_endpoint: Final = lru_cache(maxsize=4096)(parse_endpoint)
+"""`choose` returns the same few texts, and parsing one is a fifth of a claim's work."""
 
 
 class FlowAffinity(Closing):
-    """See the module; made by `client.flows.affinity`."""
+    """Looks up and assigns the backends of flows. Created by `client.flows.affinity`."""
 
     def __init__(
         self,
@@ -207,7 +210,7 @@ def _parse_flow(flow: FlowTuple | str) -> tuple[FlowTuple, bytes]:
 def _parse_backend(backend: object, field: str = "choose") -> Backend:
     """Checks a backend here, because a bad one would fail the batch of other callers too. Raises InvalidArgument."""
     try:
-        match parse_endpoint(backend, field) if isinstance(backend, str) else backend:
+        match _parse_endpoint(backend, field) if isinstance(backend, str) else backend:
             case (bytes(address), int(port)) if len(address) in ADDRESS_BYTES and 0 <= port <= 0xFFFF:
                 return Backend(plain_address(address), port)
     except FlowError as error:

@@ -24,7 +24,7 @@ class AffinityStats:
     """A snapshot of an affinity's counters, and of the gauges `flows` and `pending`."""
 
     hits: int
-    """Lookups that were answered from memory."""
+    """Lookups that were served from memory."""
     claims: int
     """Claims that the cluster has decided, won or lost."""
     conflicts: int

@@ -33,7 +33,7 @@ _EVICTION_CANDIDATES: Final = 8
 
 
 class AssignmentTable:
-    """See the module. It is the `Listener` of its mirror."""
+    """Holds the assignments and the queue of writes. It is the `Listener` of its mirror."""
 
     def __init__(self, ttl_s: float, flows_max: int) -> None:
         self._ttl_s, self._flows_max = ttl_s, flows_max
@@ -411,7 +411,7 @@ class AssignmentTable:
             self._vanish(assignment, time.monotonic())
 
     def _vanish(self, assignment: Assignment, now_s: float) -> None:
-        """Handles a record that is gone. If it vanished before its deadline, another process may have released it, so
+        """Handles a missing record. If it vanished before its deadline, another process may have released it, so
         only a further use claims it again."""
         assignment.phase = Phase.MISSING
         if now_s < assignment.expires_s:

@@ -58,8 +58,8 @@ class AffinityMirror(FlowCopy):
             keys = (key for key, _ in iter_pairs(change.batch, info))
         self._listener.on_changed(keys, is_deleted=change.kind is EventKind.DELETE)
 
-    def _take(self, answer: flow_pb2.WatchFlowsResponse) -> None:
-        super()._take(answer)
+    def _take(self, response: flow_pb2.WatchFlowsResponse) -> None:
+        super()._take(response)
         if self._next is None:
             self._listener.on_progress(self._position)
 

@@ -1,7 +1,7 @@
 """The two threads of an affinity.
 
 `affinity-write` sends the pending writes. It has one batch in flight, so the writes of a flow keep their order, and
-claims that arrive meanwhile form the next batch. `affinity-renew` renews flows and calls `on_conflict`, so neither
+claims that arrive during it form the next batch. `affinity-renew` renews flows and calls `on_conflict`, so neither
 delays a claim. Every error is logged once and retried with a backoff; none reaches the application's calls.
 """
 
@@ -32,7 +32,7 @@ _REQUEST_S: Final = bounds.AFFINITY_REQUEST_TIMEOUT_S
 
 
 class Workers:
-    """See the module. The threads end when the table is closed."""
+    """Runs both threads, which end when the table is closed."""
 
     def __init__(
         self,
@@ -83,7 +83,7 @@ class Workers:
                 self._table.degrade()
                 self._stopped.wait(bounds.CLIENT_BACKOFF_S_MAX)
 
-    def _send(self, verb: str, requests: Iterable[Callable[[], object]]) -> bool:
+    def _send(self, operation: str, requests: Iterable[Callable[[], object]]) -> bool:
         """Makes the requests, and returns whether all succeeded. One that is rejected does not block the others."""
         failure = None
         for request in requests:
@@ -96,10 +96,10 @@ class Workers:
                     break
         if failure is not None:
             if self.problem is None and not self._table.is_closed:
-                logger.warning("flow affinity cannot %s flows, and continues locally: %s", verb, failure.message)
-            self._problems[verb] = failure
-        elif self._problems.pop(verb, None) and self.problem is None:
-            logger.warning("flow affinity can %s flows again", verb)
+                logger.warning("flow affinity cannot %s flows, and continues locally: %s", operation, failure.message)
+            self._problems[operation] = failure
+        elif self._problems.pop(operation, None) and self.problem is None:
+            logger.warning("flow affinity can %s flows again", operation)
         return failure is None
 
     # --- the thread `affinity-write`

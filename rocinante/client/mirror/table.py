@@ -194,7 +194,7 @@ def _slots_of(tables: FlowTables, keys: Raw) -> tuple[NDArray[np.intp], Raw] | N
 
 
 class MirrorTable(TableReads):
-    """A `Table` of flow_follower.py. Any thread may read it."""
+    """A `Table` of flow_mirror.py. Any thread may read it."""
 
     def __init__(self, asked: FlowFilter, *, columns_only: bool, rows: Callable[[int], FlowRows] = FlowRows) -> None:
         """`asked`: flows whose values no longer match it are removed. `rows` makes a store for keys of a width."""

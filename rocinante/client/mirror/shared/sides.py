@@ -99,7 +99,7 @@ class Side(MirrorTable):
 
 
 class SharedTable:
-    """A Table for flow_follower.py. Until it is shown it has only its first side."""
+    """A Table for flow_mirror.py. Until it is shown it has only its first side."""
 
     def __init__(self, file: TableFile, number: int, head: Head, asked: FlowFilter) -> None:
         """`number` is that of the file."""
