@@ -231,6 +231,22 @@ def mirroring(client: Client) -> None:
         assert list(keys) == list(client.kv.prefix("mirrored/"))
 
 
+def assigning(client: Client) -> None:
+    """An affinity from before the fork works in the parent and in each child, and all agree."""
+    flows = [record(number).original for number in range(1, 21)]
+    with client.flows.affinity(timeout_s=PATIENCE_S) as affinity:
+        affinity.get_or_assign(flows[0], lambda: "10.0.0.1:1")
+
+        def assign() -> None:
+            backends = [affinity.get_or_assign(flow, lambda: f"10.0.0.2:{os.getpid() % 65536}") for flow in flows]
+            assert backends == [entry and entry.backend for entry in client.flows.get(flows)]
+            assert (backends[0], affinity.stats.fallbacks) == ("10.0.0.1:1", 0)
+
+        children = [fork(assign) for _ in range(CHILDREN)]
+        assign()
+        wait(*children)
+
+
 def main(name: str, endpoint: str, url: str) -> None:
     client, rest = Client(endpoint, timeout_s=PATIENCE_S), RestClient(url, timeout_s=PATIENCE_S)
     programs: dict[str, Callable[[], None]] = {
@@ -243,6 +259,7 @@ def main(name: str, endpoint: str, url: str) -> None:
         "waiting": lambda: waiting(client),
         "watching": lambda: watching(client),
         "mirroring": lambda: mirroring(client),
+        "assigning": lambda: assigning(client),
     }
     with client, rest:
         programs[name]()

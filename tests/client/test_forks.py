@@ -87,3 +87,8 @@ def test_a_watch_stays_with_the_process_that_began_it(cluster: Cluster, client: 
 
 def test_a_mirror_goes_on_in_the_children(cluster: Cluster, client: Client) -> None:
     run("mirroring", cluster)
+
+
+def test_affinity_works_in_forked_children(cluster: Cluster, client: Client) -> None:
+    run("assigning", cluster)
+    assert client.flows.count().flows == 20
