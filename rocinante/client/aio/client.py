@@ -219,7 +219,9 @@ class FlowAffinity(ClosingPart):
 
     async def get_or_assign(self, flow: FlowTuple | str, choose: affinity.Choose) -> Backend:
         """Returns the flow's backend, and claims `choose()` for a new flow. A known flow does not suspend the task."""
-        return self._part.get(flow) or await run(self._part._assign, flow, choose)
+        if (backend := self._part.get(flow)) is not None:
+            return backend
+        return await run(self._part._assign, flow, choose)
 
 
 class _Flows(flows.Flows):
