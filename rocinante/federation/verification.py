@@ -14,7 +14,7 @@ from typing import Final
 
 from rocinante.federation.progress import PullFigures
 from rocinante.ports import NodePort
-from rocinante.state.flow_digest import BUCKETS, STEP_PAUSE_S, FlowDigest
+from rocinante.state.flow_digest import BUCKETS, FlowDigest
 
 logger = logging.getLogger(__name__)
 
@@ -54,7 +54,7 @@ class Verifier:
             return
         self._is_requested = True
         self._digest = self._node.state.flows_digest(self._origin, after_ms)
-        self._task = asyncio.create_task(self._compute(self._digest), name=f"link-digest-{self._origin}")
+        self._task = asyncio.create_task(self._digest.compute(asyncio.sleep), name=f"link-digest-{self._origin}")
 
     def has_found_difference(self, of_source: Sequence[int]) -> bool:
         """Compares the digests once both are complete. `of_source` is the one in a message, if it has one."""
@@ -83,8 +83,3 @@ class Verifier:
         if self._digest is not None:
             self._digest.close()
         self._task, self._digest, self._of_source, self._is_requested = None, None, (), False
-
-    @staticmethod
-    async def _compute(digest: FlowDigest) -> None:
-        while digest.step():
-            await asyncio.sleep(STEP_PAUSE_S)

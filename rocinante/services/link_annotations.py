@@ -10,7 +10,7 @@ from typing import Final
 from rocinante.formats.links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.services.call import Calls
-from rocinante.state.flow_digest import STEP_PAUSE_S, FlowDigest
+from rocinante.state.flow_digest import FlowDigest
 from rocinante.state.history import History
 from rocinante.state.history_messages import copy_to_message, positions_to_messages
 from rocinante.version import __version__
@@ -109,7 +109,7 @@ class Checkpoints:
             self.is_requested = True
         elif self._task is None:
             response.checkpoint_ms = digest.after_ms
-            self._task = asyncio.create_task(self._compute(digest))
+            self._task = asyncio.create_task(digest.compute(asyncio.sleep))
         elif self._task.done():
             self._task.result()
             response.digest.buckets.extend(digest.buckets)
@@ -121,8 +121,3 @@ class Checkpoints:
         if self._digest is not None:
             self._digest.close()
         self._task = self._digest = None
-
-    @staticmethod
-    async def _compute(digest: FlowDigest) -> None:
-        while digest.step():
-            await asyncio.sleep(STEP_PAUSE_S)

@@ -7,7 +7,7 @@ expires flows by itself, so flows that expire before an agreed time are left out
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Final
 
@@ -21,8 +21,7 @@ from rocinante.state.rows import RowStore, deadlines_of
 BUCKETS: Final = 1024
 STEP_ROWS: Final = 4096
 """The rows that one step hashes (about 1 ms)."""
-STEP_PAUSE_S: Final = 0.005
-"""The pause that callers make between two steps, so that requests are served."""
+_STEP_PAUSE_S: Final = 0.005
 _WORD_BYTES: Final = 8
 _HALF: Final = np.uint64(32)
 _FACTORS: Final[U64] = np.arange(1, 64, 2, dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15)
@@ -30,7 +29,7 @@ _FACTORS: Final[U64] = np.arange(1, 64, 2, dtype=np.uint64) * np.uint64(0x9E3779
 
 
 class FlowDigest:
-    """The digest of frozen rows. Call `step` until it returns False, and `close` in any case."""
+    """The digest of frozen rows. Call `compute`, or `step` until it returns False, and `close` in any case."""
 
     def __init__(
         self, stores: Sequence[RowStore], index: int, after_ms: int, lock: AbstractContextManager[object]
@@ -45,6 +44,11 @@ class FlowDigest:
         self._sums: U64 = np.zeros(BUCKETS, np.uint64)
         self._has_ended = np.zeros(BUCKETS, np.bool_)
         """The buckets with flows that have ended here, which the source may not know yet."""
+
+    async def compute(self, sleep: Callable[[float], Awaitable[None]]) -> None:
+        """Hashes all rows, with a pause after each step so that requests are served."""
+        while self.step():
+            await sleep(_STEP_PAUSE_S)
 
     def step(self) -> bool:
         """Hashes the next rows. Returns whether more are left."""
