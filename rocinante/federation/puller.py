@@ -309,6 +309,8 @@ class Puller:
             return
         was_syncing = figures.state is LinkState.SYNCING
         figures.be(LinkState.SYNCING)
+        if not was_syncing and self._is_source_recovering(response):
+            logger.info("%s is recovering its flows; receiving only its new writes until it has them", self._origin)
         if response.mode == pb.PullResponse.WHOLE:
             following = LinkPlace(response.place.incarnation, response.place.index)
             await self._propose(following, response, ImportFlags.WHOLE)
@@ -317,13 +319,16 @@ class Puller:
             part = self._chance.randint(1, CHANGES_PART - 1) + (0 if is_table else CHANGES_PART)
             await self._propose(self._place._replace(part=part), response, ImportFlags(0))
         elif response.mode == pb.PullResponse.CHANGED:
-            if not was_syncing:  # otherwise it only shows that the source is alive
+            if not (was_syncing or response.HasField("step")):  # otherwise it only shows that the source is alive
                 text = "receiving the changes of %s since %d from %s"
                 logger.info(text, self._origin, self._place.index, figures.endpoint)
         else:
             logger.info("receiving the whole table of %s from %s", self._origin, figures.endpoint)
             following = LinkPlace(self._keys_since, self._chance.getrandbits(63) + 1, 1)
             await self._propose(following, response, ImportFlags.BEGIN)
+
+    def _is_source_recovering(self, response: pb.PullResponse) -> bool:
+        return self._is_causal and response.HasField("step") and not response.step.incarnation
 
     async def _take_first(self, response: pb.PullResponse) -> None:
         figures, state = self.figures, self._node.state
@@ -409,9 +414,8 @@ class Puller:
             )
         else:
             history = Copy(positions_from_messages(response.history))
-            is_recovering = self._is_causal and response.HasField("step") and not response.step.incarnation
             numbers = response.place.epoch, self._round_trips.skew_ms, self._flows_max
-            self._source_state = SourceState(*numbers, self._is_causal, is_recovering, history)
+            self._source_state = SourceState(*numbers, self._is_causal, self._is_source_recovering(response), history)
         body = encode_import(
             self._origin,
             self.source.name,

@@ -331,7 +331,7 @@ class Export:
             await self._rows(step)
             while not (step.behind or self._has_recovered()):
                 if self._clock() - self._sent_s >= _RECOVERING_S:
-                    await self._send(Response(mode=self._mode, now_ms=self._now_ms()))
+                    await self._send(Response(mode=self._mode, now_ms=self._now_ms(), step=Step()))
                 await self._wake.wait(_TELL_S)
                 await asyncio.sleep(_GATHER_MUCH_S)
                 await self._up_to(step, self._state.position.index)
