@@ -139,11 +139,12 @@ def _change_flows(
 
 
 def _change_keys(state: State, asked: ImportCommand, frames: Sequence[Frame]) -> tuple[int, list[KvChanges]]:
+    now_ms = max(state.now_ms, state.keys.now_ms)
     if not (state.rules.causal_links and is_copy(asked.origin)):
-        return state.keys.take(frames, state.store, state.rules, max(state.now_ms, state.keys.now_ms))
+        return state.keys.take(frames, state.store, state.rules, now_ms)
     links = state.tables.links
     fork = links.history.fork(links.imports.get(asked.origin, Imported()).copy)
-    return 0, [] if fork is None else state.keys.recover(frames, state.rules, fork.writer, fork.key_writes)
+    return 0, [] if fork is None else state.keys.recover(frames, state.rules, fork.writer, fork.key_writes, now_ms)
 
 
 def _with_source_state(imported: Imported, asked: ImportCommand, skipped: int) -> Imported:

@@ -208,8 +208,8 @@ class Links:
         """The cluster's time when this node started; not replicated. While the cluster was down, it could not hear any
         source, and its clock may be wrong afterwards. So no source counts as silent before this."""
         self.changed: dict[str, int] = {}
-        """For each origin, the log index at which its flows were last written or deleted, since this node has the
-        state."""
+        """For each origin, the log index at which its flows or linked keys were last written or deleted, since this
+        node has the state."""
         self.sticks_changed = 0
         """The log index at which any stick table was last written, since this node has the state."""
         self.keys_changed = 0
@@ -223,8 +223,11 @@ class Links:
         self.imports = others
         self.ahead_ms = max([0, *(other.skew_ms for other in others.values() if other.skew_ms <= SKEW_MS_MAX)])
 
-    def is_cut_off(self, now_ms: int) -> bool:
-        """Checks whether a linked datacenter has been silent for longer than an idle link is."""
+    def is_cut_off(self, origin: str, now_ms: int) -> bool:
+        """Checks whether a linked datacenter has been silent for longer than an idle link is. `now_ms` is on the clock
+        of `origin`."""
+        if (imported := self.imports.get(origin)) is not None and imported.source_ms:
+            now_ms += imported.here_ms - imported.source_ms
         return not self.incarnation or any(now_ms - each.here_ms > _SILENT_MS for each in self.imports.values())
 
     @property

@@ -180,27 +180,39 @@ class LinkedKeys:
         for region in self.regions.values():
             region.restamp(renewed)
 
-    def recover(self, frames: Sequence[Frame], rules: Rules, writer: int, shared_writes: int) -> list[KvChanges]:
+    def recover(
+        self, frames: Sequence[Frame], rules: Rules, writer: int, shared_writes: int, now_ms: int
+    ) -> list[KvChanges]:
         """Repeats the writes from the lost part of the log, as another datacenter lists them, unless the key has a
-        later write here. Returns the events."""
+        later write here. Returns the events.
+
+        The other listed writes are imported as usual, because they may have replaced lost ones. Without them, this
+        cluster's listings would report such keys as deleted."""
         store, made = self._store, list[KvChanges]()
         for frame in frames:
             region = self.regions.get(frame.prefix)
             if region is None or not self._learn(frame.names):
                 continue
+            done: list[KeyEntry] = []
             for entry in frame.entries:
-                if entry.stamp.writer != writer or entry.stamp.number <= shared_writes:
+                if not _fits(entry, region, rules):
                     continue
-                (kept,) = store.keys.newest_all([entry.key])
-                mine = self._stamp_of(region, entry.key, is_live=kept is not None)
-                is_later = mine is None or order(entry.stamp, self.names) > order(mine, self.names)
-                if is_later and _fits(entry, region, rules):
-                    self._write(region, entry, store)
-                    self._delete_gone(store)
-                    self._say_again(region, entry, mine, entry.stamp.ms)
+                if entry.stamp.writer == writer and entry.stamp.number > shared_writes:
+                    self._repeat_lost_write(region, entry)
+                elif self._judge(region, entry, store, now_ms):
+                    done.append(entry)
+                self._delete_gone(store)
             if (changes := store.commit()) is not None:
                 made.append(changes)
+            self._tell(region, done, frame.floor)
         return made
+
+    def _repeat_lost_write(self, region: Region, entry: KeyEntry) -> None:
+        (kept,) = self._store.keys.newest_all([entry.key])
+        mine = self._stamp_of(region, entry.key, is_live=kept is not None)
+        if mine is None or order(entry.stamp, self.names) > order(mine, self.names):
+            self._write(region, entry, self._store)
+            self._say_again(region, entry, mine, entry.stamp.ms)
 
     # --- writes made here
 
