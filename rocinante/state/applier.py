@@ -176,8 +176,8 @@ class Applier:
         self._state.index, self._state.term = index, term
         self._state.store.compact_step(bounds.KV_COMPACT_STEP_CHANGES)
         keys = self._state.keys.told() if self._state.keys.prefixes else ()
-        if keys:
-            self._state.tables.links.keys_changed = index
+        for writes in keys:
+            self._state.tables.links.keys_changed = self._state.tables.links.changed[writes.origin] = index
         if not self._kv and not self._flows and not keys and not self._sticks:
             return Applied(index, outcomes, None)
         revisions = sum([run.count for run in self._kv])

@@ -184,9 +184,9 @@ class LinkReads:
         return self.imports.get(origin, Imported()).source_ms != 0
 
     def index_to_have(self, origin: str, index: int) -> int:
-        """The log index that a link must have taken over to have the flows of an origin as of `index`. A link reports
-        its progress with the next change, and otherwise only now and then. So if nothing has changed since, this is the
-        index of the last change."""
+        """The log index that a link must have taken over to have the changes of an origin as of `index`. A link
+        reports its progress with the next change, and otherwise only now and then. So if nothing has changed since,
+        this is the index of the last change."""
         is_here = self._state.index >= index  # read first, so that all changes up to the index are included
         links = self._state.tables.links
         changed = max(links.changed.get(origin, 0), links.sticks_changed)
