@@ -18,7 +18,7 @@ from rocinante.state.links import KEYS_KIND, encode_keys, encode_link_keys
 from rocinante.state.machine import StateMachine
 from rocinante.state.rules import NEWEST, encode_rules
 from tests.state.harness import Driver, content, copy, digest
-from tests.state.linked import imports
+from tests.state.linked import flow, imports, put
 from tests.state.linked_keys import PREFIX, Datacenter, KeyLink, hub, live, mesh, settle
 
 
@@ -331,3 +331,14 @@ def test_hostile_frames_never_stop_a_node() -> None:
         changes = struct.pack(">BI", KEYS_KIND, len(content)) + content
         assert imports(here, changes, origin="dc2") == 1
     assert digest(copy(here.machine)) == digest(here.machine)
+
+
+def test_index_to_have_includes_linked_keys() -> None:
+    one, two = Datacenter("dc1"), Datacenter("dc2")
+    put(one, "dc1", flow(1))
+    one.put(b"k/a", b"linked")
+    written = one.machine.position.index
+    one.put(b"elsewhere", b"not linked")
+    two.put(b"k/b", b"of another origin")
+    KeyLink(one, two).finish()
+    assert one.machine.index_to_have("dc1", one.machine.position.index) == written
