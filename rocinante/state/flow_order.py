@@ -67,7 +67,7 @@ def end_late_records(tables: FlowTables, origin: str, batch: ReadBatch, changes:
     oldest_ms = _oldest_ms(batch)
     for keys in keys_in(batch):
         store = tables.store(origin, keys.dtype.itemsize)
-        for other, found, ended_ms in tables.traces.find(keys, oldest_ms, besides=origin):
+        for other, found, ended_ms in tables.traces.find(keys, oldest_ms, lambda each: each != origin):
             assert store is not None
             # A flow that its origin still has was only given an earlier deadline.
             ended_ms[held_rows(tables.store(other, store.key_bytes), keys[found])[0]] = 0
@@ -79,7 +79,8 @@ def end_late_records(tables: FlowTables, origin: str, batch: ReadBatch, changes:
 
 
 def _with_later_timestamps(tables: FlowTables, batch: ReadBatch) -> ReadBatch:
-    if not tables.traces.newest_ms() and not any(origin in tables.tables for origin in tables.links.imports):
+    traces = tables.traces
+    if not traces.ended_ms and not any(each in tables.tables or traces.has(each) for each in tables.links.imports):
         return batch
     oldest_ms = _oldest_ms(batch)
     if batch.pairs is not None:
@@ -115,8 +116,12 @@ def _floors(tables: FlowTables, keys: Raw, oldest_ms: int) -> U64:
                 known_ms = store.updated_ms(rows[found])
                 known_ms = np.where(store.states[rows[found]] == OVER, known_ms, later(known_ms, 1))
                 floor_ms[found] = np.maximum(floor_ms[found], known_ms)
-    for _, found, ended_ms in tables.traces.find(keys, oldest_ms):
-        floor_ms[found] = np.maximum(floor_ms[found], ended_ms)
+    # A write replaces the local record whatever its timestamp, so an earlier deadline of that record is no obstacle.
+    imports, latest_ms = tables.links.imports, tables.traces.ended_ms
+    for origin, found, times in tables.traces.find(
+        keys, oldest_ms, lambda each: each in imports or latest_ms > oldest_ms
+    ):
+        floor_ms[found] = np.maximum(floor_ms[found], times if origin in imports else np.minimum(times, latest_ms))
     return floor_ms
 
 

@@ -269,14 +269,19 @@ class FlowTables:
         is_found = store.states[rows] != OVER
         if (there := rows[is_found]).size:
             self._release(store, there)
-            self._trace(origin, store, there, updated_ms[is_found] if self.rules.causal_links else None)
+            self._trace(origin, store, there, updated_ms[is_found])
             gone = _gone(FlowChange.DELETE, origin, store, there, store.updated_ms(there))
             changes.append(gone._replace(over=updated_ms[is_found].astype(">u8").tobytes()))
         store.end_over(rows, updated_ms)
 
     def _trace(self, origin: str, store: RowStore, rows: I64, ended_ms: U64 | None = None) -> None:
-        if self.entry.change is not None and not (self.rules.causal_links and is_copy(origin)):
-            self.traces.add(origin, store, rows, self.entry, ended_ms)
+        if self.entry.change is None:
+            return
+        if not self.rules.causal_links:
+            self.traces.add(origin, store, rows, self.entry)
+        elif not is_copy(origin):
+            times = store.updated_ms(rows) if ended_ms is None else ended_ms
+            self.traces.add_tombstones(origin, store.keys[rows], times, self.entry, store.live)
 
     def _release(self, store: RowStore, rows: I64) -> I64:
         """Updates the count of duplicates before these flows are removed. Returns those that another origin has."""

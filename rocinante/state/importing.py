@@ -326,7 +326,7 @@ def _delete(tables: FlowTables, origin: str, gone: _Gone, changes: list[FlowChan
         # The deletions in a recovered copy are this datacenter's own, and its next whole table has them again.
         owner, keys = origin.partition("@")[0], gone.keys[is_unknown]
         flows = sum(each.live for each in tables.stores(owner) if each.key_bytes == keys.dtype.itemsize)
-        tables.traces.add_keys(owner, keys, gone.updated_ms[is_unknown], tables.entry, flows)
+        tables.traces.add_tombstones(owner, keys, gone.updated_ms[is_unknown], tables.entry, flows)
     if store is not None and not gone.is_over:
         rows = store.find(gone.keys)
         found = np.flatnonzero(rows >= 0)

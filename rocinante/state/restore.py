@@ -217,7 +217,10 @@ class _Builder:
         links.set(origin, imported._replace(skew_ms=skew_ms, skipped=skipped, incomplete=incomplete))
 
     def take_changes(self, payload: bytes) -> None:
-        (self._state.tables.traces.since,) = snapshot.NUMBER_LAYOUT.unpack(payload)
+        traces, number = self._state.tables.traces, snapshot.NUMBER_LAYOUT
+        (traces.since,) = number.unpack(payload[: number.size])
+        if ended := payload[number.size :]:
+            (traces.ended_ms,) = number.unpack(ended)
         if self._has_changes or not self._state.tables.links.tracks_changes:
             raise SnapshotError("snapshot: it is said twice, or to nobody, since when changes are known")
         self._has_changes = True

@@ -45,7 +45,7 @@ class Tag(IntEnum):
     """u8 length | origin | u64 epoch | u64 last | i64 skew_ms | u64 skipped | u8 incomplete | positions  from rules 5
     on, one for each link"""
     CHANGES = 23
-    """u64 since; only if the cluster has an incarnation or epochs"""
+    """u64 since | u64 latest tombstone (missing if 0); only if the cluster has an incarnation or epochs"""
     TRACES = 24
     """u8 length | origin | u8 key width | u64 since | u64 last | (key | u64 updated_ms | u32 changed)…  in order of
     origin and width; an empty trail has one without records"""

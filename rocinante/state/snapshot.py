@@ -87,6 +87,7 @@ class FrozenState:
         self._incarnation, self._imports = state.tables.links.incarnation, state.tables.links.imports
         self._history, self._tracks_changes = state.tables.links.history, state.tables.links.tracks_changes
         self._changes_since, self._trails = state.tables.traces.since, state.tables.traces.freeze()
+        self._ended_ms = state.tables.traces.ended_ms
         self._keys = state.keys.freeze()
         self.leases = state.leases.all.copy()
         self._pauses = encode_pauses(state.leases)
@@ -178,7 +179,8 @@ class FrozenState:
         if self._rules.causal_links:
             yield from _copy_sections(self._imports)
         if self._tracks_changes:
-            yield Tag.CHANGES, NUMBER_LAYOUT.pack(self._changes_since)
+            ended = NUMBER_LAYOUT.pack(self._ended_ms) if self._ended_ms else b""
+            yield Tag.CHANGES, NUMBER_LAYOUT.pack(self._changes_since) + ended
             yield from _trace_sections(self._trails)
         yield from key_sections(self._keys, self._rules)
         yield from packed(Tag.LEASES, lease_items(self.leases))

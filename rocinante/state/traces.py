@@ -14,7 +14,7 @@ was away for longer than the traces reach back gets the whole table, which costs
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from typing import Any, Final, NamedTuple
 
@@ -112,17 +112,19 @@ class FrozenTrail(NamedTuple):
 class Traces:
     """The trails of all origins."""
 
-    __slots__ = ("_trails", "since")
+    __slots__ = ("_trails", "ended_ms", "since")
 
     def __init__(self) -> None:
         self.since = 0
         """Changes up to this log index are unknown."""
+        self.ended_ms = 0
+        """The latest timestamp of a tombstone. A trace with a later one only records an earlier deadline."""
         self._trails: dict[Name, _Trail] = {}
 
     def clear(self) -> None:
         """Drops everything. It is called when another cluster begins with this state, because no datacenter knows a
         place in its log."""
-        self.since = 0
+        self.since = self.ended_ms = 0
         self._trails = {}
 
     def reach(self, origin: str, place: int, index: int) -> bool:
@@ -131,14 +133,16 @@ class Traces:
         since = max(self.since, *(trail.since for trail in trails), 0)
         return since <= place and index - place <= ENTRIES_MAX
 
-    def add(self, origin: str, store: RowStore, rows: Raw, entry: Entry, ended_ms: U64 | None = None) -> None:
-        """Adds traces of rows that are being removed, or that got an earlier deadline. `ended_ms` replaces the times of
-        their records."""
-        times = store.updated_ms(rows) if ended_ms is None else ended_ms
-        self.add_keys(origin, store.keys[rows], times, entry, store.live)
+    def add(self, origin: str, store: RowStore, rows: Raw, entry: Entry) -> None:
+        """Adds traces of rows that got an earlier deadline, or that are being removed before rules 5."""
+        self._append(origin, store.keys[rows], store.updated_ms(rows), entry, store.live)
 
-    def add_keys(self, origin: str, keys: Raw, times: Raw, entry: Entry, flows: int) -> None:
-        """Adds traces of keys. `flows` is the number of the origin's flows with keys of this length."""
+    def add_tombstones(self, origin: str, keys: Raw, ended_ms: Raw, entry: Entry, flows: int) -> None:
+        """Adds traces of flows that have ended. `flows` is the number of the origin's flows with such keys."""
+        self.ended_ms = max(self.ended_ms, int(ended_ms.max(initial=0)))
+        self._append(origin, keys, ended_ms, entry, flows)
+
+    def _append(self, origin: str, keys: Raw, times: Raw, entry: Entry, flows: int) -> None:
         name = origin, keys.dtype.itemsize
         trail = self._trails.get(name)
         if trail is None:
@@ -164,16 +168,16 @@ class Traces:
     def has(self, origin: str) -> bool:
         return any(name[0] == origin for name in self._trails)
 
-    def newest_ms(self, besides: str = "") -> int:
+    def newest_ms(self, besides: str) -> int:
         """Returns an upper bound of the times in the trails of all origins but one; 0: there are no traces."""
         return max((trail.newest_ms for (origin, _), trail in self._trails.items() if origin != besides), default=0)
 
-    def find(self, keys: Raw, after_ms: int, besides: str = "") -> list[tuple[str, I64, U64]]:
-        """Looks keys up in the trails of all origins but one. Returns (origin, positions of the keys, times) for the
+    def find(self, keys: Raw, after_ms: int, is_wanted: Callable[[str], bool]) -> list[tuple[str, I64, U64]]:
+        """Looks keys up in the trails of the wanted origins. Returns (origin, positions of the keys, times) for the
         traces whose time is later than `after_ms`."""
         result = []
         for (origin, key_bytes), trail in sorted(self._trails.items()):
-            if key_bytes == keys.dtype.itemsize and origin != besides and trail.newest_ms > after_ms:
+            if key_bytes == keys.dtype.itemsize and trail.newest_ms > after_ms and is_wanted(origin):
                 found, times = trail.find(keys)
                 if (is_later := times > np.uint64(after_ms)).any():
                     result.append((origin, found[is_later], times[is_later]))

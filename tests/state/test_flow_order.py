@@ -67,6 +67,20 @@ def test_deletion_stops_a_record_that_arrives_later():
     assert digest(here.machine) == digest(restarted.machine)
 
 
+def test_put_keeps_its_timestamp_after_an_earlier_local_deadline():
+    here = linked()
+    imports(here)
+    put(here, "dc2", flow(1, 10, 900), flow(2, 10))
+    here.do(Kind.FLOW_END, encode_end(50, "", [flow(2).key]))
+    put(here, "dc2", flow(1, 500, 800))
+    restarted = Cluster(reloaded(here))
+    for cluster in (here, restarted):
+        put(cluster, "dc2", flow(1, 100, 800), flow(2, 20))
+        assert found(cluster, flow(1)) == ("dc2", 800, 100)
+        assert found(cluster, flow(2)) == ("dc2", 0, 50), "a tombstone still raises the timestamp"
+    assert digest(here.machine) == digest(restarted.machine)
+
+
 def test_imported_deletion_stops_a_record_from_a_third_datacenter():
     here = linked()
     imports(here, gone(flow(1, 50), origin="dc3"), origin="dc3")
