@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+
 import pytest
 
 from tests.failover.history import Evidence, Item, ItemKind
@@ -25,6 +27,13 @@ def test_failover_scenarios_keep_invariants() -> None:
 @pytest.mark.parametrize("seed", REGRESSION_SEEDS)
 def test_scenario_that_found_a_fault_passes(seed: int) -> None:
     assert not run(seed).failures
+
+
+def test_reader_logs_that_its_source_is_recovering(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "rocinante.federation.puller")
+    run(1931, verbose=True)  # dc1 returns with an older disk
+    assert "dc1 is recovering its flows" in caplog.text
+    assert "receiving the changes of dc1" not in caplog.text
 
 
 @pytest.mark.parametrize(
