@@ -172,12 +172,12 @@ class Traces:
         """Returns an upper bound of the times in the trails of all origins but one; 0: there are no traces."""
         return max((trail.newest_ms for (origin, _), trail in self._trails.items() if origin != besides), default=0)
 
-    def find(self, keys: Raw, after_ms: int, is_wanted: Callable[[str], bool]) -> list[tuple[str, I64, U64]]:
-        """Looks keys up in the trails of the wanted origins. Returns (origin, positions of the keys, times) for the
+    def find(self, keys: Raw, after_ms: int, includes: Callable[[str], bool]) -> list[tuple[str, I64, U64]]:
+        """Looks keys up in the trails of the included origins. Returns (origin, positions of the keys, times) for the
         traces whose time is later than `after_ms`."""
         result = []
         for (origin, key_bytes), trail in sorted(self._trails.items()):
-            if key_bytes == keys.dtype.itemsize and trail.newest_ms > after_ms and is_wanted(origin):
+            if key_bytes == keys.dtype.itemsize and trail.newest_ms > after_ms and includes(origin):
                 found, times = trail.find(keys)
                 if (is_later := times > np.uint64(after_ms)).any():
                     result.append((origin, found[is_later], times[is_later]))
