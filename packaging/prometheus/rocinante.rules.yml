@@ -92,6 +92,14 @@ groups:
         annotations:
           summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }}: one in a hundred synced writes takes {{ $value | humanizeDuration }} or more'
           runbook_url: docs/operations.md#rocinantediskslow
+      - alert: RocinanteDiskStalled
+        expr: >-
+          (rocinante_storage_sync_pending_seconds > 5) * on (job, instance) group_left (name, cluster, datacenter) rocinante_node_info
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }}: a sync of the log has been pending for {{ $value | humanizeDuration }}'
+          runbook_url: docs/operations.md#rocinantediskstalled
       - alert: RocinanteDiskFilling
         expr: >-
           (rocinante_storage_free_bytes < 2 * rocinante_storage_reserve_bytes) * on (job, instance) group_left (name, cluster, datacenter) rocinante_node_info

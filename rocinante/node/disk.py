@@ -80,6 +80,10 @@ class Disk:
         self._handed: tuple[Ready, Placed] | None = None
         """A Ready, and its write that was handed over."""
         self._thread = threading.Thread(target=or_die(self._run, "the disk thread"), name="disk", daemon=True)
+        self._busy_since: float | None = None
+        """When the present write or task began (monotonic seconds); None: there is none."""
+        self.tasks = 0
+        """Completed compactions and other calls between the writes."""
         self.writes = 0
         self.readys = 0
         self.entries = 0
@@ -105,6 +109,12 @@ class Disk:
         return len(self._queue)
 
     @property
+    def pending_s(self) -> float:
+        """The age of the oldest pending sync, which all queued writes wait for; 0: there is none. For any thread."""
+        since = self._busy_since
+        return 0.0 if since is None else self._around.monotonic() - since
+
+    @property
     def full(self) -> bool:
         return len(self._queue) >= bounds.DISK_QUEUE_READYS_MAX
 
@@ -121,7 +131,7 @@ class Disk:
             self._queue.append(ready)
             claim.let_go()
         else:
-            self._handed = ready, write
+            self._handed, self._busy_since = (ready, write), self._around.monotonic()
             claim.hand(write)
 
     def _add(self, item: Ready | Callable[[], None] | None) -> None:
@@ -154,7 +164,10 @@ class Disk:
             readys = []
             if item is None:
                 return False
+            self._busy_since = self._around.monotonic()
             item()
+            self._busy_since = None
+            self.tasks += 1
         self._write(readys)
         return True
 
@@ -175,7 +188,7 @@ class Disk:
         writes = [Write(ready.hard_state, ready.entries, ready.snapshot) for ready in readys if ready.must_persist]
         took_s = None
         if writes:
-            began = self._around.monotonic()
+            began = self._busy_since = self._around.monotonic()
             self._log.persist(writes)
             took_s = self._around.monotonic() - began
         self.on_written(readys)
@@ -183,6 +196,7 @@ class Disk:
 
     def _count(self, readys: list[Ready], took_s: float | None) -> None:
         """`took_s`: how long they took to write; None: there was nothing to write."""
+        self._busy_since = None
         self.readys += len(readys)
         if took_s is not None:
             self.sync_seconds.observe(took_s)

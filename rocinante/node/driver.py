@@ -117,7 +117,7 @@ class Driver:
         self._next_sweep = self._rest_s = 0.0
         self._place: tuple[Role, int, int] = (core.role, core.term, core.leader)
         self._running = self._is_turning = False
-        self._told_applied = apply.applied
+        self._told_applied, self._told_disk_tasks = apply.applied, 0
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread_id = 0
         self._soon: _Do = _never
@@ -291,6 +291,9 @@ class Driver:
         """Does the work that is due now and then, in whatever state the node is."""
         if (held_bytes := self._disk.held_bytes) is not None:
             self.core.log.leave(held_bytes)
+        if self._disk.tasks != self._told_disk_tasks:
+            self._told_disk_tasks = self._disk.tasks
+            self.core.report_disk_progress()
         self._on_work(now)
 
     @property
@@ -440,7 +443,11 @@ class Driver:
             self.elections += 1
         if status.leader not in (leader, NONE):
             self.leader_changes += 1
-        if (role, term) == (Role.LEADER, status.term) and status.role is Role.FOLLOWER and not status.leader:
+        if role is Role.LEADER and status.role is Role.FOLLOWER and self.core.disk_stalled:
+            logger.warning(
+                "stepped down as leader: a sync of the log has been pending for %.1f s", self._disk.pending_s
+            )
+        elif (role, term) == (Role.LEADER, status.term) and status.role is Role.FOLLOWER and not status.leader:
             reason = "heard from no majority of the voters for an election timeout"
             logger.warning("leads no more: %s", reason if status.id in status.config.voters else "no longer a voter")
         logger.info(

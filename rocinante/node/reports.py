@@ -110,6 +110,7 @@ def storage_metrics(disk: Disk, engine: Engine, snapshotter: Snapshotter) -> Val
         "storage_entries_total": disk.entries,
         "storage_entry_bytes_total": disk.bytes,
         "storage_queue": disk.waiting,
+        "storage_sync_pending_seconds": disk.pending_s,
         "storage_snapshot_bytes": engine.snapshots.size_bytes(),
         "storage_snapshots_taken_total": snapshotter.taken,
         "storage_snapshot_last_seconds": snapshotter.last_seconds,

@@ -428,10 +428,19 @@ class Raft(Server):
         if number <= self._persisted_number:
             return
         self._persisted_number = number
+        self.disk_stalled = False
         while self._states and self._states[0][0] <= number:
             self.durable = self._states.popleft()[1]
         self.log.written(number)
         self.behaviour.on_persisted()
+
+    def report_disk_progress(self) -> None:
+        """Called when the disk has completed other work than a Ready, such as a compaction: it has not stalled."""
+        self.behaviour.on_disk_progress()
+
+    def request_sync(self) -> None:
+        """Makes the next Ready write the hard state, even if it has not changed. This tests the disk."""
+        self._commit_age = self.options.election_ticks
 
     def applied_to(self, index: int) -> None:
         """Called when the state machine has applied everything up to `index`."""

@@ -3,7 +3,11 @@
 Contract: its first act is an empty entry, and until that is committed it answers no read and takes no membership change
 (paper, section 8; dissertation, sections 4.1 and 6.4). It sends before its own disk has written, and counts itself only
 for what has (dissertation, section 10.2.1). It leads until it hears of a higher term, loses its quorum, is removed,
-or stops.
+or stops, or until its disk stalls.
+
+The disk counts as stalled if it completes nothing for an election timeout while entries wait for it that the other
+nodes have already committed. Such a leader applies nothing, and the others are known to do better. So a leader keeps
+its role if its disk is merely slow, if all disks stall together, or if no quorum exists without it.
 """
 
 from __future__ import annotations
@@ -38,6 +42,7 @@ from .voting import answer_vote
 
 class Leader(Behaviour):
     __slots__ = (
+        "disk_wait",
         "heartbeat_due",
         "heartbeat_elapsed",
         "pending_change",
@@ -58,6 +63,8 @@ class Leader(Behaviour):
         self.transferee = NONE
         self.heartbeat_elapsed = 0
         self.heartbeat_due = False
+        self.disk_wait = 0
+        """Ticks for which committed entries have waited for this node's disk without any progress of it."""
         self.pending_change = server.log.last_index
         """The index of the last entry that may be a membership change not yet applied here. Only one may be under
         way."""
@@ -79,6 +86,8 @@ class Leader(Behaviour):
         if server.options.lazy_commit:
             self.replication.tell_all()
         self._turn()
+        if not self._check_disk():
+            return
         if server.elapsed >= server.options.election_ticks:
             server.elapsed = 0
             if not self._check_quorum():
@@ -110,6 +119,26 @@ class Leader(Behaviour):
             return False
         self.replication.set_active(False)
         return True
+
+    def _check_disk(self) -> bool:
+        """Counts a tick of waiting for the disk, and steps down if no voter has taken over an election timeout after
+        the disk stalled. Returns whether this node still leads."""
+        server = self.server
+        if server.log.persisted >= server.log.commit:
+            return True
+        self.disk_wait += 1
+        if self.disk_wait < 2 * server.options.election_ticks:
+            return True
+        server.disk_stalled = True
+        server.become_follower(server.term, NONE)
+        return False
+
+    def _yield_to(self, peer: int) -> None:
+        """Transfers leadership to a peer that has just responded, because the disk has stalled. A tick does not start
+        the transfer: after a pause of the whole process, ticks are counted before the disk can report."""
+        if self.transferee == NONE and not self.rotation.closed and peer in self._up_to_date_voters():
+            self.server.disk_stalled = True
+            self.transfer(peer)
 
     def _turn(self) -> None:
         log = self.server.log
@@ -270,6 +299,8 @@ class Leader(Behaviour):
         if message.context:
             self.reads.confirm(peer.id, message.context)
             self._answer_reads()
+        if self.disk_wait >= self.server.options.election_ticks:
+            self._yield_to(peer.id)
 
     def on_vote_request(self, message: Message) -> None:
         answer_vote(self.server, message)
@@ -313,6 +344,8 @@ class Leader(Behaviour):
         """The ticks until the next heartbeat, at most."""
         server = self.server
         if self.rotation.turn_left or self.rotation.closed or self.replication.has_news:
+            return 0
+        if server.log.persisted < server.log.commit:
             return 0
         options = server.options
         return min(self._heartbeat_ticks - self.heartbeat_elapsed, options.election_ticks - server.elapsed) - 1
@@ -364,8 +397,12 @@ class Leader(Behaviour):
         matches = self.replication.matches
         return max(matches.values()) > matches[self.server.id] or len(self.server.config.voters) == 1
 
+    def on_disk_progress(self) -> None:
+        self.disk_wait = 0
+
     def on_persisted(self) -> None:
         replication, log = self.replication, self.server.log
+        self.disk_wait = 0
         if replication.matches[self.server.id] < log.persisted:
             replication.matches[self.server.id] = log.persisted
             replication.maybe_commit()

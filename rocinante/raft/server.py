@@ -120,6 +120,10 @@ class Behaviour(ABC):
         """Called when something became durable."""
         return
 
+    def on_disk_progress(self) -> None:
+        """See `core.Raft.report_disk_progress`."""
+        return
+
     def on_applied(self) -> None:
         """Called when `log.applied` moved."""
         return
@@ -174,6 +178,7 @@ class Server(ABC):
         "behaviour",
         "config",
         "conflict",
+        "disk_stalled",
         "durable",
         "elapsed",
         "id",
@@ -209,6 +214,8 @@ class Server(ABC):
         """Whether the caller keeps this node from campaigning."""
         self.conflict = ""
         """How the committed log contradicts the leader's; "" if it does not. Once set, the node stays not ready."""
+        self.disk_stalled = False
+        """Whether this node gave up leadership because of its disk, which has written nothing since."""
         self.durable = hard_state
         """The last hard state that is known to be on disk."""
         self.elapsed = 0
@@ -275,8 +282,9 @@ class Server(ABC):
 
     @property
     def promotable(self) -> bool:
-        """Whether this node may lead: it is a voter as far as it knows, and is not restoring a snapshot."""
-        if self.abstains:
+        """Whether this node may lead: it is a voter as far as it knows, its disk has not stalled, and it is not
+        restoring a snapshot."""
+        if self.abstains or self.disk_stalled:
             return False
         config = self.config
         return (self.id in config.voters or self.id in config.voters_outgoing) and not self.log.pending_snapshot

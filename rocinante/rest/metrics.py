@@ -384,6 +384,7 @@ HELP: Final[dict[str, str]] = {
     "storage_snapshot_last_seconds": "How long the last snapshot took.",
     "storage_free_inodes": "Free inodes of the data directory's file system: each file takes one.",
     "storage_free_bytes": "Free space of the data directory's file system, with what the node has for later use.",
+    "storage_sync_pending_seconds": "Age of the oldest pending sync of the log; 0 when there is none.",
     "storage_sync_seconds": "Time of a synced write of the log.",
     "storage_key_write_seconds": "Time of a write of changed keys to their store on the disk.",
     "peer_messages_unsent": "Messages to peers that no channel could take.",

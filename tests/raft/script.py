@@ -128,6 +128,13 @@ class Stage:
         """`pass 3`: three ticks for all, with all that follows from each."""
         self.cluster.tick(int(plain[0]) if plain else 1)
 
+    def do_disk_progress(self, plain: list[str], _: Arguments) -> None:
+        """`disk-progress 1`: the disk of node 1 has completed other work than a write, such as a compaction."""
+        self._node(plain[0]).raft.report_disk_progress()
+
+    def do_request_sync(self, plain: list[str], _: Arguments) -> None:
+        self._node(plain[0]).raft.request_sync()
+
     def do_propose(self, plain: list[str], _: Arguments) -> None:
         for data in plain[1:]:
             self._node(plain[0]).raft.propose(data.encode())

@@ -142,6 +142,8 @@ class Cluster:
     def begin_storm(self) -> None:
         """Begins the faults."""
         self.storm.begin(self._acts())
+        if self.drawn.hung_disks:
+            self.storm.add("hung disk", self.storm.on_one(DiskFaults(self.storm).hang))
         self.world.note(f"faults for {self.drawn.storm_s:g} s: {', '.join(self.storm.kinds)}")
 
     def _acts(self) -> Acts:

@@ -298,6 +298,9 @@ class SimHandover(Handover):
         return 0.0
 
 
+HUNG_POLL_S: Final = 0.1
+
+
 class SimDisk(Disk):
     """The real disk thread's code, with one turn as one event: at its end the writes are durable and acknowledged."""
 
@@ -343,6 +346,9 @@ class SimDisk(Disk):
             self.host.world.at(self.host.disk_delay(), place, "disk", self._take_turn)
 
     def _take_turn(self) -> None:
+        if self.host.world.now < self.host.hung_until:
+            self.host.world.at(HUNG_POLL_S, self.host, "disk", self._take_turn)
+            return
         self._turn_due = False
         try:
             if self._handed is not None:

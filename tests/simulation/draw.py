@@ -63,6 +63,8 @@ class Drawn:
     lease_clients: int = 0
     names: bool = False
     """The nodes have host names, and another address after each start."""
+    hung_disks: bool = False
+    """Disks also stop completing writes for several election timeouts."""
 
 
 def draw(random: Random) -> Drawn:

@@ -95,10 +95,16 @@ class Storm(Chance):
         self._weights = [4 if kind in theme else random.choice((1, 1, 1, 5)) for kind in self.kinds]
         self._schedule()
 
+    def add(self, kind: str, act: Callable[[], None]) -> None:
+        """Adds a frequent kind of fault to those that `begin` has drawn."""
+        self.kinds.append(kind)
+        self._acts.append((kind, act))
+        self._weights.append(max(1, sum(self._weights) // 2))
+
     def undo(self, hosts: list[Host]) -> None:
         """Heals these hosts: disks work at their usual speed, paused processes go on, crashed ones start."""
         for host in hosts:
-            host.slow, host.crash_in_write = 1.0, False
+            host.slow, host.crash_in_write, host.hung_until = 1.0, False, 0.0
             host.storage.heal()
             if host.paused:
                 self.world.resume(host)
@@ -240,6 +246,13 @@ class DiskFaults(Faults):
     def _slow_disk(self, host: Host) -> None:
         host.slow = self._random.choice((10.0, 100.0, 1000.0))
         self._storm.after(0.1, 5.0, lambda: setattr(host, "slow", 1.0))
+
+    def hang(self, host: Host) -> None:
+        """Keeps the disk from completing anything, for longer than a leader may wait for it. It prefers the leader,
+        and mostly leaves the other disks working, so that they can commit."""
+        now, hosts = self._world.now, self._cluster.hosts
+        if self._random.random() < 0.1 or all(each.hung_until <= now for each in hosts):
+            next((each for each in hosts if each.leads), host).hung_until = now + self._random.uniform(1.0, 4.0)
 
     def _full_disk(self, host: Host) -> None:
         """The alarm before it is full: writes are refused, reads go on."""

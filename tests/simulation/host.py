@@ -39,6 +39,12 @@ class Seen:
     position: int = 0
     """The index of the state machine."""
     config: Config = field(default_factory=Config)
+    at_s: float = 0.0
+    disk_work: int = 0
+    """The writes and tasks that the disk has completed."""
+    disk_wait_s: float = 0.0
+    """For how long this node has led while committed entries waited for a disk that completed nothing."""
+    disk_stalled: bool = False
 
 
 class Host:
@@ -71,6 +77,8 @@ class Host:
         self.up = False
         self.slow = 1.0
         """How many times slower the disk is than usual."""
+        self.hung_until = 0.0
+        """The disk completes nothing before this time."""
         self.crash_in_write = False
         """Power goes while the next write is on its way."""
         self.node: Node

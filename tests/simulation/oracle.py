@@ -27,6 +27,12 @@ class CommittedEntry(NamedTuple):
     """The term of the first node that was seen to have it committed."""
 
 
+STALLED_ELECTIONS_MAX: Final = 3
+"""Election timeouts for which a leader may wait for a stalled disk: two by the core's rule, and one for late ticks."""
+EVENT_GAP_S_MAX: Final = 0.1
+"""A longer time between two events of a waiting leader is a pause of its process, which does not count."""
+
+
 class Oracle:
     """See the module. Raises SimulationFailure."""
 
@@ -67,6 +73,22 @@ class Oracle:
         if commit > seen.commit:
             self.commits(host)
         seen.config = core.config
+        self._check_disk(host)
+
+    def _check_disk(self, host: Host) -> None:
+        """Checks that a node does not keep leading, or campaign, while its disk is stalled."""
+        core, seen, disk = host.core, host.seen, host.node.replica.disk
+        passed_s, seen.at_s = min(self.world.now - seen.at_s, EVENT_GAP_S_MAX), self.world.now
+        before, seen.disk_work = seen.disk_work, disk.readys + disk.tasks
+        is_waiting = core.role is Role.LEADER and core.log.persisted < core.log.commit and before == seen.disk_work
+        seen.disk_wait_s = seen.disk_wait_s + passed_s if is_waiting else 0.0
+        if seen.disk_wait_s > STALLED_ELECTIONS_MAX * host.config.timers.election_ms / 1000:
+            self.fail(f"{host.name} still leads after its disk has stalled for {seen.disk_wait_s:.1f} s")
+        if core.disk_stalled and core.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):
+            self.fail(f"{host.name} campaigns while its disk is stalled")
+        if core.disk_stalled and not seen.disk_stalled:
+            self.world.count("leaders with a stalled disk")
+        seen.disk_stalled = core.disk_stalled
 
     def _led(self, host: Host) -> None:
         core = host.core

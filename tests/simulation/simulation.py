@@ -33,6 +33,8 @@ LEASES_REMAINDERS: Final = (3,)
 """… These have clients of leases. …"""
 NAMES_REMAINDERS: Final = (6,)
 """… And in these the nodes have host names, and another address after each start."""
+HUNG_DISKS_REMAINDERS: Final = (8,)
+"""Seeds after STICKS_FROM with these last digits also have disks that hang."""
 IN_STEPS: Final = {"KV_DELETE_AT_ONCE_KEYS": 0, "KV_DELETE_STEP_KEYS": 1, "LINK_BULK_KEYS": 0, "LINK_TOLD_KEYS": 1}
 """In every second life with links, each deletion of a range of keys is a large one."""
 _LINKS: Final = logging.getLogger("rocinante.federation")
@@ -84,6 +86,7 @@ class Life(lives.Life):
                 self.drawn.storm_s = max(self.drawn.storm_s, LEASES_STORM_S)
             if has_names(seed):
                 self.drawn.names, self.drawn.config = True, all_named(self.drawn.config)
+            self.drawn.hung_disks = seed > STICKS_FROM and seed % LINKED_EVERY in HUNG_DISKS_REMAINDERS
             self.alone = Cluster(self.world, self.drawn)
 
     @property

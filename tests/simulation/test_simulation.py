@@ -21,6 +21,7 @@ LINKED_SEEDS = [10, 30, 710_020]
 STICK_SEEDS = [1_007, 1_010]
 LEASE_SEEDS = [1_003, 1_013]
 NAME_SEEDS = [1_206, 1_216, 1_226, 1_236]
+HUNG_DISK_SEEDS = [1_108, 1_208, 1_248, 1_328, 1_578, 1_858, 1_898]
 KEPT = {
     5040: "stick entries that came with the whole table of one datacenter did not go on to a third one",
     11970: "a datacenter that was restored was not told of keys that it had written behind its backup",
@@ -60,6 +61,10 @@ def test_lives_with_leases() -> None:
 
 def test_lives_with_addresses_that_move() -> None:
     live(NAME_SEEDS, "calls done", once=("a name leads to another node", "a name has no address yet"))
+
+
+def test_leader_with_hung_disk_steps_down() -> None:
+    live(HUNG_DISK_SEEDS, once=("fault: hung disk", "leaders with a stalled disk"))
 
 
 @pytest.mark.parametrize("seed", KEPT)

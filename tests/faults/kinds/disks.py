@@ -84,8 +84,8 @@ SLOW_S: Final = (0.05, 0.25)
 SLOW_LASTS_S: Final = (3.0, 6.0)
 HANG_S: Final = 6.0
 HANGS_LASTS_S: Final = (8.0, 12.0)
-"""Longer than any election timeout, in the short form too: a leader whose heartbeats wait for its disk loses the
-leadership."""
+"""Longer than any election timeout, in the short form too."""
+STEPPED_DOWN: Final = r"stepped down as leader: a sync of the log has been pending"
 
 
 def _slow(scene: Scene, number: int, delay_s: float) -> Iterator[None]:
@@ -115,6 +115,14 @@ def disk_slow_follower(scene: Scene) -> Iterator[None]:
 
 @disk_fault("disk-hangs", quick=True, lasts_s=HANGS_LASTS_S, gap_s_max=5.0)
 def disk_hangs(scene: Scene) -> Iterator[None]:
-    "a disk answers only after seconds: the majority of the others is enough for every write, and there is no election"
+    "a disk answers only after seconds: the others are enough for every write; only a leader's causes an election"
     number = _leader_or_follower(scene)
-    yield from _slow(scene, number, HANG_S)
+    if number != scene.leader():
+        yield from _slow(scene, number, HANG_S)
+        return
+    calls = disks_of(scene)[number].calls
+    rule = calls.slow(Operation.SYNC, HANG_S)
+    scene.wait_logged(STEPPED_DOWN, number)
+    yield
+    calls.clear()
+    scene.hit(rule.hits)
