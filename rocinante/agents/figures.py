@@ -14,6 +14,7 @@ from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamil
 from prometheus_client.registry import Collector
 
 from rocinante.agents.health import Health
+from rocinante.log_queue import dropped_lines
 
 
 class Gauge(NamedTuple):
@@ -90,3 +91,5 @@ class _Collector(Collector):
             kind = GaugeMetricFamily if isinstance(mark, Gauge) else CounterMetricFamily
             shown = name.removesuffix("_s") + "_seconds" if name.endswith("_s") else name
             yield kind(f"rocinante_{figures.agent}_{shown}", mark.help, value=float(getattr(figures, name)))
+        about = "Log lines dropped because standard error did not accept them."
+        yield CounterMetricFamily(f"rocinante_{figures.agent}_log_lines_dropped", about, value=dropped_lines())

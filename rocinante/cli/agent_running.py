@@ -11,7 +11,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from types import FrameType
 from typing import Generic, Self, TypeVar
@@ -27,6 +27,7 @@ from rocinante.cli.output import say_json
 from rocinante.client import Client, streams
 from rocinante.collector import spare_present_objects
 from rocinante.errors import ConfigError, RocinanteError
+from rocinante.log_queue import queued_output
 from rocinante.security.tls import client_context, own_files
 from rocinante.security.tokens import own_token
 
@@ -51,6 +52,7 @@ class Link(Generic[Cluster]):
         quiet: bool,
     ) -> None:
         self.chosen, self._make, self._kind = chosen, make, kind
+        self._output = ExitStack()
         self.report = Report(sys.stderr, interval_s=float("inf") if quiet else every_s)
         self._telling = Telling(kind, place, chosen.open)
         self._has_terminal = _has_terminal()
@@ -65,11 +67,14 @@ class Link(Generic[Cluster]):
 
     def __enter__(self) -> Self:
         self._before = signal.signal(signal.SIGHUP, self._signalled)
+        self._output.enter_context(queued_output("stderr"))
+        self.report.console.file = sys.stderr
         return self
 
     def __exit__(self, _kind: type[BaseException] | None, error: BaseException | None, _at: object) -> None:
         signal.signal(signal.SIGHUP, self._before)
-        self._telling.close()
+        with self._output:
+            self._telling.close()
         if isinstance(error, AgentError):
             raise end_of(self._kind, error) from None
 

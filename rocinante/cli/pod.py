@@ -51,18 +51,20 @@ def pod(
     itself before it stops; one that merely restarts stays a member. The exit status is that of `rocinante node`.
     """
     from rocinante.config import StorageEngine, load_config
+    from rocinante.log_queue import queued_output
     from rocinante.pods import StatefulSet
 
     loaded, _ = load_config(config)
     if loaded.storage.engine is StorageEngine.MEMORY:
         raise InvalidArgument("storage", "is memory, and a pod that restarts would have lost everything")
-    logging.basicConfig(
-        level=loaded.log.level.upper(),
-        format="%(asctime)s %(levelname)-7s %(name)s: %(message)s",
-        stream=sys.stdout,
-        force=True,
-    )
-    raise SystemExit(_pod(config, loaded, StatefulSet(name), address, data_dir).run())
+    with queued_output("stdout"):
+        logging.basicConfig(
+            level=loaded.log.level.upper(),
+            format="%(asctime)s %(levelname)-7s %(name)s: %(message)s",
+            stream=sys.stdout,
+            force=True,
+        )
+        raise SystemExit(_pod(config, loaded, StatefulSet(name), address, data_dir).run())
 
 
 def _pod(config: Path, loaded: ClusterConfig, stateful_set: StatefulSet, address: str, data_dir: Path | None) -> Pod:

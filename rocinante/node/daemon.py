@@ -46,6 +46,7 @@ from rocinante.errors import (
     StorageError,
 )
 from rocinante.identity import format_id
+from rocinante.log_queue import queued_output
 from rocinante.node import bounds, failure
 from rocinante.node.claiming import OwnName, claim_patiently, lineage_of_the_others
 from rocinante.node.data_directory import settle
@@ -88,6 +89,7 @@ def setup_logging(level: str) -> JournalHandler | None:
     return handler
 
 
+@queued_output("stderr")
 def run(
     config_path: Path,
     name: str | None = None,

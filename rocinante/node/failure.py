@@ -9,6 +9,7 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
+from rocinante import log_queue
 from rocinante.errors import EXIT_STORAGE, EXIT_TEMPORARY, StorageError
 from rocinante.node import bounds
 from rocinante.raft.types import LostEntries
@@ -70,6 +71,7 @@ def die(error: Exception) -> None:
         say(error)
         logging.shutdown()
     finally:  # the system may give no more threads, for example
+        log_queue.drain()
         os._exit(EXIT_TEMPORARY if is_worth_a_start else EXIT_STORAGE)
 
 

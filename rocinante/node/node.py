@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
 from functools import partial
 
-from rocinante import limits
+from rocinante import limits, log_queue
 from rocinante.access.keyring import AccessKeyring
 from rocinante.config import ClusterConfig, Controller
 from rocinante.federation import Dialer, Links
@@ -309,4 +309,5 @@ class Node:
             **storage_metrics(self.replica.disk, self.engine, self.replica.snapshotter),
             **state_metrics(self._state, self.clock, self._quotas, self._housekeeping, self.config),
             **access_metrics(self.keyring, self.tls),
+            "log_lines_dropped_total": log_queue.dropped_lines(),
         }

@@ -8,11 +8,13 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Final
 
 import sdnotify
 from logging_journald import JournaldTransport, check_journal_stream
 
+from rocinante import log_queue
 from rocinante.node import bounds
 
 IDENTIFIER: Final = "rocinante"
@@ -85,7 +87,8 @@ class JournalHandler(logging.Handler):
         LOGGER, THREAD_NAME, TRACEBACK
 
     A line goes to standard error when the journal does not accept it (during the journal's restart), or when it has
-    bytes that are no UTF-8 (from a file's name). So no line is lost, and logging never fails.
+    bytes that are no UTF-8 (from a file's name). So logging never fails. A journal that does not read blocks only
+    the thread `log` (`log_queue.py`).
 
     `fields` may be set at any time. The handler calls it for each line, on the thread that logs.
     """
@@ -97,10 +100,14 @@ class JournalHandler(logging.Handler):
         self.fields: Callable[[], Fields] = dict
 
     def emit(self, record: logging.LogRecord) -> None:
+        text = f"{record.levelname:7} {record.name}: {self.format(record)}"
+        log_queue.submit(partial(self._send, self._pairs(record), text), 2 * len(text))
+
+    def _send(self, pairs: Fields, text: str) -> None:
         try:
-            self._transport.send(list(self._pairs(record).items()))
+            self._transport.send(list(pairs.items()))
         except (OSError, UnicodeError):
-            print(f"{record.levelname:7} {record.name}: {self.format(record)}", file=sys.stderr)
+            print(text, file=sys.stderr)
 
     def _pairs(self, record: logging.LogRecord) -> dict[str, str | int]:
         pairs: dict[str, str | int] = {

@@ -15,7 +15,7 @@ from tests.architecture.source import ROOT, Import, Source, sources, sources_of_
 
 COMMON = {
     "limits", "errors", "version", "identity", "named", "pb", "surroundings", "security", "formats", "resolver",
-    "collector",
+    "collector", "log_queue",
 }  # fmt: skip
 """Everybody may import these, but the parts of `SELF_CONTAINED`."""
 
@@ -36,6 +36,7 @@ ALLOWED = {
     "surroundings": "",
     "resolver": "",
     "collector": "",
+    "log_queue": "",
     "security": "",
     "formats": "flows sticks",
     "state": "flows native sticks",

@@ -70,6 +70,8 @@ class NodeProcess:
         self.rest = rest
         self.data = directory / self.name
         self.log = directory / f"{self.name}.log"
+        self.output: Path | None = None
+        """A pipe that the process writes to instead of `log`."""
         self.process: subprocess.Popen[bytes] | None = None
         self.paused = False
         self.expected_to_run = False
@@ -195,7 +197,7 @@ class Cluster:
         arguments = ["node", "--config", str(node.config or self.config)]
         arguments += ["--name", node.name, "--data-dir", str(node.data), *node.arguments]
         environment = {**self._environment, **node.environment}
-        with node.log.open("ab") as log:
+        with (node.output or node.log).open("ab") as log:
             node.process = warm.start(arguments, environment, log, node.network)
             if node.process is None:
                 node.process = _process(node.network, arguments, environment, log)

@@ -1,0 +1,214 @@
+"""Log output that never blocks the thread that logs: a bounded queue, which the thread `log` writes out.
+
+    with queued_output("stderr"):
+        ...
+
+Inside the block, everything that Python writes to the stream goes through the queue, in order: log handlers, `print`,
+warnings and tracebacks. If the reader stops, the queue drops its *oldest* lines and counts them, so the last lines
+before an exit are the ones that remain. Leaving the block waits for the queue, for a limited time.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import select
+import stat
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final, Literal, NamedTuple
+
+from rocinante.limits import KIB, MIB
+
+QUEUE_BYTES_MAX: Final = 2 * MIB
+LINE_OVERHEAD_BYTES: Final = 256
+"""The memory that a queued line takes beside its text."""
+WRITE_BYTES_MAX: Final = 64 * KIB
+"""Consecutive lines are written together, up to this size."""
+DRAIN_S: Final = 3.0
+"""How long an exiting process waits for the reader of its log."""
+FILE_WAIT_S: Final = 0.02
+"""A write to a regular file normally takes microseconds. The caller waits this long for it, unless there is a backlog,
+so that the file is complete if the process is killed."""
+
+
+class _Item(NamedTuple):
+    content: bytes | Callable[[], None]
+    """Text for the descriptor, or a function that sends one line elsewhere."""
+    size_bytes: int
+
+    @property
+    def lines(self) -> int:
+        return self.content.count(b"\n") if isinstance(self.content, bytes) else 1
+
+
+class LogQueue:
+    """Writes to a file descriptor in the background. For any thread, and for signal handlers."""
+
+    def __init__(self, descriptor: int) -> None:
+        self.descriptor = descriptor
+        self.dropped = 0
+        """Lines that did not fit into the queue, or could not be written."""
+        self._reported = 0
+        self._is_file = stat.S_ISREG(os.fstat(descriptor).st_mode)
+        self._items: deque[_Item] = deque()
+        self._size_bytes = 0
+        self._is_writing = self._is_closed = False
+        self._changed = threading.Condition()
+        self._thread = threading.Thread(target=self._run, name="log", daemon=True)
+        self._thread.start()
+
+    def put(self, content: bytes | Callable[[], None], size_bytes: int) -> None:
+        """Queues text, or a function that sends one line of this size."""
+        with self._changed:
+            may_wait = self._is_file and self._is_idle() and isinstance(content, bytes)
+            self._items.append(_Item(content, size_bytes + LINE_OVERHEAD_BYTES))
+            self._size_bytes += size_bytes + LINE_OVERHEAD_BYTES
+            while self._size_bytes > QUEUE_BYTES_MAX and len(self._items) > 1:
+                self.dropped += self._pop().lines
+            self._changed.notify_all()
+            if may_wait:
+                self._changed.wait_for(self._is_idle, FILE_WAIT_S)
+
+    def drain(self, timeout_s: float) -> bool:
+        """Waits until the queue is written. Returns whether it is."""
+        with self._changed:
+            return self._changed.wait_for(self._is_idle, timeout_s)
+
+    def close(self, timeout_s: float) -> None:
+        """Ends the thread once the queue is written, and waits for that at most `timeout_s`."""
+        with self._changed:
+            self._is_closed = True
+            self._changed.notify_all()
+        self._thread.join(timeout_s)
+
+    def _is_idle(self) -> bool:
+        return not (self._items or self._is_writing)
+
+    def _pop(self) -> _Item:
+        item = self._items.popleft()
+        self._size_bytes -= item.size_bytes
+        return item
+
+    def _run(self) -> None:
+        while (item := self._take()) is not None:
+            try:
+                self._report_dropped()
+                if isinstance(item.content, bytes):
+                    self._write(item.content)
+                else:
+                    item.content()
+            except (OSError, ValueError):  # the reader is gone, the disk is full, or the stream is closed
+                with self._changed:
+                    self.dropped += item.lines
+
+    def _take(self) -> _Item | None:
+        """Waits for the next item, and joins consecutive text. Returns None when the queue is closed and empty."""
+        with self._changed:
+            self._is_writing = False
+            self._changed.notify_all()
+            self._changed.wait_for(lambda: self._items or self._is_closed)
+            if not self._items:
+                return None
+            self._is_writing = True
+            text = bytearray()
+            while self._items and isinstance(content := self._items[0].content, bytes):
+                if text and len(text) + len(content) > WRITE_BYTES_MAX:
+                    break
+                text += content
+                self._pop()
+            return _Item(bytes(text), len(text)) if text else self._pop()
+
+    def _report_dropped(self) -> None:
+        if count := self.dropped - self._reported:
+            self._write(f"rocinante: {count} log lines were dropped because the log could not be written\n".encode())
+            self._reported += count
+
+    def _write(self, text: bytes) -> None:
+        """Writes without Python's buffered file, whose lock a blocked write would still hold at the exit."""
+        left = memoryview(text)
+        while left:
+            try:
+                left = left[os.write(self.descriptor, left) :]
+            except BlockingIOError:  # another process has made the shared descriptor non-blocking
+                poll = select.poll()
+                poll.register(self.descriptor, select.POLLOUT)
+                poll.poll()
+
+
+class _QueuedFile(io.RawIOBase):
+    """The binary file below a queued text stream."""
+
+    def __init__(self, queue: LogQueue) -> None:
+        self._queue = queue
+        self.is_direct = False
+        """Whether the queue has ended. A log handler may still refer to the stream."""
+
+    def writable(self) -> bool:
+        return True
+
+    def fileno(self) -> int:
+        return self._queue.descriptor
+
+    def isatty(self) -> bool:
+        return os.isatty(self._queue.descriptor)
+
+    def write(self, data: Any) -> int:
+        if self.is_direct:
+            return os.write(self._queue.descriptor, data)
+        if text := bytes(data):
+            self._queue.put(text, len(text))
+        return len(text)
+
+
+_active: Final[list[LogQueue]] = []
+
+
+@contextmanager
+def queued_output(name: Literal["stdout", "stderr"]) -> Iterator[None]:
+    """Replaces a standard stream by a queued one. A stream without a file descriptor cannot block, and stays."""
+    original = getattr(sys, name)
+    try:
+        original.flush()
+        queue = LogQueue(original.fileno())
+    except (AttributeError, OSError, ValueError):
+        queue = None
+    if queue is None:
+        yield
+        return
+    file = _QueuedFile(queue)
+    stream = io.TextIOWrapper(file, original.encoding, "backslashreplace", line_buffering=True)  # type: ignore[type-var]
+    setattr(sys, name, stream)
+    _active.append(queue)
+    try:
+        yield
+    finally:
+        stream.flush()
+        is_written = queue.drain(DRAIN_S)
+        _active.remove(queue)
+        if is_written:  # otherwise a later line, such as the error that ends the process, would block its exit
+            file.is_direct = True
+            setattr(sys, name, original)
+            queue.close(DRAIN_S)
+
+
+def submit(send: Callable[[], None], size_bytes: int) -> None:
+    """Calls `send`, which sends one line of this size, on the thread `log`, or at once if no output is queued."""
+    if _active:
+        _active[-1].put(send, size_bytes)
+    else:
+        send()
+
+
+def drain() -> None:
+    """Waits for the queued lines, for a limited time. Call it before `os._exit`."""
+    for queue in _active:
+        queue.drain(DRAIN_S)
+
+
+def dropped_lines() -> int:
+    """Returns the number of lines that this process has dropped."""
+    return sum(queue.dropped for queue in _active)
