@@ -162,6 +162,17 @@ class NodeStatus:
     """The rules by which the cluster applies (state/rules.py)."""
     recovering: bool = False
     """The node started without data and does not vote yet (node/recovery.py)."""
+    stall: str = ""
+    """Why requests make no progress on this node (node/health.py); "": they do. It is also one of the alarms."""
+    local_stall: str = ""
+    """A lasting stall within this process or its host, which a restart may end; "": there is none."""
+
+    @property
+    def unavailable_reason(self) -> str:
+        """Why the node cannot serve requests; "": it can. All readiness probes report this."""
+        if self.not_ready_reason or self.role == "not_ready":
+            return self.not_ready_reason or "not ready"
+        return self.stall or ("" if self.leader_member() else "no leader is known")
 
     def leader_member(self) -> Member | None:
         """The leader, where known: this node itself or one of its peers."""

@@ -44,6 +44,14 @@ groups:
         annotations:
           summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} takes no requests'
           runbook_url: docs/operations.md#rocinantenotready
+      - alert: RocinanteNodeStalled
+        expr: >-
+          (rocinante_stalled == 1) * on (job, instance) group_left (name, cluster, datacenter) rocinante_node_info
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} has stalled: its requests fail'
+          runbook_url: docs/operations.md#rocinantenodestalled
       - alert: RocinanteTwoClusters
         expr: >-
           count by (cluster, datacenter) (count by (cluster, datacenter, cluster_id) (rocinante_node_info)) > 1

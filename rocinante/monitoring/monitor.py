@@ -363,13 +363,20 @@ class Monitor:
             heard |= {each for each, since in silent.items() if since < up_ms and each not in report.silent_agents}
         return heard
 
-    def _prepare(self, concerns: Sequence[Concern], told: Mapping[int, Report | None]) -> None:
+    def _reported(self, concerns: Sequence[Concern]) -> tuple[Concern, ...]:
         lasting = map(self._own_tracker.with_since, concerns)
-        own = [each for each in lasting if not may_pass(each, self._looked_at[0])]
+        return tuple(replace(each, text=cut(each.text)) for each in lasting if not may_pass(each, self._looked_at[0]))
+
+    def refresh_report(self) -> None:
+        """Updates the concerns in the report, from any thread: the thread that calls `look` may have stalled."""
+        concerns = self._reported(self._own_concerns(self._node.status(), self._node.now_ms()))
+        self.report = encode_report(replace(decode_report(self.report) or Report(), concerns=concerns))
+
+    def _prepare(self, concerns: Sequence[Concern], told: Mapping[int, Report | None]) -> None:
         silent = [view.instance for view in self._node.agents.views() if view.state is AgentState.SILENT]
         self.report = encode_report(
             Report(
-                tuple(replace(each, text=cut(each.text)) for each in own),
+                self._reported(concerns),
                 self._figures,
                 self._events.missing([report.known for report in told.values() if report is not None]),
                 self._events.known(),

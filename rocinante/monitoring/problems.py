@@ -38,6 +38,7 @@ class Problem(NamedTuple):
 
 _SERVED: Final = "Users are served."
 _OTHER_NODES: Final = f"{_SERVED} Clients of {{subject}} use the other nodes."
+_FAILING: Final = "Requests to {subject} fail; its clients have to use other nodes."
 _OF_THERE: Final = f"{_SERVED} If {{subject}} fails now, its newest connections break."
 _OF_HERE: Final = f"{_SERVED} If {{own}} fails now, its newest connections break."
 _OF_AGENT: Final = f"{_SERVED} If that host fails now, its newest connections break."
@@ -132,6 +133,15 @@ PROBLEMS: Final = {
         WARN, "the others do not have all of its flows yet: do not take it down now", "agents",
         f"{_SERVED} If that host fails now, its other connections break.", _AGENTS),
 
+    "disk-stalled": Problem(
+        BAD, "check the device of that directory; the node recovers when the sync completes", "rocinantediskstalled",
+        _FAILING, "dmesg | tail; iostat -x 1 3", "the disk has stalled", end="the disk of {subject} works again"),
+    "stalled": Problem(
+        BAD, "check its CPU, memory and disk; restart the node if it does not recover", "rocinantenodestalled",
+        _FAILING, _LOG, "the node has stalled", end="{subject} makes progress again"),
+    "not-serving": Problem(
+        BAD, "check the other alarms, the node's lag and its network to the leader", "rocinantenodestalled",
+        _FAILING, _TOP, "the node cannot serve requests", end="{subject} serves requests again"),
     "disk-full": Problem(
         BAD, "make room on this host's disk, but delete nothing in a data directory", "a-full-disk",
         "Clients cannot write through {subject}; if it leads, through no node.", "df -h",

@@ -5,6 +5,7 @@ Nothing is imported here: the command runs `daemon`, which loads the rest. The f
 The process
     daemon          from the command line to the exit status; signals
     systemd         readiness, status and watchdog; log lines with fields
+    health          readiness and liveness, derived from the progress of reads, writes and threads
     reloading       SIGHUP and new certificates: tried, then used, or refused with an alarm
     failure         the end of a node that cannot go on, and its last words to the peers
     bounds          limits and intervals of this package

@@ -106,6 +106,8 @@ class Apply:
         together."""
         self.is_starting = True
         """The node applies entries again that were committed before its start. Clients wait for the end of that."""
+        self.is_restoring = False
+        """Whether the state is being replaced by a snapshot."""
         self.entries = 0
         self.commands = 0
 
@@ -246,7 +248,9 @@ class Apply:
     def _restore(self, item: Restore) -> None:
         logger.info("replacing the state by the snapshot at %d", item.meta.index)
         _, content = split_snapshot(item.content)
+        self.is_restoring = True
         self.state.restore(content)
+        self.is_restoring = False
         self.config, self.members = item.meta.config, item.members
         self._hub.reset(item.meta.index)
         self._advance(item.meta.index, item.meta.term)

@@ -175,6 +175,24 @@ LINEAGE_ANSWER_BYTES_MAX: Final = 4 * MIB
 REMOVED_LINGER_S: Final = 2.0
 """How long a removed node still answers its peers, so that they hear of the removal."""
 
+# --- health
+HEALTH_INTERVAL_S: Final = 1.0
+"""How often the progress of each activity is sampled."""
+HEALTH_STEP_MAX_S: Final = 1.5
+"""The most that one sample adds to a wait. A longer interval means that the whole process was paused."""
+STALL_S_MIN: Final = 5.0
+"""An activity has stalled after a request timeout without progress, but no sooner than this."""
+STALL_LIVENESS_FACTOR: Final = 2
+"""A node is not live once a local stall has lasted this many times as long."""
+CANARY_READ_INTERVAL_S: Final = 1.9
+"""The node makes a linearizable read at every second sample."""
+CANARY_WRITE_AFTER_S: Final = 2.0
+"""The node makes a write of its own when writes have been pending without progress for this long."""
+CANARY_REFUSAL_S: Final = 2.0
+"""A refusal for lack of space within this time shows that the write path responds."""
+CANARY_SYNC_AFTER_S: Final = 12.0
+"""The node syncs its log if it has not for this long. It exceeds CLOCK_INTERVAL_MS, which usually causes a sync."""
+
 # --- stop
 LAST_WORDS_S: Final = 1.0
 """For this long at most, a node whose disk has failed tries to tell its peers why it ends. It takes milliseconds,

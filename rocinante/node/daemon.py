@@ -51,6 +51,7 @@ from rocinante.node import bounds, failure
 from rocinante.node.claiming import OwnName, claim_patiently, lineage_of_the_others
 from rocinante.node.data_directory import settle
 from rocinante.node.early import EarlyRest
+from rocinante.node.health import Activity, Scope, thread_alarm
 from rocinante.node.node import Node
 from rocinante.node.opening import Opened, open_node
 from rocinante.node.reloading import Reloading
@@ -301,11 +302,23 @@ class Daemon:
         failure.at_failure(node.fail)
         node.start(server.loop)
         self._name_lines(node)
-        self._notifier.start(lambda: node.replica.driver.turn, lambda: self._describe(node))
+        self._watch_health(node, rest)
         self._wait_until_ready(node, server)
         self._wait_for_stop(node, server, rest)
         self._stop(node, server, rest)
         return EXIT_OK
+
+    def _watch_health(self, node: Node, rest: RestServer) -> None:
+        """Starts the health checks, and the watchdog that depends on them."""
+        of_rest = (
+            Activity(thread_alarm("the REST event loop"), Scope.PROCESS, rest.loop_checks),
+            Activity(thread_alarm("the REST workers"), Scope.CLIENTS, rest.requests_finished, rest.is_saturated),
+        )
+        node.health.track(str(self._directory or "memory"), of_rest)
+        node.health.start()
+        self._notifier.start(
+            lambda: node.replica.driver.turn, lambda: self._describe(node), lambda: not node.health.verdict.local_stall
+        )
 
     def _wait_until_ready(self, node: Node, server: GrpcServer) -> None:
         while not node.replica.admission.replayed.wait(bounds.READY_POLL_S):
@@ -356,7 +369,7 @@ class Daemon:
 
     def _describe(self, node: Node) -> str:
         status = node.replica.driver.beat.status
-        reason = node.replica.admission.refusal
+        reason = node.replica.admission.refusal or node.health.verdict.stall
         leader = node.replica.membership.name_of(status.leader) if status.leader else "none"
         line = f"{status.role.public}, term {status.term}, leader {leader}, commit {status.commit}"
         return f"not ready: {reason}; {line}" if reason else line

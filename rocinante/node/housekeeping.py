@@ -71,6 +71,8 @@ class Housekeeping:
         self._leases, self._uptime = LeaseExpiry(*how), UptimeCounter(*how)
         """The first is for clusters that still apply rules 2, the second from rules 3 on."""
         self.released_bytes = 0
+        self.steps = 0
+        """Counts turns and steps within long turns, as a sign of progress."""
 
     def start(self) -> None:
         self._thread.start()
@@ -103,6 +105,7 @@ class Housekeeping:
     def turn(self) -> None:
         """Does a whole round if one is due, otherwise only the urgent work. Raises RocinanteError when it cannot be
         done now."""
+        self.steps += 1
         now = self._monotonic()
         if now >= self._next_round:
             self._next_round = now + bounds.EXPIRE_INTERVAL_MS / 1000
@@ -130,6 +133,7 @@ class Housekeeping:
     def _release_memory(self) -> None:
         for released in self._state.release_memory():
             self.released_bytes += released
+            self.steps += 1
             if self._pause(bounds.FLOW_RELEASE_PAUSE_S):
                 return
 

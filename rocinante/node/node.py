@@ -21,6 +21,7 @@ from rocinante.monitoring import Monitor
 from rocinante.node import bounds
 from rocinante.node.cluster_clock import ClusterClock
 from rocinante.node.expiry import flow_timeouts
+from rocinante.node.health import HealthMonitor
 from rocinante.node.logview import last_lines
 from rocinante.node.opening import REAL_PARTS, Opened, Parts
 from rocinante.node.quotas import Quotas
@@ -106,6 +107,12 @@ class Node:
             keep_revisions=lambda: self.config.storage.keep_revisions,
             around=around,
         )
+        self.health = HealthMonitor(self.replica, self._housekeeping, self._report_health)
+
+    def _report_health(self) -> None:
+        """Tells the peers at once that a stall has begun or ended."""
+        self.monitor.refresh_report()
+        self.replica.tell_peers()
 
     def _look_around(self) -> None:
         """Called on the thread `housekeeping`, about once a second."""
@@ -155,6 +162,7 @@ class Node:
     def leave(self) -> None:
         """Leaves the cluster's traffic, while the loop still runs. After `drain`."""
         self.admission.stopping.set()
+        self.health.stop(limits.THREAD_JOIN_TIMEOUT_S)
         self._housekeeping.stop(limits.THREAD_JOIN_TIMEOUT_S)
         self.replica.leave()
 
@@ -291,10 +299,13 @@ class Node:
             log_bytes=self._quotas.log_bytes,
             snapshot_index=status.snapshot_index,
             recovering=replica.recovery.active,
+            stall=self.health.verdict.stall,
+            local_stall=self.health.verdict.local_stall,
         )
 
     def _alarms(self) -> Iterator[str]:
         yield self.admission.log_conflict
+        yield self.health.verdict.stall
         yield from self._quotas.alarms
         yield self.replica.snapshotter.alarm
         yield self.clock.alarm
@@ -309,5 +320,6 @@ class Node:
             **storage_metrics(self.replica.disk, self.engine, self.replica.snapshotter),
             **state_metrics(self._state, self.clock, self._quotas, self._housekeeping, self.config),
             **access_metrics(self.keyring, self.tls),
+            "stalled": bool(self.health.verdict.stall),
             "log_lines_dropped_total": log_queue.dropped_lines(),
         }

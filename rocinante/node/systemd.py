@@ -27,8 +27,8 @@ class Notifier:
     """Sends READY, STOPPING, STATUS, WATCHDOG, RELOADING and EXTEND_TIMEOUT_USEC through the `sdnotify` package.
     Without `NOTIFY_SOCKET` it does nothing. Thread-safe.
 
-    The thread `notify` feeds the watchdog only while the driver turns, so systemd kills and restarts a node whose
-    driver hangs.
+    The thread `notify` feeds the watchdog only while the driver turns and the node is live (`health.py`), so systemd
+    kills and restarts a node with a lasting local stall.
     """
 
     def __init__(self) -> None:
@@ -40,10 +40,12 @@ class Notifier:
         mine = not pid or pid == str(os.getpid())
         self._watchdog_s = int(watchdog) / 1_000_000 if watchdog.isdigit() and mine else 0.0
 
-    def start(self, turn: Callable[[], int], describe: Callable[[], str]) -> None:
+    def start(
+        self, turn: Callable[[], int], describe: Callable[[], str], is_live: Callable[[], bool] = lambda: True
+    ) -> None:
         """`turn` returns the number of the driver's turns, `describe` the STATUS line."""
         if os.environ.get("NOTIFY_SOCKET"):
-            threading.Thread(target=self._run, args=(turn, describe), name="notify", daemon=True).start()
+            threading.Thread(target=self._run, args=(turn, describe, is_live), name="notify", daemon=True).start()
 
     def ready(self) -> None:
         self._send("READY=1")
@@ -65,12 +67,12 @@ class Notifier:
         """Asks for so much more time from now on, during a long start or stop."""
         self._send(f"EXTEND_TIMEOUT_USEC={int(seconds * 1_000_000)}")
 
-    def _run(self, turn: Callable[[], int], describe: Callable[[], str]) -> None:
+    def _run(self, turn: Callable[[], int], describe: Callable[[], str], is_live: Callable[[], bool]) -> None:
         every = min(self._watchdog_s / 3, bounds.NOTIFY_INTERVAL_S) if self._watchdog_s else bounds.NOTIFY_INTERVAL_S
         last = -1
         while not self._stopped.wait(every):
             before, last = last, turn()
-            if last != before and self._watchdog_s:
+            if last != before and self._watchdog_s and is_live():
                 self._send("WATCHDOG=1")
             self.status(describe())
 

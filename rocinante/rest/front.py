@@ -43,6 +43,8 @@ class Front:
     def __init__(self, tls: Tls | None, workers: Workers) -> None:
         """`tls` None: the ports speak plain text."""
         self._tls, self._workers = tls, workers
+        self.checks = 0
+        """Counts the loop's periodic checks, as a sign of progress."""
         self._runner = asyncio.Runner(loop_factory=uvloop.new_event_loop)
         self._loop = self._runner.get_loop()
         self._ports: list[Port] = []
@@ -97,6 +99,7 @@ class Front:
         self._workers.close()
 
     def _check(self) -> None:
+        self.checks += 1
         self._next_check = self._loop.call_later(bounds.REST_CHECK_EVERY_S, self._check)
         for connection in list(self._connections):
             connection.check_time(monotonic())

@@ -250,11 +250,8 @@ def version(_ask: Ask) -> Reply:
 )
 def health(ask: Ask) -> Reply:
     """Whether the node can serve, in the form that etcd's tools expect."""
-    status = ask.node.status()
-    healthy = bool(status.leader) and not status.not_ready_reason
-    return json_reply(
-        {"health": "true" if healthy else "false", "reason": status.not_ready_reason}, 200 if healthy else 503
-    )
+    reason = ask.node.status().unavailable_reason
+    return json_reply({"health": "false" if reason else "true", "reason": reason}, 503 if reason else 200)
 
 
 @routes("POST /v3/auth/authenticate", EVERYBODY, body=_MESSAGE, gives=_answers(400, 404, 409, 429, 501, 503))

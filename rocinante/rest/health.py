@@ -24,6 +24,7 @@ CAUGHT_UP: Final = flag(
 )
 LINES: Final[Spec] = {"text/plain": {"schema": STRING, "example": "[+]node ok\n[+]leader ok\nready\n"}}
 READY: Final = answer("Ready", content=LINES) | answer("Not ready; a line a check", status=503, content=LINES)
+LIVE: Final = answer("It does", content=LINES) | answer("It has stalled", status=503, content=LINES)
 _BROKEN: Final = frozenset({LinkState.DOWN, LinkState.REFUSED})
 
 
@@ -35,22 +36,27 @@ class Check(NamedTuple):
     critical: bool = True
 
 
-@routes("GET /livez", EVERYBODY, VERBOSE, gives=answer("It does", content=LINES), needs_name=False)
+@routes("GET /livez", EVERYBODY, VERBOSE, gives=LIVE, needs_name=False)
 def livez(ask: Ask) -> Reply:
-    """The process answers."""
+    """The process makes progress.
+
+    It fails only for a lasting local stall, such as of the disk or the event loop, and never for a lost quorum.
+    """
     status = ask.node.status()
+    if status.local_stall:
+        return text_reply(f"[-]process failed: {status.local_stall}\nnot live\n", 503)
     detail = f"[+]process ok: {status.name}, up {status.uptime_ms / 1000:.0f} s\n" if ask[VERBOSE] else ""
     return text_reply(f"{detail}ok\n")
 
 
 @routes("GET /readyz", EVERYBODY, VERBOSE, LINKS, CAUGHT_UP, gives=READY, needs_name=False)
 def readyz(ask: Ask) -> Reply:
-    """The node is ready and knows a leader.
+    """The node knows a leader, and its reads and writes make progress.
 
-    Alarms are shown, but do not make the node unready. With `links`, the node is ready only after the flows of all
-    other datacenters have come since this datacenter started. A datacenter that comes back waits for that before it
-    announces its routes. A dead datacenter delays it for a while only. With `caught_up`, a rolling restart can wait for
-    this node before it goes on to the next one.
+    Alarms other than a stall are shown, but do not make the node unready. With `links`, the node is ready only after
+    the flows of all other datacenters have come since this datacenter started. A datacenter that comes back waits for
+    that before it announces its routes. A dead datacenter delays it for a while only. With `caught_up`, a rolling
+    restart can wait for this node before it goes on to the next one.
     """
     verbose, checks = ask[VERBOSE], _checks(ask.node.status())
     if ask[LINKS]:
@@ -62,21 +68,21 @@ def readyz(ask: Ask) -> Reply:
     return text_reply("\n".join([*lines, "ready" if ready else "not ready"]) + "\n", 200 if ready else 503)
 
 
-@routes("OPTIONS /livez", EVERYBODY, VERBOSE, gives=answer("It does", content=LINES), needs_name=False)
+@routes("OPTIONS /livez", EVERYBODY, VERBOSE, gives=LIVE, needs_name=False)
 def options_livez(ask: Ask) -> Reply:
-    """The process answers."""
+    """The process makes progress."""
     return _with_methods(livez(ask))
 
 
 @routes("OPTIONS /readyz", EVERYBODY, VERBOSE, LINKS, CAUGHT_UP, gives=READY, needs_name=False)
 def options_readyz(ask: Ask) -> Reply:
-    """The node is ready and knows a leader."""
+    """The node knows a leader, and its reads and writes make progress."""
     return _with_methods(readyz(ask))
 
 
 @routes("OPTIONS /", EVERYBODY, VERBOSE, LINKS, CAUGHT_UP, gives=READY, needs_name=False)
 def options_server(ask: Ask) -> Reply:
-    """The node is ready and knows a leader."""
+    """The node knows a leader, and its reads and writes make progress."""
     return _with_methods(readyz(ask))
 
 
@@ -119,13 +125,13 @@ def _check_caught_up(ask: Ask) -> Check:
 
 
 def _checks(status: NodeStatus) -> list[Check]:
-    leader = status.leader_member()
+    leader, alarms = status.leader_member(), [alarm for alarm in status.alarms if alarm != status.stall]
     connected = 1 + sum(peer.connected for peer in status.peers)
     return [
         Check(
             "node",
-            status.role != "not_ready" and not status.not_ready_reason,
-            status.not_ready_reason or "not ready",
+            status.role != "not_ready" and not status.not_ready_reason and not status.stall,
+            status.unavailable_reason,
             f"{status.role} in term {status.term}",
         ),
         Check("grpc", status.grpc_enabled, "switched off"),
@@ -139,5 +145,5 @@ def _checks(status: NodeStatus) -> list[Check]:
             f"{connected} of {1 + len(status.peers)} nodes are connected",
             critical=False,
         ),
-        Check("storage", not status.alarms, ", ".join(status.alarms), status.storage, critical=False),
+        Check("storage", not alarms, ", ".join(alarms), status.storage, critical=False),
     ]

@@ -418,6 +418,7 @@ HELP: Final[dict[str, str]] = {
     "grpc_requests_in_flight": "gRPC requests at work now, by method.",
     "grpc_requests_refused_not_ready": "gRPC requests refused because the node was not ready.",
     "grpc_request_duration_seconds": "Time of a gRPC request, by method; of a stream, how long it was open.",
+    "stalled": "1 while requests make no progress on this node, so that it is not ready.",
     "log_lines_dropped": "Log lines dropped because standard error or the journal did not accept them.",
     "rest_queue_depth": "REST requests that wait for a thread.",
     **_ETCD_HELP,

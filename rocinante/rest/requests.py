@@ -21,7 +21,8 @@ from rocinante.rest.security import error_body, fixed_headers
 from rocinante.wire.http1 import JSON, UNREAD, Body, HttpReply, Refused, request_of
 
 URGENT_PATHS: Final = frozenset(
-    {"/livez", "/readyz", "/metrics", "/v1/status", "/v1/leader", "/v1/role", "/v1/peers", "/v1/links", "/v1/agents"}
+    {"/livez", "/readyz", "/health", "/metrics"}
+    | {"/v1/status", "/v1/leader", "/v1/role", "/v1/peers", "/v1/links", "/v1/agents"}
 )
 TICKET: Final = b"rocinante-ticket"
 """The header by which the application finds a request's client and body. A client's own is dropped."""

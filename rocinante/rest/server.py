@@ -16,7 +16,7 @@ from rocinante.rest.context import RestContext
 from rocinante.rest.front import Front
 from rocinante.rest.security import OwnNames
 from rocinante.rest.static import find_loginroot, find_wwwroot
-from rocinante.rest.workers import Workers
+from rocinante.rest.workers import Pool, Workers
 from rocinante.security.tls import Tls
 from rocinante.wire.listen import bound_socket
 
@@ -72,6 +72,7 @@ class RestServer:
         )
         self._tls = tls
         self._front: Front | None = None
+        self._general: Pool | None = None
 
     def serve_methods(self, methods: MethodsPort) -> None:
         """Give etcd's gateway the methods of gRPC, which has started."""
@@ -104,9 +105,22 @@ class RestServer:
         workers = Workers(RestApp(self._context).wsgi, self._threads + bounds.REST_EVENT_STREAMS_MAX)
         self._context.queue_depth = lambda: len(workers.general.queued)
         self._front = Front(self._tls, workers)
+        self._general = workers.general
         self._front.start()
         for each in sockets:
             self._front.listen(each)
+
+    def loop_checks(self) -> int:
+        """A counter that the event loop increments about once a second."""
+        return 0 if (front := self._front) is None else front.checks
+
+    def requests_finished(self) -> int:
+        """The number of general requests that the workers have finished."""
+        return 0 if self._general is None else self._general.finished
+
+    def is_saturated(self) -> bool:
+        """Whether general requests have to wait for a worker."""
+        return self._general is not None and self._general.is_saturated
 
     def listen_also(self, host: str) -> None:
         """Serve one more address, with the same port, after `start`. Raises OSError."""

@@ -72,6 +72,8 @@ class Pool:
         self.busy: set[Line] = set()
         self.queued: dict[str, Environ] = {}
         """The additions to the environment of each request that no thread has begun, by ticket."""
+        self.finished = 0
+        self._threads, self._running = threads, set[int]()
         self.used_s = time.monotonic()
         self._listener = _Listener()
         self._listener.bind("")  # the kernel chooses an abstract name, which needs no file
@@ -98,9 +100,19 @@ class Pool:
             start_response("403 Forbidden", [])
             return []
         environ.update(added)
-        with environ["wsgi.input"] as body:
-            body.seek(0)
-            return self._application(environ, start_response)
+        self._running.add(threading.get_ident())
+        try:
+            with environ["wsgi.input"] as body:
+                body.seek(0)
+                return self._application(environ, start_response)
+        finally:
+            self._running.discard(threading.get_ident())
+            self.finished += 1
+
+    @property
+    def is_saturated(self) -> bool:
+        """Whether a request waits for a thread, or would have to. For any thread."""
+        return bool(self.queued) or len(self._running) >= self._threads
 
     def close(self) -> None:
         """Ends the threads. A request that still runs gets a few seconds."""

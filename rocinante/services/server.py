@@ -236,21 +236,22 @@ class GrpcServer:
             return
         self._running = running
         started.set_result(None)
-        looking = loop.create_task(self._look_at_streams(running.calls))
+        looking = loop.create_task(self._look_at_streams(running.calls, running.health))
         grace_s = await running.stop_asked
         looking.cancel()
         await running.server.stop(grace_s)
         running.calls.close()
         self._running = None
 
-    async def _look_at_streams(self, calls: Calls) -> None:
+    async def _look_at_streams(self, calls: Calls, health: HealthService) -> None:
         """End streams whose callers have lost the right to them, because the rights of etcd's users change while the
-        node runs. End watches that wait in vain here, because there is no leader."""
+        node runs. End watches that wait in vain here, because there is no leader. Update health watches."""
         state, now_s = self._node.state, asyncio.get_running_loop().time
         seen = state.accounts
         while True:
             await asyncio.sleep(next_look(now_s(), bounds.STREAMS_LOOK_S) - now_s())
             calls.loss.look()
+            health.poll()
             if state.accounts is not seen:
                 seen = state.accounts
                 calls.streams.look()
@@ -261,7 +262,7 @@ class GrpcServer:
         router = Router(calls, of_nodes=self._of_nodes)
         for service in _SERVICES:
             router.add(service(calls))
-        health = HealthService(SERVICES)
+        health = HealthService(SERVICES, lambda: not self._node.status().unavailable_reason)
         router.add(health, is_open=True)
         router.add(ReflectionService(service.contract for service in (*_SERVICES, HealthService)), is_open=True)
         server: Server | StockServer

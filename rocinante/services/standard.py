@@ -1,8 +1,8 @@
 """gRPC's own services: health (grpc.health.v1) and reflection (grpc.reflection.v1alpha), by which clients such as
 grpcurl learn the services and their messages.
 
-Health is answered even when everything else is refused: every service is SERVING while the node is ready, and
-NOT_SERVING otherwise.
+Health is answered even when everything else is refused: every service is SERVING while the node is ready, as for
+`/readyz`, and NOT_SERVING otherwise.
 
 Rocinante's messages live in a descriptor pool of their own (`rocinante/pb/pool.py`), those of health and reflection in
 protobuf's default one. Reflection answers from a third pool that holds a copy of both.
@@ -11,7 +11,7 @@ protobuf's default one. Reflection answers from a third pool that holds a copy o
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Any, Final
 
 from google.protobuf.descriptor import FileDescriptor, ServiceDescriptor
@@ -27,12 +27,15 @@ _STATUS: Final = health_pb2.HealthCheckResponse
 
 
 class HealthService(Service):
-    """One switch for all services. Every caller may ask, because load balancers do, and the answer tells next to
+    """One status for all services. Every caller may ask, because load balancers do, and the answer tells next to
     nothing."""
 
     contract = health_pb2.DESCRIPTOR.services_by_name["Health"]
 
-    def __init__(self, services: Iterable[str]) -> None:
+    def __init__(self, services: Iterable[str], is_ready: Callable[[], bool]) -> None:
+        self._is_ready = is_ready
+        self._is_open = False
+        self._watchers = 0
         self._services = frozenset(("", *services))
         self._status = _STATUS.NOT_SERVING
         self._changed = asyncio.Event()
@@ -45,26 +48,44 @@ class HealthService(Service):
         }
 
     def set_serving(self, serving: bool) -> None:
-        """Set the status, and send it to all watchers."""
-        self._status = _STATUS.SERVING if serving else _STATUS.NOT_SERVING
-        self._changed.set()
-        self._changed = asyncio.Event()
+        """Set whether the server accepts calls."""
+        self._is_open = serving
+        self._refresh()
+
+    def poll(self) -> None:
+        """Called regularly, so that watchers learn when the node's readiness changes."""
+        if self._watchers:
+            self._refresh()
+
+    def _refresh(self) -> None:
+        status = _STATUS.SERVING if self._is_open and self._is_ready() else _STATUS.NOT_SERVING
+        if status != self._status:
+            self._status = status
+            self._changed.set()
+            self._changed = asyncio.Event()
 
     async def check(self, _call: Call, request: Any) -> Any:
+        self._refresh()
         if request.service not in self._services:
             raise NotFound(f"there is no service {request.service!r:.80}")
         return _STATUS(status=self._status)
 
     async def list(self, _call: Call, _request: Any) -> Any:
+        self._refresh()
         return health_pb2.HealthListResponse(statuses=dict.fromkeys(self._services, _STATUS(status=self._status)))
 
     async def watch(self, call: Call, request: Any) -> None:
         """Send the status now, and whenever it changes. An unknown service is no error, because another version may
         have it."""
-        while True:
-            changed, is_known = self._changed, request.service in self._services
-            await call.write(_STATUS(status=self._status if is_known else _STATUS.SERVICE_UNKNOWN))
-            await changed.wait()
+        self._refresh()
+        self._watchers += 1
+        try:
+            while True:
+                changed, is_known = self._changed, request.service in self._services
+                await call.write(_STATUS(status=self._status if is_known else _STATUS.SERVICE_UNKNOWN))
+                await changed.wait()
+        finally:
+            self._watchers -= 1
 
 
 def _add(pool: DescriptorPool, file: FileDescriptor, seen: set[str]) -> None:

@@ -31,6 +31,7 @@ BROAD_EXCEPTS: dict[str, str] = {
     "rocinante/services/router.py: Router.carry_out": "the top of a request: logged, answered with INTERNAL",
     "rocinante/monitoring/monitor.py: Monitor.look": "the top of a look: logged, its thread has other work to do",
     "rocinante/node/failure.py: or_die.run": "the top of the thread: the node stops",
+    "rocinante/node/health.py: HealthMonitor._run": "the top of the thread: logged, the next check may succeed",
     "rocinante/node/housekeeping.py: Housekeeping._run": "the top of the thread: logged, the next round may do better",
     "rocinante/peers/channel.py: Channel._run": "the top of the task: logged, dialled again",
     "rocinante/rest/app.py: RestApp._answer": "the top of a request: logged, answered with 500",

@@ -156,9 +156,12 @@ static struct rule *hit(uint32_t operation, const char *path) {
         int64_t seen = atomic_fetch_add(&rule->seen, 1);
         if (seen < rule->skip || (rule->times >= 0 && seen >= rule->skip + rule->times)) continue;
         atomic_fetch_add(&rule->hits, 1);
-        if (rule->delay_us) {
-            struct timespec wait = {rule->delay_us / 1000000, (rule->delay_us % 1000000) * 1000L};
+        /* In steps, so that clearing the rule ends a hang. */
+        for (uint32_t left_us = rule->delay_us; left_us > 0 && atomic_load(&rule->active);) {
+            uint32_t step_us = left_us < 50000 ? left_us : 50000;
+            struct timespec wait = {0, step_us * 1000L};
             while (nanosleep(&wait, &wait) != 0 && errno == EINTR) continue;
+            left_us -= step_us;
         }
         if (rule->action == 0) continue;
         if (rule->action == ACT_KILL_BEFORE) kill(getpid(), SIGKILL);

@@ -177,6 +177,23 @@ def test_the_watchdog_is_fed_only_while_the_driver_turns(tmp_path: Path, monkeyp
         manager.close()
 
 
+def test_watchdog_is_not_fed_while_the_node_is_not_live(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    manager, driver, live = Manager(tmp_path / "notify"), Driver(), [False]
+    monkeypatch.setenv("NOTIFY_SOCKET", str(manager.path))
+    monkeypatch.setenv("WATCHDOG_USEC", "60000")
+    monkeypatch.delenv("WATCHDOG_PID", raising=False)
+    notifier = Notifier()
+    try:
+        notifier.start(driver.turn, lambda: f"turn {driver.turns}", lambda: live[0])
+        manager.wait("STATUS=turn 5")
+        assert "WATCHDOG=1" not in manager.states
+        live[0] = True
+        manager.wait("WATCHDOG=1")
+    finally:
+        notifier.stopping()
+        manager.close()
+
+
 @pytest.fixture
 def journal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
     """A socket in the place of the journal's."""

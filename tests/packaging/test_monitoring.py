@@ -170,6 +170,7 @@ ALERTS: Final[dict[str, tuple[list[tuple[str, str]], list[tuple[str, str]]]]] = 
         *(of("rocinante_storage_sync_seconds_bucket", "0+20x90", le=le) for le in ("1", "+Inf")),
         le="0.1",
     ),
+    "RocinanteNodeStalled": when("rocinante_stalled", "1x90", "0x90"),
     "RocinanteDiskStalled": when("rocinante_storage_sync_pending_seconds", "8x90", "0.8x90"),
     "RocinanteDiskFilling": when("rocinante_storage_free_bytes", "900x90", "1100x90", RESERVE),
     "RocinanteDiskFull": when("rocinante_storage_free_bytes", "400x90", "600x90", RESERVE),
