@@ -49,6 +49,8 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--only", action="append", metavar="FAULT", help="this fault; may be repeated")
     parser.add_argument("--nodes", type=int, action="append", help="clusters of this size (3 and 5)")
     parser.add_argument("--draw", help="the choices of one round, as a failure prints it; implies one round")
+    parser.add_argument("--each", action="store_true", help="one long round of each fault, and nothing else")
+    parser.add_argument("--long", action="store_true", help="with --only: the first round of each fault is a long one")
     parser.add_argument("--quick", action="store_true", help="each quick fault once, with short timers")
     parser.add_argument(
         "--bug", default="", help="all nodes have this bug of tests/mutations: would the rounds find it?"
@@ -72,13 +74,14 @@ def chosen(options: argparse.Namespace, faults: dict[str, Fault]) -> list[Stint]
     if options.draw is not None:
         if len(wanted) != 1 or len(options.nodes or []) != 1:
             raise ValueError("--draw: say --only and --nodes too, one of each")
-        return [Stint(options.nodes[0], (Round(1, wanted[0], options.nodes[0], options.draw),))]
+        return [Stint(options.nodes[0], (Round(1, wanted[0], options.nodes[0], options.draw, options.long),))]
     sizes = options.nodes or sorted({size for fault in wanted for size in fault.sizes})
     if options.quick:
         # The smallest cluster that a fault makes sense for, so that most share one.
         rounds = [Round(at, one, min(one.sizes), f"{options.seed}/{at}") for at, one in enumerate(wanted, 1)]
         return plan_of(rounds)
-    return plan(options.seed, options.rounds, wanted, sizes)
+    count = sum(bool(set(fault.sizes) & set(sizes)) for fault in wanted) if options.each else options.rounds
+    return plan(options.seed, count, wanted, sizes, long=options.long or options.each or not options.only)
 
 
 def left_behind() -> list[str]:
@@ -98,6 +101,7 @@ def say(result: Result) -> None:
     )
     if result.violations:
         again = f"python -m tests.faults --only {result.fault} --nodes {result.nodes} --draw {result.draw}"
+        again += " --long" * result.is_long
         print("", *result.violations, f"kept: {result.kept}", f"again: {again}", sep="\n       ", flush=True)
 
 
@@ -169,7 +173,7 @@ def main(arguments: list[str] | None = None) -> int:
         print(f"logs and histories are in {directory}")
     else:
         shutil.rmtree(directory, ignore_errors=True)
-    if failed or options.only or options.quick:
+    if failed or options.only or options.quick or options.each:
         return int(failed)
     others = [sys.executable, "-m", "pytest", "-n", "2", "--dist", "load", "-p", "no:cacheprovider", *OTHERS]
     return subprocess.run(others, cwd=ROOT, env={**os.environ, "ROCINANTE_LIVES": "all"}, check=False).returncode

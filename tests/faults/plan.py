@@ -22,6 +22,8 @@ class Round:
     nodes: int
     draw: str
     """The seed of all that the round chooses."""
+    is_long: bool = False
+    """Whether the fault lasts long enough to test that the probes report it (probes.py)."""
 
 
 class Stint(NamedTuple):
@@ -36,8 +38,9 @@ class Stint(NamedTuple):
         return self.rounds[0].fault
 
 
-def plan(seed: str, rounds: int, faults: Sequence[Fault], sizes: Sequence[int]) -> list[Stint]:
+def plan(seed: str, rounds: int, faults: Sequence[Fault], sizes: Sequence[int], *, long: bool = False) -> list[Stint]:
     """`sizes`: the numbers of nodes that are wanted; a fault that makes sense for none of them is left out.
+    `long`: the first round of each fault is a long one.
 
     Raises ValueError when none is left.
     """
@@ -53,7 +56,7 @@ def plan(seed: str, rounds: int, faults: Sequence[Fault], sizes: Sequence[int]) 
         for fault in deck:
             number += 1
             nodes = rng.choice([size for size in fault.sizes if size in sizes])
-            cards.append(Round(number, fault, nodes, f"{seed}/{number}"))
+            cards.append(Round(number, fault, nodes, f"{seed}/{number}", long and number <= len(usable)))
         stints += plan_of(cards)
     return stints
 

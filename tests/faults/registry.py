@@ -155,6 +155,10 @@ class Fault:
     gap_s_max: float | None = None
     """The longest time without an acknowledged write, for a fault during which writes go on. None: `GAP_S_MAX` and the
     time from the fault's first act until every process serves again."""
+    stalls: bool = False
+    """Whether it stalls the faulted nodes locally, so that their `/livez` may fail."""
+    loses_writes: bool = False
+    """Whether it destroys acknowledged writes by design, so that the clients' history is not checked."""
     quick: bool = False
     """Part of the short form (`make test`)."""
 

@@ -23,6 +23,7 @@ from tests.faults.history import Asked, is_write, longest_gap, read_history
 from tests.faults.loading import LoadProcess
 from tests.faults.namespaces import Lab
 from tests.faults.plan import Round, Stint
+from tests.faults.probes import GRACE_S, Prober, check_probes, polls_while_failing
 from tests.faults.registry import GAP_S_MAX, Fault, Scene
 from tests.faults.verify import check_cluster, check_history, check_logs, check_scene, wait_whole
 from tests.support import warm
@@ -32,6 +33,8 @@ OPTIONS: Final = {"storage": {"compactEntries": 1000, "keepEntries": 200}, "log"
 """Snapshots and compactions happen in every round, not only after hours."""
 
 
+LONG_S: Final = GRACE_S + 7.0
+"""The duration of the fault in a long round: the probes' grace period, and one more request that times out."""
 FAILURES: Final = (AssertionError, RocinanteError, DiskFailure, OSError, RuntimeError, ValueError, SubprocessError)
 """Errors that end a round as failed, while the run goes on: something is wrong in the cluster or on its host."""
 
@@ -50,7 +53,8 @@ class Pace:
     bug: str = ""
     """All nodes have this one (tests/mutations)."""
     judge_gaps: bool = True
-    """Whether too long a time without a write is a violation; it is measured in any case."""
+    """Whether too long a time without a write is a violation; it is measured in any case. The probes are only
+    judged, and observed, together with it."""
 
 
 QUICK: Final = Pace(around_s=0.3, lasts=0.4, timers={"electionMs": 1000, "heartbeatMs": 100}, judge_gaps=False)
@@ -66,6 +70,7 @@ class Result:
     fault: str
     nodes: int
     draw: str
+    is_long: bool = False
     writes: int = 0
     """Acknowledged."""
     reads: int = 0
@@ -136,12 +141,18 @@ def _run_round(cluster: NetworkCluster, load: LoadProcess, round_: Round, place:
     """One round, and all that is wrong with it."""
     fault = round_.fault
     scene = Scene(cluster, random.Random(f"{round_.draw}/{fault.name}"))
-    result = Result(round_.number, fault.name, round_.nodes, round_.draw, notes=scene.notes)
+    result = Result(round_.number, fault.name, round_.nodes, round_.draw, round_.is_long, notes=scene.notes)
     lasts_s = pace.lasts * scene.random.uniform(*fault.lasts_s)
+    lasts_s = max(lasts_s, LONG_S) if round_.is_long else lasts_s
     cluster.mark_logs()
     load.begin(round_.number, round_.draw)
     begin = time.monotonic()
+    prober = Prober(cluster) if pace.judge_gaps and not pace.bug else None
+    late: list[str] = []
+    observing = contextlib.ExitStack()
     try:
+        if prober is not None:
+            observing.enter_context(prober)
         scene.wait(pace.around_s)
         begin = time.monotonic()
         steps = fault.inject(scene)
@@ -155,10 +166,13 @@ def _run_round(cluster: NetworkCluster, load: LoadProcess, round_: Round, place:
         result.ready_s = time.monotonic() - healed
         wait_whole(cluster)
         result.whole_s = time.monotonic() - healed
+        late = prober.wait_recovered() if prober is not None else []
         scene.wait(pace.around_s)
     except FAILURES as error:
         result.violations.append(str(error).strip().splitlines()[0] if str(error).strip() else repr(error))
         result.notes.append(str(error))
+    finally:
+        observing.close()
     came_back = not result.violations
     end = time.monotonic()
     file = place / f"history-{round_.number:04}.jsonl"
@@ -166,15 +180,22 @@ def _run_round(cluster: NetworkCluster, load: LoadProcess, round_: Round, place:
     history = read_history(file)
     _count(result, history, begin, end)
     result.hits = scene.hits
-    result.violations += check_history(history)
+    result.violations += [] if fault.loses_writes else check_history(history)
     if came_back:
         result.violations += check_cluster(cluster) + check_logs(fault, scene) + check_scene(scene)
         result.violations += _too_long(result, fault) if pace.judge_gaps else []
+        result.violations += late + _probe_violations(prober, fault, scene) if prober is not None else []
     if not result.violations:
         result.rss_mib = max(cluster.rss_mib(number) for number in cluster.running())
         if not pace.keep:
             file.unlink()
     return result
+
+
+def _probe_violations(prober: Prober, fault: Fault, scene: Scene) -> list[str]:
+    if polls := polls_while_failing(prober.seen):
+        scene.note(f"{polls} polls of failing nodes")
+    return check_probes(prober.seen, [f"node{number}" for number in scene.faulted] if fault.stalls else ())
 
 
 def _too_long(result: Result, fault: Fault) -> list[str]:

@@ -15,6 +15,7 @@ MODULES: Final = (
     "damage",
     "snapshots",
     "members",
+    "stalls",
 )
 
 __all__ = ["load"]

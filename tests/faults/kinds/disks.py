@@ -85,6 +85,7 @@ SLOW_LASTS_S: Final = (3.0, 6.0)
 HANG_S: Final = 6.0
 HANGS_LASTS_S: Final = (8.0, 12.0)
 """Longer than any election timeout, in the short form too."""
+NOT_LIVE: Final = "liveness check failed"
 STEPPED_DOWN: Final = r"stepped down as leader: a sync of the log has been pending"
 
 
@@ -113,7 +114,7 @@ def disk_slow_follower(scene: Scene) -> Iterator[None]:
     yield from _slow(scene, scene.fault(scene.follower()), scene.random.uniform(*SLOW_S))
 
 
-@disk_fault("disk-hangs", quick=True, lasts_s=HANGS_LASTS_S, gap_s_max=5.0)
+@disk_fault("disk-hangs", quick=True, stalls=True, tolerates=[NOT_LIVE], lasts_s=HANGS_LASTS_S, gap_s_max=5.0)
 def disk_hangs(scene: Scene) -> Iterator[None]:
     "a disk answers only after seconds: the others are enough for every write; only a leader's causes an election"
     number = _leader_or_follower(scene)
