@@ -1,8 +1,8 @@
 """Checks that full load causes no election and no failed probe: `python -m tests.chaos.full_load [--help]`.
 
 Three nodes with the default timers get puts and linearizable gets with 100 calls in flight (h2load), and batches of
-flows (`rocinante bench flows`), all at once and as fast as they respond. Meanwhile `/readyz` and `/livez` of each node
-are polled. The exit status is 1 if the term has changed or a probe has failed.
+flows (`rocinante bench flows`), all at once and as fast as they respond. `/readyz` and `/livez` of each node are polled
+under this load. The exit status is 1 if the term has changed or a probe has failed.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ from tests.support.cluster import Cluster, NodeProcess
 
 GRACE_S: Final = 10.0
 MARGIN_S: Final = 1.0
-"""A request that fails at its deadline says nothing about its last moments."""
+"""A request that fails at its deadline does not prove that the node failed until the very end."""
 PAUSE_S: Final = 0.25
 PROBE_TIMEOUT_S: Final = 2.0
 REQUEST_TIMEOUT_S: Final = 6.0
@@ -33,7 +33,7 @@ REQUEST_TIMEOUT_S: Final = 6.0
 OWN_FAILURES: Final = frozenset({"not-ready", "no-leader", "disk-stalled", "stalled", "not-serving", "log-conflict"})
 """The kinds of concerns by which a node reports that it does not serve."""
 FAILURES: Final = OWN_FAILURES | {"member-silent", "untold"}
-"""These also include what others report about a node that they do not hear."""
+"""These also include what others report about a node that they cannot reach."""
 NO_SPACE: Final = b"the disk is nearly full"
 """A refusal that is not a failure of the node: it stays ready, so that clients can read and delete."""
 
@@ -114,7 +114,7 @@ def polls_while_failing(seen: Mapping[str, Observations]) -> int:
 
 
 class Prober:
-    """Observes all nodes of a cluster, also those that are added meanwhile, until the `with` block ends."""
+    """Observes all nodes of a cluster, also those that are added later, until the `with` block ends."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -132,8 +132,8 @@ class Prober:
             thread.join()
 
     def wait_recovered(self) -> list[str]:
-        """Waits until all nodes of the healed cluster serve and say so. Returns the nodes that still report a failure
-        `GRACE_S` after the last one has begun to serve."""
+        """Waits until all nodes of the healed cluster serve and report it. Returns the nodes that still report a
+        failure `GRACE_S` after the last one has begun to serve."""
         began_s = time.monotonic()
 
         def serves(own: Observations) -> bool:

@@ -14,16 +14,16 @@ TIMELY = range(13, 33)
 
 
 def observed(ready: range = TIMELY, reported: range = TIMELY, dead: range = range(0)) -> dict[str, Observations]:
-    """node1 fails requests during OUTAGE. The arguments are the seconds in which the probes and the status say so."""
+    """node1 fails requests during OUTAGE. The arguments are the seconds in which probes and status report it."""
 
     def node(fails: range, unready: range, not_live: range) -> Observations:
         code: Callable[[bool], int] = lambda is_failing: 503 if is_failing else 200  # noqa: E731
-        made = Observations([Request(at, at + 0.5, at not in fails) for at in range(60)])
+        result = Observations([Request(at, at + 0.5, at not in fails) for at in range(60)])
         for at in range(60):
             concerns = frozenset([("not-serving", "node1")] if at in reported else [])
             probe = code(at in unready)
-            made.polls.append(Poll(at, at + 0.1, probe, probe, code(at in not_live), NAMES, concerns))
-        return made
+            result.polls.append(Poll(at, at + 0.1, probe, probe, code(at in not_live), NAMES, concerns))
+        return result
 
     return {"node1": node(OUTAGE, ready, dead), "node2": node(range(0), range(0), range(0))}
 

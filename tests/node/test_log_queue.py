@@ -98,7 +98,7 @@ with log_queue.queued_output("stderr"):
     for number in range(20_000):
         logging.error("line %d", number)
     Path(sys.argv[1]).touch()
-    die(StorageError("the disk is gone"))
+    die(StorageError("the disk has failed"))
 """
 
 
@@ -113,7 +113,7 @@ def test_fatal_exit_waits_for_the_reader_for_a_limited_time(tmp_path: Path, resu
                 wait_for(dying.exists)
                 if resumes:
                     pipe.resume()
-                    wait_for(lambda: "the disk is gone" in log.read_text())
+                    wait_for(lambda: "the disk has failed" in log.read_text())
                 assert process.wait(AGREE_S) == EXIT_STORAGE
             finally:
                 process.kill()

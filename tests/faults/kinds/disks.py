@@ -116,7 +116,7 @@ def disk_slow_follower(scene: Scene) -> Iterator[None]:
 
 @disk_fault("disk-hangs", quick=True, stalls=True, tolerates=[NOT_LIVE], lasts_s=HANGS_LASTS_S, gap_s_max=5.0)
 def disk_hangs(scene: Scene) -> Iterator[None]:
-    "a disk answers only after seconds: the others are enough for every write; only a leader's causes an election"
+    "each sync of one node takes seconds: writes continue, and there is an election only if that node leads"
     number = _leader_or_follower(scene)
     if number != scene.leader():
         yield from _slow(scene, number, HANG_S)

@@ -92,7 +92,7 @@ def log_pipes(cluster: NetworkCluster) -> Iterator[None]:
 
 @fault("log-unread", rig=log_pipes, gap_s_max=5.0)
 def log_unread(scene: Scene) -> Iterator[None]:
-    "nobody reads the log pipe of any node while leadership moves: requests continue, and the lines arrive later"
+    "the readers of all log pipes stop while leadership moves: requests continue, and the lines arrive later"
     cluster, leader = scene.cluster, scene.leader()
     scene.fault(*scene.numbers)
     for pipe in _PIPES[cluster].values():
