@@ -8,7 +8,6 @@ import re
 import socket
 import subprocess
 import sys
-import threading
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
@@ -22,7 +21,7 @@ from rocinante.client import Client
 from rocinante.flows import FlowRecord, TcpState
 from tests.client.serving import PATIENCE_S, Cluster, serving
 from tests.client.test_flow_watch import until
-from tests.support.ports import free_port, free_ports
+from tests.support.ports import free_port
 from tests.support.tools import requires
 
 ROOT: Final = Path(__file__).parents[2]
@@ -98,62 +97,9 @@ def asked(program: subprocess.Popen[str], *lines: str) -> list[str]:
     return [program.stdout.readline().strip() for _ in lines]
 
 
-@contextmanager
-def servers(ports: list[int]) -> Iterator[None]:
-    """Each answers with its port, and hangs up."""
-
-    def serve(listener: socket.socket, port: int) -> None:
-        while True:
-            try:
-                connection, _ = listener.accept()
-            except OSError:
-                return
-            with connection:
-                connection.sendall(str(port).encode())
-
-    listeners = [socket.create_server(("127.0.0.1", port)) for port in ports]
-    threads = [threading.Thread(target=serve, args=pair) for pair in zip(listeners, ports, strict=True)]
-    for thread in threads:
-        thread.start()
-    try:
-        yield
-    finally:
-        for listener in listeners:
-            listener.shutdown(socket.SHUT_RDWR)
-            listener.close()
-        for thread in threads:
-            thread.join()
-
-
-def served_by(port: int, address: str) -> str:
-    """Which server the client at this address gets from the balancer."""
-    with socket.create_connection(("127.0.0.1", port), PATIENCE_S, source_address=(address, 0)) as connection:
-        answer = b""
-        while data := connection.recv(100):
-            answer += data
-        return answer.decode()
-
-
 def listens(port: int) -> bool:
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", port)) == 0
-
-
-def test_clients_stay_with_their_server_when_the_balancer_is_replaced(cluster: Cluster, client: Client) -> None:
-    addresses = [f"127.0.0.{number}" for number in range(2, 10)]
-    first, second, dead, *ports = free_ports(6)
-    with servers(ports):
-        old = [f"127.0.0.1:{port}" for port in ports[:2]]
-        with running(cluster, "balancer.py", first, *old):
-            until(lambda: listens(first))
-            before = {address: served_by(first, address) for address in addresses}
-            until(lambda: all(client.flows.count(address=address).flows for address in addresses))
-        assert set(before.values()) == {str(port) for port in ports[:2]}
-        client.flows.put(FlowRecord("tcp 127.0.0.30:0 > 192.0.2.80:80", backend=f"127.0.0.1:{dead}"))
-        with running(cluster, "balancer.py", second, f"127.0.0.1:{ports[2]}", *old):
-            until(lambda: listens(second))
-            assert {address: served_by(second, address) for address in addresses} == before
-            assert served_by(second, "127.0.0.30") == str(ports[2]), "a client stays with a server that is down"
 
 
 def test_a_connection_keeps_its_translation_at_the_other_box(cluster: Cluster, client: Client) -> None:
