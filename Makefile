@@ -26,8 +26,8 @@ help: ## what there is (this list)
 run: setup ## three nodes on this machine, with its own connections in them; the page's address is shown
 	@exec .venv/bin/rocinante dev --sniff $(ARGS)
 
-demo: setup ## as root: connections that outlive their gateway, in network namespaces of this machine (half a minute)
-	@$(BOOTSTRAP) apt iproute2 nftables keepalived
+demo: setup ## clients keep their backend when a load balancer and its datacenter die; as root also gateways (under a minute)
+	@[ "$$(id -u)" != 0 ] || $(BOOTSTRAP) apt iproute2 nftables keepalived
 	@$(PY) -m tests.demo
 
 test: setup-dev ## all tests, with what they need from apt when run as root (ARGS="-k name")

@@ -1,5 +1,6 @@
-"""`make demo`: connections that survive the death of their gateway, shown in network namespaces of this machine.
+"""`make demo`: clients keep their backend when a load balancer dies, and connections survive their gateway.
 
-`rocinante/demo` has the hosts, `transfer.py` a user's download, `acts.py` the acts, `screen.py` the output. Tests play
-the acts, too.
+`balancers.py` is the first part, which runs on loopback (`loopback.py`). The second part needs root: `rocinante/demo`
+has its hosts in network namespaces, `transfer.py` a user's download, `acts.py` the acts, `screen.py` the output. Tests
+play both parts, too. `screenshot.py` makes the README's picture.
 """

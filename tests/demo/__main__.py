@@ -1,7 +1,8 @@
-"""`make demo`: three acts, about half a minute. Exit status 0 when all of them ended as expected."""
+"""`make demo`: two acts with load balancers, and as root three with gateways. Exits with 0 if all ended as expected."""
 
 from __future__ import annotations
 
+import os
 import shutil
 import signal
 import sys
@@ -9,6 +10,7 @@ import tempfile
 from pathlib import Path
 
 from rocinante.demo.network import DemoError
+from tests.demo import balancers
 from tests.demo.acts import Act, Stage, Transfer
 from tests.demo.screen import Screen
 
@@ -27,19 +29,21 @@ def main() -> int:
         signal.signal(ends, signal.default_int_handler)
     screen = Screen()
     directory = Path(tempfile.mkdtemp(prefix="rocinante-demo-"))
-    screen.say(_INTRODUCTION)
     try:
-        with Stage(directory) as stage:
-            good = all([without(stage, screen), with_agents(stage, screen), datacenter(stage, screen)])
+        (directory / "balancers").mkdir()
+        good = balancers.play(directory / "balancers", screen)
+        screen.say("How to write such a balancer: docs/balancer.md.\n")
+        if os.geteuid() == 0:
+            good = gateways(directory, screen) and good
+        else:
+            screen.say("`sudo make demo` continues with gateways, whose forwarded connections survive.")
     except DemoError as error:
         screen.close()
-        print(f"demo: {error}", file=sys.stderr)
+        print(f"demo: {error}; logs are in {directory}", file=sys.stderr)
         return error.status
     except KeyboardInterrupt:
         screen.close()
         good = True
-    else:
-        screen.say("How to set this up: docs/conntrack.md. Nothing of it is left on this machine.")
     if good:
         shutil.rmtree(directory)
     else:
@@ -47,14 +51,23 @@ def main() -> int:
     return 0 if good else 1
 
 
+def gateways(directory: Path, screen: Screen) -> bool:
+    """Plays the acts that need root."""
+    screen.say(_INTRODUCTION)
+    with Stage(directory) as stage:
+        good = all([without(stage, screen), with_agents(stage, screen), datacenter(stage, screen)])
+    screen.say("How to set this up: docs/conntrack.md. Nothing of it is left on this machine.")
+    return good
+
+
 def without(stage: Stage, screen: Screen) -> bool:
     """Plays the act with stock gateways, without Rocinante."""
-    screen.begin("1  Without Rocinante, a gateway is killed")
+    screen.begin("3  Without Rocinante, a gateway is killed")
     first, _ = stage.add_gateways("", "", agents=False)
     act = stage.play(first.die, megabytes=_PLAYED_MB, patience_s=3.0, show=screen.show)
     broken = [each for each in act.transfers if not each.whole]
     text = (
-        f"gateway2 has the address {_taken_s(act):.1f} s later, and knows no connection: {_count(broken, act)} broke."
+        f"gateway2 took over after {_taken_s(act):.1f} s without their state: {_count(broken, act)} connections broke."
     )
     screen.end(act, text, good=False)
     stage.remove_gateways()
@@ -62,28 +75,29 @@ def without(stage: Stage, screen: Screen) -> bool:
 
 
 def with_agents(stage: Stage, screen: Screen) -> bool:
-    screen.begin("2  The same, with Rocinante's agent beside each gateway")
+    screen.begin("4  The same, with Rocinante's agent on each gateway")
     stage.add_datacenters("dc1", "dc2")
     first, *_ = stage.add_gateways("dc1", "dc1", "dc2")
     act = stage.play(first.die, megabytes=_PLAYED_MB, show=screen.show)
-    return _lived(act, screen, "gateway2 goes on with")
+    return _lived(act, screen, "gateway2")
 
 
 def datacenter(stage: Stage, screen: Screen) -> bool:
-    screen.begin("3  The whole datacenter is killed: gateway2, and Rocinante's cluster there")
+    screen.begin("5  The whole datacenter is killed: gateway2, and Rocinante's cluster there")
 
     def death() -> None:
         stage.gateways[1].die()
         stage.kill_datacenter("dc1")
 
     act = stage.play(death, megabytes=_PLAYED_MB, show=screen.show)
-    return _lived(act, screen, "The other datacenter's gateway3 goes on with")
+    return _lived(act, screen, "gateway3 in dc2")
 
 
-def _lived(act: Act, screen: Screen, goes_on: str) -> bool:
+def _lived(act: Act, screen: Screen, gateway: str) -> bool:
     whole = [each for each in act.transfers if each.whole]
     good = len(whole) == len(act.transfers)
-    screen.end(act, f"{goes_on} {_count(whole, act)}: for {act.gap_s:.2f} s no byte came.", good=good)
+    text = f"{_count(whole, act).capitalize()} connections survived on {gateway} after a pause of {act.gap_s:.2f} s."
+    screen.end(act, text, good=good)
     return good
 
 
