@@ -29,6 +29,7 @@ from rocinante.state.history import Copy
 from rocinante.state.history_messages import copy_from_message, copy_to_message, positions_from_messages
 from rocinante.state.links import (
     CHANGES_PART,
+    SOURCE_LATE_MS_MAX,
     Imported,
     ImportFlags,
     LinkPlace,
@@ -406,8 +407,9 @@ class Puller:
         source_ms = as_of_ms(response) if self.source.name == self._asked else response.now_ms
         if following.part and not self._new:
             # The clock of the flows is not updated during a whole table. Otherwise flows that are sent last would end
-            # by their old deadline.
-            source_ms = node.state.imports[self._origin].source_ms
+            # by their old deadline. But if that clock was set back, all of them would end by the old one.
+            known_ms = node.state.imports[self._origin].source_ms
+            source_ms = source_ms if 0 < source_ms < known_ms - SOURCE_LATE_MS_MAX else known_ms
         if self._once:
             self._source_state = SourceState(
                 is_causal=self._is_causal, copy=copy_from_message(response.copy, self.source.name)

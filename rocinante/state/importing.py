@@ -26,6 +26,7 @@ from rocinante.state.linked_keys.writes import Frame, read_frame
 from rocinante.state.links import (
     KEYS_KIND,
     OVER_KIND,
+    SOURCE_LATE_MS_MAX,
     STICKS_KIND,
     UPDATED_BYTES,
     ImportCommand,
@@ -102,7 +103,8 @@ def take_import(state: State, body: memoryview) -> Taken:
     records, skipped = _change_flows(tables, asked, wanted, changes)
     refused_keys, keys = _change_keys(state, asked, [change for change in wanted if isinstance(change, Frame)])
     source_ms, here_ms = asked.source_ms, asked.here_ms
-    if before.place.incarnation == asked.following.incarnation and before.source_ms > source_ms:
+    is_set_back = state.rules.causal_links and 0 < source_ms < before.source_ms - SOURCE_LATE_MS_MAX
+    if before.place.incarnation == asked.following.incarnation and before.source_ms > source_ms and not is_set_back:
         # Parts of a table may overtake each other, and a source that restarted may be behind. Its time does not go
         # back, but the source counts as heard.
         source_ms, here_ms = before.source_ms, max(here_ms, before.here_ms)

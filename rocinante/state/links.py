@@ -43,6 +43,8 @@ _NUMBER: Final = struct.Struct(">Q")
 _SOURCE_STATE: Final = struct.Struct(">QqI???")
 _HAS_SOURCE_STATE: Final = 4
 _SILENT_MS: Final = 7_000
+SOURCE_LATE_MS_MAX: Final = 60_000
+"""The time of a source that is further behind its earlier time was set back (`time_correction.py`)."""
 SKEW_MS_MAX: Final = 3_600_000
 """A clock that is further ahead than this is broken, and timestamps do not follow it."""
 UPDATED_BYTES: Final = 8
