@@ -28,6 +28,7 @@ from rocinante.identity import endpoint, one_spelling, server_id
 from rocinante.state.command import Kind
 from rocinante.state.events import AppliedEvents
 from rocinante.state.machine import StateMachine
+from rocinante.state.time_correction import TimeCorrection
 
 
 class SessionRef(NamedTuple):
@@ -372,6 +373,9 @@ class NodePort(Protocol):
 
     def now_ms(self) -> int:
         """The cluster's time (unix ms), by which flows end. A flow past its deadline is hidden."""
+
+    def time_correction(self) -> TimeCorrection:
+        """Returns the correction that would set the cluster's time to the clock of this host."""
 
     def prepare_flows(self, batch: bytes | memoryview) -> bytes | memoryview:
         """Prepares a checked batch for the log: records get the update times and deadlines that they lack. Takes about

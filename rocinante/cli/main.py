@@ -65,6 +65,7 @@ VERBS: Final[dict[str, Verb]] = {
     "top": Verb("Show what all nodes are doing, live.", _USE, "status:app"),
     "members": Verb("List, add, promote, move and remove nodes.", _USE),
     "leader": Verb("Show the leader, or hand leadership over.", _USE, "members:leader_app"),
+    "time": Verb("Show or correct the cluster's time.", _USE, "cluster_time:app"),
     "kv": Verb("Put, get, delete, list and watch keys.", _USE),
     "flow": Verb("Put, get, list, watch, rank and delete flows.", _USE),
     "stick": Verb("List, get, put, watch and clear HAProxy's stick tables.", _USE),

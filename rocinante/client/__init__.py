@@ -38,7 +38,7 @@ __all__ = [
     "KeyWrite", "KvEvent", "KvWatch", "LinkAction", "LinkDone", "LinkState", "LinkView", "LogEntry", "Member",
     "Members", "MirroredFlow", "PeerStatus", "PutFlowsResult", "PutResult", "RangeResult", "RestClient",
     "SnapshotResult", "SortTarget", "StateDigest", "Status", "StickChange", "StickPage", "StickTableInfo", "StickWatch",
-    "Txn", "TxnResult", "WriterCounters",
+    "TimeChange", "Txn", "TxnResult", "WriterCounters",
 ]  # fmt: skip
 
 _FROM: Final = {
@@ -60,7 +60,7 @@ _FROM: Final = {
     "client.txn": "Txn",
     "client.types": (
         "CutFlowsResult DeleteFlowsResult DeleteProgress FlowChange FlowCount FlowCounts FlowEntry FlowPage LogEntry "
-        "Member Members PeerStatus PutFlowsResult SnapshotResult StateDigest Status"
+        "Member Members PeerStatus PutFlowsResult SnapshotResult StateDigest Status TimeChange"
     ),
     "client.writer.pending": "BatchReport WriterCounters",
     "client.writer.writer": "FlowWriter",

@@ -16,13 +16,14 @@ from rocinante.client.methods import (
     MEMBERS,
     PROMOTE,
     REMOVE,
+    SET_TIME,
     STATUS,
     TELL_AGENT,
     TRANSFER,
     Method,
 )
 from rocinante.client.retry import Failed
-from rocinante.client.types import LogEntry, Member, Members, SnapshotResult, StateDigest, Status
+from rocinante.client.types import LogEntry, Member, Members, SnapshotResult, StateDigest, Status, TimeChange
 from rocinante.errors import InvalidArgument, OutcomeUnknown, RocinanteError, Unauthenticated, Unavailable
 from rocinante.formats.agents import AgentView, newest
 from rocinante.formats.alike import message_of, view_of
@@ -88,6 +89,14 @@ class ClusterClient:
         """Hands leadership to a node (0: the most up-to-date voter). Returns the id of the new leader once it leads."""
         request = cluster_pb2.TransferLeaderRequest(to=to)
         return self._connection.change(TRANSFER, request, timeout_s).leader
+
+    def set_time(self, *, expected_ms: int = 0, timeout_s: float | None = None) -> TimeChange:
+        """Sets the cluster's time to the clock of the node that responds. Raises FailedPrecondition if that clock
+        differs by more than a minute from `expected_ms` (unix ms; 0: no check)."""
+        if not 0 <= expected_ms < 1 << 64:
+            raise InvalidArgument("expected_ms", f"{expected_ms} is not a time in unix ms")
+        response = self._connection.change(SET_TIME, cluster_pb2.SetTimeRequest(expected_ms=expected_ms), timeout_s)
+        return TimeChange(response.previous_ms, response.now_ms)
 
     def agents(self, *, timeout_s: float | None = None) -> tuple[AgentView, ...]:
         """The agents beside this cluster, by kind, host and place: all that any node has heard of. Raises Unavailable

@@ -36,6 +36,7 @@ ADD: Final = Method("/rocinante.v1.Cluster/AddMember", pb.AddMemberRequest, pb.M
 PROMOTE: Final = Method("/rocinante.v1.Cluster/PromoteMember", pb.PromoteMemberRequest, pb.MembersResponse)
 REMOVE: Final = Method("/rocinante.v1.Cluster/RemoveMember", pb.RemoveMemberRequest, pb.MembersResponse)
 TRANSFER: Final = Method("/rocinante.v1.Cluster/TransferLeader", pb.TransferLeaderRequest, pb.TransferLeaderResponse)
+SET_TIME: Final = Method("/rocinante.v1.Cluster/SetTime", pb.SetTimeRequest, pb.SetTimeResponse)
 OPEN_SESSION: Final = Method("/rocinante.v1.Cluster/OpenSession", pb.OpenSessionRequest, pb.OpenSessionResponse)
 CLOSE_SESSION: Final = Method("/rocinante.v1.Cluster/CloseSession", pb.CloseSessionRequest, pb.CloseSessionResponse)
 TELL_AGENT: Final = Method("/rocinante.v1.Cluster/TellAgent", pb.TellAgentRequest, pb.TellAgentResponse)

@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 __all__ = [
     "CompactResult", "CutFlowsResult", "DeleteFlowsResult", "DeleteProgress", "DeleteResult", "EventKind", "FlowChange",
     "FlowCount", "FlowCounts", "FlowEntry", "FlowPage", "KeyValue", "KvEvent", "LogEntry", "Member", "Members",
-    "PeerStatus", "PutFlowsResult", "PutResult", "RangeResult", "SnapshotResult", "StateDigest", "Status", "TxnResult",
-    "to_bytes",
+    "PeerStatus", "PutFlowsResult", "PutResult", "RangeResult", "SnapshotResult", "StateDigest", "Status", "TimeChange",
+    "TxnResult", "to_bytes",
 ]  # fmt: skip
 
 
@@ -264,6 +264,14 @@ class SnapshotResult:
     term: int
     size_bytes: int
     digest: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class TimeChange:
+    """The cluster's time (unix ms) before and after `set_time`. Both are equal if it was correct."""
+
+    previous_ms: int
+    now_ms: int
 
 
 @dataclass(frozen=True, slots=True)

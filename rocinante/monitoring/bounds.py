@@ -74,3 +74,5 @@ OWN_EVENTS_WAIT_S: Final = 10.0
 HISTORY_SAVE_S: Final = 120.0
 """How often the history is written to the disk."""
 HISTORY_NODES_MAX: Final = 32
+EVENT_AHEAD_MS_MAX: Final = 60_000
+"""An event that is further in the future was dated before the cluster's time was set back."""

@@ -96,6 +96,15 @@ class EventLog:
             oldest = min((each for each in self._events.values() if each), key=lambda each: each[0].at_ms)
             del oldest[0]
 
+    def drop_after(self, at_ms: int) -> None:
+        """Drops the events after this time. Once the cluster's time is set back, all new events would be ordered and
+        dated after them."""
+        with self._lock:
+            for events in self._events.values():
+                while events and events[-1].at_ms > at_ms:
+                    events.pop()
+                    self._lines = _WRITE_ANEW
+
     def known(self) -> dict[int, int]:
         """For each node, the time of its last event that is here."""
         with self._lock:

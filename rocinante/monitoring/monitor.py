@@ -190,6 +190,8 @@ class Monitor:
         told = self._told(status)
         self._serves_watched = any(report.watched for report in told.values() if report is not None)
         self._keep(told)
+        if self._node.state.time_corrections and self._cluster_ms():
+            self._events.drop_after(now_ms + bounds.EVENT_AHEAD_MS_MAX)
         self._take_notes()
         self._compare(status, counts)
         own = self._own_concerns(status, now_ms)

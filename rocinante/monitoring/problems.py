@@ -54,6 +54,10 @@ _FLOWS: Final = (
 _STICKS: Final = "clear a table that nobody needs, or let entries end sooner", "alarms"
 _FILES: Final = "correct the file that it names and reload again; the node goes on with what it had", "alarms"
 _RENEW: Final = "renew it: nodes take new files by themselves", "alarms"
+_SET_TIME: Final = (
+    "if the clocks of the nodes are right (chronyc tracking), run rocinante time set",
+    "rocinanteclockoff",
+)
 _LOG: Final = "journalctl -u rocinante@{subject} -n 50"
 _TOP: Final = "{cluster} top"
 _LINKS: Final = "{cluster} link list"
@@ -180,6 +184,12 @@ PROBLEMS: Final = {
         WARN, "repair NTP on that host (chronyc tracking)", "rocinanteclockoff",
         f"{_SERVED} Times of {{subject}} are wrong.", "chronyc tracking",
         "the clock of this host is"),
+    "time-ahead": Problem(
+        BAD, *_SET_TIME, "Flows with their writer's deadline expire too early, or on arrival.", "{cluster} time set",
+        "the cluster's time is ahead"),
+    "time-behind": Problem(
+        WARN, *_SET_TIME, f"{_SERVED} Flows with their writer's deadline expire too late.", "{cluster} time set",
+        "the cluster's time is behind"),
     "catching-up": Problem(
         WARN, "wait; if it stays so, start the other nodes: it needs to hear from them", "a-lost-node",
         f"{_SERVED} {{subject}} does not vote yet.", "{cluster} status --watch",

@@ -213,6 +213,7 @@ class Apply:
             raise ValueError(f"entry {item.entries[0].index} was to be applied after entry {self.applied}")
         size = clock_term = 0
         now_ms, compacted = self.state.now_ms, self.state.compacted_revision
+        corrections = self.state.time_corrections
         gives_way = not (self.is_starting or self.is_awaited)
         for entry in item.entries:
             if gives_way:  # others on this host may wait for a processor, and nobody waits for this
@@ -232,6 +233,9 @@ class Apply:
                     self._hub.publish(applied.events)
                 if self.state.now_ms != now_ms:
                     now_ms, clock_term = self.state.now_ms, entry.term
+                if self.state.time_corrections != corrections:
+                    corrections = self.state.time_corrections
+                    self._hub.reset(entry.index)  # the times of all flows changed without events
         if self.state.compacted_revision != compacted:
             self._hub.nudge()
         last = item.entries[-1]

@@ -149,6 +149,11 @@ while it catches up is as old as CLOCK_INTERVAL_MS and a time without a leader. 
 jumped."""
 CLOCK_DRIFT_PER_MILLE: Final = 1
 """How much one host's monotonic clock may gain on another's (crystals: 0.1)."""
+CLOCK_PLAUSIBLE_MS: Final = 30 * 86_400_000
+"""The cluster's time follows no clock that is further off than this, not even after a downtime, until an operator sets
+it."""
+CLOCK_EARLIEST_MS: Final = 1_577_836_800_000
+"""2020-01-01. A time before this is that of a host whose clock was never set."""
 CLOCK_HOLD_MS: Final = 300_000
 """How long a wall clock that jumped must be stable before the cluster's time follows it."""
 EXPIRE_INTERVAL_MS: Final = 1_000

@@ -130,6 +130,7 @@ class Driver:
         """Committed entries that a follower applies together a little later, because no client waits for them."""
         self.beat = Beat(core.status(), self._clock())
         self.tail = Tail()
+        self.on_peer_time: Callable[[int], None] = lambda _cluster_ms: None
         self.turns, self.turn = count(), 0
         self.leader_changes = self.elections = self.snapshots_unsent = 0
 
@@ -271,6 +272,7 @@ class Driver:
             self._transport.keep_info(sender, frame.info, self.core.log.commit)
             self._recovery.heard(sender, frame.info)
             self.core.check_leader(frame.info.term, frame.info.term_start)
+            self.on_peer_time(frame.info.cluster_ms)
             self.core.attend(sender, frame.info.watched, frame.info.counts)
             if frame.info.recovering:
                 self.core.peer_lost_its_log(sender, frame.info.last_index)

@@ -20,6 +20,7 @@ from rocinante.node.cluster_clock import ClusterClock
 from rocinante.node.expiry import FlowExpiry, LeaseExpiry, StickExpiry, UptimeCounter
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.ports import Outcome
+from rocinante.state import time_correction
 from rocinante.state.command import Kind
 from rocinante.state.machine import StateMachine
 from rocinante.surroundings import REAL, Surroundings
@@ -50,7 +51,9 @@ class Housekeeping:
     ) -> None:
         self._state = state
         self._clock = clock
-        self._propose = propose
+        self._propose_plain = propose
+        self._corrections = clock.corrections
+        """The corrections of the cluster's time before this turn read it."""
         self._leads = leads
         self._tell_peers = tell_peers
         self._check_room = check_room
@@ -66,7 +69,7 @@ class Housekeeping:
         self._next_round = 0.0
         self._expiry_s = 0.0
         """How long the last expiry command took."""
-        how = state, propose, around.monotonic, self._ended
+        how = state, self._propose, around.monotonic, self._ended
         self.flows, self.sticks = FlowExpiry(*how), StickExpiry(*how)
         self._leases, self._uptime = LeaseExpiry(*how), UptimeCounter(*how)
         """The first is for clusters that still apply rules 2, the second from rules 3 on."""
@@ -82,6 +85,14 @@ class Housekeeping:
         self._wake.set()
         if self._thread.is_alive():
             self._thread.join(timeout_s)
+
+    def wake(self) -> None:
+        """Starts the next round now. Called on any thread."""
+        self._next_round = self._monotonic()
+        self._wake.set()
+
+    def _propose(self, kind: Kind, body: bytes) -> Future[Outcome]:
+        return self._propose_plain(*time_correction.fenced(self._corrections, kind, body))
 
     def _run(self) -> None:
         while not self._stopped.is_set():
@@ -107,6 +118,7 @@ class Housekeeping:
         done now."""
         self.steps += 1
         now = self._monotonic()
+        self._corrections = self._clock.corrections
         if now >= self._next_round:
             self._next_round = now + bounds.EXPIRE_INTERVAL_MS / 1000
             self.round()
@@ -144,6 +156,9 @@ class Housekeeping:
     def _lead(self) -> None:
         now_ms = self._clock.lead()
         self._state.links.began_ms = self._clock.began_ms
+        if self._state.rules.number >= time_correction.RULES and (correction := self._clock.certain_correction()):
+            self._propose(Kind.CLOCK_SET, correction.encode())
+            return
         now = self._monotonic()
         leases = self._state.leases_count()
         # By rules 2 each node judges renewals of leases by its own copy of the cluster's time.

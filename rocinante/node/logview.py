@@ -28,6 +28,7 @@ from rocinante.state.links import read_import, read_link_keys, read_link_set, re
 from rocinante.state.sticks.bodies import read_clear, table_of
 from rocinante.state.sticks.bodies import read_expire as read_expire_stick
 from rocinante.state.sticks.bodies import read_put as read_put_stick
+from rocinante.state.time_correction import TimeCorrection, read_fence
 from rocinante.sticks.batch import batch_count
 
 _COMMANDS_SHOWN_MAX: Final = 8
@@ -202,6 +203,11 @@ def _stick_expire(body: bytes) -> str:
     return f"stick expire: {rows}{_text(table_of(asked.definition).name.encode())}"
 
 
+def _fenced(body: bytes) -> str:
+    _, kind, inner = read_fence(body)
+    return _DESCRIBE[kind](bytes(inner))
+
+
 _DESCRIBE: Final[dict[Kind, Callable[[bytes], str]]] = {
     Kind.KV_PUT: _put,
     Kind.KV_DELETE: _delete,
@@ -217,6 +223,8 @@ _DESCRIBE: Final[dict[Kind, Callable[[bytes], str]]] = {
     Kind.FLOW_EXPIRE: lambda body: f"flow expire: {_rows(read_expire(body)[1])}",
     Kind.FLOW_DELETE_WHERE: lambda body: f"flow delete by filter: {_rows(read_delete_where(body)[0])}",
     Kind.CLOCK: lambda body: f"clock: {int.from_bytes(body)} ms",
+    Kind.CLOCK_SET: lambda body: "clock set: from {1} ms to {2} ms".format(*TimeCorrection.decode(body)),
+    Kind.CLOCK_FENCE: _fenced,
     Kind.LINK_IMPORT: _link_import,
     Kind.LINK_SWEEP: lambda body: f"link sweep: {_rows(read_last_rows(body))}",
     Kind.LINK_SET: _link_set,

@@ -25,6 +25,7 @@ from rocinante.node.health import HealthMonitor
 from rocinante.node.logview import last_lines
 from rocinante.node.opening import REAL_PARTS, Opened, Parts
 from rocinante.node.quotas import Quotas
+from rocinante.node.recovery import BOOTSTRAP_INDEX
 from rocinante.node.replica import Replica
 from rocinante.node.reports import (
     Agents,
@@ -43,6 +44,7 @@ from rocinante.raft.types import NONE
 from rocinante.security.tls import Tls
 from rocinante.state.command import Kind
 from rocinante.state.machine import StateMachine
+from rocinante.state.time_correction import TimeCorrection
 from rocinante.wire.listen import DESCRIPTORS
 
 
@@ -77,6 +79,8 @@ class Node:
             monotonic_ms=lambda: int(around.monotonic() * 1000),
             wall_ms=around.wall_ms,
             replicated_ms=opened.state.now_ms,
+            corrections=opened.state.time_corrections,
+            restored=opened.recovering and opened.base[0] > BOOTSTRAP_INDEX,
         )
         self._timeouts = flow_timeouts(config.flows)
         self._quotas = Quotas(self.admission, opened.engine, opened.state)
@@ -107,6 +111,7 @@ class Node:
             keep_revisions=lambda: self.config.storage.keep_revisions,
             around=around,
         )
+        self.replica.on_time_chosen = self._housekeeping.wake
         self.health = HealthMonitor(self.replica, self._housekeeping, self._report_health)
 
     def _report_health(self) -> None:
@@ -198,6 +203,9 @@ class Node:
 
     def now_ms(self) -> int:
         return self.clock.now_ms()
+
+    def time_correction(self) -> TimeCorrection:
+        return self.clock.correction()
 
     def prepare_flows(self, batch: Buffer) -> Buffer:
         bounds = {"records_max": limits.FLOW_BATCH_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}

@@ -72,6 +72,9 @@ class Replica:
         around = parts.around
         core = make_core(opened, self.id, parts.options(admission.config), around.chance)
         self.admission = admission
+        clock.peer_offsets = self._clock_offsets
+        self.on_time_chosen: Callable[[], None] = lambda: None
+        """Called when this node, as the first leader after a start, has chosen the cluster's time."""
         self._log_conflict = LogConflict(core, admission, opened.directory)
         self.ingress = Ingress()
         self.hub = WatchHub()
@@ -143,6 +146,7 @@ class Replica:
         )
         if last := [each for each in opened.loaded.entries[-bounds.LOG_TAIL_ENTRIES_MAX :] if not each.left_bytes]:
             self.driver.tail.add(last)
+        self.driver.on_peer_time = self._clock.observe_peer
         self.disk.on_written = self.driver.written
         self.applied.on_wait = self.driver.notice_wait
         self.transport.on_change, self.transport.on_gone = self.tell_peers, self.driver.peer_gone
@@ -222,6 +226,7 @@ class Replica:
             # After the whole cluster was down, writes must not be stamped with the time at which it stopped.
             self._clock.lead()
             self._state.links.began_ms = self._clock.began_ms
+            self.on_time_chosen()
         self.admission.leader = status.leader
         self.leadership.look(status.leader, beat.at)
         self.switch.look(status.leader, beat.at)
@@ -230,7 +235,8 @@ class Replica:
     def _on_applied(self, index: int, clock_term: int) -> None:
         """On the apply thread. The driver is woken only while the node starts; later it looks by itself."""
         replayed = self.admission.replayed.is_set()
-        self._clock.observe(self._state.now_ms, said=replayed and clock_term == self.driver.core.term)
+        said = replayed and clock_term == self.driver.core.term
+        self._clock.observe(self._state.now_ms, said=said, corrections=self._state.time_corrections)
         if not replayed and index >= self._replay_to:
             self.ingress.wake()
 
@@ -272,6 +278,8 @@ class Replica:
             watched=self.hub.is_busy(self.around.monotonic()),
             counts=True,
             term_start=core.term_start,
+            cluster_ms=self._clock.told_ms(),
+            clock_offset_ms=self._clock.offset_ms,
             report=self.monitor.report,
         )
         frame = pb.PeerMessage(info=info)
@@ -290,6 +298,11 @@ class Replica:
             else b""
             for peer in peers
         }
+
+    def _clock_offsets(self) -> list[int]:
+        """Returns how far the clock of each connected peer is ahead of the cluster's time."""
+        infos = [self.transport.info(peer) for peer in self.transport.peers() if self.transport.connected(peer)]
+        return [info.clock_offset_ms for info in infos if info and info.cluster_ms]
 
     def leads(self) -> bool:
         """Whether this node led at the driver's last beat. For any thread."""

@@ -1,4 +1,5 @@
-"""Adds members, opens client sessions, shows events, and waits until a write has reached a node or a datacenter."""
+"""Adds members, sets the cluster's time, opens client sessions, shows events, and waits until a write has reached a
+node or a datacenter."""
 
 from __future__ import annotations
 
@@ -6,14 +7,18 @@ import secrets
 from collections.abc import Callable, Sequence
 from functools import partial
 from time import monotonic
-from typing import NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
-from rocinante.errors import OutcomeUnknown, RocinanteError
-from rocinante.operations.asking import Asking
+from rocinante.errors import FailedPrecondition, OutcomeUnknown, RocinanteError
+from rocinante.operations.asking import Asking, until_known
 from rocinante.ports import Event, Incident, Outcome, SessionRef, described_member
+from rocinante.state import time_correction
 from rocinante.state.command import Kind
 
 T = TypeVar("T")
+_CLOCKS_AGREE_MS: Final = 60_000
+_TIME_CORRECT_MS: Final = 1_000
+"""A smaller error of the cluster's time is left to the leader, which slews it."""
 
 
 async def add_member(ask: Asking, address: str, port: int, *, name: str, rest: int, voter: bool) -> int:
@@ -21,6 +26,24 @@ async def add_member(ask: Asking, address: str, port: int, *, name: str, rest: i
     AlreadyExists, FailedPrecondition."""
     member = described_member(address, port, name=name, rest=rest)
     return await ask.act(lambda: ask.node.add_member(member, voter=voter))
+
+
+async def set_time(ask: Asking, expected_ms: int) -> tuple[int, int]:
+    """Set the cluster's time to the clock of this node's host. Returns the time before and after. Raises
+    FailedPrecondition if that clock is far from `expected_ms` (0: no check), or during an upgrade."""
+    await until_known(ask, time_correction.RULES, "corrections of its time")
+    await ask.read(linearizable=True)
+    correction = ask.node.time_correction()
+    if expected_ms and abs(offset_ms := correction.correct_ms - expected_ms) > _CLOCKS_AGREE_MS:
+        where = f"{abs(offset_ms) // 1000} s {'ahead of' if offset_ms > 0 else 'behind'}"
+        raise FailedPrecondition(
+            f"the clock of {ask.node.status().name} is {where} the caller's: correct the wrong one, then try again"
+        )
+    if abs(correction.step_ms) <= _TIME_CORRECT_MS:
+        return correction.wrong_ms, correction.wrong_ms
+    outcome = await ask.propose(Kind.CLOCK_SET, correction.encode(), is_one_of_several=True)
+    await ask.wait_until(partial(ask.node.wait_applied, outcome.index), ask.timeout_s())  # the node's clock has it then
+    return correction.wrong_ms, correction.correct_ms
 
 
 class Session(NamedTuple):

@@ -350,6 +350,7 @@ def _plain(value: float) -> float | None:
 
 
 SWITCH: Final = Body("GrpcSwitch", {"enabled": False})
+TIME: Final = Body("SetTimeRequest", {})
 TO: Final = Body("TransferRequest", {"to": "node2"})
 
 
@@ -380,6 +381,14 @@ def transfer(ask: Ask) -> JsonObject:
     leader = ask.run(ask.act(lambda: ask.node.transfer_leader(target.id if target else 0)))
     name, endpoint = next(((member.name, member.endpoint) for member in members if member.id == leader), ("", ""))
     return {"leader": format_id(leader), "leader_name": name, "leader_endpoint": endpoint}
+
+
+@admin("POST /v1/admin/time", ADMIN, TIMEOUT, body=TIME, gives=answer("The time before and after", "TimeChange"))
+def set_time(ask: Ask) -> JsonObject:
+    """Set the cluster's time to the clock of this node."""
+    previous_ms, now_ms = ask.run(cluster.set_time(ask, ask.fields.get("expected_ms", 0)))
+    ask.about = f"from {previous_ms} ms to {now_ms} ms"
+    return {"previous_ms": previous_ms, "now_ms": now_ms}
 
 
 @admin("POST /v1/admin/snapshot", ADMIN, TIMEOUT, body=EMPTY, gives=answer("The snapshot", "Snapshot"))

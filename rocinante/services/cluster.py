@@ -39,6 +39,7 @@ class ClusterService(Service):
             "PromoteMember": Method(ADMIN, self.promote_member),
             "RemoveMember": Method(ADMIN, self.remove_member),
             "TransferLeader": Method(ADMIN, self.transfer_leader),
+            "SetTime": Method(ADMIN, self.set_time),
             "OpenSession": Method(WRITER, self.open_session),
             "CloseSession": Method(WRITER, self.close_session),
             "TellAgent": Method(WRITER, self.tell_agent),
@@ -78,6 +79,10 @@ class ClusterService(Service):
     async def transfer_leader(self, call: Call, request: pb.TransferLeaderRequest) -> pb.TransferLeaderResponse:
         leader = await call.wait(self._node.transfer_leader(request.to))
         return pb.TransferLeaderResponse(leader=leader)
+
+    async def set_time(self, call: Call, request: pb.SetTimeRequest) -> pb.SetTimeResponse:
+        previous_ms, now_ms = await cluster.set_time(call, request.expected_ms)
+        return pb.SetTimeResponse(previous_ms=previous_ms, now_ms=now_ms)
 
     async def open_session(self, call: Call, _request: pb.OpenSessionRequest) -> pb.OpenSessionResponse:
         opened = await cluster.open_session(call)

@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError, Message
 from rocinante import native
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.state import bounds, flow_order, flow_recovery, flow_update, importing
+from rocinante.state import bounds, flow_order, flow_recovery, flow_update, importing, time_correction
 from rocinante.state.accounts import OLD_REVISION, Accounts, changed, read_change
 from rocinante.state.command import (
     Applied,
@@ -66,6 +66,7 @@ class State:
     index: int = 0
     term: int = 0
     now_ms: int = 0
+    time_corrections: int = 0
     uptime_ms: int = 0
     """The time for which the cluster has had a leader (`leases.py`). It counts from rules 3 on, and then begins with
     the value of `now_ms`."""
@@ -149,6 +150,7 @@ class Applier:
             Kind.LINK_RECOVER: (5, self._by(flow_recovery.recover)),
         }
         """For each kind of command, the first rules that know it, and its handler."""
+        self._handlers.update(time_correction.handlers(state, self._handlers))
 
     def end(self) -> None:
         """Called when another state has replaced this one. It breaks the reference cycles, so that the memory and the

@@ -78,6 +78,11 @@ class Kind(IntEnum):
     CLOCK = 34
     """u64 now (unix ms): moves the cluster's time forward. By rules 1 and 2, sessions that have been idle for too long
     end."""
+    CLOCK_SET = 35
+    """u64 earlier corrections | u64 wrong time | u64 correct time : from rules 5 on, corrects the cluster's time
+    (time_correction.py)"""
+    CLOCK_FENCE = 36
+    """u64 corrections | u8 kind | body : runs the inner command, unless the time has been corrected again since"""
     LINK_INCARNATION = 48
     """Gives this cluster the number by which other datacenters know it. The LINK_* commands exist from rules 2 on;
     links.py has their bodies."""

@@ -147,6 +147,11 @@ class StateMachine(FlowReads, LeaseReads, LinkReads, StickReads):
         return self._state.now_ms
 
     @property
+    def time_corrections(self) -> int:
+        """The number of times that the cluster's time was corrected (`time_correction.py`)."""
+        return self._state.time_corrections
+
+    @property
     def uptime_ms(self) -> int:
         """The time for which the cluster has had a leader, as of the last UPTIME."""
         return self._state.uptime_ms

@@ -249,6 +249,9 @@ class _Builder:
     def take_renewed(self, payload: bytes) -> None:
         self._state.leases.renewed.update(RENEWED_LAYOUT.iter_unpack(payload))
 
+    def take_time_corrections(self, payload: bytes) -> None:
+        (self._state.time_corrections,) = snapshot.NUMBER_LAYOUT.unpack(payload)
+
     def take_access(self, payload: bytes) -> None:
         self._state.accounts = read_head(payload)
 

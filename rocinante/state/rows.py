@@ -318,6 +318,16 @@ class RowStore:
         self.states[rows] = OVER
         _times_of(self.slots)["updated_ms"][rows] = updated_ms
 
+    def map_times(self, rows: I64, deadlines: Callable[[U64], U64], updated: Callable[[U64], U64]) -> None:
+        """Replaces the two times of these rows by the results of the functions."""
+        self._remember(rows)
+        times = _times_of(self.slots)
+        for name, change in (("deadline_ms", deadlines), ("updated_ms", updated)):
+            times[name][rows] = change(times[name][rows].astype(np.uint64))
+        self._earliest[rows // BLOCK_ROWS] = 0
+        for row in rows[self.states[rows] == OUTSIDE].tolist():
+            self.outside[row] = self.slots[row].tobytes()[:16] + self.outside[row][16:]
+
     def mark(self) -> None:
         """Marks all rows. A row that is written or deleted loses its mark."""
         self.marks = self.states[: self.used] != FREE

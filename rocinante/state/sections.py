@@ -79,6 +79,8 @@ class Tag(IntEnum):
     """u64 uptime (ms); from rules 3 on"""
     RENEWED = 27
     """(i64 lease | u64 index)…  leases without an end, in order of the index"""
+    TIME_CORRECTIONS = 40
+    """u64 corrections of the cluster's time; missing if there was none"""
     ACCESS = 21
     """u8 authentication is on | u64 revision; missing if there never was a user or a role"""
     ACCOUNTS = 22

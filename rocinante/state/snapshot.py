@@ -82,7 +82,7 @@ class FrozenState:
         self.index = state.index
         self.term = state.term
         self.revision = state.store.revision
-        self._now_ms = state.now_ms
+        self._now_ms, self._time_corrections = state.now_ms, state.time_corrections
         self._rules = state.rules
         self._incarnation, self._imports = state.tables.links.incarnation, state.tables.links.imports
         self._history, self._tracks_changes = state.tables.links.history, state.tables.links.tracks_changes
@@ -189,6 +189,8 @@ class FrozenState:
         if self._rules.by_uptime:
             yield Tag.UPTIME, UPTIME_LAYOUT.pack(self._uptime_ms)
             yield from packed(Tag.RENEWED, (RENEWED_LAYOUT.pack(*item) for item in self._renewed.items()))
+        if self._time_corrections:
+            yield Tag.TIME_CORRECTIONS, NUMBER_LAYOUT.pack(self._time_corrections)
         if self.accounts.revision > 1:
             yield Tag.ACCESS, encode_head(self.accounts)
             yield from packed(Tag.ACCOUNTS, account_items(self.accounts))

@@ -11,20 +11,25 @@ from rocinante.node.cluster_clock import ClusterClock
 
 EPOCH_MS = 1_800_000_000_000
 HOUR_MS = 3_600_000
+YEAR_MS = 365 * 24 * HOUR_MS
 HOLD_MS = bounds.CLOCK_HOLD_MS
 
 
 class Host:
     """A node's clocks and its view of the cluster's time. All times are told as ms after EPOCH_MS."""
 
-    def __init__(self, replicated_ms: int | None = 0, *, monotonic_ms: int = 5_000, jumped_ms: int = 0) -> None:
+    def __init__(
+        self, replicated_ms: int | None = 0, *, monotonic_ms: int = 5_000, jumped_ms: int = 0, restored: bool = False
+    ) -> None:
         self.monotonic_ms, self.jumped_ms = monotonic_ms, jumped_ms
         self.began_ms = monotonic_ms
         self.clock = ClusterClock(
             monotonic_ms=lambda: self.monotonic_ms,
             wall_ms=self.wall_ms,
             replicated_ms=0 if replicated_ms is None else EPOCH_MS + replicated_ms,
+            restored=restored,
         )
+        self.clock.peer_offsets = lambda: [0, 0]
 
     def wall_ms(self) -> int:
         return EPOCH_MS + self.monotonic_ms - self.began_ms + self.jumped_ms
@@ -215,7 +220,7 @@ def test_a_leader_that_was_deposed_takes_the_new_leaders_time() -> None:
 def test_a_cluster_that_was_down(down_ms: int, expected_ms: int) -> None:
     host = Host(0, jumped_ms=down_ms)
     host.hears(0, said=False)  # the log is replayed
-    assert host.now == 0
+    assert host.now == expected_ms, "a follower stamps writes with it before any leader has sent the time"
     host.look()
     assert host.now == expected_ms
     assert bool(host.clock.alarm) == (down_ms < 0)
@@ -328,3 +333,57 @@ def test_a_process_knows_since_when_it_has_the_time() -> None:
     other.hears(HOUR_MS)
     other.hears(HOUR_MS + 2_000)
     assert other.clock.began_ms == EPOCH_MS + HOUR_MS
+
+
+def test_starting_node_prefers_peer_time_to_own_clock() -> None:
+    host = Host(0, jumped_ms=9 * HOUR_MS)
+    host.clock.observe_peer(EPOCH_MS + 40_000)
+    assert host.passes(2_000, leads=False) == 42_000
+
+
+def test_implausible_jump_is_not_adopted_at_start_or_later() -> None:
+    host = Host(0, jumped_ms=YEAR_MS)
+    assert host.now == 0
+    host.look()
+    assert host.passes(2 * HOLD_MS) == 2 * HOLD_MS
+    assert host.clock.alarm
+    assert host.clock.certain_correction() is None
+
+
+@pytest.mark.parametrize(
+    ("jumped_ms", "peers", "alarm"),
+    [
+        (-YEAR_MS, [], "the cluster's time is ahead of the clock of this host by 365 days"),
+        (-YEAR_MS, [-YEAR_MS, 0], "the cluster's time is ahead of the clocks of 2 nodes by 365 days"),
+        (YEAR_MS, [YEAR_MS, YEAR_MS], "the cluster's time is behind the clocks of 3 nodes by 365 days"),
+        (YEAR_MS, [0], "the clock of this host is 365 days ahead of the cluster's time"),
+        (-EPOCH_MS, [], "the clock of this host is 57 years behind the cluster's time"),
+    ],
+)
+def test_alarm_blames_the_clock_that_others_contradict(jumped_ms: int, peers: list[int], alarm: str) -> None:
+    host = Host(0, jumped_ms=jumped_ms)
+    host.clock.peer_offsets = lambda: peers
+    host.look()
+    assert host.clock.alarm.startswith(alarm)
+    assert ("rocinante time set" in host.clock.alarm) == alarm.startswith("the cluster's")
+
+
+def test_restored_cluster_adopts_the_clock_in_both_directions() -> None:
+    old = Host(0, jumped_ms=YEAR_MS, restored=True)
+    old.look()
+    assert (old.now, old.clock.alarm, old.clock.certain_correction()) == (YEAR_MS, "", None)
+    old.jumped_ms = 0
+    old.look()
+    assert old.clock.certain_correction() is None, "only the first clock is adopted"
+
+    ahead = Host(YEAR_MS, restored=True)
+    ahead.look()
+    assert ahead.clock.certain_correction() == (0, EPOCH_MS + YEAR_MS, EPOCH_MS)
+
+
+def test_correction_sets_the_time_back_and_ends_the_alarm() -> None:
+    host = Host(YEAR_MS)
+    host.passes(3_000)
+    host.clock.observe(EPOCH_MS + 3_000, said=True, corrections=1)
+    assert (host.now, host.clock.alarm, host.clock.began_ms) == (3_000, "", EPOCH_MS + 3_000)
+    assert host.passes(2_000) == 5_000

@@ -54,6 +54,7 @@ from rocinante.state import command
 from rocinante.state.command import Kind, Result, encoded_answer
 from rocinante.state.machine import StateMachine
 from rocinante.state.rules import NEWEST
+from rocinante.state.time_correction import TimeCorrection
 from tests.support.local_links import LocalLinks
 from tests.support.local_watch import LocalHub
 
@@ -223,6 +224,9 @@ class LocalNode:
 
         proposed[-1].add_done_callback(done)
         return together
+
+    def time_correction(self) -> TimeCorrection:
+        return TimeCorrection(self.state.time_corrections, self.now_ms(), time.time_ns() // 1_000_000)
 
     def now_ms(self) -> int:
         return time.time_ns() // 1_000_000

@@ -264,6 +264,7 @@ class ClusterClient(Part):
     promote = awaited(cluster.ClusterClient.promote)
     remove = awaited(cluster.ClusterClient.remove)
     transfer = awaited(cluster.ClusterClient.transfer)
+    set_time = awaited(cluster.ClusterClient.set_time)
     agents = awaited(cluster.ClusterClient.agents)
     events = awaited(cluster.ClusterClient.events)
     incidents = awaited(cluster.ClusterClient.incidents)

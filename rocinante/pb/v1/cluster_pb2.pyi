@@ -179,6 +179,20 @@ class TransferLeaderResponse(_message.Message):
     leader: int
     def __init__(self, leader: _Optional[int] = ...) -> None: ...
 
+class SetTimeRequest(_message.Message):
+    __slots__ = ("expected_ms",)
+    EXPECTED_MS_FIELD_NUMBER: _ClassVar[int]
+    expected_ms: int
+    def __init__(self, expected_ms: _Optional[int] = ...) -> None: ...
+
+class SetTimeResponse(_message.Message):
+    __slots__ = ("previous_ms", "now_ms")
+    PREVIOUS_MS_FIELD_NUMBER: _ClassVar[int]
+    NOW_MS_FIELD_NUMBER: _ClassVar[int]
+    previous_ms: int
+    now_ms: int
+    def __init__(self, previous_ms: _Optional[int] = ..., now_ms: _Optional[int] = ...) -> None: ...
+
 class OpenSessionRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...

@@ -338,6 +338,10 @@ SCHEMAS: Final[dict[str, Schema]] = {
         voter=maybe(described(FLAG, "At once, not a learner first")),
     ),
     "TransferRequest": record(to=maybe(described(TEXT, "Name, IP:PORT or id; absent: the best of the voters"))),
+    "SetTimeRequest": record(
+        expected_ms=maybe(described(NUMBER, "The caller's clock; refused if the node's differs by more than a minute"))
+    ),
+    "TimeChange": record(previous_ms=NUMBER, now_ms=NUMBER),
     "Transferred": record(leader=ID, leader_name=TEXT, leader_endpoint=TEXT),
     "Snapshot": record(
         index=NUMBER,
