@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import secrets
-import shutil
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
@@ -191,7 +190,7 @@ def restore(
     members of the YAML; they may differ from those of the old cluster. It refuses nodes with data of the old
     cluster, or of a restore with another --lineage.
     """
-    from rocinante.node.restoring import keys_beside
+    from rocinante.node.restoring import keys_beside, make_directories
 
     saved = read_header(file)
     found, chosen = _chosen(config, name)
@@ -201,14 +200,14 @@ def restore(
             f"{file} is of datacenter {saved.datacenter!r}, which owns its flows; {config} says {found.datacenter!r}:"
             f" set datacenter: {saved.datacenter} there"
         )
-    directories = {controller.name: _directory(found, controller, data_dir, name) for controller in chosen}
+    directories = {controller: _directory(found, controller, data_dir, name) for controller in chosen}
     if not force:
         _check_free(directories.values())
-    with keys_beside(directories[chosen[0].name]) as keys:
+    with keys_beside(directories[chosen[0]]) as keys:
         state = _checked(read_content(file, saved), saved.bytes, str(file), saved, keys)
         counted = _counts(state)
         state.skip(skip, skip)
-        moved = _make(found, chosen, directories, state, word, force=force)
+        moved = make_directories(directories, found, state, word)
     cluster_id = format_id(found.cluster_id(word))
     paths, asides = (list(map(os.fspath, some)) for some in (directories.values(), moved))
     document = {"paths": paths, "moved": asides, **asdict(saved), **counted, "lineage": word, "cluster_id": cluster_id}
@@ -269,42 +268,13 @@ def _directory(config: ClusterConfig, controller: Controller, data_dir: Path | N
 
 
 def _check_free(directories: Iterable[Path]) -> None:
+    from rocinante.storage.directory import contents
+
     for directory in directories:
-        if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
+        if directory.exists() and (not directory.is_dir() or contents(directory)):
             raise FailedPrecondition(
                 f"{directory} is not empty: a restore makes a new directory; say --force to have it moved aside"
             )
-
-
-def _make(
-    config: ClusterConfig,
-    chosen: tuple[Controller, ...],
-    directories: dict[str, Path],
-    state: StateMachine,
-    lineage: str,
-    *,
-    force: bool,
-) -> list[Path]:
-    """Makes all directories or none. Returns those that were moved aside."""
-    from rocinante.node.restoring import make_directory, put_aside
-
-    made: list[Path] = []
-    moved: dict[Path, Path] = {}
-    try:
-        for controller in chosen:
-            directory = directories[controller.name]
-            aside = put_aside(directory, lineage) if force else None
-            if aside is not None:
-                moved[directory] = aside
-            make_directory(directory, config, controller, state, lineage, aside=aside)
-            made.append(directory)
-    except BaseException:
-        for directory in made:
-            shutil.rmtree(directory, ignore_errors=True)
-        for directory, aside in moved.items():
-            aside.rename(directory)
-        raise
-    return list(moved.values())
 
 
 def _checked(

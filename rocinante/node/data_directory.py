@@ -24,7 +24,7 @@ from rocinante.identity import format_id
 from rocinante.node.snapshots import split_snapshot
 from rocinante.ports import Member
 from rocinante.storage import Identity, check_unused, found_identity
-from rocinante.storage.directory import LOCK, SNAPSHOTS
+from rocinante.storage.directory import LOCK, RESTORING, SNAPSHOTS, contents
 from rocinante.storage.snapshots import FileSnapshots, sync_directory, write_whole
 
 logger = logging.getLogger(__name__)
@@ -32,7 +32,6 @@ logger = logging.getLogger(__name__)
 PLACE: Final = "PLACE"
 """The file in a data directory that records the directory's own name."""
 _PLACE_BYTES_MAX: Final = 4096
-_FREE: Final = {LOCK, "lost+found"}
 
 
 class DataDirectory(NamedTuple):
@@ -110,10 +109,10 @@ def find(config: ClusterConfig, controller: Controller, base: Path) -> Path | No
 
 def new_place(config: ClusterConfig, controller: Controller, base: Path) -> Path:
     """The directory in `base` for a node without data: `<cluster>-<name>`, or `<name>` where that exists and is empty,
-    since somebody made it for the node (a mounted disk)."""
+    since somebody made it for the node (a mounted disk), or where a restore into it was interrupted."""
     plain = base / controller.name
     try:
-        if {entry.name for entry in plain.iterdir()} <= _FREE:
+        if not contents(plain) or (plain / RESTORING).exists():
             return plain
     except OSError:
         pass  # missing, or not readable

@@ -9,9 +9,8 @@ restore one of them again after the others have gone on.
 
 from __future__ import annotations
 
-import os
 import shutil
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -32,7 +31,6 @@ from rocinante.storage import (
     DirectoryUnavailableError,
     Engine,
     Identity,
-    check_unused,
     found_identity,
     is_full,
     open_disk,
@@ -40,9 +38,10 @@ from rocinante.storage import (
     whole,
 )
 from rocinante.storage.base import KeysError
+from rocinante.storage.directory import RESTORE_KEYS
 from rocinante.storage.files import linked
 from rocinante.storage.ordered import OrderedStores
-from rocinante.storage.snapshots import sync_directory
+from rocinante.storage.replacement import replacing
 
 Progress = Callable[[int, int], None]
 
@@ -64,7 +63,9 @@ def state_of(chunks: Iterable[bytes], where: str, keys: KeySource | None = None)
 @contextmanager
 def keys_beside(directory: Path) -> Iterator[KeySource]:
     """Keys go to the disk on which this directory is to be, until the end of the `with`."""
-    place = next(path for path in directory.parents if path.exists()) / f".{directory.name}.loading"
+    place = next(path for path in directory.parents if path.exists()) / f".{directory.name}{RESTORE_KEYS}"
+    if directory.is_dir():  # it may be a mount point
+        place = directory / RESTORE_KEYS
     shutil.rmtree(place, ignore_errors=True)  # of a restore that was killed: nobody else makes this name
     stores = OrderedStores(place)
     try:
@@ -166,31 +167,20 @@ class _LeftKeys(DiskSource):
         return Keys()
 
 
-def make_directory(
-    directory: Path,
-    config: ClusterConfig,
-    controller: Controller,
-    state: StateMachine,
-    lineage: str,
-    *,
-    aside: Path | None = None,
-) -> None:
-    """Makes the data directory of one node, for a cluster that begins with `state`. It is there completely, or not at
-    all. `aside` is the node's old directory, if there was one.
+def make_directories(
+    directories: Mapping[Controller, Path], config: ClusterConfig, state: StateMachine, lineage: str
+) -> list[Path]:
+    """Makes the data directories of nodes, for a cluster that begins with `state`. Returns the directories to which
+    old contents were moved. No directory changes before the new contents of all of them are written.
 
-    Raises OSError, StorageError, DataDirectoryError.
+    Raises FailedPrecondition, OSError, StorageError, DataDirectoryError.
     """
-    building = directory.with_name(f".{directory.name}.restoring")
-    shutil.rmtree(building, ignore_errors=True)  # left by a restore that was killed; nothing else uses this name
-    try:
-        fill(building, config, controller, state, lineage)
-        note(building, directory.name)
-        _give(building, next(path for path in (directory, aside, directory.parent) if path and path.exists()))
-        building.rename(directory)
-        sync_directory(directory.parent)
-    except BaseException:
-        shutil.rmtree(building, ignore_errors=True)
-        raise
+    with ExitStack() as stack:
+        replacements = [stack.enter_context(replacing(path, lineage)) for path in directories.values()]
+        for (controller, directory), replacement in zip(directories.items(), replacements, strict=True):
+            fill(replacement.new, config, controller, state, lineage)
+            note(replacement.new, directory.name)
+        return [aside for replacement in replacements if (aside := replacement.commit())]
 
 
 def fill(
@@ -210,29 +200,3 @@ def fill(
         parts.marker(directory / CATCHING_UP).set(state.position)
     finally:
         engine.close()
-
-
-def _give(directory: Path, like: Path) -> None:
-    """Gives a new directory the owner of the old one, since root makes it and the service runs as another user. Only
-    that owner gets rights, whatever umask root has."""
-    owner = like.stat()
-    for path in (directory, *directory.rglob("*")):
-        path.chmod(0o700 if path.is_dir() else 0o600)
-        if os.geteuid() == 0:
-            os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
-
-
-def put_aside(directory: Path, stamp: str) -> Path | None:
-    """Moves an existing data directory out of the way, and never deletes it. Returns its new path, or None if there was
-    none. Raises FailedPrecondition, OSError, and DirectoryUnavailableError if a node uses it.
-
-    An empty directory stays where it is, and the new one replaces it.
-    """
-    if not directory.exists() or (directory.is_dir() and not any(directory.iterdir())):
-        return None
-    check_unused(directory)
-    aside = directory.with_name(f"{directory.name}.before-{stamp}")
-    if aside.exists():
-        raise FailedPrecondition(f"{aside} is there already: move it away first")
-    directory.rename(aside)
-    return aside

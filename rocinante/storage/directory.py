@@ -5,6 +5,8 @@
     log/            segments (segments.py), and how much of them was acknowledged (`files.Mark`)
     snapshots/      files (snapshots.py)
     keys/           keys and their values (ordered.py)
+    RESTORING       exists while a restore replaces the contents (replacement.py)
+    before-*/       contents that were moved aside, if the directory is a mount point
 
 Before data format 5 the keys are in the snapshots. Before data format 4 `log/` is LevelDB, with `mark` beside
 it. `log.new/` is a log of segments that will replace it (older.py). It does so from the moment in which
@@ -45,7 +47,11 @@ SEGMENTS_FORMAT: Final = 4
 """The first data format whose log has segments."""
 KEYS_FORMAT: Final = 5
 """The first data format that keeps the keys beside the snapshots. New directories have it."""
-_IGNORED: Final = {LOCK, "lost+found"}
+RESTORING: Final = "RESTORING"
+RESTORE_NEW: Final = ".restoring"
+RESTORE_KEYS: Final = ".loading"
+ASIDE_PREFIX: Final = "before-"
+_IGNORED: Final = {LOCK, "lost+found", RESTORE_NEW, RESTORE_KEYS}
 _UNFINISHED: Final = f".{IDENTITY}"
 """A temporary file. A first start that was interrupted before it had claimed the directory leaves it behind."""
 _MODE: Final = 0o700
@@ -139,9 +145,13 @@ class DataDirectory:
     def _check(self, identity: Identity) -> None:
         """Checks the owner of the directory. Claims a new one. Empties and claims one whose first start was
         interrupted."""
+        if (self.path / RESTORING).exists():
+            raise DataDirectoryError(
+                f"a restore into {self.path} was interrupted: run `rocinante snapshot restore` again, with --force"
+            )
         found = self._read_identity()
         if found is None:
-            strangers = sorted({entry.name for entry in self.path.iterdir()} - _IGNORED - {_UNFINISHED})
+            strangers = [entry.name for entry in contents(self.path) if entry.name != _UNFINISHED]
             if strangers:
                 raise DataDirectoryError(
                     f"{self.path} is not empty and not a data directory of Rocinante (it holds {strangers[0]!r} but no "
@@ -240,9 +250,7 @@ class DataDirectory:
     def _remove_contents(self) -> None:
         """Removes everything but the lock. The directory was empty when this node claimed it, so the node made all that
         is in it."""
-        for path in self.path.iterdir():
-            if path.name in _IGNORED:
-                continue
+        for path in contents(self.path):
             if path.is_dir() and not path.is_symlink():
                 shutil.rmtree(path)
             else:
@@ -287,6 +295,31 @@ class DataDirectory:
         """(free for this process, all) inodes. None: the file system does not count them. Raises OSError."""
         state = os.statvfs(self.path)
         return (state.f_favail, state.f_files) if state.f_files else None
+
+
+def is_content(name: str) -> bool:
+    """Checks whether an entry of a data directory counts as its content. The others stay when that is replaced."""
+    return name not in _IGNORED and not name.startswith(ASIDE_PREFIX)
+
+
+def contents(path: Path) -> list[Path]:
+    """Lists the contents of a data directory, sorted by name. Raises OSError."""
+    return sorted(entry for entry in path.iterdir() if is_content(entry.name))
+
+
+@contextmanager
+def locked(path: Path) -> Iterator[None]:
+    """Makes or finds a directory, and locks it as a node would. After an error it removes what it made. Raises
+    DirectoryUnavailableError while another process uses the directory, and OSError."""
+    directory = DataDirectory(path)
+    try:
+        directory._make_path()
+        directory._take_lock()
+        yield
+    except BaseException:
+        directory._undo()
+        raise
+    directory.close()
 
 
 def _identity_of(found: Mapping[str, Any]) -> Identity:

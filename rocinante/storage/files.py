@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 from zlib import crc32
 
-from rocinante.storage.directory import LOCK, MARK, unused
+from rocinante.storage.directory import ASIDE_PREFIX, LOCK, MARK, unused
 from rocinante.storage.records import DamagedError
 from rocinante.storage.snapshots import directory_bytes, sync_directory
 
@@ -165,7 +165,7 @@ class Mark:
         os.close(self.descriptor)
 
 
-_LEFT_OUT: Final = shutil.ignore_patterns(LOCK, "LOG", "LOG.old", "monitoring")
+_LEFT_OUT: Final = shutil.ignore_patterns(LOCK, "LOG", "LOG.old", "monitoring", "lost+found", f"{ASIDE_PREFIX}*")
 """Each open makes these files anew, or does not need them."""
 
 

@@ -237,7 +237,7 @@ def test_one_that_fails_takes_the_others_back(on: Run, saving: Cluster, config: 
     for name in ("test-node1", "test-node2"):
         (base / name).mkdir(parents=True)
         (base / name / "mine").touch()
-    (base / "test-node2.before-second").mkdir()
+    (base / "test-node2.before-second" / "log").mkdir(parents=True)
     status, err = restored(on, file, config, "--data-dir", str(base), "--lineage", "second", "--force")
     assert (status, "test-node2.before-second is there already" in err) == (1, True)
     assert sorted(str(path.relative_to(base)) for path in base.rglob("mine")) == ["test-node1/mine", "test-node2/mine"]

@@ -20,7 +20,7 @@ from rocinante.limits import MIB
 from rocinante.node import key_writer
 from rocinante.node.key_writer import DiskSource, KeyWriter
 from rocinante.node.opening import REAL_PARTS, open_node
-from rocinante.node.restoring import left_behind, make_directory, state_of
+from rocinante.node.restoring import left_behind, make_directories, state_of
 from rocinante.node.snapshots import FullSnapshots, snapshot_head
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.raft.types import Config, SnapshotMeta
@@ -140,7 +140,7 @@ def test_the_state_is_loaded_once_when_the_keys_move(tmp_path: Path) -> None:
     driver.machine.move_on(1, 1, encode_rules(NEWEST.number))
     driver = Driver(driver.machine)
     driver.put(b"key", b"value")
-    make_directory(tmp_path / "node1", config, node, driver.machine, "")
+    make_directories({node: tmp_path / "node1"}, config, driver.machine, "")
     path = tmp_path / "node1" / "identity.json"
     path.write_text(json.dumps(json.loads(path.read_text()) | {"format": SEGMENTS_FORMAT}))
     made: list[StateMachine] = []
