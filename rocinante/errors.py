@@ -157,13 +157,19 @@ class SessionExpired(RocinanteError):
     code = Code.ABORTED
 
 
+class DataLoss(RocinanteError):
+    """etcd's alarm CORRUPT is active, so keys cannot be written."""
+
+    code = Code.DATA_LOSS
+
+
 class Internal(RocinanteError):
     code = Code.INTERNAL
 
 
 _KINDS: Final = {kind.code: kind for kind in (
     OutOfRange, Unauthenticated, PermissionDenied, NotFound, AlreadyExists, FailedPrecondition, ResourceExhausted,
-    Unavailable, OutcomeUnknown, SessionExpired,
+    Unavailable, OutcomeUnknown, SessionExpired, DataLoss,
 )} | {Code.UNIMPLEMENTED: FailedPrecondition}  # fmt: skip
 
 

@@ -161,6 +161,9 @@ PROBLEMS: Final = {
     "keys-full": Problem(
         BAD, *_KEYS, "Clients cannot write new keys.", _TOP,
         "no room for more keys"),
+    "etcd-alarm": Problem(
+        BAD, "run etcdctl alarm disarm when its cause is gone", "alarms", "Clients cannot write keys.",
+        "etcdctl alarm list", "a client has activated etcd's alarm"),
     "flows-full": Problem(
         BAD, *_FLOWS, "Users are served, but their new connections break when a gateway or load balancer fails.",
         "{cluster} flow top", "no room for more flows"),

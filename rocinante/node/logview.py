@@ -17,7 +17,7 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.ports import LogLine
 from rocinante.raft.membership import decode_change
 from rocinante.raft.types import Entry, EntryKind, InvalidChange
-from rocinante.state import command
+from rocinante.state import command, etcd_alarms
 from rocinante.state.accounts import read_change
 from rocinante.state.bodies import Rows, read_delete, read_delete_where, read_expire, read_last_rows, read_put
 from rocinante.state.command import Command, Kind
@@ -203,6 +203,11 @@ def _stick_expire(body: bytes) -> str:
     return f"stick expire: {rows}{_text(table_of(asked.definition).name.encode())}"
 
 
+def _etcd_alarm(body: bytes) -> str:
+    activate, member, alarm = etcd_alarms.read_change(body)
+    return f"alarm {'activate' if activate else 'deactivate'}: {rpc_pb2.AlarmType.Name(alarm)} of member {member:x}"
+
+
 def _fenced(body: bytes) -> str:
     _, kind, inner = read_fence(body)
     return _DESCRIBE[kind](bytes(inner))
@@ -240,6 +245,7 @@ _DESCRIBE: Final[dict[Kind, Callable[[bytes], str]]] = {
     Kind.LEASE_EXPIRE: partial(_leases, Kind.LEASE_EXPIRE),
     Kind.UPTIME: _uptime,
     Kind.AUTH: _auth,
+    Kind.ETCD_ALARM: _etcd_alarm,
     Kind.AS_OF: _as_of,
 }
 

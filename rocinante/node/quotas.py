@@ -23,6 +23,7 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import command
 from rocinante.state.bodies import read_put
 from rocinante.state.command import Kind
+from rocinante.state.etcd_alarms import NO_SPACE
 from rocinante.state.flow_update import Existence, read_update
 from rocinante.state.machine import StateMachine
 from rocinante.state.rows import OUTSIDE_BYTES_BESIDE, ROW_BYTES_BESIDE
@@ -32,8 +33,6 @@ from rocinante.storage import Engine
 logger = logging.getLogger(__name__)
 
 _KEYS: Final = frozenset({Kind.KV_PUT, Kind.KV_TXN})
-_FULL_KEYS: Final = "etcdserver: mvcc: database space exceeded"
-"""etcd's text without any addition, because its clients recognise the error by it. The alarm has the figures."""
 _NEEDS_ROOM: Final = frozenset(
     {*_KEYS, Kind.FLOW_PUT, Kind.FLOW_UPDATE, Kind.LINK_IMPORT, Kind.STICK_PUT, Kind.LEASE_GRANT}
 )
@@ -155,6 +154,8 @@ class Quotas:
         disk = self._disk()
         if disk:
             alarms.append(disk)
+        if active := sorted({rpc_pb2.AlarmType.Name(alarm) for _, alarm in self._state.etcd_alarms}):
+            alarms.append(f"a client has activated etcd's alarm {' and '.join(active)}: writes of keys are refused")
         sizes = self._state.sizes()
         self.log_bytes = self._engine.log.size_bytes()
         config = self._admission.config
@@ -173,7 +174,7 @@ class Quotas:
             elif used >= most * bounds.QUOTA_ALARM_RATIO:
                 alarms.append(f"little room for more {what}: {share}")
             if used >= most and what == "keys":
-                refusals.update(dict.fromkeys(_KEYS, _FULL_KEYS))
+                refusals.update(dict.fromkeys(_KEYS, NO_SPACE))
         if alarms and self._state.keys_await_snapshot:
             self.make_room()
         self._say(tuple(alarms))

@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError, Message
 from rocinante import native
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.state import bounds, flow_order, flow_recovery, flow_update, importing, time_correction
+from rocinante.state import bounds, etcd_alarms, flow_order, flow_recovery, flow_update, importing, time_correction
 from rocinante.state.accounts import OLD_REVISION, Accounts, changed, read_change
 from rocinante.state.command import (
     Applied,
@@ -79,6 +79,7 @@ class State:
     leases: Leases = field(init=False)
     sticks: StickTables = field(init=False)
     accounts: Accounts = field(default_factory=Accounts)
+    alarms: etcd_alarms.Alarms = frozenset()
 
     def __post_init__(self) -> None:
         self.leases = Leases(self.store)
@@ -145,6 +146,7 @@ class Applier:
             Kind.KV_REFUSED: (3, refuse_values),
             Kind.FLOW_END: (5, self._by(flow_order.end)),
             Kind.FLOW_UPDATE: (5, self._flow_update),
+            Kind.ETCD_ALARM: (5, partial(etcd_alarms.change, state)),
             Kind.LINK_EPOCH: (5, partial(flow_recovery.start_epoch, state)),
             Kind.LINK_REWIND: (5, partial(flow_recovery.rewind, state)),
             Kind.LINK_RECOVER: (5, self._by(flow_recovery.recover)),
@@ -192,7 +194,7 @@ class Applier:
 
     def _carry_out(self, data: bytes) -> list[CommandOutcome]:
         """Carries out the commands of an entry."""
-        runs, at = native.compiled.read_writes(data)
+        runs, at = ([], 0) if self._state.alarms else native.compiled.read_writes(data)
         try:
             # All frames are read before the first command is carried out, so that an incomplete entry changes nothing.
             commands = list(unpack(data, at))
@@ -259,6 +261,8 @@ class Applier:
 
     def _result(self, kind: int, body: memoryview) -> Result | bytes:
         """Carries out a command by itself. Raises InvalidArgument for a kind that the present rules do not know."""
+        if self._state.alarms:
+            etcd_alarms.check(self._state.alarms, kind, body)
         if (write := native.compiled.read_write(kind, body)) is not None:
             return self._single_writes.decide([write])[0]
         if kind != Kind.AS_OF:  # it only surrounds another command

@@ -127,6 +127,8 @@ class Kind(IntEnum):
     AS_OF = 97
     """u64 revision of users and roles | u8 kind | body : carries out the inner command, unless users or roles have
     changed since that revision"""
+    ETCD_ALARM = 98
+    """u8 activate | u64 member | u8 alarm type : from rules 5 on, changes one of etcd's alarms (etcd_alarms.py)"""
 
 
 _OF_USERS: Final = frozenset(
@@ -253,6 +255,7 @@ _ERROR_TAGS: Final[dict[type[RocinanteError], int]] = {
     errors.ResourceExhausted: 69,
     errors.SessionExpired: 70,
     errors.Internal: 71,
+    errors.DataLoss: 72,
 }
 _ERRORS: Final = {tag: error for error, tag in _ERROR_TAGS.items()}
 _FIELD: Final = struct.Struct(">H")

@@ -21,6 +21,7 @@ from rocinante.state import bounds
 from rocinante.state.accounts import Accounts
 from rocinante.state.applier import Applier, State
 from rocinante.state.command import Applied
+from rocinante.state.etcd_alarms import Alarms
 from rocinante.state.events import KvChanges
 from rocinante.state.flow_digest import FlowDigest
 from rocinante.state.flow_reads import FlowReads, Position
@@ -130,6 +131,11 @@ class StateMachine(FlowReads, LeaseReads, LinkReads, StickReads):
     def accounts(self) -> Accounts:
         """The users and roles. Each change replaces the object."""
         return self._state.accounts
+
+    @property
+    def etcd_alarms(self) -> Alarms:
+        """The alarms that etcd's clients have activated."""
+        return self._state.alarms
 
     @property
     def revision(self) -> int:

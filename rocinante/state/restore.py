@@ -18,6 +18,7 @@ from rocinante.state.applier import State
 from rocinante.state.bodies import WIDTHS, read_origin, read_text
 from rocinante.state.command import decode_outcome
 from rocinante.state.duplicates import Duplicates
+from rocinante.state.etcd_alarms import ALARM_LAYOUT
 from rocinante.state.flow_rows import ROWS_MAX, FlowTable
 from rocinante.state.frozen import OUTSIDE, OVER, Piece
 from rocinante.state.history import EpochPosition, read_history, read_positions
@@ -251,6 +252,9 @@ class _Builder:
 
     def take_time_corrections(self, payload: bytes) -> None:
         (self._state.time_corrections,) = snapshot.NUMBER_LAYOUT.unpack(payload)
+
+    def take_etcd_alarms(self, payload: bytes) -> None:
+        self._state.alarms |= frozenset(ALARM_LAYOUT.iter_unpack(payload))
 
     def take_access(self, payload: bytes) -> None:
         self._state.accounts = read_head(payload)

@@ -81,6 +81,8 @@ class Tag(IntEnum):
     """(i64 lease | u64 index)…  leases without an end, in order of the index"""
     TIME_CORRECTIONS = 40
     """u64 corrections of the cluster's time; missing if there was none"""
+    ETCD_ALARMS = 41
+    """(u64 member | u8 alarm type)…  sorted; missing if none is active"""
     ACCESS = 21
     """u8 authentication is on | u64 revision; missing if there never was a user or a role"""
     ACCOUNTS = 22

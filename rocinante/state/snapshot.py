@@ -24,6 +24,7 @@ from rocinante import limits
 from rocinante.state.accounts import account_items, encode_head
 from rocinante.state.applier import State
 from rocinante.state.bodies import WIDTHS, read_origin, write_origin, write_text
+from rocinante.state.etcd_alarms import ALARM_LAYOUT
 from rocinante.state.frozen import FrozenRows, Piece
 from rocinante.state.history import History, encode_history, encode_positions
 from rocinante.state.kv.disk import DiskKeys
@@ -92,7 +93,7 @@ class FrozenState:
         self.leases = state.leases.all.copy()
         self._pauses = encode_pauses(state.leases)
         self._uptime_ms, self._renewed = state.uptime_ms, state.leases.renewed.copy()
-        self.accounts = state.accounts
+        self.accounts, self._alarms = state.accounts, state.alarms
         self._lock = lock
         self._store = state.store
         self.compacted = state.store.compacted
@@ -191,6 +192,7 @@ class FrozenState:
             yield from packed(Tag.RENEWED, (RENEWED_LAYOUT.pack(*item) for item in self._renewed.items()))
         if self._time_corrections:
             yield Tag.TIME_CORRECTIONS, NUMBER_LAYOUT.pack(self._time_corrections)
+        yield from packed(Tag.ETCD_ALARMS, (ALARM_LAYOUT.pack(*alarm) for alarm in sorted(self._alarms)))
         if self.accounts.revision > 1:
             yield Tag.ACCESS, encode_head(self.accounts)
             yield from packed(Tag.ACCOUNTS, account_items(self.accounts))

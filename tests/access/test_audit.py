@@ -67,6 +67,13 @@ CALLS = [
         "address: 192.0.2.1, port: 1",
     ),
     ("operator", "rocinante.v1.Admin/Log", admin_pb2.LogRequest(), None),
+    ("writes /a/", "etcdserverpb.Maintenance/Alarm", etcd.AlarmRequest(action="ACTIVATE", alarm="NOSPACE"), None),
+    (
+        "operator",
+        "etcdserverpb.Maintenance/Alarm",
+        etcd.AlarmRequest(action="ACTIVATE", alarm="NOSPACE"),
+        "ACTIVATE NOSPACE",
+    ),
 ]
 
 
@@ -80,7 +87,7 @@ def test_calls_of_grpc(keys: AccessKeyring, tmp_path: Path, node: LocalNode, ser
     written = lines(keys, tmp_path / "audit")
     expected = [(caller, method, what) for caller, method, _, what in CALLS if what is not None]
     assert [(line["by"], line["did"], line["what"]) for line in written] == expected
-    assert [line["count"] for line in written] == [1, 1, 2, 1, 1]
+    assert [line["count"] for line in written] == [1, 1, 2, 1, 1, 1]
     assert {line["from"].partition(":")[0] for line in written} == {"127.0.0.1"}
     assert {line["outcome"] for line in written} == {"OK"}
     assert written[0]["right"] == "keys: write /a/"

@@ -7,18 +7,23 @@ moves is another member.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import nullcontext
 from threading import Event
 from typing import Final
 from urllib.parse import urlsplit
 
+from rocinante.access.audit import Change
 from rocinante.access.need import ADMIN, INSPECT, KNOWN
 from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
+from rocinante.operations.asking import until_known
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.ports import Member, described_member
 from rocinante.services import bounds
 from rocinante.services.call import Call, Calls, Method
 from rocinante.services.etcd.database import SnapshotAnswers, hash_of_keys
 from rocinante.services.etcd.service import EtcdService
+from rocinante.state import etcd_alarms
+from rocinante.state.command import Kind
 from rocinante.version import ETCD_VERSION
 
 _FULL: Final = ("no room", "the disk is nearly full")
@@ -43,12 +48,43 @@ class MaintenanceService(EtcdService):
             "Snapshot": Method(INSPECT, self.snapshot),
         }
 
-    async def alarm(self, _call: Call, _request: pb.AlarmRequest) -> pb.AlarmResponse:
-        """Alarms come and go here by themselves: one that is disarmed by hand is there again as long as it is true."""
+    async def alarm(self, call: Call, request: pb.AlarmRequest) -> pb.AlarmResponse:
+        """Lists, activates or deactivates alarms. A node that is out of space lists NOSPACE for as long as it is, even
+        after a deactivation."""
+        if request.action == pb.AlarmRequest.GET:
+            found = await self._active_alarms(call)
+            alarms = [each for each in sorted(found) if request.alarm in (pb.NONE, each[1])]
+        else:
+            alarms = [(request.memberID, request.alarm)] if await self._change_alarm(call, request) else []
+        members = [pb.AlarmMember(memberID=member, alarm=pb.AlarmType.Name(alarm)) for member, alarm in alarms]
+        return pb.AlarmResponse(header=self._header(), alarms=members)
+
+    async def _active_alarms(self, call: Call) -> set[tuple[int, int]]:
         status = self._node.status()
-        full = any(alarm.startswith(_FULL) for alarm in status.alarms)
-        alarms = [pb.AlarmMember(memberID=status.id, alarm=pb.NOSPACE)] if full else []
-        return pb.AlarmResponse(header=self._header(), alarms=alarms)
+        if status.leader:  # without one, the node's own alarms are still of use
+            await call.read(linearizable=True)
+        is_full = any(alarm.startswith(_FULL) for alarm in status.alarms)
+        return {*self._state.etcd_alarms, *([(status.id, pb.NOSPACE)] if is_full else [])}
+
+    async def _change_alarm(self, call: Call, request: pb.AlarmRequest) -> bool:
+        """Returns whether the response lists the alarm. Only a request that can change something needs `admin`."""
+        if request.action not in pb.AlarmRequest.AlarmAction.values() or request.alarm not in pb.AlarmType.values():
+            raise InvalidArgument("", "unknown alarm action or type")
+        activate = request.action == pb.AlarmRequest.ACTIVATE
+        if request.alarm == pb.NONE:
+            return False
+        if not activate:
+            await call.read(linearizable=True)
+            if (request.memberID, request.alarm) not in self._state.etcd_alarms:
+                return False
+        keyring = self._calls.keyring
+        by = keyring.admit(ADMIN, call.by)
+        await until_known(call, etcd_alarms.RULES, "alarms")
+        what = f"{pb.AlarmRequest.AlarmAction.Name(request.action)} {pb.AlarmType.Name(request.alarm)}"
+        change = Change(by, call.incoming.address, by.right_for(ADMIN), call.incoming.path[1:], what)
+        body = etcd_alarms.encode_change(request.memberID, request.alarm, activate=activate)
+        with keyring.audit.noting(lambda: change) if keyring.audit.is_on else nullcontext():
+            return bool((await call.propose(Kind.ETCD_ALARM, body)).result)
 
     async def status(self, _call: Call, _request: pb.StatusRequest) -> pb.StatusResponse:
         status, keys_bytes = self._node.status(), self._state.sizes()["kv_bytes"]

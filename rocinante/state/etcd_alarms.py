@@ -1,0 +1,77 @@
+"""The alarms that clients activate through etcd's Maintenance.Alarm, from rules 5 on, and the writes that they block.
+
+As in etcd, an alarm of any member applies to the whole cluster. NOSPACE blocks commands that add keys or leases, and
+CORRUPT blocks all writes of keys and leases. Flows and stick tables are not affected.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import TYPE_CHECKING, Final
+
+from google.protobuf.message import DecodeError
+
+from rocinante.errors import DataLoss, InvalidArgument, ResourceExhausted
+from rocinante.pb.etcd import rpc_pb2
+from rocinante.state.command import Kind
+
+if TYPE_CHECKING:
+    from rocinante.state.applier import State
+
+RULES: Final = 5
+ALARMS_MAX: Final = 256
+ALARM_LAYOUT: Final = struct.Struct(">QB")
+NO_SPACE: Final = "etcdserver: mvcc: database space exceeded"
+"""etcd's text without any addition, because its clients recognize the error by it."""
+_CHANGE: Final = struct.Struct(">?QB")
+_ADDING: Final = frozenset({Kind.KV_PUT, Kind.LEASE_GRANT})
+_WRITING: Final = frozenset({*_ADDING, Kind.KV_TXN, Kind.KV_DELETE, Kind.KV_COMPACT, Kind.LEASE_REVOKE})
+
+Alarms = frozenset[tuple[int, int]]
+"""Pairs of a member's id and an etcdserverpb.AlarmType."""
+
+
+def encode_change(member: int, alarm: int, *, activate: bool) -> bytes:
+    """Encodes the body of an ETCD_ALARM."""
+    return _CHANGE.pack(activate, member, alarm)
+
+
+def read_change(body: bytes | memoryview) -> tuple[bool, int, int]:
+    """Returns (activate, member, alarm type). Raises InvalidArgument."""
+    if len(body) != _CHANGE.size or body[-1] not in (rpc_pb2.NOSPACE, rpc_pb2.CORRUPT):
+        raise InvalidArgument("alarm", "expected NOSPACE or CORRUPT")
+    activate, member, alarm = _CHANGE.unpack(body)
+    return activate, member, alarm
+
+
+def change(state: State, body: memoryview) -> int:
+    """Activates or deactivates an alarm. Returns 1, or 0 if there was none to deactivate."""
+    activate, member, alarm = read_change(body)
+    before, one = state.alarms, {(member, alarm)}
+    if activate and len(before | one) > ALARMS_MAX:
+        raise ResourceExhausted(f"{ALARMS_MAX} alarms are active already")
+    state.alarms = before | one if activate else before - one
+    return int(activate or one <= before)
+
+
+def check(alarms: Alarms, kind: int, body: memoryview) -> None:
+    """Raises etcd's error if these alarms, which must not be empty, block a command."""
+    if kind in _WRITING and any(alarm == rpc_pb2.CORRUPT for _, alarm in alarms):
+        raise DataLoss("etcdserver: corrupt cluster")
+    if kind in _ADDING or (kind == Kind.KV_TXN and _may_put(body)):
+        raise ResourceExhausted(NO_SPACE)
+
+
+def _may_put(body: memoryview) -> bool:
+    try:
+        pending = [rpc_pb2.TxnRequest.FromString(bytes(body))]
+    except DecodeError:
+        return False  # its handler reports the error
+    while pending:
+        txn = pending.pop()
+        for operation in (*txn.success, *txn.failure):
+            if operation.HasField("request_put"):
+                return True
+            if operation.HasField("request_txn"):
+                pending.append(operation.request_txn)
+    return False
