@@ -359,9 +359,7 @@ class Proposer:
                 self._core.propose(b"".join([preface, *frames] if preface else frames))  # a single frame is not copied
             except ProposalDropped as error:
                 self._put_first(batch)
-                self._refuse(
-                    f"the leader takes no writes at the moment: {error.reason}", exhausted="bytes" in error.reason
-                )
+                self._refuse(f"the leader takes no writes at the moment: {error.reason}", exhausted=error.over_limit)
                 return
             self.entries += 1
             for proposal in batch:
@@ -408,7 +406,7 @@ class Proposer:
                 self._core.hurry(sender)
                 self.entries += 1
             except ProposalDropped as error:
-                reason, exhausted = error.reason, "bytes" in error.reason
+                reason, exhausted = error.reason, error.over_limit
         if reason:
             self.dropped += 1
             answer = pb.ForwardDropped(number=forward.number, reason=reason, exhausted=exhausted)

@@ -186,7 +186,7 @@ class Leader(Behaviour):
         if log.last_index > log.commit:
             uncommitted = log.uncommitted_bytes
             if uncommitted + len(data) > server.options.max_uncommitted_bytes:
-                raise ProposalDropped(f"{uncommitted} bytes are uncommitted already", server.id)
+                raise ProposalDropped(f"{uncommitted} bytes are uncommitted already", server.id, over_limit=True)
         index = log.append(server.term, kind, data)
         self.replication.due = True
         return index, server.term

@@ -227,8 +227,10 @@ class RaftError(Exception):
 class ProposalDropped(RaftError):  # the name says what happened, better than one that ends in Error
     """The proposal was not appended: it is certain that it will not be committed."""
 
-    def __init__(self, reason: str, leader: int = NONE) -> None:
+    def __init__(self, reason: str, leader: int = NONE, *, over_limit: bool = False) -> None:
+        """`reason` is for people. `over_limit`: the cause is `max_uncommitted_bytes`, not the leader's state."""
         super().__init__(reason)
+        self.over_limit = over_limit
         self.reason = reason
         self.leader = leader
 

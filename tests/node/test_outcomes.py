@@ -21,6 +21,8 @@ from rocinante.node.requests import Admission, Proposal
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.peers.codec import Encoded
 from rocinante.ports import SessionRef
+from rocinante.raft.core import Raft
+from rocinante.raft.types import ProposalDropped
 from rocinante.state import command
 from rocinante.state.command import Kind, Made, unframed
 from tests.fuzz.hand_driven import CONFIG
@@ -244,6 +246,31 @@ def test_what_frees_room_is_not_refused_with_what_needs_some() -> None:
     forwards = [list(frame.forward.commands) for _, frame in waiting.frames[1:]]
     assert forwards == [commands(delete), commands(more)]
     assert not delete.future.done()
+
+
+@pytest.mark.parametrize("over_limit", [False, True])
+def test_status_of_dropped_proposal_does_not_depend_on_its_text(
+    over_limit: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def drop(_core: Raft, _data: bytes) -> None:
+        raise ProposalDropped("busy" if over_limit else "some bytes", over_limit=over_limit)
+
+    waiting = Waiting(leader=1)
+    monkeypatch.setattr(Raft, "propose", drop)
+    proposal = waiting.add()
+    waiting.proposer.run()
+    waiting.proposer.give_up(proposal)
+    assert isinstance(proposal.future.exception(0), ResourceExhausted if over_limit else Unavailable)
+    waiting.proposer.take_forward(2, pb.Forward(commands=[command.encode(Kind.KV_DELETE, 5, 1, 0, b"")], number=1))
+    assert waiting.frames[-1][1].dropped.exhausted is over_limit
+
+
+def test_uncommitted_bytes_limit_is_reported_as_over_limit() -> None:
+    core = Waiting(leader=1).core
+    core.propose(b"first")
+    with pytest.raises(ProposalDropped) as dropped:
+        core.propose(bytes(core.options.max_uncommitted_bytes))
+    assert dropped.value.over_limit
 
 
 def test_a_leader_without_room_takes_what_frees_some() -> None:
