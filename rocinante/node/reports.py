@@ -95,13 +95,18 @@ def _peers(replica: Replica) -> Values:
     }
     for member, channels in transport.links():
         for channel in channels:
-            labels = f'{{peer="{member.name}",channel="{channel.kind}"}}'
+            labels = f'{{peer="{_escaped(member.name)}",channel="{channel.kind}"}}'
             values[f"peer_queue{labels}"] = len(channel.outbox.items)
             values[f"peer_batches_total{labels}"] = channel.batches
             values[f"peer_sent_bytes_total{labels}"] = channel.sent_bytes
             values[f"peer_connects_total{labels}"] = channel.connects
             values[f"peer_dropped_total{labels}"] = channel.outbox.dropped
     return values
+
+
+def _escaped(label: str) -> str:
+    """Escapes a label's value as in Prometheus' text format."""
+    return label.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")
 
 
 def storage_metrics(disk: Disk, engine: Engine, snapshotter: Snapshotter) -> Values:

@@ -64,6 +64,7 @@ _LINK_NUMBERS: Final[dict[str, Callable[[LinkView], float]]] = {
 
 PREFIX: Final = "rocinante_"
 _SAMPLE: Final = re.compile(r"([a-zA-Z_:][a-zA-Z0-9_:]*)(?:\{(.*)\})?")
+_ESCAPE: Final = re.compile(r"\\(.)")
 _LABEL: Final = re.compile(r'([a-zA-Z_][a-zA-Z0-9_]*)="((?:[^"\\]|\\.)*)"')
 
 
@@ -80,7 +81,7 @@ def parse_sample(key: str, value: float) -> Sample:
     if not match:
         raise ValueError(f"{key!r} is not a metric's name")
     labels = tuple(
-        (name, text.replace(r"\n", "\n").replace(r"\"", '"').replace(r"\\", "\\"))
+        (name, _ESCAPE.sub(lambda found: "\n" if found[1] == "n" else found[1], text))
         for name, text in _LABEL.findall(match[2] or "")
     )
     return Sample(match[1].removeprefix(PREFIX), labels, float(value))

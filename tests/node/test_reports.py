@@ -9,9 +9,10 @@ import pytest
 
 from rocinante.formats.agents import AgentState, AgentView
 from rocinante.node import bounds
-from rocinante.node.reports import Agents, peer_views
+from rocinante.node.reports import Agents, _peers, peer_views
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.ports import Member
+from rocinante.rest.metrics import parse_sample
 
 GONE = Member(2, "node2", "127.0.0.1", 35002, 8002)
 LAST = 9_000
@@ -42,6 +43,19 @@ def test_a_leader_that_is_gone_is_as_far_behind_on_every_page(progress: dict[int
     status: Any = SimpleNamespace(peers=progress, last_index=LAST)
     (view,) = peer_views(1, [GONE], Network(), status)  # type: ignore[arg-type]
     assert (view.lag, view.connected) == (150, False)
+
+
+@pytest.mark.parametrize("name", ['rack "a"', "back\\name", "end\\", 'x",channel="y'])
+def test_member_name_survives_as_metric_label(name: str) -> None:
+    outbox = SimpleNamespace(items=[], dropped=0)
+    channel = SimpleNamespace(kind="append", outbox=outbox, batches=0, sent_bytes=0, connects=0)
+    replica: Any = SimpleNamespace(
+        transport=SimpleNamespace(unsent=0, links=lambda: [(Member(2, name, "127.0.0.1", 1, 2), [channel])]),
+        receiver=SimpleNamespace(refused=0, malformed=0),
+        membership=SimpleNamespace(published=((), False)),
+    )
+    labels = {parse_sample(key, value).labels for key, value in _peers(replica).items()}
+    assert labels == {(), (("peer", name), ("channel", "append"))}
 
 
 now_s = 0.0
