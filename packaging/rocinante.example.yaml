@@ -131,8 +131,8 @@ artifact:
       level: info
 
     grpc:
-      # What carries gRPC: lean; or grpcio, gRPC's own library, which costs several times the processor time and goes with the
-      # next release. With it, clients of etcd see errors while a node starts or stops.
+      # What carries gRPC: lean; or grpcio, gRPC's own library, which costs several times the CPU time.
+      # With it, clients of etcd see errors while a node starts or stops.
       transport: lean
 
     rest:

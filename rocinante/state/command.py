@@ -315,7 +315,7 @@ class CommandOutcome(NamedTuple):
     session: int
     seq: int
     made: Made
-    """The result, or its bytes (`outcome.py`). On most nodes nobody wants to see it."""
+    """The result, or its bytes (`encode_outcome`). On most nodes nobody wants to see it."""
 
     @property
     def result(self) -> Result | RocinanteError:

@@ -61,7 +61,7 @@ class Opening(Receiver):
         self.begun = b""
         """The first bytes of the connection."""
         self.is_crowded = self.is_last = False
-        """The connection has a reserved descriptor, or one of the last (`descriptors.py`)."""
+        """The connection has a reserved descriptor, or one of the last (`listen.py`)."""
         self.has_direct_frames = self.is_of_rocinante = False
         self.waits = False
         """It is a gRPC client that waits until the server serves it."""

@@ -15,6 +15,7 @@ from tests.faults.registry import all_faults
 LINK: Final = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 NAMED: Final = re.compile(r"\b((?:docs/[\w/-]+|ARCHITECTURE|DESIGN|CHANGELOG|CONTRIBUTING)\.md)(?:#([\w-]+))?")
 PYTHON: Final = re.compile(r"(?<![\w/.])(?:\w+/)+\w+\.py\b")
+BARE_PYTHON: Final = re.compile(r"(?<![\w/.])\w+\.py\b")
 CODE: Final = re.compile(r"^(```|~~~).*?^\1|`[^`\n]*`", re.M | re.S)
 
 
@@ -124,6 +125,15 @@ def test_the_files_that_comments_name_exist() -> None:
         for path, name in named
         if not any((root / name).exists() for root in (ROOT, ROOT / "rocinante", path.parent))
     ]
+
+
+def test_bare_file_names_in_comments_exist() -> None:
+    """A name without a directory is that of some file of the package, or of one at the top."""
+    sources = tracked("rocinante/*.py", "rocinante/*.pyi", "rocinante/*.c", "rocinante/*.h")
+    existing = {path.name for path in (*sources, *ROOT.glob("*.py"))}
+    named = [(path, name) for path in sources for name in BARE_PYTHON.findall(path.read_text())]
+    assert named
+    assert not [f"{path.relative_to(ROOT)}: {name}" for path, name in named if name not in existing]
 
 
 def test_each_message_of_the_troubleshooting_page_exists() -> None:

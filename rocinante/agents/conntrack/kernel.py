@@ -70,7 +70,7 @@ class Open(Protocol):
     """Opens a socket to netfilter: `opened` for the real kernel, or a function of a simulated one."""
 
     def __call__(self, groups: int = 0, *, leave_out: bytes = b"", buffer_bytes: int = 0) -> Socket:
-        """`groups`: the groups of events to receive. `leave_out`: a filter program for messages (filtering.py).
+        """`groups`: the groups of events to receive. `leave_out`: a filter program for messages.
         `buffer_bytes`: the buffer for waiting messages; 0: the default size. Raises AgentError."""
 
 
@@ -196,7 +196,7 @@ class Dump:
 
 
 class Installer:
-    """Changes the table. `failed` counts unexpected refusals by errno, or by a special number of `troubles.py`.
+    """Changes the table. `failed` counts unexpected refusals by errno, or by a special number of `settings.py`.
     `usual_s`: this kernel's own timeouts (entry.py)."""
 
     def __init__(self, open_socket: Open = opened, usual_s: Sequence[int] = UNLIMITED) -> None:

@@ -145,7 +145,7 @@ class StickTables:
     def _put_behind(
         self, store: StickStore, entries: Columns, asked: StickPut, stamp: int
     ) -> tuple[int, list[StickChange]] | None:
-        """Writes entries of which some were cleared lately (`clearing.py`). Returns None, and writes nothing, if none
+        """Writes entries of which some were cleared lately (`rows.py`). Returns None, and writes nothing, if none
         was."""
         if store.ahead == bounds.STAMP_MAX:
             store.ahead = newest_in(store.rows, store.cleared)

@@ -99,7 +99,7 @@ def table_piece(
 
 def is_late(change: StickChange, now_ms: int) -> bool:
     """Whether the entries may have noticeably less time left than the change says. After a recent clear, the stamp does
-    not tell the time of a write, so the change counts as late (`clearing.py`)."""
+    not tell the time of a write, so the change counts as late (`rows.py`)."""
     stamp = change.stamp or int.from_bytes(change.batch[_FIRST_STAMP])
     return bool(change.batch) and abs(now_ms - stamp // 1000) > _LATE_MS
 
