@@ -25,7 +25,7 @@ from rocinante.wire.incoming import IncomingCall
 from rocinante.wire.joining import End, TlsPort, join
 from rocinante.wire.listen import Port, bound_socket
 from rocinante.wire.opening import Door, Opening
-from rocinante.wire.pulse import next_look
+from rocinante.wire.pulse import Keepalive, next_look
 
 logger = logging.getLogger(__name__)
 
@@ -50,10 +50,13 @@ class ServerCarrier(Carrier[ServerConnection]):
     def __init__(self, server: Server, opening: Opening, *, has_http1: bool) -> None:
         """`has_http1`: the port also serves requests that are not gRPC, if they come by HTTP/1."""
         now_s = server.loop.time()
+        is_prompt = opening.is_of_rocinante or opening.refusal
+        keepalive = None if is_prompt else Keepalive(timeout_s=bounds.THIRD_PARTY_KEEPALIVE_TIMEOUT_S)
+        connection: ServerConnection
         if server.quick and not opening.refusal:
-            connection: ServerConnection = QuickConnection(now_s, server.quick, has_http1=has_http1)
+            connection = QuickConnection(now_s, server.quick, keepalive=keepalive, has_http1=has_http1)
         else:
-            connection = ServerConnection(now_s, has_http1=has_http1)
+            connection = ServerConnection(now_s, keepalive=keepalive, has_http1=has_http1)
         super().__init__(server.loop, connection)
         self._server = server
         self._refusal = opening.refusal

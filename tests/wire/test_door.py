@@ -15,6 +15,7 @@ from rocinante.limits import GRPC_METADATA_BYTES_MAX
 from rocinante.wire import bounds
 from rocinante.wire.client import ClientCarrier
 from rocinante.wire.dialing import dial
+from rocinante.wire.http2 import Broken
 from rocinante.wire.opening import Door, is_of_rocinante
 from rocinante.wire.server import Server
 from tests.support.authority import Authority
@@ -127,5 +128,23 @@ def test_a_server_that_will_stop_finishes_calls_and_sends_clients_away() -> None
             assert await node.ask("/echo", b"c", timeout_s=WAIT_S) == b"c"
             assert [each.is_of_rocinante for each in server.connections] == [True]
             node.close()
+
+    run(script)
+
+
+def test_third_party_client_may_pause_for_over_a_minute() -> None:
+    async def script() -> None:
+        async with serving() as (server, _, port):
+            _, writer = await asyncio.open_connection("127.0.0.1", port)
+            writer.write(OF_GO)
+            await eventually(lambda: bool(server.connections))
+            (connection,) = server.connections
+            began_s = server.loop.time()
+            for paused_s in (11, 20, 21, 100, 101):
+                connection.connection.look(began_s + paused_s)
+            connection.connection.look(began_s + 125)
+            with pytest.raises(Broken, match="no answer to a ping"):
+                connection.connection.look(began_s + 126)
+            writer.close()
 
     run(script)
