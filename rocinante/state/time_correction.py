@@ -7,7 +7,7 @@ time than to the new one. Leases and sessions expire by the uptime, which does n
 Flows of linked datacenters are in the time of their source and stay as they are. The stamps of linked keys, and of
 stick entries in a linked cluster, stay too: other datacenters have them, and a later write must exceed them there.
 
-Corrections are numbered. A command that advances the time or expires something by it could be made before a correction
+Corrections are numbered. A command that advances the time or expires something by it could be sent before a correction
 and committed after it. So once there has been a correction, such a command counts only inside a CLOCK_FENCE with the
 current number.
 """
@@ -74,7 +74,7 @@ class TimeCorrection(NamedTuple):
 
 
 def fenced(corrections: int, kind: Kind, body: bytes) -> tuple[Kind, bytes]:
-    """Wraps a command that was made after this number of corrections, if it needs a fence."""
+    """Wraps a command that was created after this number of corrections, if it needs a fence."""
     if corrections and kind in _FENCED:
         return Kind.CLOCK_FENCE, _FENCE.pack(corrections, kind) + body
     return kind, body
@@ -110,7 +110,7 @@ def handlers(state: State, known: _Handlers) -> _Handlers:
 def _correct(state: State, correction: TimeCorrection) -> int:
     """Applies a correction. Returns its number."""
     if correction.corrections != state.time_corrections:
-        raise FailedPrecondition("the cluster's time was set by another request meanwhile")
+        raise FailedPrecondition("the cluster's time was set by a concurrent request")
     state.time_corrections += 1
     state.now_ms = correction.correct_ms
     state.keys.now_ms = min(state.keys.now_ms, state.now_ms)

@@ -309,7 +309,7 @@ def contents(path: Path) -> list[Path]:
 
 @contextmanager
 def locked(path: Path) -> Iterator[None]:
-    """Makes or finds a directory, and locks it as a node would. After an error it removes what it made. Raises
+    """Creates or finds a directory, and locks it as a node would. After an error it removes what it created. Raises
     DirectoryUnavailableError while another process uses the directory, and OSError."""
     directory = DataDirectory(path)
     try:

@@ -39,9 +39,9 @@ class Replacement:
         self.new = directory / RESTORE_NEW
         self._directory, self._owner, self._marker = directory, owner, directory / RESTORING
         self._inside = directory / f"{ASIDE_PREFIX}{label}"
-        self._beside = directory.with_name(f"{directory.name}.{self._inside.name}")
+        self._sibling = directory.with_name(f"{directory.name}.{self._inside.name}")
         if self._old() and not self._marker.exists():
-            for aside in (self._beside, self._inside):
+            for aside in (self._sibling, self._inside):
                 if aside.exists() and (not aside.is_dir() or any(aside.iterdir())):
                     raise FailedPrecondition(f"{aside} is there already: move it away first")
 
@@ -91,20 +91,20 @@ class Replacement:
         write_whole(self._marker, os.fsencode(f"{step}\n{name}"))
 
     def _make_aside(self) -> Path:
-        """Makes the directory for the old contents: beside the data directory if files can be renamed to there."""
+        """Makes the directory for the old contents: next to the data directory if files can be renamed to there."""
         self._inside.mkdir(exist_ok=True)
         _set_owner(self._inside, self._owner)
         try:
-            self._inside.rename(self._beside)
+            self._inside.rename(self._sibling)
         except OSError:
             return self._inside
-        sync_directory(self._beside.parent)
-        return self._beside
+        sync_directory(self._sibling.parent)
+        return self._sibling
 
 
 @contextmanager
 def replacing(directory: Path, label: str) -> Iterator[Replacement]:
-    """Locks a data directory, which is made if it is missing, for a replacement. Raises FailedPrecondition, OSError,
+    """Locks a data directory, created if it is missing, for a replacement. Raises FailedPrecondition, OSError,
     and DirectoryUnavailableError if a node uses it."""
     owner = next(path for path in (directory, *directory.parents) if path.exists()).stat()
     with locked(directory):

@@ -19,7 +19,7 @@ KEEPALIVE_AFTER_S: Final = 10.0
 KEEPALIVE_TIMEOUT_S: Final = 5.0
 """… and its connection is closed when it does not answer within this."""
 THIRD_PARTY_KEEPALIVE_TIMEOUT_S: Final = 110.0
-"""The same for third-party clients. They may not answer while their event loop is blocked, and do not retry a call."""
+"""The same for third-party clients. They may not respond while their event loop is blocked, and do not retry a call."""
 PINGED_EVERY_S_MIN: Final = 1.0
 """A client that pings more often is told to calm down (etcd: 5 s; the peers' channels ping every
 `peers.bounds.PEER_KEEPALIVE_S`)."""

@@ -47,7 +47,7 @@ def scenario(wire: Wire) -> Iterator[object]:
     yield alarm(wire, ACTIVATE, 7, pb.NONE)
     for kind in (pb.NOSPACE, pb.CORRUPT):
         yield [alarm(wire, ACTIVATE, member, kind) for member in (0, 7, 7)]
-        yield [alarm(wire, GET, 9, asked) for asked in (pb.NONE, pb.NOSPACE, pb.CORRUPT)]
+        yield [alarm(wire, GET, 9, wanted) for wanted in (pb.NONE, pb.NOSPACE, pb.CORRUPT)]
         yield alarm(wire, DEACTIVATE, 0, kind)
         yield [outcome(wire, *each) for each in REQUESTS]
         yield [alarm(wire, DEACTIVATE, 7, kind) for _ in range(2)]

@@ -1,4 +1,4 @@
-"""What a correction of the cluster's time does to the state, and to commands that were made before it."""
+"""What a correction of the cluster's time does to the state, and to commands that were sent before it."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def test_commands_from_before_a_correction_have_no_effect() -> None:
     for each in (driver, restored):
         each.do(Kind.CLOCK, (wrong_ms + 1).to_bytes(8))
         each.do(Kind.FLOW_EXPIRE, encode_expire(wrong_ms, ALL_ROWS))
-        with pytest.raises(FailedPrecondition, match="meanwhile"):
+        with pytest.raises(FailedPrecondition, match="concurrent"):
             correct(each, wrong_ms)
         assert (each.machine.now_ms, each.machine.flows_count()) == (NOW_MS, 1)
         each.do(*fenced(1, Kind.CLOCK, (NOW_MS + 1).to_bytes(8)))
