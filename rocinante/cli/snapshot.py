@@ -268,10 +268,10 @@ def _directory(config: ClusterConfig, controller: Controller, data_dir: Path | N
 
 
 def _check_free(directories: Iterable[Path]) -> None:
-    from rocinante.storage.directory import contents
+    from rocinante.node.restoring import is_free
 
     for directory in directories:
-        if directory.exists() and (not directory.is_dir() or contents(directory)):
+        if not is_free(directory):
             raise FailedPrecondition(
                 f"{directory} is not empty: a restore makes a new directory; say --force to have it moved aside"
             )

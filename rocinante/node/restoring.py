@@ -38,7 +38,7 @@ from rocinante.storage import (
     whole,
 )
 from rocinante.storage.base import KeysError
-from rocinante.storage.directory import RESTORE_KEYS
+from rocinante.storage.directory import RESTORE_KEYS, contents
 from rocinante.storage.files import linked
 from rocinante.storage.ordered import OrderedStores
 from rocinante.storage.replacement import replacing
@@ -165,6 +165,11 @@ class _LeftKeys(DiskSource):
 
     def fresh(self) -> Keys:
         return Keys()
+
+
+def is_free(directory: Path) -> bool:
+    """Checks whether a restore into this directory would replace nothing."""
+    return not directory.exists() or (directory.is_dir() and not contents(directory))
 
 
 def make_directories(

@@ -146,7 +146,12 @@ def test_linked_datacenter_follows_a_backward_correction(tmp_path: Path) -> None
         there.flows.put(FlowRecord(flow(2)))
         wrong.wait_until(lambda: bool(left_ms(there, 1) and left_ms(here, 2)), "the flows are copied")
         clock.set(0)
-        assert rest(wrong, 1, "POST", "/v1/admin/time", {}).status == 200
+        with here.flows.mirror() as mirror:
+            assert rest(wrong, 1, "POST", "/v1/admin/time", {}).status == 200
+            wrong.wait_until(
+                lambda: bool((found := mirror.get(flow(1))) and found.record.updated_ms <= now_ms()),
+                "the mirror has the corrected flow",
+            )
         put_with_ttl(here, 3)
         wrong.wait_until(
             lambda: all(

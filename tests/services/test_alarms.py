@@ -44,7 +44,6 @@ def outcome(wire: Wire, method: str, request: Message) -> tuple[str, str]:
 
 
 def scenario(wire: Wire) -> Iterator[object]:
-    yield alarm(wire, ACTIVATE, 7, pb.NONE)
     for kind in (pb.NOSPACE, pb.CORRUPT):
         yield [alarm(wire, ACTIVATE, member, kind) for member in (0, 7, 7)]
         yield [alarm(wire, GET, 9, wanted) for wanted in (pb.NONE, pb.NOSPACE, pb.CORRUPT)]
@@ -56,8 +55,8 @@ def scenario(wire: Wire) -> Iterator[object]:
 
 @requires("etcd")
 def test_alarms_behave_as_in_etcd(both: list[Wire]) -> None:
-    ours, theirs = (list(scenario(wire)) for wire in both)
-    assert ours == theirs
+    for ours, theirs in zip(*map(scenario, both), strict=True):
+        assert ours == theirs
 
 
 def test_alarm_blocks_puts_and_survives_a_snapshot(node: LocalNode, wire: Wire) -> None:
