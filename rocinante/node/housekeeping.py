@@ -63,7 +63,7 @@ class Housekeeping:
         self._wake = threading.Event()
         """Set when there is work before the next round."""
         self._thread = threading.Thread(target=self._run, name="housekeeping", daemon=True)
-        self._led = False
+        self._led = self._is_time_due = False
         self._said = 0.0
         """When this node last proposed the time."""
         self._next_round = 0.0
@@ -86,9 +86,9 @@ class Housekeeping:
         if self._thread.is_alive():
             self._thread.join(timeout_s)
 
-    def wake(self) -> None:
-        """Starts the next round now. Called on any thread."""
-        self._next_round = self._monotonic()
+    def announce_time(self) -> None:
+        """Proposes the cluster's time without waiting for the next round. Called on any thread."""
+        self._is_time_due = True
         self._wake.set()
 
     def _propose(self, kind: Kind, body: bytes) -> Future[Outcome]:
@@ -122,6 +122,8 @@ class Housekeeping:
         if now >= self._next_round:
             self._next_round = now + bounds.EXPIRE_INTERVAL_MS / 1000
             self.round()
+        elif self._is_time_due and self._leads():
+            self._lead()
         elif self._leads():
             self._expire_leases()
             self.sticks.step(self._clock.now_ms())
@@ -154,6 +156,7 @@ class Housekeeping:
         return self._stopped.wait(wait_s)
 
     def _lead(self) -> None:
+        self._is_time_due = False
         now_ms = self._clock.lead()
         self._state.links.began_ms = self._clock.began_ms
         if self._state.rules.number >= time_correction.RULES and (correction := self._clock.certain_correction()):

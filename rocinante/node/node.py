@@ -111,7 +111,7 @@ class Node:
             keep_revisions=lambda: self.config.storage.keep_revisions,
             around=around,
         )
-        self.replica.on_time_chosen = self._housekeeping.wake
+        self.replica.on_time_chosen = self._housekeeping.announce_time
         self.health = HealthMonitor(self.replica, self._housekeeping, self._report_health)
 
     def _report_health(self) -> None:

@@ -45,6 +45,7 @@ def outcome(wire: Wire, method: str, request: Message) -> tuple[str, str]:
 
 def scenario(wire: Wire) -> Iterator[object]:
     for kind in (pb.NOSPACE, pb.CORRUPT):
+        yield outcome(wire, "Lease/LeaseGrant", pb.LeaseGrantRequest(ID=5, TTL=600))
         yield [alarm(wire, ACTIVATE, member, kind) for member in (0, 7, 7)]
         yield [alarm(wire, GET, 9, wanted) for wanted in (pb.NONE, pb.NOSPACE, pb.CORRUPT)]
         yield alarm(wire, DEACTIVATE, 0, kind)
