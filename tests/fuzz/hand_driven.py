@@ -164,6 +164,9 @@ class HandDriven:
 
     def check_serves(self) -> None:
         """Its interfaces answer, and it follows the next leader that comes along."""
+        if self.node.replica.driver.core.conflict:  # a peer has contradicted a committed entry
+            assert "the committed log conflicts" in self.node.admission.refusal
+            return
         node = self.node
         status = node.status()
         assert status.applied <= status.commit <= status.last_index

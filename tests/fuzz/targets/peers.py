@@ -24,7 +24,7 @@ from tests.fuzz.hand_driven import HandDriven, Refused
 from tests.fuzz.samples import NODE, PEER, THIRD, hello, peer_messages, sample_machine
 from tests.fuzz.targets import Target
 
-LIES: Final = ("two leaders in term ", "told that ", "conflicts with a committed one")
+LIES: Final = ("two leaders in term ", "the leader has committed entry ", "conflicts with a committed one")
 LIVES: Final[list[Callable[[], HandDriven]]] = [HandDriven.follower, HandDriven.leader, HandDriven]
 
 
