@@ -251,6 +251,8 @@ def version(_ask: Ask) -> Reply:
 def health(ask: Ask) -> Reply:
     """Whether the node can serve, in the form that etcd's tools expect."""
     reason = ask.node.status().unavailable_reason
+    if not reason and (alarms := ask.node.state.etcd_alarms):
+        reason = f"ALARM {pb.AlarmType.Name(max(alarm for _, alarm in alarms))}"
     return json_reply({"health": "false" if reason else "true", "reason": reason}, 503 if reason else 200)
 
 

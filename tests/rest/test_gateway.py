@@ -230,3 +230,13 @@ def test_what_is_wrong_is_said_in_etcds_form(ours: str) -> None:
         version = post(ours, "maintenance/status").json()["version"]
         assert http.get("/version").json() == {"etcdserver": version, "etcdcluster": "3.5.0"}
         assert http.get("/health").json()["health"] == "true"
+
+
+def test_health_fails_while_an_etcd_alarm_is_active(ours: str) -> None:
+    with httpx.Client(base_url=ours, verify=NO_TLS, trust_env=False) as http:
+        for action, status, reason in (("ACTIVATE", 503, "ALARM NOSPACE"), ("DEACTIVATE", 200, "")):
+            request = {"action": action, "alarm": "NOSPACE", "memberID": "7"}
+            changed = http.post("/v3/maintenance/alarm", json=request).json()
+            assert changed["alarms"] == [{"memberID": "7", "alarm": "NOSPACE"}]
+            health = http.get("/health")
+            assert (health.status_code, health.json()["reason"]) == (status, reason)
