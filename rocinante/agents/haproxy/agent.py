@@ -65,7 +65,9 @@ class HaproxyAgent(Agent[Cluster]):
         """Opens the port for the HAProxys. Raises AgentError."""
         loop, options = asyncio.get_running_loop(), self._options
         address = address_of(options.listen, "--listen")
-        self._exchange = Exchange(self._cluster, options.sums, options.name, loop.time, options.host, self._notes)
+        self._exchange = Exchange(
+            self._cluster, options.sums, options.name, loop.time, options.host, self._notes, options.listen
+        )
         self._is_up_from_s = loop.time() + options.wait_s
         try:
             self._server = await loop.create_server(lambda: Session(self._work), *address)

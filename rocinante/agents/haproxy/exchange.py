@@ -18,7 +18,7 @@ from rocinante.agents.haproxy.figures import HaproxyFigures, Notices
 from rocinante.agents.haproxy.following import Following
 from rocinante.agents.haproxy.frames import Announced, Pushed
 from rocinante.agents.haproxy.newcomers import NEWER_MS, Meeting, outdated, remembered
-from rocinante.agents.haproxy.peer import Peer, Peers, Served
+from rocinante.agents.haproxy.peer import Peer, Peers, Served, route_of
 from rocinante.agents.haproxy.session import Session
 from rocinante.agents.haproxy.tables import Entry, TableCopy, Tables
 from rocinante.agents.haproxy.writing import Part, Writers
@@ -30,7 +30,8 @@ log = logging.getLogger(__name__)
 class Exchange:
     """The part of the agent that all sessions share. `name`: the name by which HAProxys must address this agent; "":
     any. `clock`: seconds; only differences matter, and the agent uses no other clock. `host`: the place of this host's
-    HAProxys (`peer.py`). `notes`: those of the last agent on this host, and for the next one."""
+    HAProxys (`peer.py`). `notes`: those of the last agent on this host, and for the next one. `listen`: the agent's
+    address."""
 
     def __init__(
         self,
@@ -40,9 +41,10 @@ class Exchange:
         clock: Callable[[], float] = time.monotonic,
         host: str = "",
         notes: Notes | None = None,
+        listen: str = "",
     ) -> None:
         self._name, self.now_s, self._notes = name, clock, notes
-        self._host, self._noted = host, _served_before(notes, host)
+        self._host, self._listen, self._noted = host, listen, _served_before(notes, host)
         self._loop = asyncio.get_running_loop()
         self.tables = Tables(sums)
         self.sessions: dict[Session, None] = {}
@@ -88,6 +90,7 @@ class Exchange:
             elif other.peer is not None and other.peer.name == name:
                 other.peer.left_s = other.silent_from(self._ticked_s)
         peer = self.peers.get(name, process, place, self.now_s())
+        peer.route, peer.awaited = route_of(called, self._host, self._listen), None
         self.writers.forget(peer)
         self.peers.begin(peer, session, self.now_s())
         self.sessions[session] = None
@@ -154,6 +157,8 @@ class Exchange:
             if not is_resync:
                 session.acknowledge(pushed.table.number, pushed.update)
             return
+        if peer.awaited is not None and peer.awaited[0] is copy and peer.awaited[1] in pushed.entries:
+            peer.awaited = None
         entries, update = _with_server(copy, pushed.entries), pushed.update
         left_ms = pushed.left_ms if table.expire_ms else {}  # for tables without expiry HAProxy sends 0
         crossed, crossed_early = session.taught.crossed(copy, entries), session.taught.crossed_early(copy, entries)
@@ -322,6 +327,13 @@ class Exchange:
             if session.peer is None or now_s - session.began_s < bounds.NAMESAKES_S:
                 continue
             name = session.peer.name
+            awaited = session.peer.awaited
+            if awaited is not None and now_s - awaited[2] > bounds.NAMESAKES_S and not self.writers.waiting:
+                session.peer.awaited = None
+                self.notices.say(
+                    f"two HAProxys call themselves {name} and have the same process id, so they do not receive each"
+                    " other's entries: give each its own `localpeer` name"
+                )
             other = there.setdefault(name, session)
             elsewhere_s = self.following.elsewhere_s.get(name, 0.0)
             if elsewhere_s > session.began_s + bounds.NAMESAKES_S or (

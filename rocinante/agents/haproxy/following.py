@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING
 
 from rocinante.agents.haproxy import bounds
 from rocinante.agents.haproxy.cluster import Change, Cluster
+from rocinante.agents.haproxy.peer import route_in
 from rocinante.agents.haproxy.tables import Entry, TableCopy
 from rocinante.agents.haproxy.writing import Part
 from rocinante.client import EventKind
@@ -118,6 +119,9 @@ class Following:
         keys, data, ages_ms = change.keys, change.data, change.ages_ms
         copy.note_write(keys, change.stamp)
         here = self._exchange.peers.find(change.writer) if change.writer else None
+        if here is not None and here.awaited is None and keys and route_in(change.writer) != here.route:
+            is_new = keys[0] not in copy.entries and not self._writers.of(copy).under_way(keys[:1])
+            here.awaited = (copy, keys[0], self._exchange.now_s()) if is_new else None
         by, but = self._writers.of(copy).whose(keys, data, change.writer, here)
         is_namesake = bool(copy.source) and change.writer.startswith(f"{copy.source} ")
         if by is None and is_namesake and not self._exchange.peers.knows(change.writer):

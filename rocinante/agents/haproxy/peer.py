@@ -9,8 +9,12 @@ the identity. An agent sees a HAProxy of its own host on the loopback interface,
     HOST+MARKS    this host, with a short mark of each of its addresses
     ADDRESS       another host
 
-All agents that serve a HAProxy recognize its writes by their name, `NAME PROCESS PLACE@AGENT`. The part after `@`
-distinguishes the writes of two agents."""
+All agents that serve a HAProxy recognize its writes by their name, `NAME PROCESS PLACE@WRITER.ROUTE`. `WRITER` is
+random, and distinguishes the writes of two agents.
+
+Containers that share the host's network also have the same place. The *route* tells them apart: it has a mark of the
+name by which the HAProxy calls the agent, and a mark of that agent. One HAProxy calls each of its agents by a different
+name, so equal names at different agents belong to different HAProxys. Agents up to version 0.4.0 write no route."""
 
 from __future__ import annotations
 
@@ -115,6 +119,11 @@ class Peer:
     may_have_restarted: bool = False
     """Whether it may have restarted while this agent did not serve it. A comparison of the tables decides it
     (`newcomers.Meeting`)."""
+    route: str = ""
+    """The route of its present connection (`route_of`)."""
+    awaited: tuple[object, bytes, float] | None = None
+    """Table copy, key and time of a new entry that another agent wrote under this HAProxy's name. If this HAProxy was
+    the writer, it pushes the entry to this agent, too."""
 
     @property
     def writer(self) -> str:
@@ -200,20 +209,20 @@ class Peers:
         """Replaces the peer of a HAProxy that has just started and has no entries. Earlier writes under its name were
         those of another process."""
         self._served.pop(peer.writer, None)
-        made = Peer(peer.name, peer.process, peer.place, asked=peer.asked + 1, start=Start.EMPTY)
+        made = Peer(peer.name, peer.process, peer.place, asked=peer.asked + 1, start=Start.EMPTY, route=peer.route)
         there = self._known.setdefault(peer.writer, [])
         there[:] = [each for each in there if each is not peer] + [made]
         return made
 
     def knows(self, writer: str) -> bool:
         """Whether the HAProxy of this writer is also connected to this agent."""
-        return self._name_here(writer) in self._known
+        return any(not _is_namesake(writer, each) for each in self._known.get(self._name_here(writer), ()))
 
     def find(self, writer: str) -> Peer | None:
         """Returns the peer for a writer's name. None: the HAProxy is not connected to this agent, or has several
         connections."""
         found = self._known.get(self._name_here(writer), ())
-        return found[0] if len(found) == 1 else None
+        return found[0] if len(found) == 1 and not _is_namesake(writer, found[0]) else None
 
     def _name_here(self, writer: str) -> str:
         name = self._names.get(writer)
@@ -245,6 +254,8 @@ _ADDRESSES_MAX: Final = 6
 """The number of addresses in the place of a host. More would not fit into a writer's name of 255 bytes."""
 _MARK_BYTES: Final = 2
 _HOST_BYTES: Final = 4
+_AGENT_BYTES: Final = 4
+_WRITER_BYTES_MAX: Final = 255
 _FAMILIES: Final = (socket.AF_INET, socket.AF_INET6)
 
 
@@ -280,9 +291,28 @@ def is_same_place(one: str, other: str) -> bool:
     return one == other if not hosts else hosts[0][0] == hosts[1][0]
 
 
-def name_of_writer(peer: str, agent: str) -> str:
-    """Returns the name under which an agent writes the entries of a HAProxy."""
-    return f"{peer}@{agent}"
+def route_of(called: str, host: str, listen: str) -> str:
+    """Returns the route of a connection. `called`: the agent's name in HAProxy's `peers` section. `host` and `listen`
+    identify the agent, also after its restart."""
+    return _mark(called) + _digest(f"{host.partition('+')[0]} {listen}", _AGENT_BYTES)
+
+
+def route_in(writer: str) -> str:
+    """Returns the route in a writer's name, or "" if it has none."""
+    return writer.rpartition("@")[2].partition(".")[2]
+
+
+def _is_namesake(writer: str, peer: Peer) -> bool:
+    """Whether the writer called another agent by the name that `peer` uses for this one."""
+    route = route_in(writer)
+    return route != peer.route and route[: 2 * _MARK_BYTES] == peer.route[: 2 * _MARK_BYTES]
+
+
+def name_of_writer(peer: str, agent: str, route: str = "") -> str:
+    """Returns the name under which an agent writes the entries of a HAProxy. The route is omitted if it does not
+    fit."""
+    name = f"{peer}@{agent}.{route}"
+    return name if route and len(name.encode()) <= _WRITER_BYTES_MAX else f"{peer}@{agent}"
 
 
 def without_agent(writer: str) -> str:

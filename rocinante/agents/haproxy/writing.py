@@ -305,7 +305,10 @@ class TableWriter:
 
     def _send(self, part: Part, keys: list[bytes]) -> _Write:
         loop, now_s = asyncio.get_running_loop(), self._writers.now_s()
-        data, writer = [part.entries[key] for key in keys], name_of_writer(part.peer.writer, self._name)
+        data, writer = (
+            [part.entries[key] for key in keys],
+            name_of_writer(part.peer.writer, self._name, part.peer.route),
+        )
         self._give_up(now_s)
         write = next((each for each in self._expected if each.part is part and each.keys == keys), None)
         if write is None:

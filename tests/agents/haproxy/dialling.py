@@ -28,10 +28,17 @@ COUNTERS: Final = StickTable("t", KeyType.INT, 4, 60_000, (Column(TYPES[2]),))
 
 
 class Dialler:
-    """`number` is that of its process; `buffer_bytes`: so much the kernel takes for it."""
+    """`number` is that of its process; `buffer_bytes`: so much the kernel takes for it. `called`: its name for the
+    agent."""
 
     def __init__(
-        self, port: int, name: str = "lb1", number: int = 1, version: str = "2.1", buffer_bytes: int = 0
+        self,
+        port: int,
+        name: str = "lb1",
+        number: int = 1,
+        version: str = "2.1",
+        buffer_bytes: int = 0,
+        called: str = "rocinante",
     ) -> None:
         self._connection = socket.socket()
         if buffer_bytes:
@@ -41,7 +48,7 @@ class Dialler:
         self._receiver = Receiver()
         self._events: list[Event] = []
         self._was_asked = False
-        self.send(f"HAProxyS {version}\nrocinante\n{name} {number} 0\n".encode())
+        self.send(f"HAProxyS {version}\n{called}\n{name} {number} 0\n".encode())
 
     def __enter__(self) -> Self:
         return self
@@ -140,9 +147,9 @@ class Dialler:
             self._connection.settimeout(WAIT_S)
 
 
-def connected(agent: Agent, name: str = "lb1", number: int = 1) -> Dialler:
+def connected(agent: Agent, name: str = "lb1", number: int = 1, called: str = "rocinante") -> Dialler:
     """A HAProxy that the agent knows from now on."""
-    dialler = Dialler(agent.port, name, number)
+    dialler = Dialler(agent.port, name, number, called=called)
     assert dialler.welcomed()
     if name not in agent.met:
         agent.met.add(name)

@@ -83,9 +83,10 @@ class Process:
         self._config.write_text(_HEAD.format(name=name, socket=self.socket) + text)
         self._process: subprocess.Popen[bytes] | None = None
 
-    def start(self) -> None:
+    def start(self, *wrapper: str) -> None:
+        """`wrapper`: a command that runs HAProxy."""
         with self._log.open("ab") as log:
-            command = ["haproxy", "-db", "-f", str(self._config)]
+            command = [*wrapper, "haproxy", "-db", "-f", str(self._config)]
             self._process = subprocess.Popen(command, stdout=log, stderr=log, stdin=subprocess.DEVNULL)
         wait_until(self._answers, f"{self.name} answers:\n{self._log.read_text()}")
 

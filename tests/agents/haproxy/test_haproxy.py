@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import subprocess
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
@@ -49,6 +50,33 @@ def test_an_address_above_a_rate_over_all_load_balancers_is_refused_by_each(stac
         assert rates(balancer, "web") == {greedy: "7", modest: "1"}  # each counts for itself
     assert [balancer.get(greedy)[0] for balancer in balancers] == [429] * 3
     assert [balancer.get(modest)[0] for balancer in balancers] == [200] * 3
+
+
+def test_containers_with_same_name_and_pid_share_entries(stack: ExitStack, tmp_path: Path) -> None:
+    """Both use the host's network, and each has its own agent."""
+    container = ("unshare", "--map-root-user", "--pid", "--fork", "--kill-child")
+    if subprocess.run([*container, "true"], check=False, capture_output=True).returncode:
+        pytest.skip("this user may not create PID namespaces")
+    text = """
+frontend web
+  bind {address}:{port}
+  stick-table type ip size 1k expire 1h store http_req_cnt peers cluster
+  http-request track-sc0 src
+  http-request return status 200
+"""
+    cluster, balancers = MemoryCluster(), []
+    for directory in (tmp_path / "one", tmp_path / "two"):
+        directory.mkdir()
+        balancer = LoadBalancer(directory, "gateway", stack.enter_context(Agent(cluster)).port, text, {})
+        stack.callback(balancer.stop)
+        balancer.start(*container)
+        assert "\nPid: 1\n" in balancer.ask("show info")
+        balancers.append(balancer)
+    wait_until(lambda: all("last_status=ESTA" in each.ask("show peers") for each in balancers), "both are connected")
+    clients = [f"127.0.1.{n}" for n in range(1, 21)]
+    for number, client in enumerate(clients):
+        balancers[number % 2].get(client)
+    wait_until(lambda: all(each.table("web").keys() == set(clients) for each in balancers), "both have all entries")
 
 
 @contextmanager

@@ -30,8 +30,9 @@ def test_two_load_balancers_of_one_name_are_named(
         wait_until(lambda: any("call themselves lb1" in line for line in logged), "it is said")
 
 
+@pytest.mark.parametrize("other_host", ["one+", "two+"], ids=["same_host", "other_host"])
 def test_two_of_one_name_are_named_where_each_has_its_own_agent(
-    cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, logged: list[str]
+    cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, logged: list[str], other_host: str
 ) -> None:
     """In containers their processes have the same number, too. Shared tables are not affected."""
     monkeypatch.setattr(bounds, "NAMESAKES_S", 0.1)
@@ -39,7 +40,7 @@ def test_two_of_one_name_are_named_where_each_has_its_own_agent(
     sums = {"counted": "everywhere"}
     with (
         Agent(cluster, sums=sums, host="one+") as here,
-        Agent(cluster, sums=sums, host="two+") as there,
+        Agent(cluster, sums=sums, host=other_host) as there,
         connected(here) as one,
         connected(there) as two,
     ):
@@ -60,7 +61,7 @@ def test_a_haproxy_gets_its_own_state_from_neither_of_its_two_agents(cluster: Me
         Agent(cluster) as here,
         Agent(cluster) as there,
         connected(here) as one,
-        connected(there) as two,
+        connected(there, called="reserve") as two,
         connected(there, "lb2") as other,
     ):
         for count in range(1, 20):
@@ -68,6 +69,27 @@ def test_a_haproxy_gets_its_own_state_from_neither_of_its_two_agents(cluster: Me
             two.push({1: 10 * count + 1})
         other.push({2: 5})
         assert one.taught() == two.taught() == {2: 5}
+
+
+def test_namesakes_with_different_agent_names_are_reported(
+    cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, logged: list[str]
+) -> None:
+    """They look like one HAProxy with two agents, except that each pushes to one agent only."""
+    with (
+        Agent(cluster) as here,
+        Agent(cluster) as there,
+        connected(here) as one,
+        connected(there, called="reserve") as two,
+    ):
+        (peer,) = [session.peer for session in there.agent._work.sessions if session.peer]
+        one.push({1: 10})
+        wait_until(lambda: peer.awaited, "the other agent expects the same push")
+        two.push({1: 10})
+        wait_until(lambda: peer.awaited is None, "the push confirms that it is one HAProxy")
+        assert not logged
+        monkeypatch.setattr(bounds, "NAMESAKES_S", 0.1)
+        one.push({2: 10})
+        wait_until(lambda: any("lb1 and have the same process id" in line for line in logged), "the warning")
 
 
 @pytest.mark.parametrize(
