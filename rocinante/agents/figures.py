@@ -48,11 +48,16 @@ class Figures(ABC):
 
     @abstractmethod
     def health(self) -> Health:
-        """Returns the health report for the cluster's nodes."""
+        """Returns the health that `/ready` reports to programs on this host."""
+
+    def reported_health(self) -> Health:
+        """Returns the health for the cluster's nodes and systemd. It also has the problems that must not fail `/ready`,
+        because HAProxy waits for that to start, and keepalived moves the traffic by it."""
+        return self.health()
 
     def summary(self) -> str:
         """Returns the status text for `systemctl status`."""
-        health = self.health()
+        health = self.reported_health()
         covered = "" if health.coverage is None else f", {health.coverage:.1%} covered"
         text = f"{health.about}{covered}, {health.waiting:,} waiting"
         return text if health.ready else f"{text}; not ready: {health.problem}"

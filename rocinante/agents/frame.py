@@ -157,7 +157,7 @@ class Frame(Generic[Cluster]):
         figures = self.figures()
         if self._report.due(now_s):
             self._report.show(figures, now_s)
-        health = figures.health()
+        health = figures.reported_health()
         if now_s >= self._status_at or health.ready != self._was_ready:
             self._status_at, self._was_ready = now_s + STATUS_S, health.ready
             self._systemd.notify(f"STATUS={figures.summary()}")

@@ -99,6 +99,8 @@ FOLLOW_PAUSE_S: Final = 0.5
 """The pause before the agent repeats a watch that has ended."""
 NAMESAKES_S: Final = 10.0
 """Two connections with one HAProxy name that coexist for this long belong to two load balancers."""
+DISCONNECTED_S: Final = 30.0
+"""An agent without any HAProxy for this long is reported as not ready. A restart of HAProxy takes less."""
 REFUSALS_MAX: Final = 10
 """Different reasons for rejected entries that are logged for each table."""
 ENDLESS_MS: Final = 7 * 86_400_000

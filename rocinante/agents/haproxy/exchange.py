@@ -14,7 +14,7 @@ from ipaddress import ip_address
 
 from rocinante.agents.haproxy import bounds
 from rocinante.agents.haproxy.cluster import Cluster
-from rocinante.agents.haproxy.figures import HaproxyFigures, Notices
+from rocinante.agents.haproxy.figures import NO_HAPROXY, HaproxyFigures, Notices
 from rocinante.agents.haproxy.following import Following
 from rocinante.agents.haproxy.frames import Announced, Pushed
 from rocinante.agents.haproxy.newcomers import NEWER_MS, Meeting, outdated, remembered
@@ -53,6 +53,8 @@ class Exchange:
         self.received = 0
         """The number of updates from HAProxys."""
         self._ticked_s = self._tidied_s = clock()
+        self._connected_s = clock()
+        """The last tick with a connected HAProxy, or the agent's start."""
         self._is_teaching = self._is_ending = False
         self.notices, self.peers = Notices(), Peers(self._noted)
         """`peers`: the HAProxys that this agent has served."""
@@ -268,7 +270,7 @@ class Exchange:
 
     @property
     def is_ready(self) -> bool:
-        """Whether HAProxys are connected, and the cluster's changes arrive."""
+        """Whether the cluster's changes arrive. HAProxy may wait for this before it starts."""
         return not self.following.problem
 
     def figures(self) -> HaproxyFigures:
@@ -292,6 +294,7 @@ class Exchange:
             refused=written.refused,
             taught=self.taught,
             ended=self.ended_for_a_reason,
+            disconnected_s=0.0 if peers else round(self.now_s() - self._connected_s, 1),
         )
 
     async def drain(self, timeout_s: float, is_urgent: Callable[[], bool]) -> None:
@@ -307,6 +310,10 @@ class Exchange:
         """Runs regularly: checks the sessions, and removes expired entries and unused tables."""
         now_s = self.now_s()
         late_s = max(now_s - self._ticked_s - 2 * bounds.TICK_S, 0.0)
+        if self.sessions:
+            self._connected_s = now_s
+        elif self._ticked_s < self._connected_s + bounds.DISCONNECTED_S <= now_s:
+            log.warning(NO_HAPROXY)
         self._ticked_s = now_s
         for session in list(self.sessions):
             session.look(now_s, late_s)

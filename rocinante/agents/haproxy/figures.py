@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Annotated, ClassVar, Final
 
 from rocinante.agents.figures import Counter, Figures, Gauge
+from rocinante.agents.haproxy import bounds
 from rocinante.agents.health import Health
 
 
@@ -16,7 +17,7 @@ class HaproxyFigures(Figures):
 
     agent: ClassVar[str] = "haproxy"
 
-    ready: Annotated[bool, Gauge("1 while the cluster's changes arrive, and HAProxys are served")]
+    ready: Annotated[bool, Gauge("1 while the cluster's changes arrive, so that HAProxy can be served")]
     why: str
     """The reason why the agent is not ready."""
     load_balancers: Annotated[int, Gauge("Connected HAProxys")]
@@ -35,6 +36,7 @@ class HaproxyFigures(Figures):
     refused: Annotated[int, Counter("Entries that the cluster will never accept")]
     taught: Annotated[int, Counter("Entries sent to HAProxys")]
     ended: Annotated[int, Counter("Connections that the agent closed because of an error, which it logged")]
+    disconnected_s: Annotated[float, Gauge("Time without any connected HAProxy; 0 while one is connected")] = 0.0
 
     @property
     def counted(self) -> tuple[int, ...]:
@@ -47,15 +49,26 @@ class HaproxyFigures(Figures):
             f"{taught_per_s:,.0f} taught/s ({self.write_s * 1e3:.0f} ms)"
         )
         text += self.but_zeros("waiting", "failures", "refused", "ended")
-        return text if self.ready else f"{text} · {self.why}"
+        health = self.reported_health()
+        return text if health.ready else f"{text} · {health.problem}"
 
     def health(self) -> Health:
         who = ", ".join(self.names[:_NAMES_SHOWN]) + ", …" * (len(self.names) > _NAMES_SHOWN)
-        about = f"{who or 'no HAProxy yet'}: {self.entries:,} entries of {self.tables} tables"
+        about = f"{who or 'no HAProxy'}: {self.entries:,} entries of {self.tables} tables"
         return Health(self.ready, self.why, about, self.waiting, self.lag_s)
+
+    def reported_health(self) -> Health:
+        health = self.health()
+        if health.ready and self.disconnected_s >= bounds.DISCONNECTED_S:
+            return health._replace(ready=False, problem=NO_HAPROXY)
+        return health
 
 
 _NAMES_SHOWN: Final = 4
+NO_HAPROXY: Final = (
+    "no HAProxy connected: check that HAProxy runs, and that its peers section has a line for this agent and one for"
+    " its own localpeer name"
+)
 
 
 log = logging.getLogger(__name__)

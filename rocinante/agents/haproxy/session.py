@@ -40,6 +40,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 _BEGINS: Final = b"HAProxyS "
 _VERSION: Final = re.compile(rb"HAProxyS (\d{1,3})\.(\d{1,3})")
+_TLS_HANDSHAKE: Final = b"\x16"
+"""The first byte of a TLS client."""
 _WELCOME: Final = b"200\n"
 _BAD_VERSION: Final = b"502\n"
 
@@ -119,6 +121,8 @@ class Session(asyncio.Protocol):
 
     def _greet(self) -> bytes:
         """Reads the greeting. Returns the bytes after it once it is complete; empty until then. Raises FrameError."""
+        if self._hello.startswith(_TLS_HANDSHAKE):
+            raise FrameError("uses TLS, but the agent's port has none: remove `ssl` from the agent's line in `peers`")
         lines = self._hello.split(b"\n", 3)
         if not _BEGINS.startswith(self._hello[: len(_BEGINS)]) or sum(map(len, lines[:3])) > bounds.HELLO_BYTES_MAX:
             raise FrameError("this is not HAProxy's peers protocol")

@@ -20,6 +20,7 @@ from rocinante.agents.haproxy.agent import HaproxyAgent, Options
 from rocinante.agents.haproxy.cluster import Cluster
 from rocinante.agents.haproxy.figures import HaproxyFigures
 from rocinante.agents.haproxy.peer import this_host
+from rocinante.agents.health import Health
 from rocinante.agents.report import Report
 from tests.support.ports import free_ports
 
@@ -180,8 +181,16 @@ class Agent:
         self.met: set[str] = set()
         """HAProxys that the agent has asked for their entries."""
         options = Options(f"{ADDRESS}:{self.port}", name, sums or {}, control, wait_s=wait_s, host=host or this_host())
+        self.reported: list[Health] = []
+        """The health reports for the cluster."""
         self.agent = HaproxyAgent(cluster, options)
-        self._frame = Frame(self.agent, Report(self.report, interval_s=float("inf")), control, renewed=self._renewed)
+        self._frame = Frame(
+            self.agent,
+            Report(self.report, interval_s=float("inf")),
+            control,
+            renewed=self._renewed,
+            tell=self.reported.append,
+        )
         self._thread = threading.Thread(target=self._frame.run, name="agent", daemon=True)
 
     def _renewed(self) -> Cluster | None:

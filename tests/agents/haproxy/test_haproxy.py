@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import subprocess
+import textwrap
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
@@ -11,10 +12,12 @@ from pathlib import Path
 
 import pytest
 
+from rocinante.agents.asking import ask
+from rocinante.agents.haproxy import bounds
 from tests.agents.haproxy.haproxys import LIMITED, Agent, LoadBalancer, Process, wait_until
 from tests.agents.haproxy.memory import MemoryCluster
 from tests.support.ports import free_ports
-from tests.support.tools import requires
+from tests.support.tools import ROOT, requires
 
 pytestmark = requires("haproxy")
 
@@ -77,6 +80,45 @@ frontend web
     for number, client in enumerate(clients):
         balancers[number % 2].get(client)
     wait_until(lambda: all(each.table("web").keys() == set(clients) for each in balancers), "both have all entries")
+
+
+def test_agent_without_haproxy_is_reported_but_lets_haproxy_start(
+    stack: ExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """HAProxy runs with the manual's configuration, on a host with another name."""
+    agent = stack.enter_context(Agent(MemoryCluster(), control=tmp_path / "control"))
+    assert agent.figures.reported_health().ready, "within the grace period"
+    monkeypatch.setattr(bounds, "DISCONNECTED_S", 0.3)
+
+    def is_reported() -> bool:
+        return bool(agent.reported) and agent.reported[-1].problem.startswith("no HAProxy connected")
+
+    wait_until(is_reported, "HAProxy is reported missing")
+    assert not agent.reported[-1].ready
+    assert ask(tmp_path / "control", "GET", "/ready", 20) == (200, "ready\n")
+    (text,) = re.findall(r"^ +global\n.*?(?=^ +server )", (ROOT / "docs/haproxy.md").read_text(), re.M | re.S)
+    text = text.replace("35010", str(agent.port)).replace("10000", str(free_ports(1)[0]))
+    balancer = Process(tmp_path, "lb1", "")
+    head = f"global\n  stats socket {balancer.socket}\n"
+    (tmp_path / "lb1.cfg").write_text(f"{head}{textwrap.dedent(text)}frontend web\n  bind {tmp_path}/web\n")
+    started(stack, balancer)
+    wait_until(lambda: agent.reported[-1].ready, "the agent is ready")
+    balancer.stop()
+    wait_until(is_reported, "HAProxy is reported missing again")
+
+
+def test_haproxy_with_tls_is_told_to_remove_ssl(
+    stack: ExitStack, tmp_path: Path, agent: Agent, logged: list[str]
+) -> None:
+    text = f"""
+peers cluster
+  bind 127.0.0.1:{free_ports(1)[0]}
+  server lb1
+  server rocinante 127.0.0.1:{agent.port} ssl verify none
+  table web type ip size 1k
+"""
+    started(stack, Process(tmp_path, "lb1", text))
+    wait_until(lambda: any("uses TLS" in line and "remove `ssl`" in line for line in logged), "the warning")
 
 
 @contextmanager
