@@ -158,6 +158,7 @@ class Agent:
             open_socket=box.netlink.open,
             read_usual_s=lambda: usual_s(box.settings),
             memory=box.memory,
+            read_free=lambda: box.netlink.kernel.settings.max - len(box.netlink.kernel.entries),
         )
         sockets = box.netlink.sockets
         places: dict[int, Readable] = {self.addresses.fileno(): self.addresses, self.client.fileno(): self.client}

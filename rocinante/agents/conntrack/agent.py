@@ -23,7 +23,7 @@ from rocinante.agents.conntrack.holding import Queue
 from rocinante.agents.conntrack.memory import Memory, name_of_table
 from rocinante.agents.conntrack.rights import Install
 from rocinante.agents.conntrack.scope import Scope
-from rocinante.agents.conntrack.settings import usual_timeouts
+from rocinante.agents.conntrack.settings import free_entries, usual_timeouts
 from rocinante.agents.control import Answer
 from rocinante.agents.frame import Agent
 from rocinante.agents.notes import NotesFile
@@ -62,6 +62,7 @@ class ConntrackAgent(Agent[ClientCluster]):
             say=say,
             clock=clock,
             read_usual_s=usual_timeouts,
+            read_free=free_entries,
             queue=None if options.hold is None else Queue(options.hold),
             memory=Memory(NotesFile(options.control.with_suffix(".state")), name_of_table()),
         )

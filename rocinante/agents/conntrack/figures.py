@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated, ClassVar
+from typing import Annotated, ClassVar, Final
 
 from rocinante.agents.figures import Counter, Figures, Gauge
 from rocinante.agents.health import Health
+
+TABLE_FULL: Final = "the kernel's table of connections is full"
+RAISE_MAX: Final = "raise net.netfilter.nf_conntrack_max"
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +44,8 @@ class ConntrackFigures(Figures):
     held: Annotated[int, Counter("First answers that waited until the cluster had their flow (--hold)")]
     held_in_vain: Annotated[int, Counter("First answers that passed before the cluster had their flow (--hold)")]
     cut: Annotated[int, Counter("Connections that this gateway deleted because they were cut off")]
+    missing: Annotated[int, Gauge("Flows of other gateways that are not installed because the table is full")] = 0
+    table_full: Annotated[bool, Gauge("1 while the kernel's table has no room for new connections")] = False
 
     @property
     def counted(self) -> tuple[int, ...]:
@@ -52,9 +57,15 @@ class ConntrackFigures(Figures):
             f"{self.flows:,} flows, {self.coverage:.1%} covered · {self.others:,} of others · "
             f"{events_per_s:,.0f} events/s · {records_per_s:,.0f} records/s ({self.write_s * 1e3:.0f} ms)"
         )
-        return text + self.but_zeros("waiting", "failures", "refused", "overruns", "missed", "held_in_vain")
+        return text + self.but_zeros("waiting", "missing", "failures", "refused", "overruns", "missed", "held_in_vain")
 
     def health(self) -> Health:
         role = "has the traffic" if self.active else "stands by"
         about = f"{role}, {self.flows:,} flows, {self.others:,} of others"
         return Health(self.ready, self.why, about, self.waiting, self.lag_s, self.coverage)
+
+    def reported_health(self) -> Health:
+        health = self.health()
+        if health.ready and (self.table_full or self.missing):
+            return health._replace(ready=False, problem=f"{TABLE_FULL}: {RAISE_MAX}")
+        return health

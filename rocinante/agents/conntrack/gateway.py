@@ -14,7 +14,7 @@ from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack import bounds
 from rocinante.agents.conntrack.audit import Audit, Pulse
 from rocinante.agents.conntrack.entry import UNLIMITED
-from rocinante.agents.conntrack.figures import ConntrackFigures
+from rocinante.agents.conntrack.figures import RAISE_MAX, TABLE_FULL, ConntrackFigures
 from rocinante.agents.conntrack.flow import Flow
 from rocinante.agents.conntrack.following import Followed, Source
 from rocinante.agents.conntrack.holding import Holding, Queue
@@ -41,7 +41,7 @@ class Gateway:
     `say` gets lines for the operator. `open_socket` connects to the kernel, and `read_usual_s` reads the kernel's own
     timeouts (entry.py). `clock` has the cluster's time. `monotonic` and `worked` are in seconds: elapsed time, and
     processor time of this thread. The caller closes `writer` and `following`; this class closes `addresses` and
-    `queue`. `memory` has the notes of the last agent on this host.
+    `queue`. `memory` has the notes of the last agent on this host. `read_free` returns the table's free entries.
     """
 
     def __init__(
@@ -60,13 +60,14 @@ class Gateway:
         read_usual_s: Callable[[], Sequence[int]] = lambda: UNLIMITED,
         queue: Queue | None = None,
         memory: Memory | None = None,
+        read_free: Callable[[], float] = lambda: inf,
     ) -> None:
         self._scope, self._install, self._say = scope, install, say
         self._writer, self._following, self._addresses = writer, following, addresses
         self._clock, self._monotonic, self._worked = clock, monotonic, worked
         self._timeouts = Timeouts(read_usual_s)
         usual_s, longest_s = self._timeouts.usual_s, self._timeouts.longest_s
-        self._memory = memory
+        self._memory, self._read_free, self._free = memory, read_free, inf
         self._past = memory.recall() if memory is not None else None
         """The notes of the last agent. None after the first survey, or if another gateway has had the traffic since
         that agent ended."""
@@ -170,6 +171,7 @@ class Gateway:
         if now >= self._remember_at:
             self._remember_at = now + bounds.REMEMBER_S
             self._remember()
+            self._free = self._read_free()
 
     def patience_s(self) -> float:
         """The time until `go_on` is due, if no source is ready before."""
@@ -264,8 +266,10 @@ class Gateway:
         self._installing.begin()
 
     def not_ready(self) -> str:
-        """Returns the reason why another gateway should have the traffic, or "". The active gateway is always ready,
-        even if the cluster fails, because no other gateway has its connections more completely."""
+        """Returns the reason why another gateway should have the traffic, or "". The active gateway is ready unless
+        its table lacks flows, and always while the cluster fails: no other gateway has its connections then."""
+        if (missing := self._installing.without_room) and not self._is_away:
+            return f"{TABLE_FULL}, and lacks {missing:,} flows of other gateways: {RAISE_MAX}"
         if self._active:
             return ""
         if not self._others.complete:
@@ -278,12 +282,16 @@ class Gateway:
             return "this kernel's table is still to be read"
         if self._installing.under_way:
             return "the other gateways' flows are being installed"
+        if self._free < max(len(self._others) - len(self._table), 1):  # or the traffic would return to a full table
+            return f"the kernel's table of connections has no room for a take-over: {RAISE_MAX}"
         return ""
 
     def figures(self) -> ConntrackFigures:
         """Returns the agent's present state and counts."""
         found, written, tally, holding = self._audit.found, self._writer.written, self._table.tally, self._holding
         flows, waiting, why = len(self._table), self._table.waiting + self._writer.outstanding, self.not_ready()
+        missing = self._installing.without_room
+        covered = found.share * max(flows - waiting, 0)
         return ConntrackFigures(
             active=self._active,
             ready=not why,
@@ -291,7 +299,7 @@ class Gateway:
             flows=flows,
             others=len(self._others),
             waiting=waiting,
-            coverage=round(found.share * (1 - min(waiting / flows, 1)), 4) if flows else 1.0,
+            coverage=round(covered / (flows + missing), 4) if flows or missing else 1.0,
             differing=found.missing + found.differing,
             write_s=written.last_s,
             lag_s=round(self._writer.lag_s, 4),
@@ -306,6 +314,8 @@ class Gateway:
             held=holding.held if holding is not None else 0,
             held_in_vain=holding.in_vain if holding is not None else 0,
             cut=tally.cut,
+            missing=missing,
+            table_full=self._free <= 0,
         )
 
     def _update_clock(self) -> float:

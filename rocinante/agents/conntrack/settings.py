@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable, Mapping, Sequence
+from math import inf
 from pathlib import Path
 from typing import Final
 
@@ -92,6 +93,12 @@ def usual_timeouts() -> list[int]:
         for status, name in zip((0, Status.ASSURED), names, strict=True):
             usual_s[usual_at(protocol, status)] = int(_setting(f"nf_conntrack_{name}") or UNLIMITED[0])
     return usual_s
+
+
+def free_entries() -> float:
+    """Returns the number of further entries that the kernel's table can hold; infinite if its size is unknown."""
+    size = int(_setting("nf_conntrack_max") or 0)
+    return size - int(_setting("nf_conntrack_count") or 0) if size else inf
 
 
 _SHORTCOMINGS: Final = {
