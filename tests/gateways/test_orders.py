@@ -8,9 +8,10 @@ from collections.abc import Callable
 
 import pytest
 
-from rocinante.agents.conntrack.entry import Entry
+from rocinante.agents.conntrack.entry import Entry, Status
 from rocinante.agents.conntrack.kernel import Dump, Installer
-from tests.gateways.kernel.packet import SYN, TCP, Packet
+from tests.gateways.box import usual_s as timeouts_of
+from tests.gateways.kernel.packet import SYN, TCP, UDP, Packet
 from tests.gateways.kernel.sockets import Netlink
 from tests.gateways.kernel.table import Settings
 
@@ -93,3 +94,17 @@ def test_an_offloaded_entry_counts_as_open_although_the_kernel_says_neither_stat
     dump.read(found.append)
     assert [(each.timeout_s, each.tcp_state) for each in found] == [(432_000, ENTRY.tcp_state)]
     assert table(here)[0].timeout_s == 86_400, "the settings are unknown"
+
+
+@pytest.mark.parametrize(("status", "timeout_s"), [(Status.SEEN_REPLY, 120), (0, 30)])
+def test_offloaded_udp_flow_has_stream_timeout_once_answered(status: int, timeout_s: int) -> None:
+    here = kernel(Settings())
+    assert not Installer(here.open).create([ENTRY._replace(protocol=UDP, status=status, tcp_state=0, timeout_s=30)])
+    for each in here.kernel.entries.values():
+        each.offloaded_until_s = 30.0
+    dump, found = Dump(here.open, timeouts_of(Settings())), list[Entry]()
+    dump.begin()
+    dump.read(found.append)
+    assert [(each.timeout_s, bool(each.status & Status.ASSURED), each.extras) for each in found] == [
+        (timeout_s, bool(status), b"")
+    ]

@@ -119,6 +119,7 @@ _LAYOUTS_MAX: Final = 64
 _PROTOCOL, _STATUS, _TIMEOUT = _NUMBER["protocol"], _NUMBER["status"], _NUMBER["timeout_s"]
 _ASSURED, _OFFLOAD = int(Status.ASSURED), int(Status.OFFLOAD)
 _TCP: Final = 6
+_UDP: Final = 17
 _ESTABLISHED: Final = int(TcpState.ESTABLISHED)
 _OFFLOADED_S: Final = 86_400
 """The kernel's timeout for offloaded entries, if its settings are unknown."""
@@ -161,9 +162,14 @@ class Reader:
     def _followed(self, entry: Entry) -> Entry:
         """Completes an offloaded entry. The kernel reports neither its timeout nor its state, or a timeout of one day
         for all of them. Only open connections are offloaded, and only while packets arrive. So the entry has the
-        timeout that the last packet would have set."""
+        timeout that the last packet would have set.
+
+        Offloaded packets bypass conntrack, so an answered UDP flow never becomes assured. The kernel still gives it the
+        timeout of an assured flow when it leaves the flowtable."""
         if not entry.status & _OFFLOAD:
             return entry
+        if entry.protocol == _UDP and entry.status & Status.SEEN_REPLY:
+            entry = entry._replace(status=entry.status | _ASSURED)
         usual_s = self._usual_s[usual_at(entry.protocol, entry.status)]
         state = _ESTABLISHED if entry.protocol == _TCP else entry.tcp_state
         return entry._replace(timeout_s=usual_s if usual_s != UNLIMITED[0] else _OFFLOADED_S, tcp_state=state)
