@@ -8,7 +8,8 @@ from rocinante.limits import KIB
 
 CONFIG_FILE_BYTES_MAX: Final = 256 * KIB
 CONFIG_NODES_MAX: Final = 20_000
-"""YAML values in one file. An alias counts once, because only values that an option asks for are looked at."""
+"""YAML values in one file. An alias counts once, because only values that an option asks for are looked at. A merge
+key counts the keys that it copies."""
 CONFIG_DEPTH_MAX: Final = 16
 CONFIG_CONTROLLERS_MAX: Final = 64
 CONFIG_DATACENTERS_MAX: Final = 63

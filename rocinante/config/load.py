@@ -19,7 +19,7 @@ from yaml.composer import Composer
 from yaml.resolver import Resolver
 
 from rocinante.config import bounds, check, model
-from rocinante.config.values import META, Problems, Section
+from rocinante.config.values import META, Problems, Section, is_nothing
 from rocinante.errors import ConfigError
 from rocinante.formats.text import decode_text
 from rocinante.identity import endpoint
@@ -42,6 +42,7 @@ _CONTROLLER_KEYS: Final = ("name", "address", "port", "rest", "wwwroot", "listen
 _DATACENTER_KEYS: Final = ("name", "controllers")
 _ENDPOINT_KEYS: Final = ("address", "port")
 _OFF: Final = "off"
+_MERGE: Final = "tag:yaml.org,2002:merge"
 
 
 def load_config(path: str | Path) -> tuple[model.ClusterConfig, list[str]]:
@@ -60,7 +61,8 @@ def load_config(path: str | Path) -> tuple[model.ClusterConfig, list[str]]:
 
 
 class _BoundedComposer(Composer):
-    """Composes nodes without constructing objects, and limits their number and depth."""
+    """Composes nodes without constructing objects, and limits their number and depth. Resolves merge keys (`<<`),
+    and ignores empty documents, such as the one after a trailing `---`."""
 
     nodes_max = bounds.CONFIG_NODES_MAX
     nodes = 0
@@ -68,10 +70,8 @@ class _BoundedComposer(Composer):
 
     def compose_node(self, parent: yaml.Node | None, index: Any) -> yaml.Node | None:
         mark = self.peek_event().start_mark  # type: ignore[attr-defined]  # of the parser
-        self.nodes += 1
+        self._count(1, mark)
         self.depth += 1
-        if self.nodes > self.nodes_max:
-            raise yaml.MarkedYAMLError(problem=f"more than {self.nodes_max} values", problem_mark=mark)
         if self.depth > bounds.CONFIG_DEPTH_MAX:
             raise yaml.MarkedYAMLError(
                 problem=f"nested deeper than {bounds.CONFIG_DEPTH_MAX} levels", problem_mark=mark
@@ -80,6 +80,47 @@ class _BoundedComposer(Composer):
             return super().compose_node(parent, index)
         finally:
             self.depth -= 1
+
+    def _count(self, nodes: int, mark: Any) -> None:
+        self.nodes += nodes
+        if self.nodes > self.nodes_max:
+            raise yaml.MarkedYAMLError(problem=f"more than {self.nodes_max} values", problem_mark=mark)
+
+    def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:
+        """A mapping's own keys take precedence over merged ones, and earlier merged mappings over later ones. A merge
+        key with another kind of value is kept, so that it is reported as an unknown key."""
+        node = super().compose_mapping_node(anchor)
+        if all(key.tag != _MERGE for key, _ in node.value):
+            return node
+        pairs, sources = [], []
+        for key, value in node.value:
+            merged = (value.value if isinstance(value, yaml.SequenceNode) else [value]) if key.tag == _MERGE else []
+            self._count(len(merged), key.start_mark)
+            if key.tag == _MERGE and all(isinstance(each, yaml.MappingNode) for each in merged):
+                sources += merged
+            else:
+                pairs.append((key, value))
+        names = {key.value for key, _ in pairs if isinstance(key, yaml.ScalarNode)}
+        for source in sources:
+            self._count(len(source.value), node.start_mark)
+            for key, value in source.value:
+                if isinstance(key, yaml.ScalarNode) and key.value not in names:
+                    names.add(key.value)
+                    pairs.append((key, value))
+        node.value = pairs
+        return node
+
+    def get_single_node(self) -> yaml.Node | None:
+        root = None
+        while self.check_node():
+            mark = self.peek_event().start_mark  # type: ignore[attr-defined]  # of the parser
+            node = self.get_node()
+            if root is None or is_nothing(root):
+                root = node
+            elif not is_nothing(node):
+                problem = "expected a single document in the stream, but found another document"
+                raise yaml.MarkedYAMLError(problem=problem, problem_mark=mark)
+        return root
 
 
 class _BoundedLoader(_BoundedComposer, yaml.SafeLoader):
@@ -308,6 +349,8 @@ def _controller(
 
 def _datacenters(cluster: Section, own: str | None, uses: check.Uniqueness) -> tuple[model.Datacenter, ...]:
     """The other datacenters. Names and addresses must be unique, also beside this cluster's."""
+    if is_nothing(cluster.value("datacenters")):
+        return ()
     names = check.Uniqueness(cluster.problems)
     found = []
     for item in cluster.items("datacenters", minimum=0, maximum=bounds.CONFIG_DATACENTERS_MAX):

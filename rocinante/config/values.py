@@ -24,7 +24,7 @@ from rocinante.identity import NAME, is_ip, is_name, one_spelling
 
 T = TypeVar("T")
 _HOST: Final = re.compile(r"(?=.{1,253}$)[A-Za-z0-9_](?:[A-Za-z0-9._-]*[A-Za-z0-9])?")
-_INTEGER: Final = re.compile(r"[-+]?[0-9]{1,18}")
+_INTEGER: Final = re.compile(r"[-+]?[0-9](?:_?[0-9]){0,17}")
 _SHOWN_CHARACTERS_MAX: Final = 60
 
 
@@ -146,14 +146,15 @@ class Section:
         return False
 
     def section(self, key: str, *, required: bool = False) -> Section | None:
-        """The mapping under `key`. A missing one is reported once, however often it is asked for."""
+        """The mapping under `key`. A missing one is reported once, however often it is asked for. An optional
+        one may be empty, for example if all of its keys are commented out."""
         if key not in self._sections:
             self._sections[key] = self._section(key, required)
         return self._sections[key]
 
     def _section(self, key: str, required: bool) -> Section | None:
         node = self._values.get(key)
-        if node is None:
+        if node is None or (is_nothing(node) and not required):
             if required and isinstance(self.node, yaml.MappingNode):
                 self.complain(key, "missing, expected a mapping")
             return None
@@ -179,7 +180,7 @@ class Section:
     def word(self, key: str) -> str | None:
         """The text of a scalar; None for anything else, without a complaint."""
         node = self._values.get(key)
-        return str(node.value) if isinstance(node, yaml.ScalarNode) and node.value else None
+        return str(node.value) if isinstance(node, yaml.ScalarNode) and node.value and not is_nothing(node) else None
 
     def text(self, key: str, expected: str) -> str | None:
         """The text as written; None where the key is absent, or after a complaint."""
@@ -306,7 +307,7 @@ class Section:
 
     def prefixes(self, key: str) -> tuple[str, ...]:
         """Prefixes of keys, sorted, without those that lie within another. `orders/*` means `orders/`."""
-        if _is_nothing(self._values.get(key)):
+        if is_nothing(self._values.get(key)):
             return ()
         expected = 'a prefix of keys ("": all of them)'
         names = set(self.several(key, expected, _prefix, least=0, most=limits.LINK_PREFIXES_MAX))
@@ -355,7 +356,8 @@ def _is_nowhere(address: str) -> bool:
     return ip.is_unspecified or ip.is_multicast or scoped or address == "255.255.255.255"
 
 
-def _is_nothing(node: yaml.Node | None) -> bool:
+def is_nothing(node: yaml.Node | None) -> bool:
+    """Returns whether the node is YAML's null: no value, `~` or `null`."""
     return isinstance(node, yaml.ScalarNode) and node.tag == "tag:yaml.org,2002:null"
 
 
@@ -364,7 +366,7 @@ def _text(node: yaml.Node) -> str | None:
     if isinstance(node, yaml.MappingNode) and len(node.value) == 1:
         key, value = map(_text, node.value[0])
         return None if key is None or value is None else f"{key}: {value}"
-    return str(node.value) if isinstance(node, yaml.ScalarNode) and not _is_nothing(node) else None
+    return str(node.value) if isinstance(node, yaml.ScalarNode) and not is_nothing(node) else None
 
 
 def _host(text: str) -> str:

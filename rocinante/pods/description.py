@@ -12,8 +12,8 @@ from typing import Any, Final
 
 import yaml
 
-from rocinante.errors import ConfigError
-from rocinante.formats.text import decode_text
+from rocinante.config.load import compose
+from rocinante.config.values import Problems
 
 _TEXT: Final = "tag:yaml.org,2002:str"
 
@@ -31,10 +31,9 @@ def further_pods(known: Container[str], of: str, ordinal: int, address: str) -> 
 def with_controllers(file: Path, more: Mapping[str, str]) -> str:
     """A valid cluster YAML with more controllers, by name and address, which are otherwise like the first one. Raises
     ConfigError where the file cannot be read."""
-    try:
-        document: Any = yaml.compose(decode_text(file.read_bytes()), yaml.SafeLoader)
-    except OSError as error:
-        raise ConfigError([f"{file}: cannot be read: {error.strerror}"]) from None
+    problems = Problems(str(file))
+    document: Any = compose(file, problems)
+    problems.stop_if_any()
     controllers = document
     for key in ("artifact", "cluster", "controllers"):
         controllers = next(value for name, value in controllers.value if name.value == key)

@@ -33,6 +33,7 @@ from rocinante.config.values import META
 from rocinante.errors import ConfigError
 from rocinante.flows.timeouts import TIMEOUT_NAMES
 from rocinante.identity import cluster_id, server_id
+from rocinante.pods.description import with_controllers
 from tests.config.tools import SECTION_9, cluster, controllers, write
 
 EXAMPLE = Path(__file__).parents[2] / "packaging" / "rocinante.example.yaml"
@@ -367,3 +368,44 @@ def test_on_a_host_of_no_node_missing_tokens_are_no_mistake(tmp_path: Path) -> N
     file.write_text(cluster(f"auth: {{tokenFile: {tmp_path}/none}}").replace("127.0.0.1", "192.0.2.1"))
     (warning,) = check_token_file(file, load_config(file)[0])
     assert ":5: artifact.cluster.auth.tokenFile: " in warning
+
+
+COMMON_YAML = """\
+---
+artifact:
+  cluster:
+    <<: {name: test, datacenter: ignored}
+    datacenter: fra
+    controllers:
+      - &node {address: 127.0.0.1, port: 35_001, rest: 8001}
+      - {<<: *node, address: 127.0.0.2}
+      - <<: [{rest: 8003, <<: {address: 127.0.0.3}}, *node]
+    timers:
+      # heartbeat: 100
+    storage: ~
+    tls:
+    datacenters:
+      # - name: muc
+    flows:
+      timeouts:
+---
+# the end
+"""
+
+
+def test_load_accepts_merge_keys_empty_sections_and_trailing_separator(tmp_path: Path) -> None:
+    config, _ = load_config(write(tmp_path, COMMON_YAML))
+    nodes = tuple(Controller(f"node{n}", f"127.0.0.{n}", 35_001, rest) for n, rest in enumerate((8001, 8001, 8003), 1))
+    assert config == ClusterConfig("test", nodes, "fra")
+
+
+def test_pod_extends_file_with_merge_keys(tmp_path: Path) -> None:
+    text = with_controllers(write(tmp_path, COMMON_YAML), {"node4": "127.0.0.4"})
+    assert load_config(write(tmp_path, text))[0].controllers[3] == Controller("node4", "127.0.0.4", 35_001, 8001)
+
+
+def test_merge_keys_count_towards_size_limit(tmp_path: Path) -> None:
+    keys = ", ".join(f"k{n}: 1" for n in range(200))
+    (found,) = problems(tmp_path, f"a: &a {{{keys}}}\nb: [{'{<<: *a}, ' * 200}]")
+    assert f"more than {bounds.CONFIG_NODES_MAX} values" in found
+    assert problems(tmp_path, "artifact: &a {<<: *a}")

@@ -16,7 +16,7 @@ import yaml
 from rocinante.agents.ratelimit import bounds
 from rocinante.agents.ratelimit.rules import Domain, Limit, LimitRules, RuleNode, Unit
 from rocinante.config.load import compose
-from rocinante.config.values import Problems, Section, did_you_mean, kind, shown
+from rocinante.config.values import Problems, Section, did_you_mean, is_nothing, kind, shown
 from rocinante.errors import ConfigError
 
 _TOP_KEYS: Final = ("domain", "descriptors")
@@ -244,14 +244,13 @@ def _replaces(section: Section, own: str) -> tuple[str, ...]:
     return tuple(names)
 
 
-_MERGE: Final = "tag:yaml.org,2002:merge"
-_NULL: Final = "tag:yaml.org,2002:null"
-_Pair = tuple[yaml.Node, yaml.Node]
+_EMPTY_IF_UNSET: Final = ("name", "unit")
+"""Optional texts, which a Go program that serializes envoyproxy/ratelimit's structures writes as ""."""
 
 
 def prepare(root: yaml.Node, known: Container[str], problems: Problems) -> None:
-    """Resolves merge keys, and removes empty keys, in place. `known`: the keys that may be empty or merged. Other keys
-    are kept, so that they are reported as mistakes."""
+    """Removes empty keys, in place. `known`: the keys that may be empty. Other keys are kept, so that they are reported
+    as mistakes."""
     seen: set[int] = set()
     """An alias may lead back to a node that contains it."""
     waiting = [root]
@@ -261,8 +260,7 @@ def prepare(root: yaml.Node, known: Container[str], problems: Problems) -> None:
             continue
         seen.add(id(node))
         if isinstance(node, yaml.MappingNode):
-            node.value = _pairs(node, known)
-            # In the order of the file: the part that an alias merges is already prepared.
+            node.value = [(key, value) for key, value in node.value if not _is_unset(key, value, known)]
             waiting += [value for _, value in reversed(node.value)]
         elif isinstance(node, yaml.SequenceNode):
             waiting += reversed(node.value)
@@ -270,25 +268,10 @@ def prepare(root: yaml.Node, known: Container[str], problems: Problems) -> None:
             _join_surrogates(node, problems)
 
 
-def _pairs(node: yaml.MappingNode, known: Container[str]) -> list[_Pair]:
-    found: list[_Pair] = [pair for pair in node.value if pair[0].tag != _MERGE]
-    names = {key.value for key, _ in found if isinstance(key, yaml.ScalarNode)}
-    for merge, value in node.value:
-        if merge.tag != _MERGE:
-            continue
-        sources = value.value if isinstance(value, yaml.SequenceNode) else [value]
-        if not all(isinstance(source, yaml.MappingNode) for source in sources):
-            found.append((merge, value))
-            continue
-        for key, merged in [pair for source in sources for pair in source.value]:
-            if _is_known(key, known) and key.value not in names:
-                names.add(key.value)
-                found.append((key, merged))
-    return [pair for pair in found if pair[1].tag != _NULL or not _is_known(pair[0], known)]
-
-
-def _is_known(key: yaml.Node, known: Container[str]) -> bool:
-    return isinstance(key, yaml.ScalarNode) and key.value in known
+def _is_unset(key: yaml.Node, value: yaml.Node, known: Container[str]) -> bool:
+    if not isinstance(key, yaml.ScalarNode) or key.value not in known:
+        return False
+    return is_nothing(value) or (key.value in _EMPTY_IF_UNSET and value.value == "")
 
 
 def _join_surrogates(node: yaml.ScalarNode, problems: Problems) -> None:

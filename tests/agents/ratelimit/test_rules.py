@@ -97,6 +97,23 @@ def test_what_is_counted_together(rules: LimitRules) -> None:
     assert free.limit == Limit(0, is_unlimited=True, replaces=("anns",))
 
 
+def test_file_serialized_by_go_program_is_accepted(tmp_path: Path) -> None:
+    path = tmp_path / "limits.yaml"
+    path.write_text("""\
+domain: shop
+descriptors:
+  - key: user
+    value: ""
+    rate_limit: {requests_per_unit: 10_000, unit: minute, unlimited: false, name: "", replaces: []}
+    descriptors: []
+  - key: staff
+    rate_limit: {requests_per_unit: 0, unit: "", unlimited: true, name: "", replaces: []}
+---
+""")
+    limits = [each.node.limit for each in load_rules([path]).descriptors()]
+    assert limits == [Limit(10_000, Unit.MINUTE), Limit(0, is_unlimited=True)]
+
+
 def test_a_file_may_be_written_as_people_write_yaml(tmp_path: Path) -> None:
     path = tmp_path / "limits.yaml"
     text = r"""
