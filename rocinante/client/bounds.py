@@ -24,7 +24,8 @@ CLIENT_DISCOVERY_INTERVAL_S: Final = 30.0
 CLIENT_CLOSE_TIMEOUT_S: Final = 0.5
 """How long closing a client waits for the end of its session on the cluster. An idle session ends by itself."""
 CLIENT_CONNECT_S: Final = 1.0
-"""How long it may take to connect to a node."""
+"""How long it may take to connect to a node, unless earlier attempts have shown that it takes longer."""
+CLIENT_CONNECT_S_MAX: Final = 4.0
 CLIENT_IDLE_S: Final = 10.0
 """A connection without calls is not used again after this time, because nobody would have answered the node's pings."""
 CLIENT_STREAMS_MAX: Final = 8

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from rocinante.client import waiting
-from rocinante.client.bounds import CLIENT_CONNECT_S, CLIENT_STREAMS_MAX
+from rocinante.client.bounds import CLIENT_CONNECT_S, CLIENT_CONNECT_S_MAX, CLIENT_STREAMS_MAX
 from rocinante.client.channel import NO_ANSWER, Call, Channel, NotGrpc
 from rocinante.client.methods import Method
 from rocinante.client.retry import CLOSED, Failed, Next, Try, answered
@@ -169,6 +169,9 @@ class Transport:
         self._channels: dict[str, Channel] = {}
         self._opening: defaultdict[str, threading.Lock] = defaultdict(threading.Lock)
         """Held by the thread that connects to a node."""
+        self._connect_s: defaultdict[str, float] = defaultdict(lambda: CLIENT_CONNECT_S)
+        """Node → the timeout for connecting to it. It doubles after a timeout while no other node is connected, so a
+        slow network or host is usable, and a dead node still delays a failover by only a second."""
         self._others: set[Channel] = set()
         """The connections of streams, and those that take no more calls."""
         self._is_closed = False
@@ -199,7 +202,7 @@ class Transport:
         is_open: bool = False,
     ) -> Messages[R]:
         """Begins a call with many answers. `is_open`: further requests may follow. Raises Failed."""
-        attempt = Try(endpoint, CLIENT_CONNECT_S, None)
+        attempt = Try(endpoint, self._connect_s[endpoint], None)
         what = method.path, _encoded(request), (*metadata, *self._metadata)
         with self._lock:
             self._others = {channel for channel in self._others if not channel.is_cut}
@@ -207,7 +210,7 @@ class Transport:
         if not has_own:
             call = self._begin(attempt, *what, timeout_s=timeout_s, is_open=is_open, is_read_aside=True)
             return Messages(self, method, call, None)
-        channel = waiting.aside(lambda: self._connect(endpoint, time.monotonic() + CLIENT_CONNECT_S))
+        channel = waiting.aside(lambda: self._connect(endpoint, time.monotonic() + attempt.timeout_s))
         with self._lock:
             self._others.add(channel)
         own = None if self._is_closed else channel.call(*what, timeout_s=timeout_s, is_open=is_open)
@@ -265,14 +268,26 @@ class Transport:
             raise Failed(Unavailable(CLOSED), Next.STOP)
         try:
             tls = None if self._tls is None else context_of(self._tls)
-            timeout_s = max(0.001, min(CLIENT_CONNECT_S, until_s - time.monotonic()))
-            return Channel.open(endpoint, timeout_s, self._resolver, tls)
+            began_s = time.monotonic()
+            timeout_s = max(0.001, min(self._connect_s[endpoint], until_s - began_s))
+            channel = Channel.open(endpoint, timeout_s, self._resolver, tls)
         except ConfigError as error:
             raise Failed(InvalidArgument("cacert", "; ".join(error.problems)), Next.STOP) from None
         except OSError as error:
+            if isinstance(error, TimeoutError) and not self._has_other_node(endpoint):
+                self._adapt_timeout(endpoint, timeout_s)
             has_certificate = self._tls is not None and self._tls.certificate is not None
             why = why_not_connected(error, has_certificate=has_certificate)
             raise Failed(Unavailable(why), Next.ELSEWHERE, node_down=True) from error
+        self._adapt_timeout(endpoint, time.monotonic() - began_s)
+        return channel
+
+    def _has_other_node(self, endpoint: str) -> bool:
+        with self._lock:
+            return any(each.endpoint != endpoint and not each.is_cut for each in self._channels.values())
+
+    def _adapt_timeout(self, endpoint: str, took_s: float) -> None:
+        self._connect_s[endpoint] = min(max(2 * took_s, CLIENT_CONNECT_S), CLIENT_CONNECT_S_MAX)
 
     def keep_only(self, endpoints: Collection[str]) -> None:
         """Closes the connections to nodes that are no longer members."""
