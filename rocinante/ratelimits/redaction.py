@@ -4,7 +4,7 @@ Counts are stored under a digest, so only the texts for people can reveal a key:
 of metrics. In them a secret is replaced by a *placeholder*, `hidden:` and the digest of its count. All front ends thus
 show the same text for a key, and `limit clear` accepts that text.
 
-A value is a secret if its name says so (`authorization`, `api_key`), or if it looks like a credential. Writers redact
+A value is a secret by its name (`authorization`, `api_key`), or if it looks like a credential. Writers redact
 before they publish. Readers redact again, because processes up to version 0.4.0 publish keys in clear."""
 
 from __future__ import annotations

@@ -164,7 +164,7 @@ class Reader:
         for all of them. Only open connections are offloaded, and only while packets arrive. So the entry has the
         timeout that the last packet would have set.
 
-        Offloaded packets bypass conntrack, so an answered UDP flow never becomes assured. The kernel still gives it the
+        Offloaded packets bypass conntrack, so a UDP flow with replies never becomes assured. The kernel gives it the
         timeout of an assured flow when it leaves the flowtable."""
         if not entry.status & _OFFLOAD:
             return entry

@@ -45,7 +45,7 @@ class ConntrackFigures(Figures):
     held_in_vain: Annotated[int, Counter("First answers that passed before the cluster had their flow (--hold)")]
     cut: Annotated[int, Counter("Connections that this gateway deleted because they were cut off")]
     missing: Annotated[int, Gauge("Flows of other gateways that are not installed because the table is full")] = 0
-    table_full: Annotated[bool, Gauge("1 while the kernel's table has no room for new connections")] = False
+    table_full: Annotated[bool, Gauge("1 while the kernel's table has no free entries")] = False
 
     @property
     def counted(self) -> tuple[int, ...]:

@@ -268,7 +268,7 @@ class Gateway:
     def not_ready(self) -> str:
         """Returns the reason why another gateway should have the traffic, or "". The active gateway is ready unless
         its table lacks flows, and always while the cluster fails: no other gateway has its connections then."""
-        if (missing := self._installing.without_room) and not self._is_away:
+        if (missing := self._installing.missing_count) and not self._is_away:
             return f"{TABLE_FULL}, and lacks {missing:,} flows of other gateways: {RAISE_MAX}"
         if self._active:
             return ""
@@ -283,14 +283,14 @@ class Gateway:
         if self._installing.under_way:
             return "the other gateways' flows are being installed"
         if self._free < max(len(self._others) - len(self._table), 1):  # or the traffic would return to a full table
-            return f"the kernel's table of connections has no room for a take-over: {RAISE_MAX}"
+            return f"the kernel's table of connections is too small for a take-over: {RAISE_MAX}"
         return ""
 
     def figures(self) -> ConntrackFigures:
         """Returns the agent's present state and counts."""
         found, written, tally, holding = self._audit.found, self._writer.written, self._table.tally, self._holding
         flows, waiting, why = len(self._table), self._table.waiting + self._writer.outstanding, self.not_ready()
-        missing = self._installing.without_room
+        missing = self._installing.missing_count
         covered = found.share * max(flows - waiting, 0)
         return ConntrackFigures(
             active=self._active,

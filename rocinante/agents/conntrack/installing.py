@@ -42,7 +42,7 @@ _PROTOCOL_AT: Final = 3
 """The offset of the protocol in a flow's key."""
 _UNANSWERED: Final = frozenset({int(TcpState.SYN_SENT), int(TcpState.SYN_SENT2)})
 """TCP states in which the kernel drops the packets of an open connection."""
-_NO_ROOM: Final = frozenset({errno.ENOMEM, errno.ENOSPC})
+_TABLE_FULL: Final = frozenset({errno.ENOMEM, errno.ENOSPC})
 """The kernel's errors for a full table, and for a full bucket of its hash table."""
 _SOON_MS: Final = 3_600_000
 _TUPLES: Final = slice(0, Entry._fields.index("zone") + 1)
@@ -64,10 +64,10 @@ class Installing:
         """Entries of earlier connections, which are deleted before others are created."""
         self.lacks = False
         """Whether the kernel has rejected entries since `begin`, for example because its table was full."""
-        self.without_room = 0
+        self.missing_count = 0
         """Flows that are missing because the table is full. They are counted again after each round of `begin`."""
         self._rejected = 0
-        """Entries that found no room since `begin`."""
+        """Entries that a full table has rejected since `begin`."""
         self._untried: Iterator[tuple[bytes, bytes]] | None = None
         """The missing flows, while they are counted after a round that a full table has ended early."""
 
@@ -89,7 +89,7 @@ class Installing:
     def stop(self) -> None:
         """Stops installing: the flows that are still missing can wait."""
         self._missing = self._untried = None
-        self._rejected = self.without_room = 0
+        self._rejected = self.missing_count = 0
 
     def loosen(self) -> None:
         """Begins to remove the limits of TCP's windows. Call it when other gateways have or had the traffic, because
@@ -120,14 +120,14 @@ class Installing:
             is_full = self._installer.failed[errno.ENOMEM] - without_room == len(some)
             # a full table would reject the others, too, so they wait for the next survey
             if len(some) < INSTALL_BEFORE_EVENTS:
-                self._missing, self.without_room = None, self._rejected
+                self._missing, self.missing_count = None, self._rejected
             elif is_full:
                 self._missing, self._untried, self._rejected = None, self.lacking(), 0
         elif self._untried is not None:
             count = len(list(islice(self._untried, INSTALL_BEFORE_EVENTS)))
             self._rejected += count
             if count < INSTALL_BEFORE_EVENTS:
-                self._untried, self.without_room = None, self._rejected
+                self._untried, self.missing_count = None, self._rejected
 
     def follow(self, keys: Iterable[bytes], *, create: bool) -> None:
         """Applies changes by other gateways. Entries that this kernel has are updated or ended. With `create`, missing
@@ -330,8 +330,8 @@ class Installing:
 
     def _note(self, changes: list[Change], refused: dict[int, int], *, created: bool = True) -> None:
         if created and refused and self._table.role.installs:
-            self._rejected += sum(error in _NO_ROOM for error in refused.values())
-            self.without_room = max(self.without_room, self._rejected)
+            self._rejected += sum(error in _TABLE_FULL for error in refused.values())
+            self.missing_count = max(self.missing_count, self._rejected)
         for number, (key, value, _) in enumerate(changes):
             if number not in refused:
                 self._table.installed(key, value, created=created)

@@ -12,7 +12,7 @@ the identity. An agent sees a HAProxy of its own host on the loopback interface,
 All agents that serve a HAProxy recognize its writes by their name, `NAME PROCESS PLACE@WRITER.ROUTE`. `WRITER` is
 random, and distinguishes the writes of two agents.
 
-Containers that share the host's network also have the same place. The *route* tells them apart: it has a mark of the
+Containers that share the host's network also have the same place. The *route* distinguishes them: it has a mark of the
 name by which the HAProxy calls the agent, and a mark of that agent. One HAProxy calls each of its agents by a different
 name, so equal names at different agents belong to different HAProxys. Agents up to version 0.4.0 write no route."""
 
