@@ -92,7 +92,7 @@ class _BoundedComposer(Composer):
         node = super().compose_mapping_node(anchor)
         if all(key.tag != _MERGE for key, _ in node.value):
             return node
-        pairs, sources = [], []
+        pairs, sources = list[tuple[yaml.Node, yaml.Node]](), list[yaml.Node]()
         for key, value in node.value:
             merged = (value.value if isinstance(value, yaml.SequenceNode) else [value]) if key.tag == _MERGE else []
             self._count(len(merged), key.start_mark)
