@@ -30,7 +30,7 @@ from rocinante.wire.turn import give_way
 
 log = logging.getLogger(__name__)
 
-_CLOSE_S: Final = 1.0
+CLOSE_S: Final = 1.0
 _AWAY_SHARE: Final = 0.9
 """The share of the timeout after which the cluster counts as unreachable. It is below 1 because a batch may be given up
 a little earlier."""
@@ -107,7 +107,7 @@ class ClientCluster:
 
     def close(self) -> None:
         try:
-            self._writer.close(timeout_s=_CLOSE_S)
+            self._writer.close(timeout_s=CLOSE_S)
         except RocinanteError as error:
             log.debug("at the end: %s", error.message)
         self._client.close()

@@ -10,11 +10,12 @@ from typing import Final
 from rocinante.agents.clock import HostClock
 from rocinante.agents.errors import AgentError
 from rocinante.agents.sniffer.capture import LiveCapture, Source, check_filter
+from rocinante.agents.sniffer.cluster import SnifferCluster
 from rocinante.agents.sniffer.flow import Flow
 from rocinante.agents.sniffer.pcapfile import FileCapture
 from rocinante.agents.sniffer.sniffer import Options, Sniffer
 from rocinante.agents.sniffer.tracker import FlowTracker
-from rocinante.agents.writer import ClientCluster, ClusterWriter
+from rocinante.agents.writer import ClusterWriter
 from rocinante.cli import bounds
 from rocinante.cli.agent_running import Link
 from rocinante.cli.common import Settings
@@ -46,7 +47,7 @@ def run(chosen: Settings, given: Chosen) -> int:
     """Runs until the capture ends. Returns the exit status: EXIT_UNAVAILABLE when not all flows of a file could be
     written. Raises typer.Exit when it cannot go on."""
     clock, place, every_s = HostClock(), ", ".join(given.interfaces), bounds.SNIFF_REPORT_INTERVAL_S
-    with Link(chosen, ClientCluster, "sniff", place, every_s=every_s, quiet=given.quiet) as link:
+    with Link(chosen, SnifferCluster, "sniff", place, every_s=every_s, quiet=given.quiet) as link:
         endpoints = chosen.endpoints()
         source, title = _open(given, clock)
         with closing(source):

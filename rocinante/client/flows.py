@@ -304,6 +304,7 @@ class Flows(CommonFlows):
         on_batch: Callable[[BatchReport], object] | None = None,
         early: bool = False,
         when_unavailable: str = "keep",
+        fields: Iterable[str] | str | None = None,
     ) -> FlowWriter:
         """A writer for a stream of updates: it collects records and keeps several batches in flight
         (client/writer/writer.py). Close it before the client.
@@ -314,6 +315,7 @@ class Flows(CommonFlows):
         called after each batch, in a thread of the writer: it must be short and not raise. `early`: watches with
         `early` get small batches before they are committed, so their flows must be true even if the write fails.
         `when_unavailable`: "keep" retries a batch for as long as an outage lasts, "fail" only for `timeout_s`.
+        `fields`: change only these fields of flows that exist, like `update` with `create`.
         """
         return FlowWriter(
             self._connection,
@@ -329,6 +331,7 @@ class Flows(CommonFlows):
             on_batch=on_batch,
             early=early,
             when_unavailable=when_unavailable,
+            fields=fields,
         )
 
     def cut(

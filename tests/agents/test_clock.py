@@ -12,10 +12,11 @@ from rocinante.agents.clock import HostClock, PacketClock
 from rocinante.agents.frame import Frame
 from rocinante.agents.report import Report
 from rocinante.agents.sniffer.capture import Endpoint, Sink, Tally
+from rocinante.agents.sniffer.cluster import SnifferCluster
 from rocinante.agents.sniffer.packet import decoder
 from rocinante.agents.sniffer.sniffer import Options, Sniffer
 from rocinante.agents.sniffer.tracker import FlowTracker
-from rocinante.agents.writer import ClientCluster, ClusterWriter
+from rocinante.agents.writer import ClusterWriter
 from rocinante.client import Client
 from tests.agents.packets import ip_packet
 from tests.agents.sniffing import Served
@@ -118,7 +119,7 @@ def test_a_living_flow_goes_on_in_the_cluster(served: Served, jumps: list[int]) 
     for jump in jumps:
         steps += [jump, packet, packet]
     tracker = FlowTracker(flows_max=10, refresh_ms=20)
-    writer = ClusterWriter(ClientCluster(Client(served.endpoint, discover=False), 5.0))
+    writer = ClusterWriter(SnifferCluster(Client(served.endpoint, discover=False), 5.0))
     report = Report(StringIO(), interval_s=float("inf"))
     Frame(Sniffer(Given(host, steps), tracker, writer, Options(flush_ms=1, live=True), host.clock), report).run()
     (record,) = served.flows()

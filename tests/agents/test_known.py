@@ -94,16 +94,16 @@ def test_a_load_balancer_s_part_stays(
     assert FlowFlag.NAT_DST in record.flags
 
 
-def test_a_new_connection_on_the_ports_of_an_old_one_begins_anew(served: Served, sniffed: Sniffed) -> None:
+def test_reused_ports_reset_the_counters_and_keep_the_backend(served: Served, sniffed: Sniffed) -> None:
     long_ago = int(time.time() * 1_000) - 10_000
     served.client.flows.put([balanced(updated_ms=long_ago, tcp_state=TcpState.ESTABLISHED, packets_original=500)])
     sniffed(BEGINNING)
     (record,) = served.flows()
-    assert (record.packets_original, record.mark, record.backend, record.reply) == (3, 0, None, None)
+    assert (record.packets_original, record.mark, record.backend) == (3, 7, balanced().backend)
     served.client.flows.put([balanced(tcp_state=TcpState.TIME_WAIT, packets_original=500)])
     sniffed(BEGINNING)
     (record,) = served.flows()
-    assert (record.packets_original, record.mark, record.backend) == (3, 0, None)
+    assert (record.packets_original, record.mark, record.backend) == (3, 7, balanced().backend)
 
 
 KEY = (6, bytes([10, 0, 0, 1]), 1_000, bytes([10, 0, 0, 2]), 40_000)

@@ -105,6 +105,17 @@ def test_renew_sets_the_deadline_and_creates_nothing(flows):
     assert not flows.renew(record(1).key, "2h", if_backend=B).applied
 
 
+def test_writer_with_fields_keeps_the_other_fields(client):
+    client.flows.put(record(0, A))
+    count = FLOW_UPDATE_RECORDS_MAX + 1
+    with client.flows.writer(fields=["mark"], batch_records=10_000) as writer:
+        writer.put([record(number, B, mark=9) for number in range(count)])
+    kept, created = client.flows.get([record(0), record(count - 1)])
+    assert (kept.backend, kept.record.mark, created.backend, created.record.mark) == (A, 9, B, 9)
+    with pytest.raises(InvalidArgument, match="early"):
+        client.flows.writer(fields=["mark"], early=True)
+
+
 @pytest.mark.parametrize(
     ("options", "message"),
     [

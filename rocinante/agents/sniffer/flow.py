@@ -3,7 +3,7 @@
 If the sniffer saw the beginning of a flow, it knows the initiator. It may also see a flow only from its middle on
 (`guessed`), because it was restarted, had removed the flow, or missed the SYN. Then it uses the initiator and the
 counters of the cluster's record. The sniffer never changes a load balancer's part of a record (backend, NAT, mark,
-name, data), and writes it back as it was.
+name, data): it writes partial updates (`cluster.py`). Its records still carry that part, for clusters that run 0.4.0.
 
 Several sniffers may watch the same connection. Each reads the record before it writes, and the greater counter wins. So
 counters never decrease, and no packet counts twice.

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from rocinante.client.bounds import CLIENT_BACKOFF_S
 from rocinante.client.connection import Connection
-from rocinante.client.flow_messages import FLOW_PUT
+from rocinante.client.flow_messages import FLOW_PUT, FLOW_UPDATE
 from rocinante.client.retry import TRY_MIN_S, Attempts, Deadline, Failed, Next, Try
 from rocinante.client.session import Sessions
 from rocinante.client.writer.pending import Taken, Waiter
@@ -50,7 +50,17 @@ class Flight:
 class Sender:
     """See the module."""
 
-    def __init__(self, connection: Connection, origin: str, *, early: bool, keeps: bool) -> None:
+    def __init__(
+        self,
+        connection: Connection,
+        origin: str,
+        *,
+        early: bool,
+        keeps: bool,
+        update: flow_pb2.UpdateFlowsRequest | None = None,
+    ) -> None:
+        """`update` has the options of partial updates; None: whole records are written."""
+        self._update = update
         self._connection, self._origin, self._early, self._keeps = connection, origin, early, keeps
         self._sessions = Sessions(self._open_session)
         self._last_session = 0
@@ -78,14 +88,18 @@ class Sender:
         if flight.records >= WRITER_PACK_RECORDS_MIN:
             batch = bytes(packed(batch))
 
-        def attempt(this: Try) -> flow_pb2.PutFlowsResponse:
+        def attempt(this: Try) -> flow_pb2.PutFlowsResponse | flow_pb2.UpdateFlowsResponse:
             if self.is_closed:
                 raise Failed(Unavailable("the writer was closed"), Next.STOP)
             flight.tries += 1
             early = self._early and not call.unknown  # else it may be committed, and newer records of its flows, too
             reader = self._connection.reader if early else ""
-            request = flow_pb2.PutFlowsRequest(batch=batch, origin=self._origin, early=early, reader=reader)
             try:
+                if self._update is not None:
+                    update = flow_pb2.UpdateFlowsRequest(batch=batch)
+                    update.MergeFrom(self._update)
+                    return self._connection.transport.call(FLOW_UPDATE, update, this)
+                request = flow_pb2.PutFlowsRequest(batch=batch, origin=self._origin, early=early, reader=reader)
                 return self._connection.transport.call(FLOW_PUT, request, this)
             except Failed as failed:
                 flight.slowed += failed.then is Next.LATER

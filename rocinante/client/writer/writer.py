@@ -28,7 +28,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as FutureTimeoutError
 from typing import Final
@@ -39,7 +39,7 @@ from rocinante.client.flow_barrier import check_place, wait_applied
 from rocinante.client.retry import Deadline
 from rocinante.client.types import PutFlowsResult
 from rocinante.client.waiting import Changed, aside, result_of
-from rocinante.client.writer.options import WriterOptions
+from rocinante.client.writer.options import WriterOptions, partial_update
 from rocinante.client.writer.pending import (
     RECORD_BYTES_MAX,
     BatchReport,
@@ -54,6 +54,7 @@ from rocinante.client.writer.pending import (
 from rocinante.client.writer.sending import Flight, Sender
 from rocinante.errors import OutcomeUnknown, ResourceExhausted, RocinanteError, Unavailable
 from rocinante.flows import FlowRecord
+from rocinante.limits import FLOW_UPDATE_RECORDS_MAX
 
 logger = logging.getLogger(__name__)
 _BLOCK: Final = "block"
@@ -78,7 +79,10 @@ class FlowWriter(Closing):
         on_batch: Callable[[BatchReport], object] | None = None,
         early: bool = False,
         when_unavailable: str = "keep",
+        fields: Iterable[str] | str | None = None,
     ) -> None:
+        self._update = partial_update(origin, fields, early=early)
+        batch_records = batch_records if fields is None else min(batch_records, FLOW_UPDATE_RECORDS_MAX)
         self._options = WriterOptions(
             batch_records, batch_bytes, linger_s, in_flight, records_max, bytes_max, when_full, when_unavailable
         )
@@ -114,7 +118,7 @@ class FlowWriter(Closing):
         self._untold: RocinanteError | None = None
         self.counters = WriterCounters()
         keeps = self._options.when_unavailable == "keep"
-        self._sender = Sender(self._connection, self._origin, early=self._early, keeps=keeps)
+        self._sender = Sender(self._connection, self._origin, early=self._early, keeps=keeps, update=self._update)
         self._threads = self._resting = 0
         """The threads, and those that wait for work."""
         self._reporting = threading.RLock()
