@@ -62,7 +62,7 @@ class FlowOutcome:
         return None if self.entry is None else self.entry.backend
 
 
-class FlowOutcomes(Sequence[FlowOutcome]):
+class FlowOutcomes:
     """The result of a write of several flows, in the order of the request. An outcome is decoded when it is read."""
 
     def __init__(self, responses: Sequence[flow_pb2.UpdateFlowsResponse], order: Sequence[int] | None = None) -> None:
@@ -70,7 +70,7 @@ class FlowOutcomes(Sequence[FlowOutcome]):
         self._responses, self._order = responses, order
         self.records = sum(response.records for response in responses)
         """The number of records that were written."""
-        self.index = max((response.index for response in responses), default=0)  # type: ignore[assignment]
+        self.index = max((response.index for response in responses), default=0)
         """The log index of the last batch."""
 
     @cached_property
@@ -90,6 +90,9 @@ class FlowOutcomes(Sequence[FlowOutcome]):
     @cached_property
     def _decoders(self) -> list[Callable[[int], FlowEntry | None]]:
         return [_decoder(response) for response in self._responses]
+
+    def __iter__(self) -> Iterator[FlowOutcome]:
+        return (self[position] for position in range(len(self)))
 
     def __len__(self) -> int:
         return self._starts[-1]

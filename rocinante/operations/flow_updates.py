@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from typing import Final, NamedTuple
 
 from rocinante import limits
@@ -31,7 +31,7 @@ class UpdateOptions(NamedTuple):
     if_absent: bool = False
     if_present: bool = False
     if_backend: str = ""
-    fields: Sequence[str] = ()
+    fields: tuple[str, ...] = ()
     ttl_ms: int = 0
 
 
@@ -47,7 +47,7 @@ async def update(
     await until_known(ask, _RULES, "conditional and partial writes of flows")
     now_ms, links = ask.node.now_ms(), ask.node.state.links
     deadline_ms = options.ttl_ms and now_ms + options.ttl_ms
-    parsed = parsed._replace(deadline_ms=deadline_ms, now_ms=now_ms, hold_ms=links.hold_ms, began_ms=links.began_ms)
+    parsed = FlowUpdate(*parsed[:3], deadline_ms, now_ms, links.hold_ms, links.began_ms)
     outcome = await ask.propose(Kind.FLOW_UPDATE, encode_update(parsed, put_body))
     if not isinstance(response := outcome.result, pb.UpdateFlowsResponse):
         raise InvalidArgument("rocinante-seq", "was already used for another kind of request")
@@ -79,6 +79,7 @@ def _put_body(ask: Asking, given: Given, origin: str, where: str) -> bytes:
     return body
 
 
+@lru_cache(maxsize=256)
 def _parse(options: UpdateOptions) -> FlowUpdate:
     if options.ttl_ms > limits.FLOW_TTL_MS_MAX:
         raise InvalidArgument("ttl_ms", f"{options.ttl_ms} is more than {limits.FLOW_TTL_MS_MAX} (100 years)")

@@ -243,7 +243,7 @@ def update_flows(ask: Ask) -> Reply:
     fields = ask[FIELDS] or _members_given(ask, body) or ["deadline_ms"] * bool(options.ttl_ms)
     if not fields:
         raise InvalidArgument("fields", "nothing would change: give `fields`, `ttl`, or JSON objects with new values")
-    options = options._replace(fields=fields, if_absent=ask[CREATE], if_present=not options.if_backend)
+    options = options._replace(fields=tuple(fields), if_absent=ask[CREATE], if_present=not options.if_backend)
     return _update(ask, body, options)
 
 

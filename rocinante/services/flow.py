@@ -48,7 +48,7 @@ class FlowService(Service):
         return {
             "Watch": Method(READ_FLOWS, self.watch),
             "Put": Method(WRITE_FLOWS, self.put_flows, has_lead=True, check=flows_checked, is_quick=True),
-            "Update": Method(WRITE_FLOWS, self.update_flows, has_lead=True, check=updates_checked),
+            "Update": Method(WRITE_FLOWS, self.update_flows, has_lead=True, check=updates_checked, is_quick=True),
             "Get": Method(READ_FLOWS, self.get_flows, check=keys_checked),
             "List": Method(READ_FLOWS, self.list_flows),
             "Delete": Method(WRITE_FLOWS, self.delete_flows, check=keys_checked),
@@ -81,7 +81,9 @@ class FlowService(Service):
         batch = request.batch or call.lead
         if batch and request.flows:
             raise InvalidArgument("flows", "give either a batch or flows, not both")
-        options = flow_updates.UpdateOptions(*(getattr(request, name) for name in flow_updates.UpdateOptions._fields))
+        options = flow_updates.UpdateOptions(
+            request.if_absent, request.if_present, request.if_backend, tuple(request.fields), request.ttl_ms
+        )
         given = batch or partial(flow_messages.records_from_messages, request.flows)
         where = "batch" if batch else "flows"
         response = await flow_updates.update(

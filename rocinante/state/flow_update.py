@@ -10,8 +10,10 @@ effect of its first occurrence.
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterable, Sequence
 from copy import copy
 from enum import IntFlag
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -47,7 +49,7 @@ from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES, plain_key, twin
 from rocinante.flows.mapped import are_mapped
 from rocinante.flows.record import U16_MAX, U64_MAX
 from rocinante.flows.selecting import matches
-from rocinante.flows.value import NARROW_BYTES, widened
+from rocinante.flows.value import NARROW_BYTES, is_past, widened
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.state import flow_order
 from rocinante.state.bodies import read_put, read_text, write_text
@@ -55,6 +57,8 @@ from rocinante.state.events import FlowChanges
 from rocinante.state.flow_lookup import IN_VARIABLE, LookUp, PackedFlows
 from rocinante.state.flow_rows import FlowEntry, later, read_batch
 from rocinante.state.flows import FlowTables
+from rocinante.state.regions import I64
+from rocinante.state.rows import deadlines_of
 
 _HEADER: Final = struct.Struct(">QQQQBI")
 _PORT: Final = struct.Struct(">i")
@@ -64,6 +68,8 @@ _BULK_RECORDS_MIN: Final = 24
 """Fewer records are faster one by one."""
 _HASH_FACTOR: Final = np.uint64(0x9E3779B97F4A7C15)
 _FIXED_KINDS: Final = {KEY_V4_BYTES: BatchKind.V4, KEY_V6_BYTES: BatchKind.V6}
+_WIDTHS: Final = {kind: (key_bytes, SLOT_BYTES[key_bytes]) for key_bytes, kind in _FIXED_KINDS.items()}
+_RECORDS_MAX, _BYTES_MAX = limits.FLOW_UPDATE_RECORDS_MAX, limits.FLOW_BATCH_BYTES_MAX
 
 
 class Existence(IntFlag):
@@ -100,10 +106,14 @@ def read_update(body: bytes | memoryview) -> tuple[FlowUpdate, memoryview]:
     """Returns the options and the body of a FLOW_PUT. Raises InvalidArgument."""
     condition, end = read_text(body, _HEADER.size)
     *times, existence, fields = _HEADER.unpack_from(body)
+    return FlowUpdate(*_decode_options(existence, condition, fields), *times), memoryview(body)[end:]
+
+
+@lru_cache(maxsize=256)
+def _decode_options(existence: int, condition: bytes, fields: int) -> tuple[Existence, BackendMatch | None, FieldMask]:
     if existence > Existence.ABSENT | Existence.PRESENT or fields > ALL_FIELDS:
         raise InvalidArgument("body", "has unknown conditions or fields")
-    if_backend = _decode_backend(condition) if condition else None
-    return FlowUpdate(Existence(existence), if_backend, FieldMask(fields), *times), memoryview(body)[end:]
+    return Existence(existence), _decode_backend(condition) if condition else None, FieldMask(fields)
 
 
 def _encode_backend(backend: BackendMatch) -> bytes:
@@ -136,14 +146,18 @@ def apply(tables: FlowTables, body: memoryview, now_ms: int) -> tuple[pb.UpdateF
         raise InvalidArgument("origin", "is empty")
     tables.check_own(origin)
     updater = _Updater(tables, origin, update, max(now_ms, update.now_ms))
-    bounds = {"records_max": limits.FLOW_UPDATE_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
     try:
-        batch = unpacked(encoded, **bounds)
-        info = validate_batch(batch, **bounds)
-        applied, found = updater.in_bulk(batch, info) or updater.one_by_one(list(iter_pairs(batch, info)))
+        batch = unpacked(encoded, records_max=_RECORDS_MAX, bytes_max=_BYTES_MAX)
+        info = validate_batch(batch, records_max=_RECORDS_MAX, bytes_max=_BYTES_MAX)
+        is_bulk = info.count >= _BULK_RECORDS_MIN and info.kind in PAIRS
+        result = updater.in_bulk(encoded, batch, info) if is_bulk else None
+        applied, found = result or updater.one_by_one(iter_pairs(batch, info), info)
     except FlowError as error:
         raise InvalidArgument("batch", str(error)) from error
-    response = pb.UpdateFlowsResponse(records=applied.count(1), applied=applied, packed=found._asdict())
+    response = pb.UpdateFlowsResponse(records=applied.count(1), applied=applied)
+    packed = response.packed
+    packed.found, origins, packed.batch, packed.variable = found
+    packed.origins.extend(origins)
     return response, updater.changes
 
 
@@ -156,28 +170,31 @@ class _Updater:
             self._links.hold_ms, self._links.began_ms = update.hold_ms, update.began_ms
         self._if_absent = Existence.ABSENT in update.existence
         self._if_present = Existence.PRESENT in update.existence
+        self._has_ipv6 = any(KEY_V6_BYTES in table.stores for table in tables.tables.values())
+        """IPv4 flows may be stored with mapped addresses."""
         self.changes: list[FlowChanges] = []
 
-    def one_by_one(self, pairs: list[tuple[bytes, bytes]]) -> tuple[bytes, PackedFlows]:
+    def one_by_one(self, pairs: Iterable[tuple[bytes, bytes]], info: BatchInfo) -> tuple[bytes, PackedFlows]:
         """Applies any records. Returns a byte for each (1: written), and the live records."""
-        keys = [plain_key(key) for key, _ in pairs]
+        keys: list[bytes] = []
+        live: dict[bytes, FlowEntry | None] = {}
         written: dict[bytes, bytes] = {}
-        applied = bytearray(len(keys))
-        for number, (key, (_, given)) in enumerate(zip(keys, pairs, strict=True)):
-            if key not in written:
-                live = self._get(key)
-            elif 0 < times_ms(written[key])[0] <= self._now_ms:
-                live = None
-            else:
-                live = FlowEntry(self._origin, key, written[key])
-            if self._admits(live):
-                written[key], applied[number] = self._new_value(live, given), 1
-        self._write(_batches(written))
-        return bytes(applied), _packed_flows(keys, [self._get(key) for key in keys])
+        applied = bytearray()
+        for given_key, given in pairs:
+            keys.append(key := plain_key(given_key))
+            if key not in live:
+                live[key] = self._get(key)
+            applied.append(passes := self._admits(live[key]))
+            if passes:
+                written[key] = value = self._new_value(live[key], given)
+                live[key] = None if is_past(value, self._now_ms) else FlowEntry(self._origin, key, value)
+        if not self._write(_batches(written)):
+            live = {key: self._get(key) for key in live}
+        return bytes(applied), _packed_flows(info.kind, keys, live)
 
     def _get(self, key: bytes) -> FlowEntry | None:
         entry = self._tables.get(key, self._now_ms, "", self._links)
-        if entry is None and (mapped := twin(key)):
+        if entry is None and self._has_ipv6 and (mapped := twin(key)):
             return self._tables.get(mapped, self._now_ms, "", self._links)
         return entry
 
@@ -195,11 +212,11 @@ class _Updater:
         fields = self._update.fields
         return merge_value(fields, live.value, value) if live is not None and fields else value
 
-    def in_bulk(self, batch: Buffer, info: BatchInfo) -> tuple[bytes, PackedFlows] | None:
-        """Does the same as `one_by_one`. Returns None, and changes nothing, for a batch that needs `one_by_one`."""
-        if info.kind not in PAIRS or info.count < _BULK_RECORDS_MIN:
-            return None
-        keys, slots = (part.copy() for part in parts_of(batch, info.kind))
+    def in_bulk(self, encoded: Buffer, batch: Buffer, info: BatchInfo) -> tuple[bytes, PackedFlows] | None:
+        """Does the same as `one_by_one` for fixed-width records; `batch` is `encoded`, unpacked. Returns None, and
+        changes nothing, if they need `one_by_one`."""
+        keys, slots = parts_of(batch, info.kind)
+        keys = keys.copy()
         if _may_repeat(keys) or (info.kind is BatchKind.V6 and are_mapped(keys).any()):
             return None
         update, lookup = self._update, self._look_up(keys)
@@ -210,19 +227,29 @@ class _Updater:
             return None
         if update.if_backend is not None:
             passes |= is_live & matches(FlowFilter(backend=update.if_backend), keys, stored)
+        if not passes.any():
+            return passes.tobytes(), lookup.answer()
+        replaced, are_all = np.flatnonzero(passes & is_live), bool(passes.all())
+        if update.deadline_ms or replaced.size or not are_all:
+            if update.fields and not have_same_direction(stored[replaced], slots[replaced]):
+                return None
+            slots = self._new_slots(slots, replaced, stored[replaced])
+            encoded = batch = fixed_batch(keys, slots) if are_all else fixed_batch(keys[passes], slots[passes])
+        if self._write([encoded]) and are_all and int(deadlines_of(slots).min()) > self._now_ms:
+            return passes.tobytes(), PackedFlows(passes.tobytes(), (self._origin,), bytes(batch), b"")
+        return passes.tobytes(), self._look_up(keys).answer()
+
+    def _new_slots(self, given: Raw, replaced: I64, old: Raw) -> Raw:
+        """Does the same as `_new_value`. The given values at the positions `replaced` have the live values `old`."""
+        slots, update = given.copy(), self._update
         if update.deadline_ms:
             values_of(slots)["deadline_ms"] = update.deadline_ms
-        if (replaced := np.flatnonzero(passes & is_live)).size:
-            old, new = stored[replaced], slots[replaced]
-            if update.fields and not have_same_direction(old, new):
-                return None
+        if replaced.size:
+            new = slots[replaced]
             updated_ms = values_of(new)["updated_ms"]
             updated_ms[:] = np.maximum(updated_ms, later(values_of(old)["updated_ms"], 1))
             slots[replaced] = merge_slots(update.fields, old, new) if update.fields else new
-        if passes.any():
-            self._write([fixed_batch(keys, slots) if passes.all() else fixed_batch(keys[passes], slots[passes])])
-            lookup = self._look_up(keys)
-        return passes.tobytes(), lookup.answer()
+        return slots
 
     def _look_up(self, keys: Raw) -> LookUp:
         tables, lookup = self._tables.of(""), LookUp(keys, self._now_ms, self._links)
@@ -234,10 +261,15 @@ class _Updater:
             lookup.adopt(other, places)
         return lookup
 
-    def _write(self, encoded: list[bytes]) -> None:
+    def _write(self, encoded: Sequence[Buffer]) -> bool:
+        """Writes batches. Returns False if a timestamp had to be raised, so that the stored records differ."""
         batches = [read_batch(batch) for batch in encoded]
         self._tables.check_room(self._origin, batches)
-        self.changes = [flow_order.write(self._tables, self._origin, batch) for batch in batches]
+        is_unchanged = True
+        for batch in batches:
+            self.changes.append(change := flow_order.write(self._tables, self._origin, batch))
+            is_unchanged &= change.written is batch.written
+        return is_unchanged
 
 
 def _may_repeat(keys: Raw) -> bool:
@@ -262,12 +294,21 @@ def _batches(values: dict[bytes, bytes]) -> list[bytes]:
     return [*batches, variable_batch(variable)] if variable else batches
 
 
-def _packed_flows(keys: list[bytes], entries: list[FlowEntry | None]) -> PackedFlows:
-    """Encodes entries of any layout, all as records of the variable kind."""
+def _packed_flows(kind: BatchKind, keys: list[bytes], live: dict[bytes, FlowEntry | None]) -> PackedFlows:
+    """Encodes the live records. Those that are not of this fixed kind become records of the variable kind."""
     origins: dict[str, int] = {}
-    marks, pairs = bytearray(len(keys)), list[tuple[bytes, bytes]]()
-    for number, (key, entry) in enumerate(zip(keys, entries, strict=True)):
-        if entry is not None:
-            marks[number] = origins.setdefault(entry.origin, len(origins) + 1) | IN_VARIABLE
-            pairs.append((key, widened(entry.value) if len(entry.value) == NARROW_BYTES else entry.value))
-    return PackedFlows(bytes(marks), tuple(origins), b"", variable_batch(pairs) if pairs else b"")
+    marks, fixed, variable = bytearray(), list[bytes](), list[tuple[bytes, bytes]]()
+    widths = _WIDTHS.get(kind)
+    for key in keys:
+        if (entry := live[key]) is None:
+            marks.append(0)
+            continue
+        mark, value = origins.setdefault(entry.origin, len(origins) + 1), entry.value
+        if (len(key), len(value)) == widths:
+            fixed.append(key + value)
+        else:
+            variable.append((key, widened(value) if len(value) == NARROW_BYTES else value))
+            mark |= IN_VARIABLE
+        marks.append(mark)
+    batch = joined(kind, len(fixed), fixed) if fixed else b""
+    return PackedFlows(bytes(marks), tuple(origins), batch, variable_batch(variable) if variable else b"")
