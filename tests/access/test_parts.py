@@ -160,6 +160,8 @@ FLOWS = [
         False,
     ),
     ("Put", flow_pb2.PutFlowsRequest(flows=[flow_messages.record_to_message(flow(8))]), False),
+    ("Update", flow_pb2.UpdateFlowsRequest(flows=[flow_messages.record_to_message(flow(7))], if_absent=True), True),
+    ("Update", flow_pb2.UpdateFlowsRequest(flows=[flow_messages.record_to_message(flow(8))], if_absent=True), False),
     ("Get", flow_pb2.GetFlowsRequest(tuples=[flow_messages.tuple_to_message(flow(7).original)]), True),
     ("Get", flow_pb2.GetFlowsRequest(keys=[flow(8).original.key()]), False),
     ("Get", flow_pb2.GetFlowsRequest(packed_keys=flow(7).original.key()), True),

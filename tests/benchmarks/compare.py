@@ -62,7 +62,7 @@ SETTLE_S: Final = 0.5
 """The rest after a system was emptied, so that its last writes do not slow down the next one."""
 TRIES: Final = 2
 """The tries of each setting, to find the best one."""
-_WAIT: Final = b"*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$5\r\n60000\r\n"
+WAIT: Final = b"*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$5\r\n60000\r\n"
 _REDIS_BUFFER_BYTES: Final = 1 << 22
 
 
@@ -208,16 +208,18 @@ class Sets(Target):
     """Redis, which gets pipelines of SET with `WAIT 1` at the end: the primary and a replica have it then, both
     synced."""
 
+    reply = b"+OK\r\n"
+
     async def connect(self) -> Any:
         return _Pipeline(*await asyncio.open_connection(HOST, self.system.ports[0], limit=_REDIS_BUFFER_BYTES))
 
     def maker(self, batch: int) -> Callable[[int], Sequence[bytes]]:
         make = filled(b"*3\r\n$3\r\nSET\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n" % (len(KEY), KEY, len(VALUE), VALUE), batch)
-        return lambda first: [make(first).tobytes() + _WAIT]
+        return lambda first: [make(first).tobytes() + WAIT]
 
     async def send(self, channel: Any, requests: Sequence[bytes], batch: int) -> bool:
         channel.writer.write(requests[0])
-        expected = b"+OK\r\n" * batch
+        expected = self.reply * batch
         async with channel.order:  # a lock wakes those who wait in their order
             answers = await channel.reader.readexactly(len(expected))
             replicas = await channel.reader.readline()
@@ -286,9 +288,11 @@ class Scenario:
             yield made
 
 
-def best_setting(target: Target, scenario: Scenario) -> Setting:
+def best_setting(
+    target: Target, scenario: Scenario, candidates: Mapping[str, Sequence[Setting]] = CANDIDATES
+) -> Setting:
     """The one that does most in short tries of each, in turns: the machine's pace is not the same in any two."""
-    tried = dict.fromkeys(CANDIDATES[target.name], 0.0)
+    tried = dict.fromkeys(candidates[target.name], 0.0)
     for setting in [*tried] * TRIES:
         seconds = scenario.seconds / 3
         short = replace(scenario, settings={target.name: setting}, seconds=seconds, warm_up=seconds / 2)

@@ -21,6 +21,7 @@ from rocinante.client.transport import classify
 from rocinante.client.txn import Txn, put, value, version
 from rocinante.errors import Code, OutcomeUnknown, ResourceExhausted, RocinanteError, Unavailable
 from rocinante.flows import FlowRecord, FlowTuple, TcpState
+from rocinante.flows.timeouts import NO_DEADLINE
 from rocinante.pb.etcd import rpc_pb2
 from tests.faults.history import FLOW_READ, FLOW_WRITE, Asked
 from tests.support.rpc import Rpc
@@ -39,6 +40,8 @@ class Asking(ABC):
     """A client of keys, with a method for each verb, which returns the output of a call and the revision."""
 
     verbs: tuple[str, ...] = ("get", "put", "delete", "cas")
+    key_prefix = ""
+    """Clients with the same prefix share their registers."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -163,6 +166,40 @@ class OverRest(Asking):
 
     def _delete(self, one: Asked) -> tuple[object, int]:
         return None, self._client.kv.delete(one.key).revision
+
+    def close(self) -> None:
+        self._client.close()
+
+
+class Claiming(Asking):
+    """Uses flows as registers whose value is the backend's name: `cas` is a claim, or a move from a backend."""
+
+    key_prefix = "flow of "
+
+    def __init__(self, name: str, endpoints: list[str]) -> None:
+        super().__init__(name)
+        self._client = Client(endpoints, timeout_s=TIMEOUT_S, try_timeout_s=TRY_TIMEOUT_S)
+
+    def _record(self, one: Asked) -> FlowRecord:
+        _, round_, number = one.key.split("/")
+        flow = FlowTuple(0, 6, bytes([203, 0, 113, int(number)]), int(round_) % 0xFFFF, bytes([198, 51, 100, 7]), 443)
+        return FlowRecord(flow, backend_name=one.value or "", deadline_ms=NO_DEADLINE)
+
+    def _get(self, one: Asked) -> tuple[object, int]:
+        entry = self._client.flows.get(self._record(one))
+        return entry and entry.record.backend_name, 0
+
+    def _put(self, one: Asked) -> tuple[object, int]:
+        self._client.flows.put(self._record(one))
+        return None, 0
+
+    def _delete(self, one: Asked) -> tuple[object, int]:
+        self._client.flows.delete(self._record(one))
+        return None, 0
+
+    def _cas(self, one: Asked) -> tuple[object, int]:
+        outcome = self._client.flows.put(self._record(one), if_absent=one.expected is None, if_backend=one.expected)
+        return outcome.applied, 0
 
     def close(self) -> None:
         self._client.close()

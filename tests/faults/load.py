@@ -20,12 +20,13 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-from tests.faults.clients import TIMEOUT_S, Asking, FlowWriter, Following, OverRest, Plain
+from tests.faults.clients import TIMEOUT_S, Asking, Claiming, FlowWriter, Following, OverRest, Plain
 from tests.faults.history import FLOW_READ, FLOW_WRITE, Asked, write_history
 
 CLIENTS: Final = 8
 PLAIN: Final = 5
 FLOW_CLIENTS: Final = 2
+CLAIMING_CLIENTS: Final = 2
 KEYS: Final = 10
 CALLS_PER_S: Final = 40.0
 """The most calls of each client; one that waits for an answer does not ask meanwhile."""
@@ -49,7 +50,8 @@ class KeyCaller:
     def ask(self) -> None:
         verbs = self.client.verbs
         verb = self._rng.choices(verbs, [SHARES[name] for name in verbs])[0]
-        one = Asked(self.client.name, key_name(self._round, self._rng.randrange(KEYS)), verb, 0.0)
+        key = self.client.key_prefix + key_name(self._round, self._rng.randrange(KEYS))
+        one = Asked(self.client.name, key, verb, 0.0)
         if verb in ("put", "cas"):
             self._values += 1
             one.value = f"{self.client.name}/{self._values}"
@@ -105,6 +107,7 @@ class Load:
                 self._clients.append(Following(f"client-{number}", endpoints))
             else:
                 self._clients.append(OverRest(f"rest-{number}", [url for _, url in nodes]))
+        self._clients += [Claiming(f"claims-{number}", endpoints) for number in range(CLAIMING_CLIENTS)]
         self._flows = [FlowWriter(number, endpoints) for number in range(FLOW_CLIENTS)]
         self._stop = threading.Event()
         self._threads: list[threading.Thread] = []

@@ -38,6 +38,7 @@ UNARY: Final[dict[str, type[Message]]] = {
     "/etcdserverpb.KV/Txn": rpc_pb2.TxnRequest,
     "/etcdserverpb.KV/Compact": rpc_pb2.CompactionRequest,
     "/rocinante.v1.Flow/Put": flow_pb2.PutFlowsRequest,
+    "/rocinante.v1.Flow/Update": flow_pb2.UpdateFlowsRequest,
     "/rocinante.v1.Flow/Get": flow_pb2.GetFlowsRequest,
     "/rocinante.v1.Flow/List": flow_pb2.ListFlowsRequest,
     "/rocinante.v1.Flow/Delete": flow_pb2.DeleteFlowsRequest,

@@ -124,6 +124,8 @@ SCRIPT = [
     ("DELETE", "/v1/kv/{key}", "/v1/kv/a/b", {}, 200),
     ("POST", "/v1/flows", "/v1/flows", {"json": [FULL, flow(), flow("2001:db8::9", protocol=99)]}, 200),
     ("POST", "/v1/flows", "/v1/flows", {"json": []}, 400),
+    ("POST", "/v1/flows", "/v1/flows?if_absent=true", {"json": [FULL]}, 200),
+    ("PATCH", "/v1/flows", "/v1/flows?fields=mark", {"json": [FULL, flow("2001:db8::99")]}, 200),
     ("GET", "/v1/flows", "/v1/flows?limit=2", {}, 200),
     ("GET", "/v1/flows/count", "/v1/flows/count", {}, 200),
     ("POST", "/v1/flows/cut", "/v1/flows/cut?id={flow}", {}, 200),

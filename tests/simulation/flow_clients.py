@@ -9,13 +9,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch
+from rocinante.flows.field_mask import FieldMask
+from rocinante.flows.filter import BackendMatch
 from rocinante.ports import Outcome
 from rocinante.state.bodies import encode_delete, encode_put
 from rocinante.state.command import Kind
 from rocinante.state.flow_rows import FlowEntry
+from rocinante.state.flow_update import Existence, FlowUpdate, encode_update
 from rocinante.state.machine import StateMachine
 from tests.simulation.caller import Attempt, Caller, read_then
 from tests.simulation.clients import History
@@ -30,6 +33,12 @@ ORIGINS: Final = ("dc1", "dc2")
 FLOWS: Final = tuple(FlowTuple.from_text("tcp", f"192.0.2.{number}:1000", "198.51.100.1:443") for number in range(1, 6))
 LIVES_MS: Final = (0, 0, 500, 3_000, 300_000)
 """The time until a flow's deadline; 0: it has none."""
+BACKENDS: Final = ("10.0.0.1:8001", "10.0.0.1:8002", "10.0.0.1:8003")
+
+
+def has_claims(seed: int) -> bool:
+    """Whether the flow clients of this seed also write conditionally. The regression seeds are not among them."""
+    return seed > 1_000 and seed % 11 in (0, 8, 10)
 
 
 class TableClient(Caller):
@@ -109,6 +118,9 @@ class FlowClient(TableClient):
     def call(self) -> None:
         random = self.world.random
         self.idle = False
+        if has_claims(self.world.seed) and random.random() < 0.5:
+            self._update(random.sample(self.flows, random.randint(1, 3)))
+            return
         verb = random.choices(("get", "put", "delete"), (4, 5, 1))[0]
         flows = random.sample(self.flows, 1 if verb == "get" else random.randint(1, 3))
         if verb == "get":
@@ -121,12 +133,39 @@ class FlowClient(TableClient):
             delete = encode_delete(random.choice(("", *self.origins)), [flow.key() for flow in flows])
             self.change(Kind.FLOW_DELETE, lambda _host: delete)
 
-    def _batch(self, flows: list[FlowTuple]) -> bytes:
+    def _update(self, flows: list[FlowTuple]) -> None:
+        """Claims these flows, moves them from one backend to another, or renews them."""
+        random = self.world.random
+        old, new = random.sample(BACKENDS, 2)
+        update = random.choice(
+            (
+                FlowUpdate(Existence.ABSENT),
+                FlowUpdate(Existence(random.randrange(2)), BackendMatch.parse(old)),
+                FlowUpdate(Existence.PRESENT, fields=FieldMask.DEADLINE_MS),
+            )
+        )
+        put, least = encode_put(random.choice(self.origins), self._batch(flows, new)), self.history.index + 1
+
+        def body(host: Host) -> bytes:
+            links = host.node.state.links
+            times = {"now_ms": host.node.now_ms(), "hold_ms": links.hold_ms, "began_ms": links.began_ms}
+            return encode_update(update._replace(**times), put)  # type: ignore[arg-type]
+
+        def ended(outcome: Outcome) -> None:
+            self._answered(outcome.index, least, "a conditional write")
+            for applied in cast(Any, outcome.result).applied:
+                self.world.count("conditional writes applied" if applied else "conditional writes lost")
+
+        self.write(Kind.FLOW_UPDATE, body, ended, rules=5)
+
+    def _batch(self, flows: list[FlowTuple], backend: str | None = None) -> bytes:
         now_ms = int(EPOCH_NS / 1e6 + self.world.now * 1e3) + self.clock_ms
         life_ms = self.world.random.choice(LIVES_MS)
         self._mark += 1
         (batch,) = encode_batch(
-            FlowRecord(flow, updated_ms=now_ms, deadline_ms=life_ms and now_ms + life_ms, mark=self._mark)
+            FlowRecord(
+                flow, updated_ms=now_ms, deadline_ms=life_ms and now_ms + life_ms, mark=self._mark, backend=backend
+            )
             for flow in flows
         )
         return batch

@@ -10,9 +10,12 @@ from __future__ import annotations
 import struct
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
-from typing import Final
+from typing import Any, Final
 
+from rocinante.flows.value import widened
+from rocinante.operations.flow_updates import live_entries
 from rocinante.state.command import Kind
+from rocinante.state.flow_update import Existence, read_update
 
 _TIMES: Final = struct.Struct(">QQ")
 _V4: Final = struct.Struct("16s74s")
@@ -30,15 +33,20 @@ class FlowModel:
 
     def __init__(self) -> None:
         self._history: dict[tuple[str, bytes], list[Change]] = {}
+        self._now_ms = 0
         self.expired = 0
 
-    def apply(self, index: int, commands: Iterable[tuple[int, bytes]], expired: Iterator[ExpiredKeys]) -> str:
+    def apply(self, index: int, commands: Iterable[tuple[int, bytes, Any]], expired: Iterator[ExpiredKeys]) -> str:
         """The commands of the entry at `index` that were carried out, in order. What is wrong, or "".
 
         An expiry names rows of the product's tables; `expired` has what it dropped, which must have been due.
         """
-        for kind, body in commands:
-            if kind == Kind.FLOW_PUT:
+        for kind, body, result in commands:
+            if kind == Kind.CLOCK:
+                self._now_ms = max(self._now_ms, int.from_bytes(body))
+            elif kind == Kind.FLOW_UPDATE and (wrong := self._update(index, body, result)):
+                return wrong
+            elif kind == Kind.FLOW_PUT:
                 origin, rest = _origin(body)
                 for key, value in _V4.iter_unpack(rest[_HEADER_BYTES:]):
                     self._history.setdefault((origin, key), []).append((index, value))
@@ -48,6 +56,29 @@ class FlowModel:
             elif kind == Kind.FLOW_EXPIRE and (wrong := self._expire(index, int.from_bytes(body[:8]), next(expired))):
                 return wrong
         return ""
+
+    def _update(self, index: int, body: bytes, response: Any) -> str:
+        """Follows a claim, a compare-and-set or a renewal. Returns what is wrong with its response, or ""."""
+        update, put = read_update(body)
+        (origin, batch), now_ms = _origin(bytes(put)), max(self._now_ms, update.now_ms)
+        records, applied = list(_V4.iter_unpack(batch[_HEADER_BYTES:])), list[bool]()
+        for key, given in records:
+            live = self.at(index, key, now_ms)
+            deadline, updated = _TIMES.unpack_from(given)
+            if live is None:
+                applied.append(Existence.ABSENT in update.existence)
+            else:
+                has_backend = update.if_backend is not None and update.if_backend.port == backend_port(live[1])
+                applied.append(has_backend or Existence.PRESENT in update.existence)
+                updated = max(updated, _TIMES.unpack_from(live[1])[1] + 1)
+            if applied[-1]:
+                rest = live[1] if live is not None and update.fields else given
+                value = _TIMES.pack(update.deadline_ms or deadline, updated) + rest[_TIMES.size :]
+                self._history.setdefault((origin, key), []).append((index, value))
+        expected = [self.at(index, key, now_ms) for key, _ in records]
+        wanted = bytes(applied), [live and (live[0], widened(live[1])) for live in expected]
+        found = response.applied, [live and (live.origin, widened(live.value)) for live in live_entries(response)]
+        return "" if found == wanted else f"the conditional write in entry {index} returns {found}, expected {wanted}"
 
     def _delete(self, index: int, origin: str, keys: Iterable[bytes]) -> None:
         for key in keys:
@@ -80,6 +111,11 @@ class FlowModel:
             if not 0 < deadline <= now_ms and updated > newest:
                 found, newest = (origin, value), updated
         return found
+
+
+def backend_port(value: bytes) -> int:
+    """Returns the port of an IPv4 record's backend, which tells the simulated backends apart."""
+    return int.from_bytes(value[60:62])
 
 
 def _origin(body: bytes) -> tuple[str, bytes]:

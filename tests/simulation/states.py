@@ -78,7 +78,7 @@ class StateRules:
             if events is not None
             else []
         )
-        changed = [(kind, body) for _, _, kind, body, result in carried if result or kind != Kind.FLOW_EXPIRE]
+        changed = [(kind, body, result) for _, _, kind, body, result in carried if result or kind != Kind.FLOW_EXPIRE]
         if wrong := self.flows.apply(index, changed, expired):
             self._oracle.fail(wrong)
 

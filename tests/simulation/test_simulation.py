@@ -20,6 +20,7 @@ SEEDS = [3, 5, 6, 7, 14, 15, 19, 22, 24, 25, 26, 27, 33, 35, 36, 41, 42, 44, 48,
 LINKED_SEEDS = [10, 30, 710_020]
 STICK_SEEDS = [1_007, 1_010]
 LEASE_SEEDS = [1_003, 1_013]
+CLAIM_SEEDS = [1_001, 1_009, 1_011, 1_012, 1_020]
 NAME_SEEDS = [1_206, 1_216, 1_226, 1_236]
 HUNG_DISK_SEEDS = [1_108, 1_208, 1_248, 1_328, 1_578, 1_858, 1_898]
 KEPT = {
@@ -53,6 +54,10 @@ def test_lives_of_several_datacenters() -> None:
 
 def test_lives_with_stick_tables() -> None:
     live(STICK_SEEDS, "stick tables written", once=("stick tables read",))
+
+
+def test_lives_with_conditional_flow_writes() -> None:
+    live(CLAIM_SEEDS, "calls done", once=("conditional writes applied", "conditional writes lost"))
 
 
 def test_lives_with_leases() -> None:
