@@ -10,7 +10,7 @@ import typer
 
 from rocinante.agents.ratelimit.bounds import LISTEN, REPORT_S, WAIT_MAX_S, WAIT_S
 from rocinante.cli.agent_asking import AgentGroup, ControlSocket, Quiet, add_questions, usual_socket
-from rocinante.cli.common import OutputCommand, answer, examples, settings, verb
+from rocinante.cli.common import HOSTS_LIMITS, OutputCommand, answer, examples, settings, verb
 from rocinante.cli.help import argument, option
 from rocinante.errors import InvalidArgument
 
@@ -27,7 +27,7 @@ app = typer.Typer(
     ),
 )
 
-LIMITS: Final = Path("/etc/rocinante/limits.yaml")
+LIMITS: Final = HOSTS_LIMITS
 
 LimitsFile = Annotated[
     list[Path] | None,

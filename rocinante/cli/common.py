@@ -56,7 +56,11 @@ HOSTS_TOKENS: Final = Path("/etc/rocinante/tokens")
 """The file in which Ansible keeps a node's access tokens …"""
 HOSTS_AUTHORITY: Final = Path("/etc/rocinante/authority.crt")
 """… and the one with the authority that nodes are trusted by, where all of them speak TLS."""
-_WRITING: Final = frozenset({"put", "del", "delete", "cut", "clear", "add", "promote", "remove", "move"})
+HOSTS_LIMITS: Final = Path("/etc/rocinante/limits.yaml")
+"""The default rules of `agent ratelimit`."""
+_WRITING: Final = frozenset(
+    {"put", "update", "renew", "del", "delete", "cut", "clear", "add", "promote", "remove", "move"}
+)
 """Verbs that change what the cluster has."""
 COMPLETED_MAX: Final = 100
 """Values that the Tab key offers."""

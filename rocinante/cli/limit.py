@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Sequence
 from functools import partial
+from operator import itemgetter
+from pathlib import Path
 from shutil import get_terminal_size
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from rocinante.cli.common import ClusterGroup, answer, from_cluster, limit_option, settings, verb
+from rocinante.cli.common import HOSTS_LIMITS, ClusterGroup, answer, from_cluster, limit_option, settings, verb
 from rocinante.cli.help import argument, option
 from rocinante.cli.output import Columns, Table, again_and_again, duration, show
 from rocinante.cli.quantities import duration as parse_duration
+from rocinante.errors import NotFound
 
 if TYPE_CHECKING:
     from rocinante.ratelimits import Limited
@@ -26,6 +30,8 @@ _COUNT_MAX: Final = 1_000
 
 _limits = from_cluster(lambda client, _: (each.name for each in client.limits.limited()))
 _keys = from_cluster(lambda client, _: (each.key for each in client.limits.limited()))
+LimitArgument = Annotated[str, argument("LIMIT", "Name of the limit, as in `limit list`.", autocompletion=_limits)]
+KeyArgument = Annotated[str, argument("KEY", "The client, as in `limit list`.", autocompletion=_keys)]
 Count = Annotated[int | None, limit_option(old="--count", least=1, most=_COUNT_MAX)]
 
 
@@ -62,17 +68,52 @@ def top(
         again_and_again(look, interval_s)
 
 
-@verb(app, "clear", "rocinante limit clear shop.user user=ann")
-def clear(
+@verb(
+    app, "get", "rocinante limit get shop.user user=ann", "rocinante limit get shop.user user=ann --limits limits.yaml"
+)
+def get(
     ctx: typer.Context,
-    limit: Annotated[str, argument("LIMIT", "Name of the limit, as in `limit list`.", autocompletion=_limits)],
-    key: Annotated[str, argument("KEY", "The limited client, as in `limit list`.", autocompletion=_keys)],
+    limit: LimitArgument,
+    key: KeyArgument,
+    files: Annotated[
+        list[Path] | None,
+        option("--limits FILE", f"The agent's limits. May be repeated (default {HOSTS_LIMITS}, if it is readable)."),
+    ] = None,
 ) -> None:
-    """Reset the count of a limited client in the present window."""
+    """Show how much of a limit a client has used in the current window, and how much is left.
+
+    The cluster knows the size of a limit only while it rejects requests. Otherwise LEFT needs the agent's limits.
+    """
+    from rocinante.cli.limit_usage import usage_documents
+
+    files = files or ([HOSTS_LIMITS] if os.access(HOSTS_LIMITS, os.R_OK) else [])
     with settings(ctx).client() as client:
-        given_back = client.limits.clear(limit, key)
+        documents = usage_documents(client, limit, key, files)
+    columns: Columns = {
+        "LIMIT": itemgetter("name"),
+        "KEY": itemgetter("key"),
+        "RATE": lambda each: f"{'?' if each['limit'] is None else each['limit']}/{duration(each['window_s'] * 1000)}",
+        "USED": itemgetter("used"),
+        "LEFT": lambda each: "?" if each["left"] is None else each["left"],
+        "RESETS": lambda each: duration(each["resets_ms"]),
+    }
+    is_unknown = any(each["limit"] is None for each in documents)
+    notes = ["?: the cluster does not know the size of this limit; give --limits FILE"] if is_unknown else []
+    export = Table.of_documents(documents, list(documents[0]))
+    answer(ctx, documents, Table.of(documents, columns, right=("LEFT",), notes=notes, export=export))
+
+
+@verb(app, "clear", "rocinante limit clear shop.user user=ann")
+def clear(ctx: typer.Context, limit: LimitArgument, key: KeyArgument) -> None:
+    """Reset the count of a limited client in the present window."""
+    from rocinante.cli.limit_usage import not_counted
     from rocinante.ratelimits import redact
 
+    with settings(ctx).client() as client:
+        try:
+            given_back = client.limits.clear(limit, key)
+        except NotFound:
+            raise not_counted(client, "clear", limit, key) from None
     answer(ctx, {"given_back": given_back}, f"{redact(limit, key)[1]} has {given_back:,} more")
 
 

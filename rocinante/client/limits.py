@@ -21,6 +21,7 @@ import secrets
 import socket
 import threading
 import time
+from collections import Counter
 from typing import Final, NamedTuple
 
 from rocinante.client import ending, forks
@@ -75,6 +76,13 @@ class Decision(NamedTuple):
 
     def __bool__(self) -> bool:
         return self.allowed
+
+
+class Usage(NamedTuple):
+    """The units that a key has used in the current window of this length."""
+
+    window_s: int
+    used: int
 
 
 class Limits:
@@ -168,13 +176,27 @@ class Limits:
         """Lets a key begin anew in its present windows. `name` and `key` as `limited` has them: for the agent's limits
         `shop.user` and `user=ann`. Returns how many units that gives back. Raises NotFound if nothing is counted for
         the key, and Unavailable."""
+        places, is_refused = self._places(name, key, timeout_s)
+        if not (places or is_refused):
+            raise NotFound(f"nothing is counted for {redact(name, key)[1]!r} by {name!r}")
+        return sum(self._exchange.clear(window, digest, timeout_s) for window, digest in places)
+
+    def usage(self, name: str, key: str, *, timeout_s: float | None = None) -> tuple[Usage, ...]:
+        """Returns the units that a key has used in each of its current windows, over all processes. `name` and `key`
+        as for `clear`. Raises Unavailable."""
+        places, _ = self._places(name, key, timeout_s)
+        used: Counter[int] = Counter()
+        with self._lock:
+            for window, digest in places:
+                used[window >> 32] += self._counts.take(window, digest, bounds.LIMIT_MAX, 0)[1]
+        return tuple(Usage(*each) for each in sorted(used.items()))
+
+    def _places(self, name: str, key: str, timeout_s: float | None) -> tuple[list[tuple[int, bytes]], bool]:
+        """Returns the windows and digests under which a key is counted, and whether it was refused recently."""
         refusals = self._exchange.sticks.list(REFUSALS.name, timeout_s=timeout_s)
         refused = refused_digests(((each.key, each.data) for each in refusals), name, key)
         self.wait(timeout_s=timeout_s)
-        places = self._counts.places(refused | digests_of_text(name, key), self.now_ms())
-        if not (places or refused):
-            raise NotFound(f"nothing is counted for {redact(name, key)[1]!r} by {name!r}")
-        return sum(self._exchange.clear(window, digest, timeout_s) for window, digest in places)
+        return self._counts.places(refused | digests_of_text(name, key), self.now_ms()), bool(refused)
 
     @property
     def problem(self) -> RocinanteError | None:

@@ -114,18 +114,27 @@ def text_of_entries(entries: Sequence[Entry]) -> bytes:
 def digests_of_text(name: str, key: str) -> set[bytes]:
     """Returns the digests that this name and key can mean. There can be several, because a name does not show where its
     domain ends. For a text that was shortened, or had bytes that are not UTF-8, there is none."""
-    limit, text = name.encode(errors="replace"), key.encode(errors="replace")
-    found = {digest_of(limit, text)}
-    if len(name) > bounds.TEXT_CHARACTERS_MAX or len(key) > bounds.CLEARED_CHARACTERS_MAX:
+    found = {digest_of(name.encode(errors="replace"), key.encode(errors="replace"))}
+    if _is_too_long(name, key):
         return found
-    found |= placeholder_digests(key)
+    return found | placeholder_digests(key) | {digest_of_entries(*each) for each in descriptors_of_text(name, key)}
+
+
+def _is_too_long(name: str, key: str) -> bool:
+    return len(name) > bounds.TEXT_CHARACTERS_MAX or len(key) > bounds.CLEARED_CHARACTERS_MAX
+
+
+def descriptors_of_text(name: str, key: str) -> Iterator[tuple[bytes, list[Entry]]]:
+    """Yields the domain and the entries of each request that the agent may show with this name and key."""
+    if _is_too_long(name, key):
+        return
+    limit, text = name.encode(errors="replace"), key.encode(errors="replace")
     for entries in islice(_entries_in(text), _READINGS_MAX if len(key) <= bounds.TEXT_CHARACTERS_MAX else 1):
         first = entries[0][0]
         at = limit.find(b"." + first)
         while at >= 0:
-            found.add(digest_of_entries(limit[:at], entries))
+            yield limit[:at], entries
             at = limit.find(b"." + first, at + 1)
-    return found
 
 
 def _entries_in(text: bytes) -> Iterator[list[Entry]]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import urllib.request
+from pathlib import Path
 
 from rocinante.client import Client
 from tests.cli.conftest import Run
@@ -75,3 +76,44 @@ def test_live_in_a_terminal_also_while_the_cluster_is_away(cluster: Cluster) -> 
     finally:
         status = terminal.close()
     assert status == 0, terminal.text
+
+
+RULES = "domain: shop\ndescriptors:\n  - key: user\n    rate_limit: {unit: year, requests_per_unit: 10}\n"
+YEAR_S = 365 * 86_400
+
+
+def test_get_shows_remaining_quota(on: Run, cluster: Cluster, tmp_path: Path) -> None:
+    def quota(*arguments: str) -> tuple[int, int | None, int | None]:
+        (found,) = json.loads(on("limit", "get", *arguments, "-o", "json").out)
+        return found["used"], found["limit"], found["left"]
+
+    (file := tmp_path / "limits.yaml").write_text(RULES)
+    with Client(cluster.endpoints) as client:
+        assert client.limits.take("shop/user", "ann", limit=10, window_s=YEAR_S, units=3)
+    assert quota("shop.user", "user=ann") == (3, None, None)
+    assert "give --limits FILE" in on("limit", "get", "shop.user", "user=ann").text
+    assert quota("shop.user", "user=ann", "--limits", str(file)) == (3, 10, 7)
+    assert quota("shop.user", "user=bob", "--limits", str(file)) == (0, 10, 10)
+    with Client(cluster.endpoints) as client:
+        assert client.limits.take("login", "ann", limit=5, window_s=YEAR_S, units=4)
+        until(
+            lambda: (
+                not client.limits.take("login", "ann", limit=5, window_s=YEAR_S, units=2)
+                and bool(client.limits.limited())
+            )
+        )
+        until(lambda: client.limits.exchange.counts.waiting == 0)
+        assert quota("login", "ann") == (4, 5, 1)
+
+
+def test_clear_and_get_suggest_counted_key(on: Run, cluster: Cluster) -> None:
+    with Client(cluster.endpoints) as client:
+        assert client.limits.take("shop/user", "ann", limit=3, window_s=YEAR_S)
+    for command, name, key, problem in (
+        ("clear", "shop.user", "ann", "did you mean `rocinante limit clear shop.user user=ann`?"),
+        ("clear", "shop.usr", "user=ann", "unknown limit 'shop.usr'; did you mean `rocinante limit clear shop.user "),
+        ("get", "shop.user", "ann", "did you mean `rocinante limit get shop.user user=ann`?"),
+        ("clear", "other", "bob", "the limit is unknown, or the key has not used it"),
+    ):
+        ran = on("limit", command, name, key)
+        assert (ran.status, problem in ran.err) == (1, True), ran.err

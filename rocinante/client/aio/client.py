@@ -310,6 +310,7 @@ class Limits(Part):
     wait = awaited(limits.Limits.wait)
     limited = awaited(limits.Limits.limited)
     clear = awaited(limits.Limits.clear)
+    usage = awaited(limits.Limits.usage)
     close = awaited(limits.Limits.close)
     problem = same(limits.Limits.problem)
 

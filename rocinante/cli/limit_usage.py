@@ -1,0 +1,98 @@
+"""Finds how much of a rate limit a key has used, and explains a limit or key for which nothing is counted.
+
+The cluster stores counts under a hash of the limit and the key. It has the name and the size of a limit only while that
+limit rejects requests. Otherwise they come from the agent's rules, if this host has them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from difflib import get_close_matches
+from pathlib import Path
+from shlex import join
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from rocinante.errors import NotFound
+from rocinante.ratelimits import ends_ms, redact, window_at
+from rocinante.ratelimits.entries import descriptors_of_text, text_of_entries
+
+if TYPE_CHECKING:
+    from rocinante.client import Client
+
+
+class _Rule(NamedTuple):
+    window_s: int
+    limit: int
+    key: str
+    """The key under which the agent counts; for `share_threshold` it has the pattern."""
+
+
+def usage_documents(client: Client, name: str, key: str, files: Sequence[Path]) -> list[dict[str, Any]]:
+    """Describe each current window of a key as JSON. `files` have the agent's rules. Raises NotFound, ConfigError."""
+    rule = _find_rule(name, key, files)
+    used = {each.window_s: each.used for each in client.limits.usage(name, rule.key if rule else key)}
+    rejected = [each for each in client.limits.limited() if each.name == name]
+    limits = {each.window_s: each.limit for each in rejected}
+    if rule is not None:
+        limits[rule.window_s] = rule.limit
+        used.setdefault(rule.window_s, 0)
+    for each in rejected:
+        if each.key == key:  # a caller can give each key its own limit
+            limits[each.window_s] = each.limit
+            used.setdefault(each.window_s, 0)
+    if not used:
+        raise not_counted(client, "get", name, key)
+    now_ms = client.limits.now_ms()
+    return [
+        {
+            "name": name,
+            "key": redact(name, key)[1],
+            "window_s": window_s,
+            "used": units,
+            "limit": limits.get(window_s),
+            "left": max(0, limits[window_s] - units) if window_s in limits else None,
+            "resets_ms": ends_ms(window_at(window_s, now_ms)) - now_ms,
+        }
+        for window_s, units in sorted(used.items())
+    ]
+
+
+def _find_rule(name: str, key: str, files: Sequence[Path]) -> _Rule | None:
+    if not files:
+        return None
+    from rocinante.agents.ratelimit.file import load_rules
+
+    rules = load_rules(files)
+    for domain, entries in descriptors_of_text(name, key):
+        if (match := rules.find(domain, entries)) is not None and not match.limit.is_unlimited:
+            counted = text_of_entries(match.counted).decode(errors="replace")
+            return _Rule(match.limit.unit.length_s, match.limit.requests, counted)
+    return None
+
+
+def not_counted(client: Client, command: str, name: str, key: str) -> NotFound:
+    """Make the error for a key without a count. It suggests a similar limit and key that have one."""
+    rejected = {(each.name, each.key) for each in client.limits.limited()}
+    names = sorted({known for known, _ in rejected})
+    problem = f"nothing is counted for {redact(name, key)[1]!r} by {name!r}"
+    for other_name, other_key in _corrections(name, key, names):
+        if (other_name, other_key) in rejected or client.limits.usage(other_name, other_key):
+            problem = problem if other_name == name else f"unknown limit {name!r}"
+            suggestion = join(["rocinante", "limit", command, other_name, redact(other_name, other_key)[1]])
+            return NotFound(f"{problem}; did you mean `{suggestion}`?")
+    if name in names:
+        return NotFound(problem)
+    active = f"; limits that reject requests now: {', '.join(names)}" if names else ""
+    return NotFound(f"{problem}: the limit is unknown, or the key has not used it in this window{active}")
+
+
+def _corrections(name: str, key: str, known_names: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """Yield what may be meant. The agent's limit `shop.user` has keys such as `user=ann`."""
+    domain, _, _ = name.rpartition(".")
+    entry_key, is_entry, _ = key.partition("=")
+    derived = [f"{domain or name}.{entry_key}"] if is_entry else []
+    for other in dict.fromkeys([name, *get_close_matches(name, known_names), *derived]):
+        if other != name:
+            yield other, key
+        if "." in other:
+            yield other, f"{other.rpartition('.')[2]}={key}"
