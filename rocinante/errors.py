@@ -206,6 +206,8 @@ EXIT_OK: Final = 0
 EXIT_FAILED: Final = 1
 EXIT_USAGE: Final = 2
 EXIT_UNAVAILABLE: Final = 3
+EXIT_CONDITION: Final = 4
+"""The condition of a write did not hold."""
 EXIT_STORAGE: Final = 74
 """The disk failed (sysexits' EX_IOERR). systemd must not restart the node: `RestartPreventExitStatus=74`."""
 EXIT_DATA: Final = 65

@@ -27,6 +27,7 @@ EXIT_STATUS: Final = (
     ("1", "Failed."),
     ("2", "Wrong use, or a wrong configuration."),
     ("3", "Not available now: try again."),
+    ("4", "The condition of a flow write was not met."),
     ("65", "The data directory is damaged, another node's, or of a newer format (rocinante node)."),
     ("74", "The disk failed (rocinante node)."),
     ("75", "The data directory cannot be used now, another process has it or there is no room: try again."),

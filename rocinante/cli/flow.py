@@ -6,11 +6,12 @@ import time
 from collections.abc import Iterator
 from enum import StrEnum
 from itertools import islice
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
 from rocinante.cli import flow_options as options
+from rocinante.cli import flow_update
 from rocinante.cli import flow_views as views
 from rocinante.cli.bounds import CLI_TOP_ROWS_MAX
 from rocinante.cli.common import (
@@ -68,6 +69,8 @@ class Order(StrEnum):
     "put",
     "rocinante flow put tcp 192.0.2.1:41234 198.51.100.7:443 --backend 10.0.0.5:8443",
     "rocinante flow put --protocol tcp --source 192.0.2.1:41234 --destination 198.51.100.7:443 --state ESTABLISHED",
+    "rocinante flow put tcp 192.0.2.1:41234 198.51.100.7:443 --backend 10.0.0.5:8443 --if-absent",
+    "rocinante flow put tcp 192.0.2.1:41234 198.51.100.7:443 --backend 10.0.0.6:8443 --if-backend 10.0.0.5:8443",
     "rocinante flow put --backend 10.0.0.5:8443 --ttl 1h - < flows.jsonl",
     "rocinante flow put --until applied:node2 flows.jsonl",
     "rocinante flow put --until applied:dc2 flows.jsonl",
@@ -95,7 +98,9 @@ def put(
     reply_destination: options.ReplyDestination = None,
     mark: options.Mark = None,
     ttl: options.Ttl = None,
-    forever: Annotated[bool, option("--forever", "The flow stays until it is deleted.")] = False,
+    forever: options.Forever = False,
+    if_absent: Annotated[bool, option("--if-absent", "Claim the flow: write only if it has no live record.")] = False,
+    if_backend: options.IfBackend = None,
     origin: options.Origin = "",
     until: options.Until = "committed",
 ) -> None:
@@ -110,38 +115,35 @@ def put(
 
     Deadlines in the file are kept; flows whose deadline has passed get --ttl or --forever. Ids and origins in the
     file are ignored: use --origin.
-    """
-    from rocinante.flows.timeouts import NO_DEADLINE
 
+    With --if-absent or --if-backend (with both, either suffices), the command prints the record that won. The exit
+    status is 4 if that is not the given one.
+    """
     now_ms = int(time.time() * 1000)
     file = [word for text in file or () for word in (text.split() if " > " in text else [text]) if word != ">"]
     if len(file) == 3:
         protocol, source, destination = file[0], endpoint(file[1]), endpoint(file[2])
     elif len(file) > 1:
         raise typer.BadParameter("give one FILE, or PROTOCOL SOURCE DESTINATION")
-    fields: dict[str, Any] = {
-        "protocol": protocol,
-        "source": source,
-        "destination": destination,
-        "zone": zone,
-        "tcp_state": state,
-        "flags": flag or None,
-        "backend": backend,
-        "backend_name": backend_name,
-        "mark": mark,
-        "deadline_ms": NO_DEADLINE if forever else None if ttl is None else now_ms + int(ttl * 1000),
-    }
-    if forever and ttl is not None:
-        raise typer.BadParameter("--ttl and --forever exclude each other")
-    if (reply_source is None) != (reply_destination is None):
-        raise typer.BadParameter("--reply-source and --reply-destination go together")
-    if reply_source is not None:
-        fields["reply"] = {"source": reply_source, "destination": reply_destination}
-    given = {name: value for name, value in fields.items() if value is not None}
-    if len(file) == 1:
-        write_file(settings(ctx), file[0], given, origin, until, now_ms)
+    fields = {"protocol": protocol, "source": source, "destination": destination, "zone": zone, "mark": mark}
+    fields |= {"tcp_state": state, "backend": backend, "backend_name": backend_name}
+    given = options.record_fields(now_ms, ttl, forever, (reply_source, reply_destination), flags=flag or None, **fields)
+    if if_absent or if_backend is not None:
+        conditions = {"if_absent": if_absent, "if_backend": if_backend, "origin": origin, "until": until}
+        flow_update.put_conditionally(ctx, file[0] if len(file) == 1 else None, given, ttl, **conditions)
+    elif len(file) == 1:
+        write_file(ctx, file[0], given, origin, until, now_ms)
     else:
-        write_one(settings(ctx), record_of(given, now_ms), origin, until, now_ms)
+        write_one(ctx, record_of(given, now_ms), origin, until)
+
+
+verb(
+    app,
+    "update",
+    "rocinante flow update tcp 192.0.2.1:41234 198.51.100.7:443 --state ESTABLISHED --mark 7",
+    "rocinante flow update 00000406c0000201c6336407a11201bb --backend 10.0.0.6:8443 --if-backend 10.0.0.5:8443",
+)(flow_update.update)
+verb(app, "renew", "rocinante flow renew tcp 192.0.2.1:41234 198.51.100.7:443 --ttl 1h")(flow_update.renew)
 
 
 @verb(

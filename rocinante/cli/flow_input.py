@@ -22,14 +22,15 @@ from typing import IO, TYPE_CHECKING, Any, Final
 
 import typer
 
+from rocinante.cli.common import answer, settings
 from rocinante.cli.conntrack_text import flow_of_line, is_line
+from rocinante.cli.flow_expiry import ExpiryCheck
 from rocinante.cli.flow_options import option_of
-from rocinante.cli.output import complain, ending_by_signal, progress, say, say_json
-from rocinante.errors import InvalidArgument, OutcomeUnknown
+from rocinante.cli.output import complain, ending_by_signal, progress
+from rocinante.errors import EXIT_FAILED, InvalidArgument, OutcomeUnknown
 from rocinante.limits import FLOW_LIST_RECORDS_MAX, MIB
 
 if TYPE_CHECKING:
-    from rocinante.cli.common import Settings
     from rocinante.client import FlowWriter, PutFlowsResult
     from rocinante.flows import FlowRecord
 
@@ -98,28 +99,31 @@ def _with_defaults(flow: dict[str, Any], given: dict[str, Any], now_ms: int) -> 
     return given | said
 
 
-def write_one(run: Settings, record: FlowRecord, origin: str, until: str, now_ms: int) -> None:
-    with run.client() as client:
+def write_one(ctx: typer.Context, record: FlowRecord, origin: str, until: str) -> None:
+    with settings(ctx).client() as client:
         index = client.flows.put(record, origin=origin, until=until).index
-    _say_written(run, 1, index, int(0 < record.deadline_ms <= now_ms))
+        expiry = ExpiryCheck(client)
+        expiry.add([record])
+    _report(ctx, 1, index, expiry)
 
 
-def write_file(run: Settings, file: str, given: dict[str, Any], origin: str, until: str, now_ms: int) -> None:
+def write_file(ctx: typer.Context, file: str, given: dict[str, Any], origin: str, until: str, now_ms: int) -> None:
     """Writes the flows of a file and prints their number, also when the command is ended or fails half-way."""
     from rocinante.client.flow_barrier import check_until
 
     check_until(until)
-    written = ended = 0
-    with opened(file) as (source, name, size), run.client() as client, ending_by_signal():
+    written = 0
+    with opened(file) as (source, name, size), settings(ctx).client() as client, ending_by_signal():
+        expiry = ExpiryCheck(client)
         # A pipe may be slow, so each of its flows is sent within the time, whether another one follows or not.
         at_once, linger_s = (_RECORDS_AT_ONCE, 0.0) if size else (1, _LINGER_S)
         writer = client.flows.writer(origin=origin, linger_s=linger_s, when_unavailable="fail")
         try:
             with progress("writing") as advance, writer:
-                for records in _groups(records_of(source, name, given, now_ms), at_once):
+                for records in groups_of(records_of(source, name, given, now_ms), at_once):
                     writer.put(records)
                     written += len(records)
-                    ended += sum(0 < record.deadline_ms <= now_ms for record in records)
+                    expiry.add(records)
                     if size:
                         advance(source.tell(), size)
                 index = finish(writer, until).index
@@ -127,10 +131,10 @@ def write_file(run: Settings, file: str, given: dict[str, Any], origin: str, unt
             if acknowledged := writer.counters.acknowledged:
                 complain(f"ended early: at least {acknowledged:,} flows are written")
             raise
-    _say_written(run, written, index, ended)
+    _report(ctx, written, index, expiry)
 
 
-def _groups(records: Iterator[FlowRecord], size: int) -> Iterator[list[FlowRecord]]:
+def groups_of(records: Iterator[FlowRecord], size: int) -> Iterator[list[FlowRecord]]:
     """Lists of so many records. Where the input has a mistake, those before it come first."""
     some: list[FlowRecord] = []
     try:
@@ -147,13 +151,18 @@ def _groups(records: Iterator[FlowRecord], size: int) -> Iterator[list[FlowRecor
         yield some
 
 
-def _say_written(run: Settings, written: int, index: int, ended: int) -> None:
-    """Those whose deadline had passed are counted separately, since no reader sees them."""
-    if run.json:
-        say_json({"records": written, "index": index} | ({"ended": ended} if ended else {}))
-        return
-    past = f"; of {ended} the deadline was past, so they are not shown (--ttl gives them another)" if ended else ""
-    say(f"wrote {written} at log index {index}{past}" if written else "there was no flow to write")
+def _report(ctx: typer.Context, written: int, index: int, expiry: ExpiryCheck) -> None:
+    """Print the result. Expired flows are counted separately, since no reader sees them. Raises Exit if the cluster's
+    clock is the cause; old deadlines in a file are expected."""
+    ended = expiry.expired
+    past = f"; of {ended} the deadline was past, so they are not shown" if ended else ""
+    if ended and not expiry.by_skew:
+        past += " (--ttl gives them another)"
+    text = f"wrote {written} at log index {index}{past}" if written else "there was no flow to write"
+    answer(ctx, {"records": written, "index": index} | ({"ended": ended} if ended else {}), text)
+    if expiry.by_skew:
+        complain(expiry.skew_problem())
+        raise typer.Exit(EXIT_FAILED)
 
 
 def finish(writer: FlowWriter, until: str) -> PutFlowsResult:

@@ -116,14 +116,17 @@ ReplyDestination = Annotated[
     str | None, option("--reply-destination IP:PORT", "With NAT: the destination of the answers.", parser=endpoint)
 ]
 Mark = Annotated[int | None, option("--mark N", "The packet mark: 7, 0x1f.", parser=whole(0, 2**32 - 1))]
+_ttl: Final = duration(above_s=0, most_s=_TTL_S_MAX, why="it would be gone at once, or never (--forever)")
 Ttl = Annotated[
     float | None,
     option(
         "--ttl DURATION",
         "The flow expires after this time: 90s, 1h, 2d (default: the cluster's timeout for it).",
-        parser=duration(above_s=0, most_s=_TTL_S_MAX, why="it would be gone at once, or never (--forever)"),
+        parser=_ttl,
     ),
 ]
+NewTtl = Annotated[float | None, option("--ttl DURATION", "The flow expires after this time: 90s, 1h.", parser=_ttl)]
+Forever = Annotated[bool, option("--forever", "The flow stays until it is deleted.")]
 
 
 def _said(value: object) -> str:
@@ -135,6 +138,9 @@ def _said(value: object) -> str:
 
 Backend = Annotated[
     str | None, option("--backend IP[:PORT]|NETWORK|NAME", "Only flows that were sent to this backend.", parser=_said)
+]
+IfBackend = Annotated[
+    str | None, option("--if-backend IP:PORT|NAME", "Write only if the flow has this backend now.", parser=_said)
 ]
 Owner = Annotated[str, option("--origin DC", "Only flows that this datacenter owns.")]
 _OPTIONS: Final = {
@@ -152,6 +158,21 @@ def option_of(field: str) -> str:
         if known in _OPTIONS:
             return f"--{_OPTIONS[known]}"
     return f"--{known.replace('_', '-')}"
+
+
+def record_fields(
+    now_ms: int, ttl_s: float | None, forever: bool, reply: tuple[str | None, str | None], **fields: Any
+) -> dict[str, Any]:
+    """Collect the fields that the options give, in JSON's form. Raises BadParameter."""
+    from rocinante.flows.timeouts import NO_DEADLINE
+
+    if forever and ttl_s is not None:
+        raise typer.BadParameter("--ttl and --forever exclude each other")
+    if reply.count(None) == 1:
+        raise typer.BadParameter("--reply-source and --reply-destination go together")
+    fields["deadline_ms"] = NO_DEADLINE if forever else None if ttl_s is None else now_ms + int(ttl_s * 1000)
+    fields["reply"] = None if None in reply else {"source": reply[0], "destination": reply[1]}
+    return {name: value for name, value in fields.items() if value is not None}
 
 
 def _joined(ids: list[str]) -> list[str]:

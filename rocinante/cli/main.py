@@ -1,9 +1,9 @@
 """The `rocinante` command: finds the verb, loads only its module, and turns every failure into one line and an exit
 status.
 
-Exit status (fixed): 0 done, 1 failed, 2 wrong use, 3 not available now; a node may end with one of its own
-(rocinante/errors.py). The table below has the place of each verb, and its line in `rocinante --help`, so that the help
-loads none of them.
+Exit status (fixed): 0 done, 1 failed, 2 wrong use, 3 not available now, 4 condition not met; a node may end with one of
+its own (rocinante/errors.py). The table below has the place of each verb, and its line in `rocinante --help`, so that
+the help loads none of them.
 
 `--install-completion` and `--show-completion` accept the name of a shell. Typer's own options do not, and look at the
 parent processes instead: in a service, a container or a script without a shell above it they find none.
