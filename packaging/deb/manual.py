@@ -11,15 +11,15 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Iterator
+from contextlib import redirect_stdout
 from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
 import typer
-from typer._completion_shared import get_completion_script
 
 from rocinante.cli.help import records
-from rocinante.cli.main import PROGRAM, VERBS, app
+from rocinante.cli.main import PROGRAM, VERBS, app, run
 from rocinante.version import __version__
 
 EXIT_STATUS: Final = (
@@ -44,8 +44,9 @@ def main() -> None:
         verb = root.get_command(context, name)  # type: ignore[attr-defined]  # it is a group
         (out / "man" / f"{PROGRAM}-{name}.1").write_text(page(name, verb, context))
     for shell in ("bash", "zsh", "fish"):
-        script = get_completion_script(prog_name=PROGRAM, complete_var=f"_{PROGRAM.upper()}_COMPLETE", shell=shell)
-        (out / shell).write_text(script + "\n")
+        with (out / shell).open("w") as script, redirect_stdout(script):
+            if status := run(["--show-completion", shell]):
+                raise SystemExit(status)
 
 
 def overview(root: Any, context: Any) -> str:

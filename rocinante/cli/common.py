@@ -290,7 +290,7 @@ def _output_only(output: OutputOption = None) -> None: ...
 def parameters(function: Callable[..., None]) -> list[Any]:
     """A function's options in Typer's parsed form."""
     carrier = typer.Typer(add_completion=False)
-    carrier.command()(function)
+    carrier.command(cls=Command)(function)
     return [parameter for parameter in typer.main.get_command(carrier).params if parameter.name != "help"]
 
 

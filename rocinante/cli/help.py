@@ -9,21 +9,18 @@ from __future__ import annotations
 
 import shutil
 import textwrap
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from difflib import get_close_matches
 from enum import Enum
 from inspect import cleandoc
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import typer
 from typer.core import TyperCommand, TyperGroup
 
+from rocinante.cli.declaration import adopt, declaration
 from rocinante.cli.output import styled
 from rocinante.cli.quantities import DURATION, Seconds
-
-if TYPE_CHECKING:
-    from typer._click.core import Context, Parameter
-    from typer._click.shell_completion import CompletionItem
 
 Records = dict[str, list[tuple[str, str]]]
 """Section → names with what they take, and their descriptions."""
@@ -67,32 +64,15 @@ def described(about: str, **more: Any) -> Any:
     return typer.Option(help=about, **more)
 
 
-class _Value:
-    """Converts a simple value itself. Typer's own way loads Pydantic, which takes half of a short command's time."""
-
-    def coerce(self, value: Any, param: Any, ctx: Any) -> Any:
-        if value is None:
-            return () if param.multiple or param.nargs == -1 else None
-        wanted, parse = param.type_descriptor.annotation, param.type_descriptor.parameter_info.parser
-        if isinstance(wanted, type) and not (param.multiple or param.nargs == -1):
-            if parse is not None:
-                return parse(value)
-            if type(value) is wanted and not param.type_descriptor.is_ranged:
-                return value
-        param._runtime_param = None
-        return param.get_runtime_param().coerce(value, param=param, ctx=ctx)
-
-
 class _Helped:
     """The help, and what a command and a group share."""
 
     params: list[Any]
+    callback: Callable[..., Any] | None
 
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        for parameter in self.get_params(ctx):  # type: ignore[attr-defined]  # of Typer's class
-            parameter._runtime_param = _Value()
-        parsed: list[str] = super().parse_args(ctx, args)  # type: ignore[misc]  # of Typer's class
-        return parsed
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        adopt(self.params, self.callback)
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         formatter.write("\n".join(_lines(self, ctx)))
@@ -101,9 +81,9 @@ class _Helped:
         given = [_takes(each) for each in self.params if each.param_type_name == "argument"]
         return ["[OPTIONS]", *given, *(["VERB ..."] if isinstance(self, TyperGroup) else [])]
 
-    def shell_complete(self, ctx: Any, incomplete: str) -> list[CompletionItem]:
+    def shell_complete(self, ctx: Any, incomplete: str) -> list[Any]:
         old = {name for each in self.params for name in _long(each)[1:]}
-        found: list[CompletionItem] = super().shell_complete(ctx, incomplete)  # type: ignore[misc]  # of Typer's class
+        found: list[Any] = super().shell_complete(ctx, incomplete)  # type: ignore[misc]  # of Typer's class
         return [item for item in found if item.value not in old]
 
 
@@ -141,7 +121,7 @@ def meant(name: str, known: Iterable[str]) -> str:
     return f", did you mean {close[0]!r}?" if close else ""
 
 
-def _lines(command: Any, ctx: Context) -> Iterator[str]:
+def _lines(command: Any, ctx: Any) -> Iterator[str]:
     width = min(shutil.get_terminal_size().columns, _WIDTH_MAX)
     yield f"{_bold('Usage:')} {ctx.command_path} {' '.join(command.collect_usage_pieces(ctx))}"
     for paragraph in cleandoc(command.help or "").split("\n\n"):
@@ -184,7 +164,7 @@ def _bold(text: str) -> str:
     return styled(text, "1")
 
 
-def records(command: Any, ctx: Context) -> Records:
+def records(command: Any, ctx: Any) -> Records:
     """The arguments and options of a command. Those that all verbs share are only among the root's."""
     found: Records = {}
     for parameter in command.get_params(ctx):
@@ -194,7 +174,7 @@ def records(command: Any, ctx: Context) -> Records:
     return found
 
 
-def _record(parameter: Parameter) -> tuple[str, str]:
+def _record(parameter: Any) -> tuple[str, str]:
     """The names of an option or an argument with what it takes, and its description."""
     if parameter.param_type_name == "argument":
         return _takes(parameter), _about(parameter)
@@ -211,9 +191,9 @@ def _takes(parameter: Any) -> str:
     """What stands for the value in the help: FILE, N, tcp|udp; "" for a switch."""
     if getattr(parameter, "is_flag", False):
         return ""
-    kind = parameter.type_descriptor
-    text = parameter.metavar or "|".join(map(_shown, kind.choices or ()))
-    text = text or _PLAIN.get(getattr(kind.annotation, "__name__", ""), "TEXT")
+    declared = declaration(parameter)
+    text = parameter.metavar or "|".join(map(_shown, declared.choices))
+    text = text or _PLAIN.get(getattr(declared.kind, "__name__", ""), "TEXT")
     if parameter.param_type_name == "argument":
         text += "..." if parameter.nargs == -1 and not text.endswith(("...", "…")) else ""
         return text if parameter.required else f"[{text}]"

@@ -16,10 +16,10 @@ import os
 import signal
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from difflib import SequenceMatcher
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
 
 import typer
 from typer.core import TyperGroup
@@ -28,13 +28,8 @@ from rocinante import errors
 from rocinante.cli import RELOADING, let_hangup_in
 from rocinante.cli.common import ClusterGroup, Settings, examples, exit_status, hint
 from rocinante.cli.help import COMMON, Command, option
-from rocinante.cli.output import Output, complain, reader_gone, say, write, write_documents_as
+from rocinante.cli.output import Output, complain, reader_gone, write, write_documents_as
 from rocinante.version import __version__
-
-if TYPE_CHECKING:
-    from typer._click.core import Context
-    from typer._click.shell_completion import CompletionItem
-
 
 PROGRAM: Final = "rocinante"
 _HELP: Final = ["-h", "--help"]
@@ -118,8 +113,8 @@ def load_verb(name: str) -> Any:
         let_hangup_in()
     module, _, attribute = (VERBS[name].place or f"{name}:app").partition(":")
     app = getattr(importlib.import_module(f"rocinante.cli.{module}"), attribute)
-    app._add_completion = False
     command = typer.main.get_command(app)
+    command.params = [each for each in command.params if not {_INSTALL, _SHOW} & set(each.opts)]  # only the root's
     if isinstance(command, TyperGroup) and name in command.commands:
         command = command.commands[name]  # the app has no group of its own
     command.name = name
@@ -139,10 +134,10 @@ class Verbs(ClusterGroup):
         finally:
             self._listing = False
 
-    def list_commands(self, _ctx: Context) -> list[str]:
+    def list_commands(self, _ctx: Any) -> list[str]:
         return list(VERBS)
 
-    def get_command(self, ctx: Context, cmd_name: str) -> Any:
+    def get_command(self, ctx: Any, cmd_name: str) -> Any:
         verb = VERBS.get(cmd_name)
         if verb is None:
             return None
@@ -155,16 +150,16 @@ class Verbs(ClusterGroup):
                 ctx.fail(f"'{cmd_name}' needs the Python module {error.name}, which is not installed")
         return self.commands[cmd_name]
 
-    def instead_of(self, ctx: Context, name: str) -> str:
+    def instead_of(self, ctx: Any, name: str) -> str:
         if found := _VIEWS.get(name) or [f"{verb} {name}" for verb in _BELOW.get(name, "").split()]:
             return f", did you mean {' or '.join(f'`{PROGRAM} {command}`' for command in found)}?"
         return super().instead_of(ctx, _ELSEWHERE.get(name, name))
 
-    def format_help(self, ctx: Context, formatter: Any) -> None:
+    def format_help(self, ctx: Any, formatter: Any) -> None:
         with self._list_only():
             super().format_help(ctx, formatter)
 
-    def shell_complete(self, ctx: Context, incomplete: str) -> list[CompletionItem]:
+    def shell_complete(self, ctx: Any, incomplete: str) -> list[Any]:
         with self._list_only():
             return super().shell_complete(ctx, incomplete)
 
@@ -202,33 +197,33 @@ def root(
         ctx.obj = Settings()
 
 
-def named_completion(program: str, arguments: Sequence[str]) -> int | None:
-    """Carries the option out and returns the exit status; None when the line has no such option. Raises
-    BadParameter."""
+def named_completion(command: Any, arguments: Sequence[str]) -> None:
+    """Carries out --install-completion or --show-completion, if the line begins with one, and then raises SystemExit.
+    Raises BadParameter."""
     option, equals, shell = arguments[0].partition("=") if arguments else ("", "", "")
     if option not in (_INSTALL, _SHOW):
-        return None
+        return
     words = [shell] if equals else arguments[1:2]
     shell = words[0] if words else _own_shell()
     if shell not in _SHELLS:
         said = f"{shell!r} is not one of" if words else "which shell? Say one of"
         raise typer.BadParameter(f"{said} {', '.join(_SHELLS)}", param_hint=f"'{option}'")
-    from typer._completion_shared import get_completion_script, install
+    from typer.completion import install_callback, show_callback
 
-    variable = f"_{program.upper()}_COMPLETE"
-    if option == _SHOW:
-        write(get_completion_script(prog_name=program, complete_var=variable, shell=shell) + "\n")
-        return errors.EXIT_OK
-    _, path = install(shell=shell, prog_name=program, complete_var=variable)
-    say(f"{shell} completion installed in {path}; it takes effect in the next shell")
-    return errors.EXIT_OK
+    parameter = next(each for each in command.params if option in each.opts)
+    with typer.Context(command, info_name=PROGRAM) as ctx:
+        (show_callback if option == _SHOW else install_callback)(ctx, parameter, shell)
 
 
 def _own_shell() -> str:
     """The shell among this process's parents, otherwise the user's; "" when neither is known."""
-    from typer._completion_shared import _get_shell_name
+    import psutil
 
-    return _get_shell_name() or Path(os.environ.get("SHELL", "")).name
+    with suppress(psutil.Error):
+        for parent in psutil.Process().parents():
+            if (name := parent.name()) in _SHELLS:
+                return str(name)
+    return Path(os.environ.get("SHELL", "")).name
 
 
 def run(args: Sequence[str] | None = None) -> int:
@@ -237,8 +232,7 @@ def run(args: Sequence[str] | None = None) -> int:
     write_documents_as(Output.TABLE)
     command = typer.main.get_command(app)
     try:
-        if (status := named_completion(PROGRAM, arguments)) is not None:
-            return status
+        named_completion(command, arguments)
         result = command.main(arguments or ["--help"], prog_name=PROGRAM, standalone_mode=False)
         sys.stdout.flush()
     except SystemExit as ended:

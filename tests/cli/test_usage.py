@@ -153,6 +153,12 @@ def test_a_short_command_loads_neither_pydantic_nor_rich() -> None:
     assert not {"pydantic", "rich", "ssl"} & set(done.stderr.decode().split())
 
 
+def test_command_uses_no_private_api_of_typer() -> None:
+    private = re.compile(r"typer(\.\w+)*\._|type_descriptor|runtime_param|\._add_completion")
+    files = [*(ROOT / "rocinante").rglob("*.py"), *(ROOT / "packaging").rglob("*.py")]
+    assert [str(file) for file in files if private.search(file.read_text())] == []
+
+
 def test_the_package_is_the_command_too() -> None:
     done = subprocess.run([COMMAND[0], "-m", "rocinante", "--version"], capture_output=True, cwd=ROOT, check=True)
     assert done.stdout.startswith(b"rocinante 0.")

@@ -1,0 +1,64 @@
+"""Reads the declared type of a command's parameters, and converts simple values without Typer.
+
+Typer's own conversion loads Pydantic, which takes half of a short command's time. Typer has no public accessor for a
+parameter's type, so it is read from the annotations of the command's function.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from enum import Enum
+from functools import lru_cache, partial
+from inspect import unwrap
+from types import NoneType, UnionType
+from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin, get_type_hints
+
+
+class Declaration(NamedTuple):
+    kind: Any = None
+    """The annotation without `| None`; None for a parameter that Typer added."""
+    parser: Callable[[Any], Any] | None = None
+    has_range: bool = False
+
+    @property
+    def choices(self) -> tuple[Enum, ...]:
+        return tuple(self.kind) if isinstance(self.kind, type) and issubclass(self.kind, Enum) else ()
+
+
+def declaration(parameter: Any) -> Declaration:
+    """Return how a parameter was declared."""
+    function = getattr(parameter, "declared_by", None)
+    return Declaration() if function is None else _declarations(function).get(parameter.name, Declaration())
+
+
+def adopt(parameters: Iterable[Any], function: Callable[..., Any] | None) -> None:
+    """Record the function that declares these parameters, unless another one did, and install the fast conversion."""
+    for parameter in parameters:
+        if function is not None and not hasattr(parameter, "declared_by"):
+            parameter.declared_by = unwrap(function)
+            parameter.process_value = partial(_process_value, parameter)
+
+
+@lru_cache(maxsize=256)
+def _declarations(function: Callable[..., Any]) -> dict[str, Declaration]:
+    found = {}
+    for name, hint in get_type_hints(function, include_extras=True).items():
+        if get_origin(hint) is Annotated:
+            kind, *_, info = get_args(hint)
+            if get_origin(kind) in (Union, UnionType):
+                kind = next(each for each in get_args(kind) if each is not NoneType)
+            found[name] = Declaration(kind, info.parser, info.min is not None or info.max is not None)
+    return found
+
+
+def _process_value(parameter: Any, ctx: Any, value: Any) -> Any:
+    """Replace the parameter's `process_value`. Lists, ranges and missing values are left to Typer."""
+    declared = declaration(parameter)
+    is_list = parameter.multiple or parameter.nargs == -1
+    if value is None and not parameter.required:
+        value = () if is_list else None
+    elif value is not None and not is_list and declared.parser is not None:
+        value = declared.parser(value)
+    elif is_list or type(value) is not declared.kind or declared.has_range:
+        return type(parameter).process_value(parameter, ctx, value)
+    return value if parameter.callback is None else parameter.callback(ctx, parameter, value)
