@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -15,9 +15,6 @@ from rocinante.cli.common import ClusterGroup, OutputCommand, answer, verb
 from rocinante.cli.help import option
 from rocinante.cli.output import complain, say
 from rocinante.errors import EXIT_UNAVAILABLE
-
-if TYPE_CHECKING:
-    from typer._click.core import Context
 
 _ASK_S: Final = 10.0
 _POLL_S: Final = 0.1
@@ -39,13 +36,13 @@ Patience = Annotated[float, option("--wait SECONDS", "Wait until the agent is re
 class AgentGroup(ClusterGroup):
     """The commands of one agent. An option that the agent and one of its verbs have may also stand before the verb."""
 
-    def invoke(self, ctx: Context) -> Any:
+    def invoke(self, ctx: Any) -> Any:
         given = {name: ctx.params[name] for name in ctx.params if _is_given(ctx, name)}
         ctx.default_map = dict.fromkeys(self.commands, given)
         return super().invoke(ctx)
 
 
-def _is_given(ctx: Context, name: str) -> bool:
+def _is_given(ctx: Any, name: str) -> bool:
     source = ctx.get_parameter_source(name)
     return source is not None and source.name == "COMMANDLINE"
 

@@ -27,9 +27,9 @@ from rocinante.cli.output import (
     Output,
     Table,
     complain,
+    print_csv,
     refuse_csv,
     say,
-    say_csv,
     say_json,
     say_json_list,
     show,
@@ -388,7 +388,7 @@ def answer(ctx: typer.Context, document: Any, text: str | Iterable[str] | Table)
     elif isinstance(text, Table):
         show(text)
     elif settings(ctx).csv and isinstance(document, Mapping):
-        say_csv(Table.of_documents([document], list(document)))
+        print_csv(Table.of_documents([document], list(document)))
     else:
         say(*([text] if isinstance(text, str) else text))
 

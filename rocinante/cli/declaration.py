@@ -18,7 +18,8 @@ class Declaration(NamedTuple):
     kind: Any = None
     """The annotation without `| None`; None for a parameter that Typer added."""
     parser: Callable[[Any], Any] | None = None
-    has_range: bool = False
+    least: float | None = None
+    most: float | None = None
 
     @property
     def choices(self) -> tuple[Enum, ...]:
@@ -34,8 +35,8 @@ def declaration(parameter: Any) -> Declaration:
 def adopt(parameters: Iterable[Any], function: Callable[..., Any] | None) -> None:
     """Record the function that declares these parameters, unless another one did, and install the fast conversion."""
     for parameter in parameters:
-        if function is not None and not hasattr(parameter, "declared_by"):
-            parameter.declared_by = unwrap(function)
+        if not hasattr(parameter, "declared_by"):
+            parameter.declared_by = function and unwrap(function)
             parameter.process_value = partial(_process_value, parameter)
 
 
@@ -47,7 +48,7 @@ def _declarations(function: Callable[..., Any]) -> dict[str, Declaration]:
             kind, *_, info = get_args(hint)
             if get_origin(kind) in (Union, UnionType):
                 kind = next(each for each in get_args(kind) if each is not NoneType)
-            found[name] = Declaration(kind, info.parser, info.min is not None or info.max is not None)
+            found[name] = Declaration(kind, info.parser, info.min, info.max)
     return found
 
 
@@ -59,6 +60,6 @@ def _process_value(parameter: Any, ctx: Any, value: Any) -> Any:
         value = () if is_list else None
     elif value is not None and not is_list and declared.parser is not None:
         value = declared.parser(value)
-    elif is_list or type(value) is not declared.kind or declared.has_range:
+    elif is_list or type(value) is not declared.kind or (declared.least, declared.most) != (None, None):
         return type(parameter).process_value(parameter, ctx, value)
     return value if parameter.callback is None else parameter.callback(ctx, parameter, value)

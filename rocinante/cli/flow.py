@@ -207,15 +207,15 @@ def list_(
     A flow must meet all given options; of an option that is repeated, one value is enough. --sort shows at most
     10,000 flows.
     """
-    wanted = options.selected(ctx)
+    query = options.selected(ctx)
     with settings(ctx).client() as client:
         if count:
-            flows = wanted.total(client, stale=stale)
+            flows = query.total(client, stale=stale)
             answer(ctx, {"flows": flows}, str(flows))
         elif sort is not None:
-            _show(ctx, iter(wanted.first(client, sort.value, limit, stale=stale)), ids=ids, lines=lines)
+            _show(ctx, iter(query.first(client, sort.value, limit, stale=stale)), ids=ids, lines=lines)
         else:
-            listed = wanted.entries(client, stale=stale)
+            listed = query.entries(client, stale=stale)
             _show(ctx, islice(listed, limit) if limit else listed, ids=ids, lines=lines)
 
 
@@ -240,12 +240,12 @@ def count(
 
     --by source and --by destination read all selected flows, which takes longer on a large table.
     """
-    wanted = options.selected(ctx)
+    query = options.selected(ctx)
     with settings(ctx).client() as client:
         if by is Grouping.BACKEND:
-            document, table = views.backend_counts(wanted.counts(client, stale=stale), limit)
+            document, table = views.backend_counts(query.counts(client, stale=stale), limit)
         else:
-            document, table = views.endpoint_counts(wanted.entries(client, stale=stale), by.value, limit)
+            document, table = views.endpoint_counts(query.entries(client, stale=stale), by.value, limit)
     answer(ctx, document, table)
 
 
@@ -268,14 +268,14 @@ def watch(
     If the node dies, the command continues with another one, and no change is lost. With -o json it prints a line
     for each event.
     """
-    wanted = options.selected(ctx)
+    query = options.selected(ctx)
     with (
         settings(ctx).client() as client,
         client.flows.watch(
-            wanted.selection, from_index=from_index, snapshot=snapshot, timeout_s=settings(ctx).patience_s
+            query.selection, from_index=from_index, snapshot=snapshot, timeout_s=settings(ctx).patience_s
         ) as changes,
     ):
-        show_changes(ctx, wanted.changes(changes), views.change_json, views.change_lines, count)
+        show_changes(ctx, query.changes(changes), views.change_json, views.change_lines, count)
 
 
 @verb(
@@ -305,9 +305,9 @@ def top(
     """
     from rocinante.cli.flow_top import Top, show_live, show_once
 
-    wanted = options.selected(ctx)
+    query = options.selected(ctx)
     with settings(ctx).client() as client:
-        rates = Top(client, wanted, by_packets=sort is Sort.PACKETS, timeout_s=settings(ctx).patience_s)
+        rates = Top(client, query, by_packets=sort is Sort.PACKETS, timeout_s=settings(ctx).patience_s)
         if not settings(ctx).is_live:
             show_once(rates, count or _TOP_ROWS, interval, json=settings(ctx).json)
         else:

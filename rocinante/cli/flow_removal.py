@@ -49,7 +49,7 @@ def delete_selected(ctx: typer.Context, client: Client, query: FlowQuery, origin
     if not origin:
         with suppress(PermissionDenied):
             skipped = _of_other_origins(client, query)
-    # --all is defined as all flows of one origin, so it has done what was asked.
+    # --all is defined as all flows of one origin, so skipped flows are no failure.
     _report_deleted(ctx, done, skipped, is_failure=not everything)
 
 

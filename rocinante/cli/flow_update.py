@@ -133,7 +133,7 @@ def _named_tuples(
     *,
     needs_direction: bool = False,
 ) -> list[FlowTuple]:
-    """Parse the flows that a command line names. An id does not say which end is the source."""
+    """Parse the flows that a command line names. An id has no direction."""
     tuples = []
     for flow in options.named_flows(flows, protocol, source, destination, zone):
         if isinstance(flow, FlowTuple):

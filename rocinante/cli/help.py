@@ -74,6 +74,12 @@ class _Helped:
         super().__init__(*args, **kwargs)
         adopt(self.params, self.callback)
 
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        # Typer adds --help and the completion options after __init__.
+        adopt(self.get_params(ctx), None)  # type: ignore[attr-defined]  # of Typer's class
+        parsed: list[str] = super().parse_args(ctx, args)  # type: ignore[misc]  # of Typer's class
+        return parsed
+
     def format_help(self, ctx: Any, formatter: Any) -> None:
         formatter.write("\n".join(_lines(self, ctx)))
 
@@ -204,7 +210,7 @@ def _about(parameter: Any) -> str:
     """The description, with the limits and the default where it does not name them."""
     about: str = parameter.help or ""
     notes: list[str] = []
-    least, most = getattr(parameter, "min", None), getattr(parameter, "max", None)
+    least, most = declaration(parameter).least, declaration(parameter).most
     if most is not None and most < _NUMBER_MAX:
         notes.append(f"{_shown(least or 0)} to {_shown(most)}")
     default = parameter.default

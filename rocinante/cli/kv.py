@@ -206,7 +206,7 @@ def watch(
 
 
 def _keys_below(client: Client, prefix: bytes, *, revision: int = 0, stale: bool = False) -> str:
-    """Say how many keys have this prefix. Returns "" if there are none, or if they cannot be counted."""
+    """Describe the number of keys with this prefix. Returns "" if there are none, or on an error."""
     with suppress(RocinanteError):  # a caller may have access to the key, but not to the range
         if count := client.kv.range(prefix, prefix=True, count_only=True, revision=revision, serializable=stale).count:
             return f"{count:,} {'key has' if count == 1 else 'keys have'} this prefix"

@@ -302,11 +302,11 @@ def _wrong_use(error: Any) -> int:
 
 def _similar_option(name: str, parameters: Sequence[Any]) -> str:
     """Suggest the option that may be meant. Names are compared without their dashes, which all of them share."""
-    wanted, best, suggestion = _OPTIONS.get(name, name).lstrip("-"), 0.0, ""
+    typed, best, suggestion = _OPTIONS.get(name, name).lstrip("-"), 0.0, ""
     for parameter in parameters:
         least = _TYPO_SIMILARITY if getattr(parameter, "rich_help_panel", "") == COMMON else _OWN_SIMILARITY
         for known in (each for each in parameter.opts if each.startswith("--")):
-            similarity = SequenceMatcher(None, wanted, known.lstrip("-")).ratio()
+            similarity = SequenceMatcher(None, typed, known.lstrip("-")).ratio()
             if similarity >= least and similarity > best:
                 best, suggestion = similarity, f", did you mean {known!r}?"
     return suggestion

@@ -180,7 +180,7 @@ def show(table: Table, *before: str) -> None:
     """
     say(*before)
     if _form is Output.CSV:
-        say_csv(table.export or _without_placeholders(table))
+        print_csv(table.export or _without_placeholders(table))
         say(*table.notes)
         return
     columns, source = table.columns, iter(table.rows)
@@ -212,7 +212,7 @@ def show(table: Table, *before: str) -> None:
     say(*table.notes)
 
 
-def say_csv(table: Table) -> None:
+def print_csv(table: Table) -> None:
     """Print a header line, and then the rows as they arrive."""
     rows = iter(table.rows)
     text = csv_line(table.columns)

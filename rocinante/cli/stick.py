@@ -25,7 +25,7 @@ from rocinante.cli.common import (
     verb,
 )
 from rocinante.cli.help import argument, option
-from rocinante.cli.output import Columns, Table, complain, duration, say, say_csv, say_json_list, show
+from rocinante.cli.output import Columns, Table, complain, duration, print_csv, say, say_json_list, show
 from rocinante.cli.quantities import duration as parse_duration
 from rocinante.cli.stick_views import (
     Shown,
@@ -347,7 +347,7 @@ def _show(
 ) -> None:
     """Print entries of these tables. `with_names`: each group of entries begins with the name of its table."""
     if settings(ctx).csv:
-        say_csv(csv_table(entries, [each.table for each in tables], is_sum=is_sum))
+        print_csv(csv_table(entries, [each.table for each in tables], is_sum=is_sum))
         return
     if settings(ctx).json:
         say_json_list(map(shown_json, entries))

@@ -30,10 +30,10 @@ class Shown(NamedTuple):
     """The encoded data; empty for a sum."""
     age_ms: int
 
-    def is_meant(self, asked: Selection) -> bool:
+    def is_meant(self, selection: Selection) -> bool:
         if self.values is None:
-            return asked == Selection()
-        return asked.means_values(self.table, self.values, self.age_ms)
+            return selection == Selection()
+        return selection.means_values(self.table, self.values, self.age_ms)
 
 
 def single(found: FoundStick) -> Shown:
