@@ -142,7 +142,7 @@ class HealthMonitor:
         """`on_change` is called when a stall begins or ends."""
         self._replica, self._housekeeping, self._on_change = replica, housekeeping, on_change
         self._admission, self._monotonic = replica.admission, replica.around.monotonic
-        self.verdict = Verdict()
+        self._verdict = self._leaderless_verdict = self._reported = Verdict()
         self._read = Canary(lambda: replica.reader.read(self._admission.deadline(self._limit_s)), self._monotonic)
         self._write = Canary(partial(replica.proposer.propose_own, Kind.KV_TXN, b""), self._monotonic)
         """An empty transaction, which changes nothing."""
@@ -164,10 +164,18 @@ class HealthMonitor:
         )
         self._detectors: list[StallDetector] = []
         """Causes come before their effects, because only the first stall is reported."""
+        self._has_joined = False
+        """Whether the node has known a leader since it began to accept requests."""
         self._resolved = self._unknown = self._syncs = 0
         self._checked_at = self._synced_at = self._monotonic()
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="health", daemon=True)
+
+    @property
+    def verdict(self) -> Verdict:
+        """Without a leader, stalled reads and writes are left out: the lack of a leader is reported instead. They count
+        again as soon as there is one, so a node that keeps losing its leader is not ready in between."""
+        return self._leaderless_verdict if self._admission.leader == NONE else self._verdict
 
     @property
     def _limit_s(self) -> float:
@@ -225,17 +233,21 @@ class HealthMonitor:
         is_admitted = not self._admission.refusal
         has_leader = is_admitted and self._admission.leader != NONE
         self._notice_failed_writes()
-        if has_leader and (self._read.is_pending or now - self._read.sent_at >= bounds.CANARY_READ_INTERVAL_S):
+        if not has_leader:
+            self._read.is_pending = True  # it would fail
+        elif self._read.is_pending or now - self._read.sent_at >= bounds.CANARY_READ_INTERVAL_S:
             self._read.send()
-        sampled = []
+        self._has_joined = is_admitted and (self._has_joined or has_leader)
         for detector in self._detectors:
-            # The lack of a leader is reported by itself. The wait continues with the next leader.
-            if has_leader or detector.activity.scope is not Scope.CLUSTER:
+            if self._has_joined or detector.activity.scope is not Scope.CLUSTER:
                 detector.sample(passed_s, self._limit_s)
-                sampled.append(detector)
-            elif not is_admitted:
+            else:
                 detector.reset()
-        self._publish([detector for detector in sampled if detector.is_stalled])
+        stalled = [detector for detector in self._detectors if detector.is_stalled]
+        self._verdict = self._judge(stalled)
+        self._leaderless_verdict = self._judge([each for each in stalled if each.activity.scope is not Scope.CLUSTER])
+        if has_leader or self._verdict == self._leaderless_verdict:
+            self._report(self._verdict)
         if has_leader and self._writes.waited_s >= bounds.CANARY_WRITE_AFTER_S:
             self._replica.ingress.put_act(self._write.send)  # the proposer's lock may be what has stalled
         self._test_idle_disk(now)
@@ -259,14 +271,18 @@ class HealthMonitor:
             self._synced_at = now
             replica.ingress.put_act(replica.driver.core.request_sync)
 
-    def _publish(self, stalled: list[StallDetector]) -> None:
-        limit_s, before = self._limit_s, self.verdict
+    def _judge(self, stalled: list[StallDetector]) -> Verdict:
+        limit_s = self._limit_s
         live_s = bounds.STALL_LIVENESS_FACTOR * limit_s
         local = (each for each in stalled if each.activity.scope is Scope.PROCESS and each.waited_s >= live_s)
-        self.verdict = verdict = Verdict(
+        return Verdict(
             next((f"{each.activity.alarm} for {limit_s:g} s or more" for each in stalled), ""),
             next((f"{each.activity.alarm} for {live_s:g} s or more" for each in local), ""),
         )
+
+    def _report(self, verdict: Verdict) -> None:
+        """Logs a change of the verdict, and reports it to the peers."""
+        before, self._reported = self._reported, verdict
         if verdict.local_stall and not before.local_stall:
             logger.error("liveness check failed, so a supervisor may restart this node: %s", verdict.local_stall)
         if verdict.stall == before.stall:

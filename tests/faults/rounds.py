@@ -33,8 +33,8 @@ OPTIONS: Final = {"storage": {"compactEntries": 1000, "keepEntries": 200}, "log"
 """Snapshots and compactions happen in every round, not only after hours."""
 
 
-LONG_S: Final = GRACE_S + 7.0
-"""The duration of the fault in a long round: the probes' grace period, and one more request that times out."""
+LONG_S: Final = 2 * GRACE_S
+"""The duration of the fault in a long round: the probes' grace period, and time for requests that time out after it."""
 FAILURES: Final = (AssertionError, RocinanteError, DiskFailure, OSError, RuntimeError, ValueError, SubprocessError)
 """Errors that end a round as failed, while the run goes on: something is wrong in the cluster or on its host."""
 

@@ -143,6 +143,15 @@ def test_lost_quorum_leaves_the_node_live(leader: Leader) -> None:
     assert (status.unavailable_reason, status.stall, status.local_stall) == ("no leader is known", "", "")
 
 
+def test_node_is_not_ready_with_a_new_leader_before_reads_succeed(leader: Leader) -> None:
+    """Under packet loss a node hears from a leader now and then, and serves nothing."""
+    leader.run(8, leader.driven.settle)
+    leader.driven.feed(raft_message(MessageType.HEARTBEAT, term=3))
+    status = leader.node.status()
+    assert status.leader
+    assert "no linearizable read has completed" in status.unavailable_reason
+
+
 def test_paused_process_has_not_stalled(leader: Leader) -> None:
     leader.driven.now += 3600
     leader.node.health.check()
