@@ -13,19 +13,23 @@ REST_JSON_BYTES_MAX: Final = 64 * KIB
 REST_HEADER_BYTES_MAX: Final = 32 * KIB
 """Request line and header; a key of 1 KiB takes three times that in a URL."""
 REST_BODY_MEMORY_BYTES_MAX: Final = 1 * MIB
-"""A larger body waits in a temporary file (unlinked), so that many at once do not take the memory."""
+"""Each connection may hold a request body of this size. Larger bodies share `REST_LARGE_BODIES_BYTES_MAX`."""
+REST_LARGE_BODIES_BYTES_MAX: Final = 256 * MIB
+"""Total size of the larger bodies in memory. A request that would exceed it gets 429."""
 REST_RECEIVE_BYTES: Final = 64 * KIB
 REST_SEND_BUFFER_BYTES_MAX: Final = 4 * MIB
 """Bytes of an answer that may wait for a slow reader before the answer's thread waits, too."""
+REST_STREAM_BUFFER_BYTES_MAX: Final = 256 * KIB
+"""The same for a stream. It is smaller because hundreds of streams can be open, and each keeps its buffer."""
 REST_THREADS_RESERVED: Final = 4
 """Threads that never wait for consensus, so that health, status and metrics answer when nothing else does."""
 REST_SLOT_WAIT_S: Final = 1.0
 """The time that a request waits for a thread that may wait for consensus. After that it gets 429."""
-REST_EVENT_STREAMS_MAX: Final = 16
+REST_SNAPSHOT_DOWNLOADS_MAX: Final = 16
 REST_CONNECTIONS_MAX: Final = 512
 REST_WAITING_CONNECTIONS_MAX: Final = REST_CONNECTIONS_MAX
-"""In addition to the others: connections of etcd's clients that watch, or wait for a lock. Each has a thread for as
-long."""
+"""Watches, event streams, lock requests and snapshot downloads, in addition to the other connections. Each occupies a
+thread."""
 REST_GATEWAY_BODY_BYTES_MAX: Final = 4 * MIB
 """A request of etcd's API as JSON: `limits.REQUEST_BYTES_MAX` in base64, and room for the names of its fields."""
 REST_SPARE_CONNECTIONS_MAX: Final = 64
@@ -36,7 +40,12 @@ REST_SILENCE_S: Final = 1.0
 """A connection makes room for a new one only after this time of silence, because its request may be on its way."""
 REST_URGENT_THREADS: Final = 2
 REST_WAITING_THREADS: Final = 16
-"""Threads for watches, locks and renewals start and stop in pools of this size."""
+"""Threads for streams, locks and renewals start and stop in pools of this size."""
+REST_THREAD_HEADROOM: Final = 24
+"""A pool starts only if the process can start this many threads afterwards. The node needs them for short tasks, such
+as digests, name lookups and snapshot transfers."""
+REST_POOL_RETRY_S: Final = 10.0
+"""After a pool could not start for lack of threads, no other is attempted for this time."""
 REST_IDLE_LINES_MAX: Final = 4
 """Unused connections from the front to one pool."""
 REST_CHECK_EVERY_S: Final = 1.0

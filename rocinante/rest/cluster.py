@@ -406,7 +406,7 @@ def save_snapshot(ask: Ask) -> Reply:
     download takes the place of an event stream, not of a request."""
     if ask.method == "HEAD":
         return head_reply(BYTES_TYPE)
-    give_back = ask.context.take_stream(lambda: None)
+    give_back = ask.context.open_download()
     try:
         info, chunks = ask.node.save()
     except BaseException:

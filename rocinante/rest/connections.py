@@ -3,13 +3,12 @@ answer. So a slow or silent client holds no thread.
 
 When the number of connections has reached its limit, a new one replaces the one that was silent for longest. If none is
 silent, or the process has few descriptors left, the new one is a spare: it serves one request, for health or for the
-renewal of a lease. Connections that watch or wait for a lock have a limit of their own.
+renewal of a lease. Streams and lock requests have a limit of their own (`workers.py`).
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
 import threading
 from collections.abc import Sequence
@@ -25,8 +24,6 @@ from rocinante.rest.workers import Line, Workers
 from rocinante.security.tls import names_in
 from rocinante.wire.http1 import CONTINUE, Refused
 from rocinante.wire.listen import DESCRIPTORS
-
-logger = logging.getLogger(__name__)
 
 _TOO_MANY: Final = "this node has too many connections; use another one, or try again"
 _LENGTH: Final = re.compile(rb"\r\nContent-Length: (\d+)")
@@ -155,12 +152,9 @@ class Connection(asyncio.Protocol):
                 self._refuse(Refused(429, _TOO_MANY))
                 return
             request.is_last |= self._is_spare
-            self._came, is_complete = request.take(self._came)
+            self._came, is_complete = request.take(self._came, self._workers.bodies)
         except Refused as refused:
             self._refuse(refused)
-        except OSError as error:
-            logger.error("the body of a request cannot be stored: %s", error)  # noqa: TRY400
-            self._refuse(Refused(500, ""))
         else:
             if is_complete:
                 self._arriving, self._running, self._since_s = None, request, monotonic()
@@ -175,6 +169,9 @@ class Connection(asyncio.Protocol):
             return
         try:
             self._line = self._workers.line(request.lane)
+        except Refused as refused:
+            self._refuse(refused)
+            return
         except OSError:
             if monotonic() - self._since_s < bounds.REST_SLOT_WAIT_S:
                 asyncio.get_running_loop().call_later(_RETRY_S, self._start, request)
@@ -182,7 +179,8 @@ class Connection(asyncio.Protocol):
                 self._refuse(Refused(429, _TOO_MANY))
             return
         body, request.body = request.body, None  # the worker closes it
-        self._line.send(request.head, self._client | {"wsgi.input": body.data} if body else self._client, self._relay)
+        added = self._client | {"wsgi.input": body.data} if body else self._client
+        self._line.send(request.head, request.lane, added, self._relay)
 
     def _refuse(self, refused: Refused) -> None:
         """Answers with an error, and drops the client's data for a while. To close at once would reset the connection

@@ -111,7 +111,7 @@ class RestContext:
         self._large_body = threading.Lock()
         self._wake_ups: dict[object, Callable[[], None]] = {}
         self._wake_ups_lock = threading.Lock()
-        self._streams = threading.BoundedSemaphore(bounds.REST_EVENT_STREAMS_MAX)
+        self._downloads = threading.BoundedSemaphore(bounds.REST_SNAPSHOT_DOWNLOADS_MAX)
 
     @contextmanager
     def consensus_slot(self) -> Iterator[None]:
@@ -154,24 +154,20 @@ class RestContext:
             for wake_up in self._wake_ups.values():
                 wake_up()
 
-    def take_stream(self, wake_up: Callable[[], None]) -> Callable[[], None]:
-        """Take one of the places for event streams. Returns a function that gives it back. Raises
-        ResourceExhausted.
-
-        `wake_up` is called when the server stops.
-        """
-        if not self._streams.acquire(blocking=False):
+    def open_download(self) -> Callable[[], None]:
+        """Begin a snapshot download. Returns a function that ends it. Raises ResourceExhausted."""
+        if not self._downloads.acquire(blocking=False):
             self.statistics.refused.labels("streams").inc()
             raise ResourceExhausted(
-                f"{bounds.REST_EVENT_STREAMS_MAX} event streams are open on this node; use another node"
+                f"{bounds.REST_SNAPSHOT_DOWNLOADS_MAX} snapshot downloads are running on this node; use another node"
             )
-        return self.open_stream(wake_up, self._streams)
+        return self.open_stream(lambda: None, self._downloads)
 
     def open_stream(
         self, wake_up: Callable[[], None], place: threading.BoundedSemaphore | None = None
     ) -> Callable[[], None]:
-        """Begin a stream. Without a place, the number of its connections is limited. Returns a function that ends the
-        stream, and may be called again."""
+        """Begin a stream, which the front has admitted (`workers.py`). Returns a function that ends the stream, and may
+        be called again. `wake_up` is called when the server stops."""
         key = object()
         self.statistics.streams.inc()
         with self._wake_ups_lock:

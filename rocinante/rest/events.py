@@ -14,7 +14,7 @@ log entry that was received completely. A stream of changes begins with an `id` 
 while there are no events for its reader. By the standard that is no event, but moves `Last-Event-ID`, so that the
 reader can continue from there at any node. `fell-behind` has the index that is applied now: a reader that reads the
 state again and reconnects misses nothing. A node that is not ready sends only `role` and `status`. Each stream holds a
-thread, so there are few places, and one more reader gets 429.
+thread, and counts towards the same limit as a watch (`workers.py`).
 """
 
 from __future__ import annotations
@@ -167,7 +167,7 @@ class EventStream:
         self._with_flows = may_read_all_flows(ask)
         self._awake = threading.Event()
         self._began_at = context.streams_ended
-        self._give_back = context.take_stream(self._awake.set)
+        self._give_back = context.open_stream(self._awake.set)
         self._watch: Watch | None = None
         self._role: dict[str, Any] = {}
         self._counts = {"entries": 0, "kv_events": 0, "flow_updates": 0}

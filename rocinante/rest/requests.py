@@ -1,7 +1,7 @@
 """A request of a client: where it ends, which workers it needs, and the answer if it is refused.
 
 Only this module decides where a request ends. Waitress gets a head that is written anew and announces no body; the body
-reaches the application as a file. So the two cannot disagree.
+reaches the application in memory. So the two cannot disagree.
 """
 
 from __future__ import annotations
@@ -9,12 +9,13 @@ from __future__ import annotations
 import re
 from enum import Enum, auto
 from http import HTTPStatus
-from tempfile import SpooledTemporaryFile
-from typing import Final
+from io import BytesIO
+from typing import IO, Final
 from urllib.parse import unquote
+from weakref import WeakKeyDictionary
 
 from rocinante import limits
-from rocinante.errors import Internal, InvalidArgument, ResourceExhausted, RocinanteError, Unavailable
+from rocinante.errors import InvalidArgument, ResourceExhausted, RocinanteError, Unavailable
 from rocinante.rest import bounds
 from rocinante.rest.gateway import PREFIX, CallKind, error_answer, etcd_status, line, method_at
 from rocinante.rest.security import error_body, fixed_headers
@@ -24,6 +25,7 @@ URGENT_PATHS: Final = frozenset(
     {"/livez", "/readyz", "/health", "/metrics"}
     | {"/v1/status", "/v1/leader", "/v1/role", "/v1/peers", "/v1/links", "/v1/agents"}
 )
+_STREAM_PATHS: Final = frozenset({"/v1/events", "/v1/snapshot"})
 TICKET: Final = b"rocinante-ticket"
 """The header by which the application finds a request's client and body. A client's own is dropped."""
 _NOT_PASSED: Final = frozenset((TICKET, b"content-length", b"transfer-encoding", b"expect", b"connection"))
@@ -41,9 +43,25 @@ class Lane(Enum):
     URGENT = auto()
     """Health and status: takes little time, and waits for nothing."""
     WAITING = auto()
-    """A client of etcd's API watches, or waits for a lock."""
+    """Occupies a thread indefinitely: a watch, an event stream, a lock request or a snapshot download."""
     RENEWAL = auto()
     """Renews a lease. A client that cannot do so loses its lock."""
+
+
+class BodyMemory:
+    """Limits the total size of large request bodies. They stay in memory because a write to a temporary file could
+    fail, or block the front's loop."""
+
+    def __init__(self) -> None:
+        self._sizes: WeakKeyDictionary[IO[bytes], int] = WeakKeyDictionary()
+
+    def account(self, body: IO[bytes]) -> None:
+        """Records the current size of a body, which counts until the body is closed. Raises Refused."""
+        if (size := body.tell()) <= bounds.REST_BODY_MEMORY_BYTES_MAX:
+            return
+        self._sizes[body] = size
+        if sum(size for each, size in self._sizes.items() if not each.closed) > bounds.REST_LARGE_BODIES_BYTES_MAX:
+            raise Refused(429, "this node is receiving too many large requests; try again later")
 
 
 class Request:
@@ -55,7 +73,7 @@ class Request:
         start = b"%s %s HTTP/%s" % (found["method"], found["target"] or b"/", version)
         self.http = request_of(start + found["fields"].replace(b"\r\n ", b" ").replace(b"\r\n\t", b" "))
         self.headers = headers = dict(self.http.headers)
-        self.path = "/" + unquote(self.http.path, "latin-1").lstrip("/")
+        self.path = "/" + unquote(self.http.path, errors="ignore").lstrip("/")  # as Bottle matches routes
         self.is_last = b"close" in headers.get(b"connection", b"").lower()
         if b"transfer-encoding" in headers and (headers.pop(b"content-length", b"") or version == b"1.0"):
             self.is_last = True  # a proxy may see its end elsewhere (RFC 9112, 6.1)
@@ -68,6 +86,8 @@ class Request:
     def _lane(self) -> Lane:
         if self.path in URGENT_PATHS or self.http.method == "OPTIONS":
             return Lane.URGENT
+        if self.path in _STREAM_PATHS and self.http.method == "GET":
+            return Lane.WAITING
         method = method_at(self.path)
         if method is None or method.kind is CallKind.CALL:
             return Lane.GENERAL
@@ -81,14 +101,16 @@ class Request:
             return limits.VALUE_BYTES_MAX
         return bounds.REST_GATEWAY_BODY_BYTES_MAX if self.path.startswith(PREFIX) else bounds.REST_JSON_BYTES_MAX
 
-    def take(self, came: bytes) -> tuple[bytes, bool]:
+    def take(self, came: bytes, memory: BodyMemory) -> tuple[bytes, bool]:
         """Stores the body's part of the data. Returns the other bytes, and whether the body is complete. Raises
-        Refused, and OSError if a large body cannot be stored."""
+        Refused."""
         if self.body is None:
             if b"content-length" not in self.headers and b"transfer-encoding" not in self.headers:
                 return came, True
-            self.body = Body(self.headers, self.body_bytes_max, SpooledTemporaryFile(bounds.REST_BODY_MEMORY_BYTES_MAX))  # noqa: SIM115
-        return self.body.take(came)
+            self.body = Body(self.headers, self.body_bytes_max, BytesIO())
+        taken = self.body.take(came)
+        memory.account(self.body.data)
+        return taken
 
 
 def split_head(came: bytes) -> tuple[Request | None, bytes]:
@@ -108,8 +130,6 @@ def refusal(refused: Refused, request: Request | None) -> bytes:
         error = InvalidArgument("", "etcdserver: request is too large" if is_etcd else too_large)
     elif status == 429:
         error = Unavailable(str(refused)) if is_etcd else ResourceExhausted(str(refused))
-    elif status == 500:
-        error = Internal("unexpected error, see the node's log")
     body = line(error_answer(error)) if is_etcd else error_body(error.code, error.message)
     headers = fixed_headers() | {"Server": "rocinante"} | ({"Retry-After": "1"} if status == 429 else {})
     reply = HttpReply(etcd_status(error) if is_etcd else status, body.decode(), JSON, headers.items())

@@ -102,7 +102,8 @@ class RestServer:
         """Listen and answer. `made`: a listening socket for each address, if the caller has bound them already. Raises
         OSError with a message of one line if the port is taken or not allowed."""
         sockets = made or self._bind_all()
-        workers = Workers(RestApp(self._context).wsgi, self._threads + bounds.REST_EVENT_STREAMS_MAX)
+        count_refusal = self._context.statistics.refused.labels("streams").inc
+        workers = Workers(RestApp(self._context).wsgi, self._threads, count_refusal)
         self._context.queue_depth = lambda: len(workers.general.queued)
         self._front = Front(self._tls, workers)
         self._general = workers.general

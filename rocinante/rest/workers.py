@@ -1,8 +1,8 @@
 """The threads that run the application: servers of waitress, used through its public interface only.
 
-A server has a fixed number of threads. So there is one for health and status, and one for general requests. Clients of
-etcd's API that watch, wait for a lock or renew a lease need a thread each: small servers start for them on demand, and
-stop when unused. No kind of request can take the threads of another.
+A server has a fixed number of threads. So there is one for health and status, and one for general requests. Streams,
+lock requests and lease renewals need a thread each: small servers start for them on demand, and stop when unused. A
+stream or lock request is refused if too many are open, or if the process is close to its thread limit.
 
 The front sends each request on a line, which is a connection to a server's abstract Unix socket. The client's identity
 and the body do not pass through the line: they wait in memory under the line's secret ticket.
@@ -12,6 +12,7 @@ Everything here runs on the front's loop, except `_Listener.accept` and `Pool._s
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import errno
 import logging
@@ -19,17 +20,20 @@ import os
 import secrets
 import socket
 import struct
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from math import inf
 from typing import Any, Final
 
 import waitress
 
 from rocinante import limits
 from rocinante.rest import bounds
-from rocinante.rest.requests import TICKET, Lane
+from rocinante.rest.requests import TICKET, BodyMemory, Lane
+from rocinante.wire.http1 import Refused
 from rocinante.wire.listen import DESCRIPTORS
 
 logger = logging.getLogger(__name__)
@@ -65,8 +69,9 @@ class _Listener(socket.socket):
 class Pool:
     """One server of waitress, and the lines to it."""
 
-    def __init__(self, application: Application, threads: int) -> None:
-        """Raises OSError, and RuntimeError if the system gives no more threads."""
+    def __init__(self, application: Application, threads: int, buffer_bytes: int) -> None:
+        """A thread blocks while more than `buffer_bytes` of its response are unsent. Raises OSError, and
+        RuntimeError if a thread cannot be started."""
         self._application = application
         self.idle: list[Line] = []
         self.busy: set[Line] = set()
@@ -86,8 +91,8 @@ class Pool:
             connection_limit=_NEVER,  # the front has the limits
             channel_timeout=_NEVER,
             channel_request_lookahead=1,  # it notices a closed line while the application runs
-            outbuf_overflow=bounds.REST_SEND_BUFFER_BYTES_MAX,
-            outbuf_high_watermark=bounds.REST_SEND_BUFFER_BYTES_MAX,
+            outbuf_overflow=sys.maxsize,  # no temporary file: if it cannot be written, waitress hangs the line
+            outbuf_high_watermark=buffer_bytes,
             asyncore_use_poll=True,  # select() cannot take file descriptors above 1023
             log_socket_errors=False,
         )
@@ -134,6 +139,8 @@ class Line:
         self._ticket = secrets.token_hex(16)
         self._end_of_head = b"\r\nconnection: keep-alive\r\n%s: %s\r\n\r\n" % (TICKET, self._ticket.encode())
         self._receive: Callable[[bytes], None] | None = None
+        self.lane = Lane.GENERAL
+        """The lane of the current request."""
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         if error := self._socket.connect_ex(pool.address):
             self._socket.close()
@@ -141,10 +148,11 @@ class Line:
         pool.idle.append(self)
         self.resume()
 
-    def send(self, head: bytes, added: Environ, receive: Callable[[bytes], None]) -> None:
+    def send(self, head: bytes, lane: Lane, added: Environ, receive: Callable[[bytes], None]) -> None:
         """Starts a request on an idle line. `receive` gets the answer in pieces, and b"" if the line ends."""
         self._pool.idle.remove(self)
         self._pool.busy.add(self)
+        self.lane = lane
         self._pool.queued[self._ticket], self._receive = added, receive
         try:
             self._socket.sendall(head + self._end_of_head)  # a head fits into the empty buffer of a socket
@@ -195,33 +203,58 @@ class Line:
 class Workers:
     """All pools of one node."""
 
-    def __init__(self, application: Application, threads: int) -> None:
-        self._application = application
-        self.general = Pool(application, threads)
-        self._urgent = Pool(application, bounds.REST_URGENT_THREADS)
+    def __init__(self, application: Application, threads: int, count_refusal: Callable[[], None]) -> None:
+        """`count_refusal` is called for each stream or lock request that is refused."""
+        self._application, self._count_refusal = application, count_refusal
+        self.bodies = BodyMemory()
+        self.general = Pool(application, threads, bounds.REST_SEND_BUFFER_BYTES_MAX)
+        self._urgent = Pool(application, bounds.REST_URGENT_THREADS, bounds.REST_SEND_BUFFER_BYTES_MAX)
         self._waiting: list[Pool] = []
+        self._no_threads_at_s = -inf
 
     def line(self, lane: Lane) -> Line:
-        """An idle line for a request. Raises OSError if descriptors are short."""
+        """An idle line for a request. Raises Refused, and OSError if descriptors are short."""
         if lane is Lane.GENERAL or lane is Lane.URGENT:
             pool = self.general if lane is Lane.GENERAL else self._urgent
+        elif lane is Lane.RENEWAL:
+            pool = self._free_pool(lane) or self.general  # a renewal is short, and a refusal may cost a lock
         else:
-            free = (each for each in self._waiting if len(each.busy) < bounds.REST_WAITING_THREADS)
-            pool = next(free, None) or self._grow(lane)
+            pool = self._admit_stream()
         pool.used_s = time.monotonic()
         if not pool.idle:
             _check_descriptors(lane)
             return Line(pool)
         return pool.idle[-1]
 
-    def _grow(self, lane: Lane) -> Pool:
+    def _admit_stream(self) -> Pool:
+        """Returns the pool for a stream or a lock request. Raises Refused and OSError."""
+        streams = sum(line.lane is Lane.WAITING for pool in self._waiting for line in pool.busy)
+        if streams >= bounds.REST_WAITING_CONNECTIONS_MAX:
+            reason = f"{streams} watches, event streams and lock requests are open on this node"
+        elif pool := self._free_pool(Lane.WAITING):
+            return pool
+        else:
+            reason = "this node cannot start a thread for another watch, event stream or lock request"
+        self._count_refusal()
+        raise Refused(429, f"{reason}; use another node")
+
+    def _free_pool(self, lane: Lane) -> Pool | None:
+        """Returns an on-demand pool with a free thread, or None if none can be started. Raises OSError."""
+        for pool in self._waiting:
+            if len(pool.busy) < bounds.REST_WAITING_THREADS:
+                return pool
+        if time.monotonic() - self._no_threads_at_s < bounds.REST_POOL_RETRY_S:
+            return None
         _check_descriptors(lane)
         try:
-            self._waiting.append(Pool(self._application, bounds.REST_WAITING_THREADS))
+            _check_threads(bounds.REST_WAITING_THREADS + 1 + bounds.REST_THREAD_HEADROOM)
+            pool = Pool(self._application, bounds.REST_WAITING_THREADS, bounds.REST_STREAM_BUFFER_BYTES_MAX)
         except RuntimeError:
-            logger.warning("the system gives no more threads: a watch takes one from the other requests")
-            return self.general
-        return self._waiting[-1]
+            self._no_threads_at_s = time.monotonic()
+            logger.warning("the process is close to its thread limit: new streams are refused (TasksMax, ulimit -u)")
+            return None
+        self._waiting.append(pool)
+        return pool
 
     def trim(self, now_s: float) -> None:
         """Closes surplus lines and one unused pool. Opens a line in advance, for a time when descriptors are short."""
@@ -240,6 +273,29 @@ class Workers:
     def close(self) -> None:
         for pool in (self._urgent, *self._waiting, self.general):
             pool.close()
+
+
+def _check_threads(count: int) -> None:
+    """Raises RuntimeError unless the process can start `count` more threads.
+
+    It starts them, because the effective limit cannot be read: it may be that of a cgroup outside the container, or
+    depend on the user's other processes. This also prevents a leak, as waitress cannot stop a half-started server.
+    `threading.Thread.start` would wait for each thread in turn, which stalls the front's loop on a busy node.
+    """
+    release, ended, started = threading.Lock(), threading.Semaphore(0), 0
+
+    def hold() -> None:
+        with release:
+            ended.release()
+
+    try:
+        with release:
+            while started < count:
+                _thread.start_new_thread(hold, ())
+                started += 1
+    finally:
+        for _ in range(started):
+            ended.acquire(timeout=limits.THREAD_JOIN_TIMEOUT_S)
 
 
 def _check_descriptors(lane: Lane) -> None:
