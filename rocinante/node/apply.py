@@ -18,7 +18,7 @@ from queue import SimpleQueue
 from typing import Final
 
 from rocinante import native
-from rocinante.errors import RocinanteError
+from rocinante.errors import RocinanteError, Unavailable
 from rocinante.node import bounds
 from rocinante.node.failure import or_die
 from rocinante.node.key_writer import KeyWriter
@@ -179,7 +179,11 @@ class Apply:
                     self.state.write_keys(frozen.revision)
                     result.set_result((frozen.index, frozen.digest(), frozen.revision))
 
-            threading.Thread(target=or_die(compute, "a digest"), name="digest", daemon=True).start()
+            try:
+                threading.Thread(target=or_die(compute, "a digest"), name="digest", daemon=True).start()
+            except RuntimeError:
+                with frozen:
+                    result.set_exception(Unavailable("cannot compute a digest: the process is at its thread limit"))
 
         def reached(point: Future[ReadPoint]) -> None:
             if error := point.exception():

@@ -162,7 +162,10 @@ class KeyWriter:
     def _aside(self, keys: DiskKeys) -> None:
         work = or_die(lambda: self._reclaim(keys), "the compaction of the keys")
         self._reclaiming = threading.Thread(target=work, name="keys-reclaim", daemon=True)
-        self._reclaiming.start()
+        try:
+            self._reclaiming.start()
+        except RuntimeError:  # at the thread limit: a later turn tries again
+            self._is_reclaiming = False
 
     def _reclaim(self, keys: DiskKeys) -> None:
         for _ in keys.reclaim():

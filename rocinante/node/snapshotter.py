@@ -190,7 +190,10 @@ class Snapshotter:
             finally:
                 whole.close()
 
-        threading.Thread(target=or_die(digest, "a digest"), name="digest", daemon=True).start()
+        try:
+            threading.Thread(target=or_die(digest, "a digest"), name="digest", daemon=True).start()
+        except RuntimeError:
+            result.set_exception(Unavailable("there is a snapshot, but no digest: the process is at its thread limit"))
 
     def take_soon(self) -> None:
         """Takes a snapshot although it is not due, because something else waits for one. Nobody waits for an answer."""

@@ -175,7 +175,8 @@ class Transport:
     def send_snapshot(
         self, to: int, term: int, snapshot: SnapshotFile, store: SnapshotReader, on_done: Callable[[bool], None]
     ) -> bool:
-        """Start a transfer. Returns False if one to that peer is in progress, or the peer is not known."""
+        """Start a transfer. Returns False if one to that peer is in progress, the peer is not known, or no thread can
+        be started."""
 
         def done(ok: bool) -> None:
             with self._lock:
@@ -191,7 +192,12 @@ class Transport:
             transfer = SnapshotTransfer(link.member, hello, term, snapshot, store, done, token, self._dial)
             transfer.dial_timeout_s = self._dial_timeout_s()
             link.transfer = transfer
-        transfer.start()
+        try:
+            transfer.start()
+        except RuntimeError:  # at the thread limit: the leader tries again later
+            with self._lock:
+                link.transfer = None
+            return False
         return True
 
     def greeted(self, sender: int) -> None:

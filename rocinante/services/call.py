@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
@@ -246,6 +247,19 @@ def session_of(metadata: Iterable[tuple[str, Any]]) -> SessionRef | None:
     return read_session({key: value for key, value in metadata if key.startswith("rocinante-") and key in SESSION_KEYS})
 
 
+class EagerExecutor(ThreadPoolExecutor):
+    """Starts all its threads at once, so that no call fails later because the process is at its thread limit."""
+
+    def __init__(self, max_workers: int, thread_name_prefix: str) -> None:
+        super().__init__(max_workers, thread_name_prefix)
+        started = threading.Event()
+        try:
+            for _ in range(max_workers):
+                self.submit(started.wait)
+        finally:
+            started.set()
+
+
 class Calls:
     """The parts that all calls of a server share. Used on its event loop."""
 
@@ -260,9 +274,9 @@ class Calls:
         self.leader = leader
         self.metrics = metrics
         self.now_s = asyncio.get_running_loop().time
-        self._workers = ThreadPoolExecutor(max_workers=bounds.GRPC_WORKERS_MAX, thread_name_prefix="grpc-worker")
-        self.readers = ThreadPoolExecutor(max_workers=bounds.GRPC_READERS_MAX, thread_name_prefix="grpc-reader")
-        self._slow_worker = ThreadPoolExecutor(max_workers=1, thread_name_prefix="grpc-slow")
+        self._workers = EagerExecutor(max_workers=bounds.GRPC_WORKERS_MAX, thread_name_prefix="grpc-worker")
+        self.readers = EagerExecutor(max_workers=bounds.GRPC_READERS_MAX, thread_name_prefix="grpc-reader")
+        self._slow_worker = EagerExecutor(max_workers=1, thread_name_prefix="grpc-slow")
         self.streams = Streams()
         self.loss = LeaderLoss(leader.is_known, self.now_s)
 

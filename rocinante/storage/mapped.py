@@ -46,7 +46,11 @@ class MappedFiles:
     def has_read(self, waited_s: float) -> None:
         """Called after each look-up. `waited_s` is the time of the last one that had to wait for the disk."""
         if waited_s > self._next_s and self._working.acquire(blocking=False):
-            threading.Thread(target=self._work, name="keys-files", daemon=True).start()
+            try:
+                threading.Thread(target=self._work, name="keys-files", daemon=True).start()
+            except RuntimeError:  # at the thread limit: the lookup must not fail for an optimization
+                self._next_s = monotonic() + _PAUSE_S
+                self._working.release()
 
     def _work(self) -> None:
         try:

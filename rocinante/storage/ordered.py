@@ -16,10 +16,10 @@ import os
 import shutil
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from itertools import islice
 from pathlib import Path
-from tempfile import TemporaryFile
+from tempfile import TemporaryDirectory, TemporaryFile
 from time import monotonic
 from typing import Any, Final, NamedTuple, TypeAlias
 from weakref import WeakSet
@@ -314,6 +314,19 @@ def open_database(path: Path, cache_bytes: int, tables: Tables, *, create: bool)
         db.close()
         raise
     return db
+
+
+def start_background_thread() -> None:
+    """Makes LevelDB start its only thread, by a compaction of a scratch database.
+
+    LevelDB otherwise starts it at the first snapshot, and aborts the process if that is at its thread limit by then.
+    Without a writable temporary directory this does nothing."""
+    with (
+        suppress(*FAILURES),
+        TemporaryDirectory(prefix="rocinante-") as directory,
+        closing(_opened(Path(directory), bounds.KEYS_BUFFER_BYTES, _VALUES, create=True)) as db,
+    ):
+        db.compact(*_BEHIND_ALL)
 
 
 def _keep_quiet(path: Path) -> None:
