@@ -60,8 +60,9 @@ from rocinante.rest import RestServer
 from rocinante.security.tls import Tls
 from rocinante.services.server import GrpcServer
 from rocinante.storage import DirectoryUnavailableError, found_identity, unusable
+from rocinante.storage.ordered import start_background_thread
 from rocinante.version import __version__
-from rocinante.wire.listen import raise_limit
+from rocinante.wire.listen import DESCRIPTORS, raise_limit
 from rocinante.wire.opening import Door
 
 logger = logging.getLogger(__name__)
@@ -113,6 +114,9 @@ def run(
     for warning in warnings:
         logger.warning("%s", warning)
     raise_limit()
+    if problem := DESCRIPTORS.limit_problem:
+        print(f"rocinante: {problem}", file=sys.stderr)
+        return EXIT_TEMPORARY
     try:
         with (
             claim_patiently(config, name, listen, tls) as claimed,
@@ -210,6 +214,7 @@ class Daemon:
         config, controller = self.config, self._controller
         if config.storage.engine is StorageEngine.MEMORY:
             return open_node(config, controller, Path(), join=self.join, progress=self._progress, lineage="")
+        start_background_thread()
         place = settle(config, controller, self.data_dir)
         found = found_identity(place.path)
         lineage = found.lineage if found else ""

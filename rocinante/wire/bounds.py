@@ -20,6 +20,11 @@ KEEPALIVE_TIMEOUT_S: Final = 5.0
 """… and its connection is closed when it does not answer within this."""
 THIRD_PARTY_KEEPALIVE_TIMEOUT_S: Final = 110.0
 """The same for third-party clients. They may not respond while their event loop is blocked, and do not retry a call."""
+TCP_KEEPALIVE_IDLE_S: Final = 30
+"""The kernel probes an accepted connection after this time without traffic, as in etcd."""
+TCP_KEEPALIVE_INTERVAL_S: Final = 10
+TCP_KEEPALIVE_PROBES: Final = 3
+"""Unanswered probes after which the kernel closes the connection."""
 PINGED_EVERY_S_MIN: Final = 1.0
 """A client that pings more often is told to calm down (etcd: 5 s; the peers' channels ping every
 `peers.bounds.PEER_KEEPALIVE_S`)."""
@@ -49,6 +54,8 @@ TABLES_SHARE: Final = 5
 CONNECTIONS_RESERVED: Final = 32
 """File descriptors for other nodes, for clients of Rocinante, which operators use, and for requests for health and
 status by HTTP. Such a request takes up to 3. The last half is not for clients of Rocinante."""
+DESCRIPTORS_MIN: Final = 256
+"""The lowest limit of open files at which a node starts. The reserves and its own files take about half of it."""
 DESCRIPTORS_MAX: Final = 1_048_576
 """Taken as the limit of open files where the system names none."""
 COMPLAIN_EVERY_S: Final = 10.0

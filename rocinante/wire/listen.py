@@ -14,6 +14,7 @@ import os
 import resource
 import socket
 import time
+from asyncio.trsock import TransportSocket
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
@@ -44,6 +45,14 @@ def described(host: str, port: int) -> str:
         return f"{host}:{port}"
 
 
+def enable_keepalive(listener: socket.socket | TransportSocket) -> None:
+    """Enables TCP keepalive, which accepted connections inherit. It detects clients whose host has failed."""
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, bounds.TCP_KEEPALIVE_IDLE_S)
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, bounds.TCP_KEEPALIVE_INTERVAL_S)
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, bounds.TCP_KEEPALIVE_PROBES)
+
+
 def bound_socket(host: str, port: int) -> socket.socket:
     """A listening socket, whose port no other process can take. Port 0 takes a free one. Raises OSError with one clear
     line."""
@@ -53,6 +62,7 @@ def bound_socket(host: str, port: int) -> socket.socket:
         made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == socket.AF_INET6:
             made.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)  # `::` is every address of the host
+        enable_keepalive(made)
         made.bind((host, port))
         made.listen(_BACKLOG)
     except OSError as error:
@@ -164,6 +174,16 @@ class Descriptors:
         """The number of descriptors that the process may have."""
         soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         return soft if soft != resource.RLIM_INFINITY else bounds.DESCRIPTORS_MAX
+
+    @property
+    def limit_problem(self) -> str:
+        """Why a node cannot run with the current limit, or "" if it can."""
+        if self.limit >= bounds.DESCRIPTORS_MIN:
+            return ""
+        return (
+            f"the limit of open files is {self.limit}, but a node needs at least {bounds.DESCRIPTORS_MIN} file "
+            "descriptors: raise it with `ulimit -n` or LimitNOFILE"
+        )
 
     @property
     def for_connections(self) -> int:
