@@ -50,6 +50,8 @@ class Connection(asyncio.Protocol):
         """The start of the present state, or the last time at which the client took data."""
         self._unsent = 0
         self._is_spare = self._is_refused = self._is_full = self._line_ends = False
+        self._has_eof = False
+        """The client has closed the connection, or only its sending side. The two cannot be distinguished."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -97,7 +99,9 @@ class Connection(asyncio.Protocol):
         if unsent:
             most_s: float = bounds.REST_STALL_TIMEOUT_S
         elif self._running:
-            most_s = bounds.REST_SILENCE_S if self._gone.is_set() and self._left is None else inf
+            most_s = inf
+            if self._has_eof and now_s - self._since_s > bounds.REST_SILENCE_S and self._line and self._line.withdraw():
+                self._refuse(Refused(429, "no worker thread is free on this node; try again later"))
         elif self._is_refused:
             most_s = bounds.REST_LINGER_S
         else:
@@ -111,9 +115,12 @@ class Connection(asyncio.Protocol):
         self._transport.abort()
 
     def eof_received(self) -> bool:
-        """A client that has only closed its sending side gets the answer, if that comes soon. TLS cannot do that."""
-        self._gone.set()
-        return self._running is not None and self._transport.can_write_eof()
+        """Serves the requests that were received completely (RFC 9112, 9.6); TLS transports cannot do that. As the
+        client may be gone, a stream or lock request ends, and `check_time` refuses a request that stays queued."""
+        self._has_eof = True
+        if self._running and self._running.lane is Lane.WAITING:
+            self._gone.set()
+        return bool(self._running or self._is_full) and self._transport.can_write_eof()
 
     def connection_lost(self, error: Exception | None) -> None:  # noqa: ARG002  (asyncio's interface)
         self._others.discard(self)
@@ -137,7 +144,10 @@ class Connection(asyncio.Protocol):
         """Goes on with the next request, once the client has taken the last answer."""
         if not (self._running or self._is_full or self._is_refused or self._transport.is_closing()):
             self._read_request()
-        if (self._running or self._is_full) and len(self._came) > bounds.REST_RECEIVE_BYTES:
+        if self._has_eof:
+            if not (self._running or self._is_full):
+                self._transport.close()
+        elif (self._running or self._is_full) and len(self._came) > bounds.REST_RECEIVE_BYTES:
             self._transport.pause_reading()
         else:
             self._transport.resume_reading()
@@ -178,6 +188,8 @@ class Connection(asyncio.Protocol):
             else:
                 self._refuse(Refused(429, _TOO_MANY))
             return
+        if self._has_eof and request.lane is Lane.WAITING:
+            self._gone.set()
         body, request.body = request.body, None  # the worker closes it
         added = self._client | {"wsgi.input": body.data} if body else self._client
         self._line.send(request.head, request.lane, added, self._relay)
@@ -188,6 +200,9 @@ class Connection(asyncio.Protocol):
         self._transport.write(refusal(refused, self._running or self._arriving))
         self._end()
         self._is_refused, self._came = True, b""
+        if self._has_eof:
+            self._transport.close()
+            return
         self._transport.resume_reading()
         if self._transport.can_write_eof() and not self._transport.is_closing():
             self._transport.write_eof()
@@ -220,6 +235,7 @@ class Connection(asyncio.Protocol):
             if not end or (0 < size < inf and not body):  # one packet for the head and a small body
                 return
             self._line_ends = _CLOSE in head
+            request.is_last |= self._gone.is_set() or (self._has_eof and b"\r\n\r\n" not in self._came)
             if request.is_last and not self._line_ends:
                 head = head.replace(b"\r\nConnection: Keep-Alive", b"") + _CLOSE
             data, self._left = head + end + (b"" if is_head else body), len(head + end) + size
@@ -235,7 +251,7 @@ class Connection(asyncio.Protocol):
         self._end()
         if request.is_last or self._line_ends or self._gone.is_set():
             self._transport.close()
-        elif self._came:
+        elif self._came or self._has_eof:
             self._read()
 
     def pause_writing(self) -> None:

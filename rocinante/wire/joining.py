@@ -26,6 +26,7 @@ class End(asyncio.Protocol):
         self.other: End
         self.transport: asyncio.Transport
         self.gone = asyncio.Event()
+        self.has_eof = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -33,6 +34,13 @@ class End(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self.other.transport.write(data)
+
+    def eof_received(self) -> bool:
+        """Forwards a client's half-close, so that it still gets its responses. TLS transports cannot do that."""
+        if not self.transport.can_write_eof() or self.other.has_eof or self.other.transport.is_closing():
+            return False
+        self.other.transport.write_eof()
+        return True
 
     def pause_writing(self) -> None:
         self.other.transport.pause_reading()
@@ -53,6 +61,7 @@ class _Inner(End):
         """Called when the server has closed the socket, or only its sending side. If it has closed the socket, the
         client's end closes, too, once everything is written. Otherwise the server lingers after a refusal, to read what
         the client still sends. The loop does not report the end of that, so it gets a time limit here."""
+        self.has_eof = True
         poll = select.poll()
         poll.register(self.transport.get_extra_info("socket").fileno(), 0)
         if poll.poll(0):  # POLLHUP, which needs no asking for: both directions have ended
