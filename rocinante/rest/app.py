@@ -75,6 +75,8 @@ class RestApp:
     def _answer(self, route: Route, environ: dict[str, Any], arguments: dict[str, str]) -> Reply:
         try:
             host = environ.get("HTTP_HOST", "")
+            if route.needs_name and "HTTP_HOST" not in environ and environ["SERVER_PROTOCOL"] == "HTTP/1.1":
+                raise InvalidArgument("host", "is missing; HTTP/1.1 requires this header")
             if route.needs_name and not is_host_allowed(host, self._context.allowed_hosts):
                 self._context.statistics.refused.labels("host").inc()
                 raise InvalidArgument(
@@ -124,6 +126,8 @@ class RestApp:
         if reply.index:
             headers["Rocinante-Index"] = str(reply.index)
         headers.setdefault("Cache-Control", "no-store")
+        if not isinstance(reply.body, bytes):
+            headers["X-Accel-Buffering"] = "no"  # nginx would hold a stream back until its buffer is full
         return bottle.HTTPResponse(reply.body, reply.status, headers)
 
     def _framework_error(self, error: Any) -> bytes:

@@ -110,7 +110,10 @@ SEEN: Final = Parameter(
 )
 VALUE: Final[Spec] = {
     "required": True,
-    "content": {"*/*": {"schema": STRING | {"maxLength": limits.VALUE_BYTES_MAX}}},
+    "content": {
+        BYTES_TYPE: {"schema": STRING | {"format": "binary", "maxLength": limits.VALUE_BYTES_MAX}},
+        "*/*": {"schema": STRING | {"maxLength": limits.VALUE_BYTES_MAX}},
+    },
 }
 FOUND: Final = answer(
     "The key; with `raw` the bytes of its value", content={JSON: {"schema": ref("KeyFound")}, **BINARY}
@@ -140,6 +143,8 @@ def get_key(ask: Ask) -> Reply:
 @routes("PUT /v1/kv/{key}", WRITE_KEYS, KEY, TTL, CONDITION, SESSION, body=VALUE, gives=answer("Written", "KeyWritten"))
 def put_key(ask: Ask) -> Reply:
     """Set a key; the body is the value."""
+    if ask.header("content-range"):  # RFC 9110, 14.5
+        raise InvalidArgument("Content-Range", "is not supported; send the whole value")
     put, ttl_s = rpc_pb2.PutRequest(key=ask[KEY], value=ask.body()), ask[TTL]
     condition = ask[CONDITION]
 
