@@ -19,7 +19,7 @@ from typing import Final, cast
 from rocinante.rest import bounds
 from rocinante.rest.context import GONE
 from rocinante.rest.login import NAMES
-from rocinante.rest.requests import Lane, Request, refusal, split_head
+from rocinante.rest.requests import Lane, Request, read_head, refusal
 from rocinante.rest.workers import Line, Workers
 from rocinante.security.tls import names_in
 from rocinante.wire.http1 import CONTINUE, Refused
@@ -155,7 +155,7 @@ class Connection(asyncio.Protocol):
     def _read_request(self) -> None:
         try:
             if self._arriving is None:
-                self._arriving, self._came = split_head(self._came)
+                self._arriving, self._came = read_head(self._came)
             if (request := self._arriving) is None:
                 return
             if self._is_spare and request.lane not in (Lane.URGENT, Lane.RENEWAL):

@@ -19,7 +19,7 @@ from rocinante.errors import InvalidArgument, ResourceExhausted, RocinanteError,
 from rocinante.rest import bounds
 from rocinante.rest.gateway import PREFIX, CallKind, error_answer, etcd_status, line, method_at
 from rocinante.rest.security import error_body, fixed_headers
-from rocinante.wire.http1 import JSON, UNREAD, Body, HttpReply, Refused, request_of
+from rocinante.wire.http1 import JSON, UNREAD, Body, HttpReply, HttpRequest, Refused, split_head
 
 URGENT_PATHS: Final = frozenset(
     {"/livez", "/readyz", "/health", "/metrics"}
@@ -29,11 +29,9 @@ _STREAM_PATHS: Final = frozenset({"/v1/events", "/v1/snapshot"})
 TICKET: Final = b"rocinante-ticket"
 """The header by which the application finds a request's client and body. A client's own is dropped."""
 _NOT_PASSED: Final = frozenset((TICKET, b"content-length", b"transfer-encoding", b"expect", b"connection"))
-_HEAD: Final = re.compile(
-    rb"(?P<method>[-!#$%&'*+.^_`|~0-9A-Z]+) (?i:https?://[^\0- /?#]*)?+(?P<target>\*|/[!\"$-~]*|)(?:#[!-~]*)?"
-    rb"(?: HTTP/(?P<version>\d\.\d))? *(?P<fields>(?:\r\n[-!#$%&'*+.^`|~\w]+:(?:[\t -~\x80-\xff]++|\r\n[ \t])*+)*+)"
-)
-"""The heads that are accepted (RFC 9112). Waitress accepts all of them, so no client sees its errors in plain text."""
+_UNENCODED: Final = re.compile(rb"[^!-~]")
+_CONTROL: Final = re.compile(rb"[\0-\x08\x0b\x0c\x0e-\x1f\x7f]")
+"""Bytes that waitress rejects in a target and in a header. The front refuses them first, with an error in JSON."""
 
 
 class Lane(Enum):
@@ -65,21 +63,23 @@ class BodyMemory:
 
 
 class Request:
-    def __init__(self, head: bytes) -> None:
+    def __init__(self, http: HttpRequest) -> None:
         """Raises Refused."""
-        if (found := _HEAD.fullmatch(head)) is None:
-            raise Refused(400, "this is no request of HTTP/1")
-        version = b"1.1" if found["version"] == b"1.1" else b"1.0"
-        start = b"%s %s HTTP/%s" % (found["method"], found["target"] or b"/", version)
-        self.http = request_of(start + found["fields"].replace(b"\r\n ", b" ").replace(b"\r\n\t", b" "))
-        self.headers = headers = dict(self.http.headers)
-        self.path = "/" + unquote(self.http.path, errors="ignore").lstrip("/")  # as Bottle matches routes
+        self.http = http
+        target = (http.path.encode("latin-1") + (http.query and b"?" + http.query)).partition(b"#")[0]
+        if _UNENCODED.search(target):
+            raise Refused(400, "the URL has a character that is not printable ASCII; percent-encode it")
+        self.headers = headers = dict(http.headers)
+        self.path = "/" + unquote(http.path.partition("#")[0], errors="ignore").lstrip("/")  # as Bottle matches routes
         self.is_last = b"close" in headers.get(b"connection", b"").lower()
-        if b"transfer-encoding" in headers and (headers.pop(b"content-length", b"") or version == b"1.0"):
+        if b"transfer-encoding" in headers and (headers.pop(b"content-length", b"") or http.is_http10):
             self.is_last = True  # a proxy may see its end elsewhere (RFC 9112, 6.1)
-        self.must_continue = version == b"1.1" and headers.get(b"expect", b"").lower() == b"100-continue"
+        self.must_continue = not http.is_http10 and headers.get(b"expect", b"").lower() == b"100-continue"
+        start = b"%s %s HTTP/%s" % (http.method.encode(), target, b"1.0" if http.is_http10 else b"1.1")
         self.head = start + b"".join([b"\r\n%s: %s" % each for each in headers.items() if each[0] not in _NOT_PASSED])
         """The head for waitress, without its end."""
+        if _CONTROL.search(self.head):
+            raise Refused(400, "a header has a control character")
         self.body: Body | None = None
         self.lane = self._lane()
 
@@ -113,12 +113,10 @@ class Request:
         return taken
 
 
-def split_head(came: bytes) -> tuple[Request | None, bytes]:
+def read_head(came: bytes) -> tuple[Request | None, bytes]:
     """The request whose head is at the start of the data, if that is complete, and the other bytes. Raises Refused."""
-    head, end, rest = came.lstrip(b"\r\n").partition(b"\r\n\r\n")
-    if len(head) >= bounds.REST_HEADER_BYTES_MAX:
-        raise Refused(431, f"exceeds max_header of {bounds.REST_HEADER_BYTES_MAX}")
-    return (Request(head), rest) if end else (None, head)
+    http, rest = split_head(came, bounds.REST_HEADER_BYTES_MAX)
+    return None if http is None else Request(http), rest
 
 
 def refusal(refused: Refused, request: Request | None) -> bytes:

@@ -1,5 +1,5 @@
 """HTTP/1 (RFC 9112) for small servers: rate limits, and a node's REST port before REST answers there. REST's
-front reads its requests with `request_of` and `Body`.
+front reads its requests with `split_head` and `Body`.
 
 `Requests` and `HttpReply` do no I/O. `HttpServer` serves connections on an event loop. A connection stays open for
 further requests, which may arrive before the answers (pipelining).
@@ -8,6 +8,7 @@ further requests, which may arrive before the answers (pipelining).
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from email.utils import formatdate
@@ -18,7 +19,7 @@ from typing import IO, Final, NamedTuple, cast
 
 from rocinante.limits import KIB
 
-__all__ = ["Body", "HttpReply", "HttpRequest", "HttpServer", "HttpSession", "Refused", "Requests", "request_of"]
+__all__ = ["Body", "HttpReply", "HttpRequest", "HttpServer", "HttpSession", "Refused", "Requests", "split_head"]
 
 HEAD_BYTES_MAX: Final = 64 * KIB
 """nginx passes on up to 33 KiB of a client's headers, unless it is told to take more."""
@@ -68,6 +69,8 @@ class HttpRequest(NamedTuple):
     body: bytes = b""
     repeated: Mapping[bytes, Sequence[bytes]] = MappingProxyType({})
     """The separate values of each header that occurs more than once."""
+    is_http10: bool = False
+    """The request is treated as HTTP/1.0: it has another version than 1.1, or none."""
 
     def values(self, name: bytes) -> Sequence[bytes]:
         """Returns the value of each occurrence of a header. `name` is in lower case."""
@@ -122,16 +125,13 @@ class Requests:
     def next(self) -> HttpRequest | None:
         """The next request; None: it is not complete. Raises Refused."""
         if self._begun is None:
-            head, end, rest = self._came.partition(b"\r\n\r\n")
-            if not end:
-                if len(self._came) > HEAD_BYTES_MAX:
-                    raise Refused(413, "the headers are too long")
+            request, self._came = split_head(self._came, HEAD_BYTES_MAX)
+            if request is None:
                 return None
-            request, self._came = request_of(head), rest
             if self._heads_only or not _BODY.intersection(request.headers):
                 return request
             self._begun = request, Body(request.headers, BODY_BYTES_MAX, BytesIO())
-            self.must_continue = not rest and request.headers.get(b"expect", b"").lower() == b"100-continue"
+            self.must_continue = not self._came and request.headers.get(b"expect", b"").lower() == b"100-continue"
         request, body = self._begun
         self._came, is_complete = body.take(self._came)
         if not is_complete:
@@ -144,34 +144,56 @@ class Requests:
 _BODY: Final = frozenset((b"content-length", b"transfer-encoding"))
 
 
-def request_of(head: bytes) -> HttpRequest:
-    """The request that has this head. Raises Refused."""
-    line, *fields = head.split(b"\r\n")
+_HEAD: Final = re.compile(
+    rb"(?P<method>[-!#$%&'*+.^_`|~0-9A-Z]+) (?i:https?://(?P<host>[^\0- /?#@]+))?+(?P<target>\*|[/?][^\0\r\n ]*+|)"
+    rb"(?: HTTP/(?P<version>\d\.\d))? *(?P<fields>(?:\r\n[-!#$%&'*+.^`|~\w]++:(?:[^\0\r\n]++|\r\n[ \t])*+)*+)"
+)
+"""The syntax of a request head (RFC 9112). The target and the header values may contain any byte that cannot be
+mistaken for a delimiter, because nginx forwards such bytes from its clients to the rate limit port."""
+_TLS_HANDSHAKE: Final = b"\x16"
+
+
+def split_head(data: bytes, bytes_max: int) -> tuple[HttpRequest | None, bytes]:
+    """Validates and parses the request head at the start of `data`. Returns the request, or None if its head is
+    incomplete, and the remaining bytes. Raises Refused."""
+    head, end, rest = data.lstrip(b"\r\n").partition(b"\r\n\r\n")
+    if len(head) >= bytes_max:
+        raise Refused(431, f"exceeds max_header of {bytes_max}")
+    if end and (found := _HEAD.fullmatch(head)):
+        return _parse_head(found), rest
+    # These two clients would wait for a response without ever completing the head.
+    if head.startswith(_TLS_HANDSHAKE):
+        raise Refused(400, "this port does not use TLS: use http://")
+    if head.count(b"\n") != head.count(b"\r\n"):
+        raise Refused(400, "a line ends with LF instead of CR LF")
+    if end:
+        raise Refused(400, "this is no request of HTTP/1")
+    return None, head
+
+
+def _parse_head(found: re.Match[bytes]) -> HttpRequest:
+    """Raises Refused."""
+    method, host, target, version, fields = found.groups()
     headers: dict[bytes, bytes] = {}
     repeated: dict[bytes, list[bytes]] = {}
-    try:
-        method, target, version = line.decode("latin-1").split(" ")
-        if not version.startswith("HTTP/1."):
-            raise ValueError
-        for field in fields:
-            name, colon, value = field.partition(b":")
-            if not colon or not name or name != name.strip():
-                raise ValueError
-            name, value = name.lower(), value.strip()
-            if name in headers:
-                repeated.setdefault(name, [headers[name]]).append(value)
-            else:
-                headers[name] = value
-    except ValueError:
-        raise Refused(400, "this is no request of HTTP/1") from None
+    for field in fields.replace(b"\r\n ", b" ").replace(b"\r\n\t", b" ").split(b"\r\n")[1:]:
+        name, _, value = field.partition(b":")
+        name, value = name.lower(), value.strip()
+        if name in headers:
+            repeated.setdefault(name, [headers[name]]).append(value)
+        else:
+            headers[name] = value
     for name, values in repeated.items():
+        if name == b"host":
+            raise Refused(400, "there is more than one Host header")
         headers[name] = b", ".join(values)
-    if version == "HTTP/1.0" and b"keep-alive" not in headers.get(b"connection", b"").lower():
+    if host:
+        headers[b"host"] = host  # an absolute target overrides the header (RFC 9112, 3.2.2)
+    is_http10 = version != b"1.1"
+    if is_http10 and b"keep-alive" not in headers.get(b"connection", b"").lower():
         headers[b"connection"] = b"close"
-    if target[:7].lower() == "http://":  # as a proxy is asked
-        target = "/" + target[7:].partition("/")[2]
-    path, _, query = target.partition("?")
-    return HttpRequest(method, path, query.encode("latin-1"), headers, repeated=repeated)
+    path, _, query = target.partition(b"?")
+    return HttpRequest(method.decode(), path.decode("latin-1") or "/", query, headers, b"", repeated, is_http10)
 
 
 class Body:

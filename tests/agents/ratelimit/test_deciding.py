@@ -425,7 +425,7 @@ def test_a_domain_may_have_any_letters(tmp_path: Path) -> None:
         (b"POST /json HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\nfffffff\r\n", b"413"),
         (b"GET http://limits/ready HTTP/1.0\r\n\r\n", b"200"),
         (b"POST /json HTTP/1.1\r\nContent-Length: 99999999\r\n\r\n", b"413"),
-        (b"GET / HTTP/1.1\r\nX: " + b"x" * 70_000, b"413"),
+        (b"GET / HTTP/1.1\r\nX: " + b"x" * 70_000, b"431"),
         (b"GET /ready HTTP/1.0\r\n\r\n", b"200"),
         (b"GET /ready HTTP/1.1\r\n\r\nHEAD /ready HTTP/1.1\r\nConnection: close\r\n\r\n", b"200"),
     ],

@@ -1,0 +1,63 @@
+"""The REST front and the small HTTP servers accept and refuse the same request heads."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from rocinante.rest.requests import read_head
+from rocinante.wire.http1 import HttpRequest, Refused, Requests
+
+Parser = Callable[[bytes], HttpRequest | None]
+GET = b"GET / HTTP/1.1\r\n"
+
+
+def parse_small(data: bytes) -> HttpRequest | None:
+    requests = Requests()
+    requests.feed(data)
+    return requests.next()
+
+
+def parse_rest(data: bytes) -> HttpRequest | None:
+    request, _ = read_head(data)
+    return request.http if request else None
+
+
+both = pytest.mark.parametrize("parse", [parse_small, parse_rest])
+INVALID = {
+    "bare LF in a value": (GET + b"A: b\nContent-Length: 5\r\n\r\n", 400),
+    "bare CR in a value": (GET + b"A: b\rc\r\n\r\n", 400),
+    "NUL in a value": (GET + b"A: b\0\r\n\r\n", 400),
+    "space in a name": (GET + b"A b: c\r\n\r\n", 400),
+    "two Host headers": (GET + b"Host: a\r\nHost: b\r\n\r\n", 400),
+    "user in the target": (b"GET http://localhost:1@other/ HTTP/1.1\r\n\r\n", 400),
+    "LF line endings": (b"GET / HTTP/1.1\n", 400),
+    "TLS handshake": (b"\x16\x03\x01", 400),
+    "oversized and complete": (GET + b"A: " + b"a" * 200_000 + b"\r\n\r\n", 431),
+    "oversized and incomplete": (GET + b"A: " + b"a" * 200_000, 431),
+}
+
+
+@both
+@pytest.mark.parametrize(("data", "status"), INVALID.values(), ids=INVALID)
+def test_invalid_head_is_refused(parse: Parser, data: bytes, status: int) -> None:
+    with pytest.raises(Refused) as refused:
+        parse(data)
+    assert refused.value.status == status
+
+
+@both
+def test_valid_head_is_parsed_only_when_complete(parse: Parser) -> None:
+    data = b"\r\nGET http://a:1/b?c HTTP/1.1\r\nHost: other\r\nX: 1\r\n\t2\r\nX: 3\r\n\r\n"
+    assert not any(parse(data[:size]) for size in range(len(data)))
+    request = parse(data)
+    assert request is not None
+    assert request[:4] == ("GET", "/b", b"c", {b"host": b"a:1", b"x": b"1 2, 3"})
+
+
+def test_small_server_accepts_bytes_that_nginx_forwards() -> None:
+    """A refusal would let a client bypass its rate limit, because nginx admits a request if the agent fails."""
+    request = parse_small(b"GET /auth/shop?user=\xc3\xa9#1 HTTP/1.0\r\nX-User: \x01\xff\r\n\r\n")
+    assert request is not None
+    assert (request.query, request.headers[b"x-user"]) == (b"user=\xc3\xa9#1", b"\x01\xff")
