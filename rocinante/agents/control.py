@@ -19,6 +19,7 @@ from rocinante.errors import EXIT_USAGE
 from rocinante.flows import FlowError, format_address, parse_endpoint
 from rocinante.flows.key import PROTOCOL_TCP
 from rocinante.wire.http1 import HttpReply, HttpRequest, HttpServer, HttpSession
+from rocinante.wire.listen import enable_keepalive
 
 Answer = HttpReply | asyncio.Future[HttpReply]
 
@@ -84,6 +85,7 @@ def listening_on(text: str) -> socket.socket:
         made = socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
     except OSError as error:  # the address or the port may be free later
         raise AgentError(f"--metrics {text}: {error.strerror or error}") from None
+    enable_keepalive(made)
     made.setblocking(False)
     return made
 

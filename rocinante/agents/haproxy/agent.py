@@ -17,6 +17,7 @@ from rocinante.agents.haproxy.figures import HaproxyFigures
 from rocinante.agents.haproxy.peer import this_host
 from rocinante.agents.haproxy.session import Session
 from rocinante.agents.notes import Notes, NotesFile
+from rocinante.wire.listen import enable_keepalive
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +74,8 @@ class HaproxyAgent(Agent[Cluster]):
             self._server = await loop.create_server(lambda: Session(self._work), *address)
         except OSError as error:
             raise AgentError(f"--listen {options.listen}: {error.strerror or error}") from None
+        for listener in self._server.sockets:
+            enable_keepalive(listener)
 
     async def turn(self) -> bool:
         if self._former is not None:
