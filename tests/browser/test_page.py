@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 
+import pytest
+
 from rocinante.formats.agents import AgentView
 from rocinante.identity import server_id
 from rocinante.ports import LinkState, LinkView, Member
@@ -17,9 +19,9 @@ from tests.support.tools import requires
 pytestmark = requires("chromium", "chromedriver")
 
 
-def test_the_overview_shows_the_nodes_and_what_they_do(page: Page) -> None:
-    """Any number of pages does: none takes one of the streams for programs, which are few."""
-    taken = [page.server._context.take_stream(lambda: None) for _ in range(16)]
+def test_the_overview_shows_the_nodes_and_what_they_do(page: Page, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The page works without an event stream, so any number of pages can be open."""
+    monkeypatch.setattr("rocinante.rest.bounds.REST_WAITING_CONNECTIONS_MAX", 0)
     page.open()
     page.sees("health-text", "Healthy: node1 leads in term 2, 3 of 3 connected.")
     page.until(lambda: page.count(".node") == 3, "three nodes")
@@ -39,8 +41,6 @@ def test_the_overview_shows_the_nodes_and_what_they_do(page: Page) -> None:
     page.sees("tiles", f"{page.node.state.flows_count():,} in the table")
     assert "node1 in test" in page.driver.title
     assert page.console() == []
-    for give_back in taken:
-        give_back()
 
 
 def test_trouble_is_said_in_words(page: Page) -> None:

@@ -89,7 +89,7 @@ def test_without_a_silent_one_a_request_is_told_to_go_elsewhere(rest: Rest, open
 def test_health_answers_while_every_thread_is_at_work(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bounds, "REST_CONNECTIONS_MAX", 512)
     rest.node.be_slow()
-    threads = 8 + bounds.REST_EVENT_STREAMS_MAX
+    threads = 8
     headers = {"Rocinante-Timeout-Ms": "60000"}
     monkeypatch.setattr(bounds, "REST_SLOT_WAIT_S", 60)  # those that find no place wait too
 
@@ -192,9 +192,9 @@ def test_a_waiting_request_is_dropped_when_its_client_leaves(
     monkeypatch.setattr(bounds, "REST_CONNECTIONS_MAX", 512)
     monkeypatch.setattr(bounds, "REST_SLOT_WAIT_S", 60)
     rest.node.be_slow()
-    open_many(rest, opened, 8 + bounds.REST_EVENT_STREAMS_MAX + 1, SLOW_BODY + b"67890")
+    open_many(rest, opened, 8 + 1, SLOW_BODY + b"67890")
     wait_until(lambda: queued(1))
-    (leaving,) = open_many(rest, opened, 1, b"PUT /v1/kv/left HTTP/1.1\r\n\r\n")
+    (leaving,) = open_many(rest, opened, 1, b"PUT /v1/kv/left HTTP/1.1\r\nHost: localhost\r\n\r\n")
     wait_until(lambda: queued(2))
     leaving.close()
     wait_until(lambda: queued(1))
@@ -219,7 +219,7 @@ def test_without_descriptors_requests_share_the_open_lines(
 def test_stop_ends_a_worker_whose_reader_takes_nothing() -> None:
     before = set(threading.enumerate())
     with serving() as rest, ExitStack() as stack:
-        slow_reader(rest, stack, b"GET /v1/events?types=kv HTTP/1.1\r\n\r\n")
+        slow_reader(rest, stack, b"GET /v1/events?types=kv HTTP/1.1\r\nHost: localhost\r\n\r\n")
         for number in range(40):
             rest.json("PUT", f"/v1/kv/{number}", content=b"v" * VALUE_BYTES)
         rest.server.stop(grace_s=0)
@@ -232,7 +232,12 @@ def test_stop_leaves_no_descriptor() -> None:
         server.start()
         with ExitStack() as stack:
             stack.callback(server.stop)
-            for sent in (b"", SLOW_BODY, b"POST /v3/watch HTTP/1.1\r\n\r\n", b"GET /v1/events HTTP/1.1\r\n\r\n"):
+            for sent in (
+                b"",
+                SLOW_BODY,
+                b"POST /v3/watch HTTP/1.1\r\nHost: localhost\r\n\r\n",
+                b"GET /v1/events HTTP/1.1\r\nHost: localhost\r\n\r\n",
+            ):
                 connection = stack.enter_context(socket.create_connection(("127.0.0.1", server.port), timeout=30))
                 connection.sendall(sent)
             assert connection.recv(1)

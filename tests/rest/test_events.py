@@ -8,7 +8,6 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-import httpx
 import pytest
 
 from rocinante.access.holder import ANYBODY
@@ -16,7 +15,7 @@ from rocinante.rest import bounds
 from rocinante.rest.context import Ask, RestContext
 from rocinante.rest.events import EventStream, Wanted
 from rocinante.security.tokens import bearer
-from tests.rest.conftest import NO_TLS, Rest, serving
+from tests.rest.conftest import Rest, serving
 from tests.rest.test_flows import flow
 from tests.support.keyrings import OLD, ChangesInBetween
 from tests.support.local_node import LocalNode
@@ -184,24 +183,6 @@ def test_a_stream_whose_token_is_taken_away_while_it_begins_is_refused() -> None
         assert rest.http.get("/v1/events", headers=bearer(OLD)).status_code == 401
         assert keyring.asked == 2
         assert rest.node.watchers == 0
-
-
-def test_streams_are_bounded_given_back_and_leave_the_requests_their_threads(rest: Rest) -> None:
-    with httpx.Client(
-        base_url=rest.http.base_url, timeout=30, verify=NO_TLS, limits=httpx.Limits(max_connections=100)
-    ) as http:
-        streams = [http.stream("GET", "/v1/events?types=role") for _ in range(bounds.REST_EVENT_STREAMS_MAX)]
-        for stream in streams:
-            assert stream.__enter__().status_code == 200
-        assert "RESOURCE_EXHAUSTED" in rest.error("GET", "/v1/events", 429)
-        assert rest.http.get("/livez").status_code == 200
-        rest.json("PUT", "/v1/kv/k", content=b"1")
-        assert f"rocinante_rest_event_streams {bounds.REST_EVENT_STREAMS_MAX}.0" in rest.http.get("/metrics").text
-        for stream in streams:
-            stream.__exit__(None, None, None)
-    _until(lambda: rest.node.watchers == 0)
-    with events(rest) as again:
-        next(again)
 
 
 def test_stop_ends_the_streams(rest: Rest) -> None:

@@ -4,23 +4,27 @@ from __future__ import annotations
 
 import re
 import socket
+import ssl
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import psutil
 import pytest
 
+from rocinante import limits
 from rocinante.rest import bounds
 from rocinante.rest.app import RestApp
 from rocinante.rest.login import NAMES
-from tests.rest.conftest import Rest, serving
+from tests.rest.conftest import NO_TLS, Rest, serving, wait_until
 
 LAST = b"GET /livez HTTP/1.1\r\nConnection: close\r\n\r\n"
-PUT = b"PUT /v1/kv/k HTTP/1.1\r\n"
+PUT = b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\n"
 CHUNKED = PUT + b"Transfer-Encoding: chunked\r\n"
-INNER = b"GET /v1/nothing HTTP/1.1\r\n\r\n"
+INNER = b"GET /v1/nothing HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 
 def connect(rest: Rest) -> socket.socket:
@@ -71,7 +75,7 @@ def test_where_a_request_ends(shared: Rest, sent: bytes, expected: list[int]) ->
 
 @pytest.mark.parametrize("path", [b"/livez", b"/v1/events"])
 def test_an_answer_to_head_ends_with_its_header(shared: Rest, path: bytes) -> None:
-    answer = exchange(shared, b"HEAD %s HTTP/1.1\r\nConnection: close\r\n\r\n" % path)
+    answer = exchange(shared, b"HEAD %s HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n" % path)
     assert (statuses(answer), answer.partition(b"\r\n\r\n")[1:]) == ([200], (b"\r\n\r\n", b""))
 
 
@@ -91,6 +95,88 @@ def test_a_client_that_has_finished_sending_gets_its_answer(shared: Rest, monkey
         connection.sendall(INNER)
         connection.shutdown(socket.SHUT_WR)
         assert statuses(answers.read()) == [404]
+
+
+def test_half_close_keeps_slow_write(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
+    rest.node.be_slow()
+    before = rest.node.proposals
+    with connect(rest) as connection, connection.makefile("rb") as responses:
+        connection.sendall(PUT + b"\r\n")
+        wait_until(lambda: rest.node.proposals > before)
+        connection.shutdown(socket.SHUT_WR)
+        monkeypatch.setattr(bounds, "REST_SILENCE_S", 0)
+        monkeypatch.setattr(bounds, "REST_IDLE_TIMEOUT_S", 0)
+        assert exchange(rest, b"") == b"", "the front has checked its timeouts"
+        rest.node.be_normal()
+        response = responses.read()
+    assert statuses(response) == [200]
+    assert b"\r\nConnection: close\r\n" in response
+
+
+REFUSED = {
+    "raw UTF-8": ("GET /v1/kv?prefix=café HTTP/1.1\r\nHost: localhost\r\n".encode(), b"percent-encode"),
+    "control character": (PUT + b"A: \x01\r\n", b"control character"),
+    "no Host": (b"GET /v1/status HTTP/1.1\r\n", b"HTTP/1.1 requires"),
+    "foreign target": (b"GET http://other.example/v1/status HTTP/1.1\r\nHost: localhost\r\n", b"other.example"),
+    "Content-Range": (PUT + b"Content-Range: bytes 0-0/9\r\n", b"Content-Range"),
+}
+
+
+@pytest.mark.parametrize(("head", "reason"), REFUSED.values(), ids=REFUSED)
+def test_invalid_request_gets_400_with_reason(rest: Rest, head: bytes, reason: bytes) -> None:
+    response = exchange(rest, head + b"Connection: close\r\n\r\n")
+    assert statuses(response) == [400]
+    assert reason in response
+    assert rest.node.state.keys_count() == 0
+
+
+@pytest.mark.parametrize(
+    "head",
+    [
+        b"GET http://localhost/v1/status HTTP/1.1\r\nHost: other.example",
+        b"GET /v1/status HTTP/1.0",
+        b"GET /readyz HTTP/1.1",
+    ],
+)
+def test_host_header_is_ignored_or_optional(shared: Rest, head: bytes) -> None:
+    assert statuses(exchange(shared, head + b"\r\nConnection: close\r\n\r\n")) == [200]
+
+
+def test_lf_line_endings_get_400(shared: Rest) -> None:
+    assert statuses(exchange(shared, b"GET /livez HTTP/1.1\nHost: localhost\n\n")) == [400]
+
+
+def test_tls_handshake_fails_on_plain_port(shared: Rest) -> None:
+    with connect(shared) as connection, pytest.raises(ssl.SSLError):
+        NO_TLS.wrap_socket(connection, server_hostname="localhost")
+
+
+def test_large_bodies_need_no_temporary_directory(rest: Rest, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
+    value = "v" * limits.VALUE_BYTES_MAX
+    for number in range(4):
+        rest.json("PUT", f"/v1/kv/{number}", content=value)
+    assert rest.http.get("/v1/kv").text.count(value) == 4
+    rest.http.close()
+    assert statuses(exchange(rest, INNER + LAST)) == [404, 200]
+
+
+def test_large_bodies_share_memory_limit(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
+    def put(size: int) -> int:
+        return rest.http.put("/v1/kv/k", content=bytes(size)).status_code
+
+    size = limits.VALUE_BYTES_MAX
+    monkeypatch.setattr(bounds, "REST_LARGE_BODIES_BYTES_MAX", size)
+    assert [put(size), put(size)] == [200, 200], "a finished request releases its memory"
+    rest.node.be_slow()
+    before = rest.node.proposals
+    with connect(rest) as running:
+        running.sendall(PUT + b"Content-Length: %d\r\n\r\n%s" % (size, bytes(size)))
+        wait_until(lambda: rest.node.proposals > before)
+        assert put(size) == 429
+        rest.node.be_normal()
+        assert statuses(running.recv(100)) == [200]
+    assert put(size) == 200
 
 
 Seen = list[tuple[str, str, tuple[str, ...]]]

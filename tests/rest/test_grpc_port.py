@@ -28,6 +28,7 @@ from rocinante.security.tls import Tls, client_context
 from rocinante.security.tokens import Tokens
 from rocinante.services.server import GrpcServer
 from rocinante.wire import bounds
+from tests.rest.conftest import wait_until
 from tests.support.authority import Authority
 from tests.support.local_node import LocalNode
 from tests.support.ports import free_ports
@@ -54,7 +55,7 @@ class Port:
         self._open.callback(rest.stop)
         grpc.serve_http(rest.take)
         grpc.set_serving(True)
-        self.number = grpc.port
+        self.number, self.rest_number = grpc.port, rest.port
 
     def client(self, context: ssl.SSLContext | None = None, token: str = "") -> httpx.Client:
         return httpx.Client(
@@ -213,3 +214,32 @@ def test_a_node_answers_to_the_name_that_is_its_address() -> None:
     names = OwnNames([], lambda: ("node1", "Node1.Example.Net"))
     assert "node1.example.net" in names
     assert "node2.example.net" not in names
+
+
+@pytest.mark.parametrize("which", ["number", "rest_number"], ids=["gRPC port", "REST port"])
+def test_half_close_keeps_pipelined_requests(port: Port, which: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rocinante.rest.bounds.REST_SILENCE_S", 60)
+    requests = [(b"PUT /v1/kv/%d" % number, b"v") for number in range(3)]
+    requests += [(b"POST /v3/lease/grant", b'{"ID": 7, "TTL": 60}'), (b"POST /v3/lease/keepalive", b'{"ID": 7}')]
+    form = b"%s HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s"
+    with socket.create_connection(("127.0.0.1", getattr(port, which)), 30) as client, client.makefile("rb") as received:
+        client.sendall(b"".join(form % (line, len(body), body) for line, body in requests) + b"GET /incomplete")
+        client.shutdown(socket.SHUT_WR)
+        responses = received.read().split(b"HTTP/1.1 ")[1:]
+    assert [response[:3] for response in responses] == 5 * [b"200"]
+    assert [b"Connection: close" in response for response in responses] == [False, False, False, False, True]
+    assert b'"TTL": "60"' in responses[-1]
+
+
+@pytest.mark.parametrize("which", ["number", "rest_number"], ids=["gRPC port", "REST port"])
+def test_accepted_connection_has_tcp_keepalive(port: Port, which: str) -> None:
+    def timer() -> str:
+        """Returns the kind of the kernel's pending timer for the server's end of the connection."""
+        rows = (line.split() for line in Path("/proc/net/tcp").read_text().splitlines())
+        return next((row[5][:2] for row in rows if row[1:3] == ends), "")
+
+    with socket.create_connection(("127.0.0.1", getattr(port, which)), 30) as client:
+        ends = [f"0100007F:{address[1]:04X}" for address in (client.getpeername(), client.getsockname())]
+        client.sendall(b"GET /livez HTTP/1.1\r\n\r\n")
+        assert client.recv(12) == b"HTTP/1.1 200"
+        wait_until(lambda: timer() == "02")

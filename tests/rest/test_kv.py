@@ -225,7 +225,7 @@ def test_downloads_are_bounded_and_give_their_place_back(rest: Rest, monkeypatch
     monkeypatch.setattr(rest.node, "save", large)
     with httpx.Client(base_url=rest.http.base_url, timeout=30, verify=NO_TLS) as http:
         held = [http.send(http.build_request("GET", "/v1/snapshot"), stream=True) for _ in range(16)]
-        assert "event streams are open on this node" in rest.error("GET", "/v1/snapshot", 429)
+        assert "16 snapshot downloads are running" in rest.error("GET", "/v1/snapshot", 429)
         assert rest.http.get("/livez").status_code == 200
         for answer in held:
             answer.close()

@@ -214,3 +214,10 @@ def test_documented_parameters_are_those_that_are_read(rest: Rest) -> None:
                 answer = rest.http.get(path, params={parameter["name"]: "1"})
                 assert "is not a parameter" not in answer.text, f"{route} does not read {parameter['name']}"
         assert "unheard_of: is not a parameter" in rest.http.get(path, params={"unheard_of": "1"}).text
+
+
+def test_request_bodies_have_concrete_media_type() -> None:
+    """openapi-python-client omits an operation whose body is only described as `*/*`."""
+    bodies = {place: each["requestBody"]["content"] for place, each in operations().items() if "requestBody" in each}
+    assert [place for place, content in bodies.items() if all("*" in kind for kind in content)] == []
+    assert bodies["PUT", "/v1/kv/{key}"]["application/octet-stream"]["schema"]["format"] == "binary"

@@ -276,7 +276,7 @@ def test_threads_have_their_names_and_stop_leaves_none() -> None:
         server = RestServer(node, host="127.0.0.1", port=0, threads=5)
         server.start()
         names = Counter(thread.name.rstrip("0123456789") for thread in running() - before)
-        threads = 5 + bounds.REST_EVENT_STREAMS_MAX + bounds.REST_URGENT_THREADS
+        threads = 5 + bounds.REST_URGENT_THREADS
         assert names == {"rest": 1, "rest-pool": 2, "waitress-": threads}
         assert httpx.get(f"http://127.0.0.1:{server.port}/livez", verify=NO_TLS).status_code == 200
         server.stop()

@@ -79,6 +79,8 @@ class NodeProcess:
         """A configuration file of its own."""
         self.arguments: list[str] = []
         """Further arguments of `rocinante node`."""
+        self.wrapper: list[str] = []
+        """A command that executes the node's command, such as `prlimit`."""
         self.network: Path | None = None
         """The network namespace that the node runs in, as a file; None: that of this process."""
         self.environment: dict[str, str] = {}
@@ -130,15 +132,16 @@ class NodeProcess:
 
 
 def _process(
-    network: Path | None, arguments: Sequence[str], environment: Mapping[str, str], log: IO[bytes]
+    node: NodeProcess, arguments: Sequence[str], environment: Mapping[str, str], log: IO[bytes]
 ) -> subprocess.Popen[bytes]:
     command = [sys.executable, "-m", "rocinante.cli.main", *arguments]
     if threading.current_thread() is threading.main_thread():
         # The kernel ends the node with us, even if we are killed. It follows the starting *thread*, so not from
         # another one.
         command = ["setpriv", "--pdeathsig", "KILL", "--", *command]
-    if network is not None:
-        command = ["nsenter", f"--net={network}", "--", *command]
+    command = [*node.wrapper, *command]
+    if node.network is not None:
+        command = ["nsenter", f"--net={node.network}", "--", *command]
     return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT, env=environment)
 
 
@@ -198,9 +201,9 @@ class Cluster:
         arguments += ["--name", node.name, "--data-dir", str(node.data), *node.arguments]
         environment = {**self._environment, **node.environment}
         with (node.output or node.log).open("ab") as log:
-            node.process = warm.start(arguments, environment, log, node.network)
+            node.process = None if node.wrapper else warm.start(arguments, environment, log, node.network)
             if node.process is None:
-                node.process = _process(node.network, arguments, environment, log)
+                node.process = _process(node, arguments, environment, log)
         self._rpc.forget(node.endpoint)
         node.paused = False
         node.expected_to_run = True
