@@ -130,7 +130,7 @@ LINEARIZABLE: Final = Parameter(
 SESSION: Final = headers(
     ("Rocinante-Session", SESSION_ID, "A session of POST /v1/sessions: the same Rocinante-Seq applies once"),
     ("Rocinante-Seq", _U64 | {"minimum": 1}, "The number of this write in its session"),
-    ("Rocinante-Ack", _U64 | {"default": 0}, "The answers of all lower numbers were received"),
+    ("Rocinante-Ack", _U64, "The answers of all lower numbers were received"),
     _TIMEOUT,
 )
 """The headers of a write that may be sent again."""

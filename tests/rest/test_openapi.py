@@ -221,3 +221,19 @@ def test_request_bodies_have_concrete_media_type() -> None:
     bodies = {place: each["requestBody"]["content"] for place, each in operations().items() if "requestBody" in each}
     assert [place for place, content in bodies.items() if all("*" in kind for kind in content)] == []
     assert bodies["PUT", "/v1/kv/{key}"]["application/octet-stream"]["schema"]["format"] == "binary"
+
+
+def test_documented_defaults_are_accepted(rest: Rest) -> None:
+    """Generated clients send the default of every parameter."""
+
+    def status(method: str, path: str, **defaults: Any) -> int:
+        with rest.http.stream(method, re.sub(r"\{\w+\}", "a", path), **defaults) as response:
+            return response.status_code
+
+    for (method, path), operation in operations().items():
+        defaults: dict[str, dict[str, str]] = {"query": {}, "header": {}}
+        for parameter in operation.get("parameters", ()):
+            if "default" in parameter["schema"]:
+                defaults[parameter["in"]][parameter["name"]] = str(parameter["schema"]["default"]).lower()
+        if status(method, path, params=defaults["query"], headers=defaults["header"]) == 400:
+            assert status(method, path) == 400, (method, path, defaults)
