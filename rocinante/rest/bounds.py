@@ -75,5 +75,11 @@ REST_EVENT_POLL_S: Final = 1.0
 """How often an idle stream looks for a change of role and a client that is gone; also the interval of `status`
 events.
 """
+REST_EVENT_STREAMS_UNPACED: Final = 16
+REST_EVENT_PAUSE_PER_STREAM_S: Final = 0.001
+"""For each further open event stream, every event stream pauses this long between two batches of events. This bounds
+the thread wake-ups per second."""
+REST_EVENT_SLICE_S: Final = 0.05
+"""An event stream with a backlog lets the others run after this time."""
 CAUGHT_UP_LAG_ENTRIES_MAX: Final = 1_000
 """A node that is further behind the leader has not caught up: `/readyz?caught_up`."""

@@ -111,6 +111,9 @@ class RestContext:
         self._large_body = threading.Lock()
         self._wake_ups: dict[object, Callable[[], None]] = {}
         self._wake_ups_lock = threading.Lock()
+        self.event_streams: set[object] = set()
+        self.event_encoding = threading.Lock()
+        """Held while a stream encodes events, so that only one stream competes with the driver for the GIL."""
         self._downloads = threading.BoundedSemaphore(bounds.REST_SNAPSHOT_DOWNLOADS_MAX)
 
     @contextmanager

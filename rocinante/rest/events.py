@@ -172,7 +172,7 @@ class EventStream:
         self._role: dict[str, Any] = {}
         self._counts = {"entries": 0, "kv_events": 0, "flow_updates": 0}
         self._written_s, self._status_s = time.monotonic(), 0.0
-        self._lost = ""
+        self._lost, self._has_backlog = "", False
         self._told, self._told_s = 0, 0.0
         """The log index from which the reader would continue, and the time at which it got that index."""
         try:
@@ -190,16 +190,22 @@ class EventStream:
         except BaseException:
             self._give_back()
             raise
+        context.event_streams.add(self)
 
     def close(self) -> None:
+        self._context.event_streams.discard(self)
         if self._watch is not None:
             self._watch.close()
         self._give_back()
 
     def _open(self, from_index: int) -> Watch:
         watch = self._context.node.watch(from_index)
-        watch.on_events(self._awake.set)
+        watch.on_events(self._wake_up)
         return watch
+
+    def _wake_up(self) -> None:
+        if not self._awake.is_set():  # cheaper than `set`; this runs for every stream and every log entry
+            self._awake.set()
 
     @property
     def _bears_changes(self) -> bool:
@@ -235,23 +241,33 @@ class EventStream:
         if self._watch is None:
             with suppress(Unavailable):  # a node that is not ready sends its role and status, but has nothing to count
                 self._watch = self._open(0)
-        self._awake.wait(bounds.REST_EVENT_POLL_S if self._is_told else _SILENT_S)
+        was_woken = self._awake.wait(bounds.REST_EVENT_POLL_S if self._is_told else _SILENT_S)
         self._awake.clear()
         if self._watch is None:
             return
-        until_s = time.monotonic() + bounds.REST_EVENT_POLL_S
+        yield from _produce_locked(self._changes(self._watch), self._context.event_encoding)
+        paced = len(self._context.event_streams) - bounds.REST_EVENT_STREAMS_UNPACED
+        if was_woken and paced > 0 and not self._has_backlog:
+            self._context.closing.wait(paced * bounds.REST_EVENT_PAUSE_PER_STREAM_S)
+
+    def _changes(self, watch: Watch) -> Iterator[bytes]:
+        """Yields the encoded changes that are available, for at most one time slice."""
+        until_s, self._has_backlog = time.monotonic() + bounds.REST_EVENT_SLICE_S, False
+        if self._is_ended:  # the reader may have lost its right during the wait
+            return
         buffer = bytearray()
-        while (events := self._watch.get(0)) is not None:
+        while (events := watch.get(0)) is not None:
             for message in self._messages(events):
                 buffer += message
                 if len(buffer) > CHUNK_BYTES:
                     yield bytes(buffer)
                     buffer.clear()
             if time.monotonic() > until_s:
-                self._awake.set()  # there may be more
+                self._has_backlog = True
+                self._awake.set()
                 break
         if not self._is_told and time.monotonic() - self._told_s >= _SILENT_S:
-            buffer += self._tell(self._watch.index)
+            buffer += self._tell(watch.index)
         if buffer:
             yield bytes(buffer)
 
@@ -325,6 +341,16 @@ class EventStream:
                     for watched in change.watched():
                         for content in _stick_contents(watched):
                             yield "stick", content
+
+
+def _produce_locked(chunks: Iterator[bytes], lock: threading.Lock) -> Iterator[bytes]:
+    """Yields the chunks. Holds the lock while one is produced, but not while it is sent, which may block."""
+    while True:
+        with lock:
+            chunk = next(chunks, None)
+        if chunk is None:
+            return
+        yield chunk
 
 
 def _chosen(changes: FlowChanges, asked: FlowFilter) -> FlowChanges | None:
