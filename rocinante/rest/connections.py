@@ -116,7 +116,7 @@ class Connection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         """Serves the requests that were received completely (RFC 9112, 9.6); TLS transports cannot do that. As the
-        client may be gone, a stream or lock request ends, and `check_time` refuses a request that stays queued."""
+        client may have exited, a stream or lock request ends, and `check_time` refuses one that stays queued."""
         self._has_eof = True
         if self._running and self._running.lane is Lane.WAITING:
             self._gone.set()

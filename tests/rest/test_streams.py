@@ -34,13 +34,13 @@ http {
 
 @pytest.fixture
 def rest() -> Iterator[Rest]:
-    with serving(threads=4) as made:
-        grpc = GrpcServer(made.node, host="127.0.0.1", port=0)
+    with serving(threads=4) as rest:
+        grpc = GrpcServer(rest.node, host="127.0.0.1", port=0)
         grpc.start()
         grpc.set_serving(True)
-        made.server.serve_methods(grpc.methods)
-        yield made
-        made.server.stop()
+        rest.server.serve_methods(grpc.methods)
+        yield rest
+        rest.server.stop()
         grpc.stop(0.5)
 
 
