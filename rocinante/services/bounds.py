@@ -23,6 +23,8 @@ GRPC_WORKERS_MAX: Final = 2
 """Threads for work that would hold up the event loop: large answers and batches, and the reading of backups."""
 GRPC_READERS_MAX: Final = 16
 """Threads that read keys while the disk is slow. A disk reads many places at once faster than one after the other."""
+GRPC_WORKERS_JOIN_S: Final = 0.5
+"""How long a stopping server waits for the threads of one pool."""
 RANGE_STALL_S: Final = 60.0
 """A client that takes nothing of a large answer for this time does not get the rest."""
 WATCH_REQUESTS_MAX: Final = 16

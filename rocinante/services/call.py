@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
+import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
@@ -253,11 +254,23 @@ class EagerExecutor(ThreadPoolExecutor):
     def __init__(self, max_workers: int, thread_name_prefix: str) -> None:
         super().__init__(max_workers, thread_name_prefix)
         started = threading.Event()
+
+        def hold() -> threading.Thread:
+            started.wait()
+            return threading.current_thread()
+
         try:
-            for _ in range(max_workers):
-                self.submit(started.wait)
+            self._started = [self.submit(hold) for _ in range(max_workers)]
         finally:
             started.set()
+
+    def close(self) -> None:
+        """Cancels queued work, and waits briefly so that the idle threads have ended."""
+        threads = [each.result() for each in self._started]
+        self.shutdown(wait=False, cancel_futures=True)
+        deadline_s = time.monotonic() + bounds.GRPC_WORKERS_JOIN_S
+        for thread in threads:
+            thread.join(max(0.0, deadline_s - time.monotonic()))
 
 
 class Calls:
@@ -288,7 +301,7 @@ class Calls:
     def close(self) -> None:
         """End the worker threads, without waiting for their work."""
         for workers in (self._workers, self.readers, self._slow_worker):
-            workers.shutdown(wait=False, cancel_futures=True)
+            workers.close()
 
     async def offload(self, work: Callable[..., T], *arguments: Any) -> T:
         """Do work that takes more than about a millisecond (a large answer, a large batch) on a worker thread.
