@@ -226,12 +226,15 @@ class GrpcServer:
 
     async def _serve(self, started: Future[None]) -> None:
         loop = asyncio.get_running_loop()
+        running: _Running | None = None
         try:
             running = self._build(loop)
             for host in self._hosts:
                 self.port = running.server.listen(host, self.port)
             await running.server.start()
         except BaseException as error:  # noqa: BLE001  (handed to the caller of `start`)
+            if running is not None:
+                running.calls.close()
             started.set_exception(error)
             return
         self._running = running
