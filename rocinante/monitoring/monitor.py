@@ -12,6 +12,7 @@ import math
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType
@@ -396,7 +397,8 @@ class Monitor:
         if (is_due or self._events.has_unwritten or self._early.has_unwritten) and not self._saving.locked():
             if is_due:
                 self._saved_at = self._around.monotonic()
-            threading.Thread(target=self.save, args=(is_due,), name="monitor-save", daemon=True).start()
+            with suppress(RuntimeError):  # at the thread limit: a later save includes this data
+                threading.Thread(target=self.save, args=(is_due,), name="monitor-save", daemon=True).start()
 
     def save(self, with_history: bool = False) -> None:
         """Writes what is new into the files. Waits for the disk."""
