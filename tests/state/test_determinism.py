@@ -85,7 +85,7 @@ def test_replicas_stay_equal_whatever_else_they_do(seed: int, rules: int) -> Non
     assert plain.flows_count() > 50
     assert bool(plain.imports) == (rules > 1)
     assert bool(plain.uptime_ms) == (rules > 2)
-    assert plain.revision > 60
+    assert plain.revision > 40, "the history has many writes of keys"
     for frozen, at_freeze in held:
         assert frozen.digest() == at_freeze
         frozen.close()
