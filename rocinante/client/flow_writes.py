@@ -151,6 +151,7 @@ class FlowWrites:
         *,
         fields: Iterable[str] | str,
         if_backend: Backend | str | None = None,
+        if_unassigned: bool = False,
         create: bool = False,
         ttl: Ttl | None = None,
         **options: Unpack[WriteOptions],
@@ -163,6 +164,7 @@ class FlowWrites:
         *,
         fields: Iterable[str] | str,
         if_backend: Backend | str | None = None,
+        if_unassigned: bool = False,
         create: bool = False,
         ttl: Ttl | None = None,
         **options: Unpack[WriteOptions],
@@ -174,6 +176,7 @@ class FlowWrites:
         *,
         fields: Iterable[str] | str,
         if_backend: Backend | str | None = None,
+        if_unassigned: bool = False,
         create: bool = False,
         ttl: Ttl | None = None,
         origin: str = "",
@@ -181,12 +184,14 @@ class FlowWrites:
         timeout_s: float | None = None,
     ) -> FlowOutcome | FlowOutcomes:
         """Changes only the named `fields` of live records, such as ["tcp_state", "bytes_reply"]. `ttl` also changes the
-        deadline. `if_backend`: only if the live record has this backend. `create`: a missing flow gets the whole given
-        record; otherwise it is skipped. The other arguments and the errors are those of `put`."""
+        deadline. `if_backend`: only if the live record has this backend; `if_unassigned`: only if it has no backend
+        address. `create`: a missing flow gets the whole given record; otherwise it is skipped. The other arguments and
+        the errors are those of `put`."""
         request = update_request(
             origin=origin,
             if_absent=create,
-            if_present=if_backend is None,
+            if_present=if_backend is None and not if_unassigned,
+            if_unassigned=if_unassigned,
             if_backend=if_backend,
             fields=fields or (),
             ttl=ttl,

@@ -210,7 +210,7 @@ def _update_request(request: flow_pb2.UpdateFlowsRequest) -> Ask:
     ttl = f"{request.ttl_ms}ms" if request.ttl_ms else ""
     query = query_of(origin=request.origin, if_backend=request.if_backend, ttl=ttl)
     if request.fields:
-        query |= query_of(fields=list(request.fields), create=request.if_absent)
+        query |= query_of(fields=list(request.fields), create=request.if_absent, if_unassigned=request.if_unassigned)
         return Ask("PATCH", "/v1/flows", query, request.batch, BYTES)
     return Ask("POST", "/v1/flows", query | query_of(if_absent=request.if_absent), request.batch, BYTES)
 

@@ -33,6 +33,7 @@ class UpdateOptions(NamedTuple):
     if_backend: str = ""
     fields: tuple[str, ...] = ()
     ttl_ms: int = 0
+    if_unassigned: bool = False
 
 
 async def update(
@@ -91,6 +92,7 @@ def _parse(options: UpdateOptions) -> FlowUpdate:
     if fields and options.ttl_ms:
         fields |= FieldMask.DEADLINE_MS
     existence = Existence(Existence.ABSENT * options.if_absent | Existence.PRESENT * options.if_present)
+    existence |= Existence.UNASSIGNED * options.if_unassigned
     if not existence and if_backend is None:
         existence = Existence.ABSENT | Existence.PRESENT
     return FlowUpdate(existence, if_backend, fields)

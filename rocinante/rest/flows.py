@@ -149,6 +149,7 @@ TTL: Final = text("ttl", "Set the deadlines to this time from now: seconds, or a
 FIELDS: Final = several(
     "fields", STRING | {"enum": list(FIELD_NAMES)}, "The fields to change; default: the members of the JSON objects"
 )
+IF_UNASSIGNED: Final = flag("if_unassigned", "Change a record only if it has no backend address")
 CREATE: Final = flag("create", "Write the whole record if its flow is missing")
 UPDATED: Final = answer("The live record of each flow, and whether it was written", "FlowsWritten")
 WRITTEN: Final = answer("How many, and where in the log", "FlowsWritten")
@@ -234,16 +235,28 @@ def put_flows(ask: Ask) -> Reply:
 
 
 @routes(
-    "PATCH /v1/flows", WRITE_FLOWS, OWNER, FIELDS, IF_BACKEND, CREATE, TTL, UNTIL, SESSION, body=FLOWS, gives=UPDATED
+    "PATCH /v1/flows",
+    WRITE_FLOWS,
+    OWNER,
+    FIELDS,
+    IF_BACKEND,
+    IF_UNASSIGNED,
+    CREATE,
+    TTL,
+    UNTIL,
+    SESSION,
+    body=FLOWS,
+    gives=UPDATED,
 )
 def update_flows(ask: Ask) -> Reply:
     """Change some fields of live flows, or renew them with `ttl`."""
     ask.query.refuse_blank(("fields",))
-    options, body = _update_options(ask), _body(ask)
+    options, body = _update_options(ask)._replace(if_unassigned=ask[IF_UNASSIGNED]), _body(ask)
     fields = ask[FIELDS] or _members_given(ask, body) or ["deadline_ms"] * bool(options.ttl_ms)
     if not fields:
         raise InvalidArgument("fields", "nothing would change: give `fields`, `ttl`, or JSON objects with new values")
-    options = options._replace(fields=tuple(fields), if_absent=ask[CREATE], if_present=not options.if_backend)
+    if_present = not (options.if_backend or options.if_unassigned)
+    options = options._replace(fields=tuple(fields), if_absent=ask[CREATE], if_present=if_present)
     return _update(ask, body, options)
 
 

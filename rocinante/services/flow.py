@@ -82,7 +82,12 @@ class FlowService(Service):
         if batch and request.flows:
             raise InvalidArgument("flows", "give either a batch or flows, not both")
         options = flow_updates.UpdateOptions(
-            request.if_absent, request.if_present, request.if_backend, tuple(request.fields), request.ttl_ms
+            request.if_absent,
+            request.if_present,
+            request.if_backend,
+            tuple(request.fields),
+            request.ttl_ms,
+            request.if_unassigned,
         )
         given = batch or partial(flow_messages.records_from_messages, request.flows)
         where = "batch" if batch else "flows"

@@ -44,10 +44,10 @@ from rocinante.flows.field_mask import (
     merge_slots,
     merge_value,
 )
-from rocinante.flows.filter import BackendMatch, Network
+from rocinante.flows.filter import BackendMatch, Network, backend_of
 from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES, plain_key, twin
 from rocinante.flows.mapped import are_mapped
-from rocinante.flows.record import U16_MAX, U64_MAX
+from rocinante.flows.record import HAS_BACKEND, U16_MAX, U64_MAX
 from rocinante.flows.selecting import matches
 from rocinante.flows.value import NARROW_BYTES, is_past, widened
 from rocinante.pb.v1 import flow_pb2 as pb
@@ -73,10 +73,12 @@ _RECORDS_MAX, _BYTES_MAX = limits.FLOW_UPDATE_RECORDS_MAX, limits.FLOW_BATCH_BYT
 
 
 class Existence(IntFlag):
-    """The flows that pass whatever their backend is."""
+    """The conditions that name no backend."""
 
     ABSENT = 1
     PRESENT = 2
+    UNASSIGNED = 4
+    """Present, without a backend address."""
 
 
 class FlowUpdate(NamedTuple):
@@ -111,7 +113,7 @@ def read_update(body: bytes | memoryview) -> tuple[FlowUpdate, memoryview]:
 
 @lru_cache(maxsize=256)
 def _decode_options(existence: int, condition: bytes, fields: int) -> tuple[Existence, BackendMatch | None, FieldMask]:
-    if existence > Existence.ABSENT | Existence.PRESENT or fields > ALL_FIELDS:
+    if existence > sum(Existence) or fields > ALL_FIELDS:
         raise InvalidArgument("body", "has unknown conditions or fields")
     return Existence(existence), _decode_backend(condition) if condition else None, FieldMask(fields)
 
@@ -170,6 +172,7 @@ class _Updater:
             self._links.hold_ms, self._links.began_ms = update.hold_ms, update.began_ms
         self._if_absent = Existence.ABSENT in update.existence
         self._if_present = Existence.PRESENT in update.existence
+        self._if_unassigned = Existence.UNASSIGNED in update.existence
         self._has_ipv6 = any(KEY_V6_BYTES in table.stores for table in tables.tables.values())
         """IPv4 flows may be stored with mapped addresses."""
         self.changes: list[FlowChanges] = []
@@ -201,6 +204,8 @@ class _Updater:
     def _admits(self, live: FlowEntry | None) -> bool:
         if live is None:
             return self._if_absent
+        if self._if_unassigned and backend_of(live.value) is None:
+            return True
         condition = self._update.if_backend
         return self._if_present or (condition is not None and condition.matches(live.value))
 
@@ -223,8 +228,10 @@ class _Updater:
         marks, stored = lookup.slots()
         is_live = marks != 0
         passes: Mask = np.where(is_live, self._if_present, self._if_absent)
-        if (self._if_present or update.if_backend is not None) and (marks >= IN_VARIABLE).any():
+        if (self._if_present or self._if_unassigned or update.if_backend) and (marks >= IN_VARIABLE).any():
             return None
+        if self._if_unassigned:
+            passes |= is_live & (values_of(stored)["flags"] & HAS_BACKEND == 0)
         if update.if_backend is not None:
             passes |= is_live & matches(FlowFilter(backend=update.if_backend), keys, stored)
         if not passes.any():

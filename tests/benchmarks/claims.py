@@ -119,7 +119,7 @@ def compare_lookups(system: Rocinante, rounds: int) -> list[Row]:
         with client.flows.mirror(zone=0) as mirror, client.flows.affinity(ttl="1h", zone=0) as affinity:
             until(lambda: affinity.get(flows[-1]) is not None, "the affinity has loaded the table")
             lookups = [
-                Lookup("mirror", lambda some: [mirror.get(flow).backend for flow in some]),
+                Lookup("mirror", lambda some: [mirror.get(flow) for flow in some]),
                 Lookup("affinity", lambda some: [affinity.get_or_assign(flow, choose=choose) for flow in some]),
             ]
             random.Random(1).shuffle(flows)

@@ -95,6 +95,12 @@ def test_update_changes_only_the_named_fields(flows):
     assert flows.update(record(2, B), fields="mark", create=True).backend == B
 
 
+def test_record_without_a_backend_is_claimed_once(flows):
+    flows.put(record(1, bytes_reply=9))
+    outcomes = [flows.update(record(1, new), fields="backend", if_unassigned=True) for new in (A, B)]
+    assert [(each.applied, each.backend, each.record.bytes_reply) for each in outcomes] == [(True, A, 9), (False, A, 9)]
+
+
 def test_renew_sets_the_deadline_and_creates_nothing(flows):
     flows.put(record(1, A), ttl=60)
     before_ms = time.time() * 1000

@@ -180,6 +180,7 @@ def model_update(table, options, backend, names, records):
             passes = Existence.ABSENT in options.existence
         else:
             passes = Existence.PRESENT in options.existence or backend in (str(old.backend), old.backend_name)
+            passes |= Existence.UNASSIGNED in options.existence and old.backend is None
             new = replace(merged(old, new, names) if names else new, updated_ms=max(new.updated_ms, old.updated_ms + 1))
         if passes:
             table[given.key] = new
@@ -199,7 +200,7 @@ def test_random_updates_match_the_model(seed, monkeypatch):
         backend = rng.choice([None, None, "10.1.0.1:80", "[2001:db8::2]:80", "web"])
         names = rng.sample(FIELD_NAMES, rng.choice([0, 1, 2, 6]))
         options = FlowUpdate(
-            Existence(rng.randrange(4)),
+            Existence(rng.randrange(8)),
             backend and BackendMatch.parse(backend),
             parse_fields(names),
             deadline_ms=rng.choice([0, NOW_MS + 9000]),

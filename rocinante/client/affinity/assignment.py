@@ -98,8 +98,6 @@ class Assignment:
     """The backends that a pending write may replace. There are several after reassignments during an outage."""
     expected: Backend | None = None
     """The condition of a pending compare-and-set."""
-    fills: bool = False
-    """The flow's record has no backend (the sniffer writes such records), so the pending write adds one."""
     release: Release | None = None
     is_changed: bool = False
     """The mirror has reported a change that is not processed yet."""

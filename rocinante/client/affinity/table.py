@@ -206,17 +206,16 @@ class AssignmentTable:
         now_s = time.monotonic()
         with self._lock:
             for assignment, outcome in results:
-                self._counters["claims"] += not (assignment.failed or assignment.fills)
+                self._counters["claims"] += not assignment.failed
                 winner = assignment.choice if outcome.applied else outcome.backend
+                assert winner is not None, "a write applies to every flow without a backend"
                 if not self._is_current(assignment):
                     if (successor := self.assignments.get(assignment.key)) is not None:
                         successor.index = max(successor.index, outcome.index)
                 elif outcome.index < assignment.index and assignment.phase is not Phase.PENDING:
                     continue  # the mirror was faster
-                elif winner is None:
-                    assignment.fills = True
                 elif winner in assignment.failed - {assignment.expected, assignment.choice}:
-                    assignment.expected, assignment.fills = winner, False
+                    assignment.expected = winner
                 else:
                     assignment.confirmed_s = now_s
                     self._confirm(assignment, winner, outcome.index)
@@ -360,7 +359,7 @@ class AssignmentTable:
             self.attention.set()
         assignment.phase, assignment.index = Phase.CONFIRMED, index
         assignment.choice = assignment.backend = winner
-        assignment.failed, assignment.expected, assignment.fills = frozenset(), None, False
+        assignment.failed, assignment.expected = frozenset(), None
         self._queue.pop(assignment.key, None)
         self._wake(assignment)
 

@@ -153,22 +153,26 @@ class Workers:
 
     def _writes(self, batch: Sequence[Assignment]) -> Iterator[Callable[[], object]]:
         """Yields a request for each condition. It is lazy, because a claim must follow its flow's release."""
-        groups: dict[tuple[Backend | None, bool], list[Assignment]] = defaultdict(list)
+        groups: dict[Backend | None, list[Assignment]] = defaultdict(list)
         for assignment in batch:
             if assignment.choice is not None and not assignment.pending_release:
-                groups[None if assignment.fills else assignment.expected, assignment.fills].append(assignment)
-        for (expected, fills), group in groups.items():
-            yield partial(self._write, group, expected, fills=fills)
+                groups[assignment.expected].append(assignment)
+        for expected, group in groups.items():
+            yield partial(self._write, group, expected)
 
-    def _write(self, group: list[Assignment], expected: Backend | None, *, fills: bool) -> None:
+    def _write(self, group: list[Assignment], expected: Backend | None) -> None:
+        """Claims flows, or moves them off `expected`. A record without a backend, such as the sniffer's, gets one."""
         records = [FlowRecord(assignment.flow, backend=assignment.choice) for assignment in group]
         sent_s = time.monotonic()
-        if expected is None and not fills:
-            outcomes = self._flows.put(records, if_absent=True, ttl=self._ttl_s, timeout_s=_REQUEST_S)
-        else:
-            outcomes = self._flows.update(
-                records, fields="backend", if_backend=expected, create=True, ttl=self._ttl_s, timeout_s=_REQUEST_S
-            )
+        outcomes = self._flows.update(
+            records,
+            fields="backend",
+            if_backend=expected,
+            if_unassigned=True,
+            create=True,
+            ttl=self._ttl_s,
+            timeout_s=_REQUEST_S,
+        )
         self._table.on_written(list(zip(group, outcomes, strict=True)), sent_s)
 
     # --- the thread `affinity-renew`

@@ -97,7 +97,7 @@ class PutFlowsResponse(_message.Message):
     def __init__(self, index: _Optional[int] = ..., records: _Optional[int] = ..., leader: _Optional[int] = ..., ended: _Optional[int] = ...) -> None: ...
 
 class UpdateFlowsRequest(_message.Message):
-    __slots__ = ("batch", "flows", "origin", "if_absent", "if_present", "if_backend", "fields", "ttl_ms")
+    __slots__ = ("batch", "flows", "origin", "if_absent", "if_present", "if_backend", "fields", "ttl_ms", "if_unassigned")
     BATCH_FIELD_NUMBER: _ClassVar[int]
     FLOWS_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
@@ -106,6 +106,7 @@ class UpdateFlowsRequest(_message.Message):
     IF_BACKEND_FIELD_NUMBER: _ClassVar[int]
     FIELDS_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    IF_UNASSIGNED_FIELD_NUMBER: _ClassVar[int]
     batch: bytes
     flows: _containers.RepeatedCompositeFieldContainer[FlowRecord]
     origin: str
@@ -114,7 +115,8 @@ class UpdateFlowsRequest(_message.Message):
     if_backend: str
     fields: _containers.RepeatedScalarFieldContainer[str]
     ttl_ms: int
-    def __init__(self, batch: _Optional[bytes] = ..., flows: _Optional[_Iterable[_Union[FlowRecord, _Mapping]]] = ..., origin: _Optional[str] = ..., if_absent: _Optional[bool] = ..., if_present: _Optional[bool] = ..., if_backend: _Optional[str] = ..., fields: _Optional[_Iterable[str]] = ..., ttl_ms: _Optional[int] = ...) -> None: ...
+    if_unassigned: bool
+    def __init__(self, batch: _Optional[bytes] = ..., flows: _Optional[_Iterable[_Union[FlowRecord, _Mapping]]] = ..., origin: _Optional[str] = ..., if_absent: _Optional[bool] = ..., if_present: _Optional[bool] = ..., if_backend: _Optional[str] = ..., fields: _Optional[_Iterable[str]] = ..., ttl_ms: _Optional[int] = ..., if_unassigned: _Optional[bool] = ...) -> None: ...
 
 class UpdateFlowsResponse(_message.Message):
     __slots__ = ("index", "records", "leader", "results", "applied", "packed")
