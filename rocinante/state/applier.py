@@ -175,6 +175,8 @@ class Applier:
         for change in self._flows:
             if change.kind is not FlowChange.EXPIRE:
                 self._state.tables.links.changed[change.origin] = index
+            if change.over:
+                self._state.tables.links.over_changed = index
         if self._sticks:
             self._state.tables.links.sticks_changed = index
         self._state.index, self._state.term = index, term

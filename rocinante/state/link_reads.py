@@ -189,7 +189,7 @@ class LinkReads:
         this is the index of the last change."""
         is_here = self._state.index >= index  # read first, so that all changes up to the index are included
         links = self._state.tables.links
-        changed = max(links.changed.get(origin, 0), links.sticks_changed)
+        changed = max(links.changed.get(origin, 0), links.over_changed, links.sticks_changed)
         return min(index, changed) if is_here and changed else index
 
     def flows_marked(self, origin: str, cursor: bytes = b"") -> DuePage:

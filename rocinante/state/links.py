@@ -212,6 +212,8 @@ class Links:
         self.changed: dict[str, int] = {}
         """For each origin, the log index at which its flows or linked keys were last written or deleted, since this
         node has the state."""
+        self.over_changed = 0
+        """The log index at which an imported record was last marked as OVER. The stream of every origin has that."""
         self.sticks_changed = 0
         """The log index at which any stick table was last written, since this node has the state."""
         self.keys_changed = 0

@@ -81,6 +81,15 @@ def test_put_keeps_its_timestamp_after_an_earlier_local_deadline():
     assert digest(here.machine) == digest(restarted.machine)
 
 
+def test_index_to_have_includes_the_deletion_of_an_imported_flow():
+    here = linked()
+    imports(here, puts(flow(1, 10)))
+    put(here, "dc2", flow(2, 10))
+    assert here.do(Kind.FLOW_END, encode_end(50, "", [flow(1).key])) == 1
+    index = here.machine.position.index
+    assert here.machine.index_to_have("dc2", index) == index
+
+
 def test_imported_deletion_stops_a_record_from_a_third_datacenter():
     here = linked()
     imports(here, gone(flow(1, 50), origin="dc3"), origin="dc3")
