@@ -173,8 +173,8 @@ class HealthMonitor:
 
     @property
     def verdict(self) -> Verdict:
-        """Without a leader, stalled reads and writes are left out: the lack of a leader is reported instead. They count
-        again as soon as there is one, so a node that keeps losing its leader is not ready in between."""
+        """Reads and writes that stall while there is no leader raise no alarm: the lack of a leader is reported
+        instead. They count as soon as there is one, so a node that keeps losing its leader is not ready in between."""
         return self._leaderless_verdict if self._admission.leader == NONE else self._verdict
 
     @property
@@ -245,9 +245,11 @@ class HealthMonitor:
                 detector.reset()
         stalled = [detector for detector in self._detectors if detector.is_stalled]
         self._verdict = self._judge(stalled)
-        self._leaderless_verdict = self._judge([each for each in stalled if each.activity.scope is not Scope.CLUSTER])
-        if has_leader or self._verdict == self._leaderless_verdict:
-            self._report(self._verdict)
+        alarms = (self._reads.activity.alarm, self._writes.activity.alarm)
+        if not (has_leader or self._reported.stall.startswith(alarms)):
+            stalled = [each for each in stalled if each.activity.scope is not Scope.CLUSTER]
+        self._leaderless_verdict = self._judge(stalled)
+        self._report(self._leaderless_verdict)
         if has_leader and self._writes.waited_s >= bounds.CANARY_WRITE_AFTER_S:
             self._replica.ingress.put_act(self._write.send)  # the proposer's lock may be what has stalled
         self._test_idle_disk(now)

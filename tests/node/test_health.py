@@ -150,6 +150,8 @@ def test_node_is_not_ready_with_a_new_leader_before_reads_succeed(leader: Leader
     status = leader.node.status()
     assert status.leader
     assert "no linearizable read has completed" in status.unavailable_reason
+    status = leader.run(8, leader.driven.settle)
+    assert (status.leader, status.stall in status.alarms) == (0, True), "the alarm outlasts the leader"
 
 
 def test_paused_process_has_not_stalled(leader: Leader) -> None:
