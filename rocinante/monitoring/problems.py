@@ -129,7 +129,8 @@ PROBLEMS: Final = {
         _OF_AGENT, _AGENTS, end="the agent {subject} reports again"),
     "agent-not-ready": Problem(
         WARN, "its log on that host says more", "agents",
-        _OF_AGENT, _AGENTS, end="the agent {subject} is ready again"),
+        "That host's state is not synchronized, so its connections may break in a failover.", _AGENTS,
+        end="the agent {subject} is ready again"),
     "agent-behind": Problem(
         WARN, "look at the cluster first", "agents",
         _OF_AGENT, _TOP),
