@@ -98,7 +98,7 @@ def update(
     fields = [*(name for name in given if name != "flags"), *(f"flags.{name.lower()}" for name in flag or ())]
     with settings(ctx).client() as client:
         results = client.flows.update(records, fields=fields, if_backend=if_backend, ttl=ttl, until=until)
-    _report(ctx, [results])
+    _report(ctx, [list(results)])
 
 
 def renew(
@@ -121,7 +121,7 @@ def renew(
     tuples = _named_tuples(flows, protocol, source, destination, zone)
     with settings(ctx).client() as client:
         results = client.flows.renew(tuples, ttl, if_backend=if_backend, until=until)
-    _report(ctx, [results])
+    _report(ctx, [list(results)])
 
 
 def _named_tuples(

@@ -55,8 +55,8 @@ class RealSubject(LoadBalancer):
         self._config.write_text(text)
         self._old: subprocess.Popen[bytes] | None = None
 
-    def start(self) -> None:
-        super().start()
+    def start(self, *wrapper: str) -> None:
+        super().start(*wrapper)
         self.return_()
 
     def reload(self) -> None:

@@ -37,8 +37,8 @@ def assert_out_of_service(cluster: Cluster, number: int, witness: int) -> None:
         found = rest(cluster, at, "GET", "/v1/status").json["headline"]["concerns"]
         return [(each["kind"], each["level"]) for each in found if each["subject"] == node.name]
 
-    for at in (number, witness):
-        cluster.wait_until(lambda at=at: concerns(at) == [("log-conflict", "bad")], f"node{at} shows the alarm")
+    alarm = [("log-conflict", "bad")]
+    cluster.wait_until(lambda: concerns(number) == concerns(witness) == alarm, "both nodes show the alarm")
     ready = rest(cluster, number, "GET", "/readyz")
     assert (ready.status, ALARM.encode() in ready.body) == (503, True)
     assert cluster.status(number)["role"] == "not_ready"

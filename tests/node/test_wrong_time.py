@@ -65,10 +65,10 @@ def wait_alarm(cluster: Cluster, text: str) -> None:
 
 def wait_correct(cluster: Cluster) -> None:
     with Client(cluster.endpoints()) as client:
-        for endpoint in cluster.endpoints():
-            cluster.wait_until(
-                lambda at=endpoint: abs(client.cluster.status(at).now_ms - now_ms()) < 60_000, "the time"
-            )
+        cluster.wait_until(
+            lambda: all(abs(client.cluster.status(at).now_ms - now_ms()) < 60_000 for at in cluster.endpoints()),
+            "the time",
+        )
     cluster.wait_until(lambda: not any(each["alarms"] for each in cluster.statuses().values()), "no alarm")
 
 

@@ -21,8 +21,17 @@ def entry(index: int, term: int) -> Entry:
 def follower() -> Raft:
     """Returns a node with a snapshot up to entry 5 and committed entries up to 8; entry 9 is not committed."""
     entries = [entry(6, 2), entry(7, 2), entry(8, 3), entry(9, 3)]
-    stored = {"hard_state": HardState(3, 0, 8), "snapshot": SnapshotMeta(5, 2, VOTERS), "entries": entries}
-    return Raft(1, RaftOptions(), applied=5, random=Random(1), ready=True, **stored)
+    hard_state, snapshot = HardState(3, 0, 8), SnapshotMeta(5, 2, VOTERS)
+    return Raft(
+        1,
+        RaftOptions(),
+        applied=5,
+        random=Random(1),
+        ready=True,
+        hard_state=hard_state,
+        snapshot=snapshot,
+        entries=entries,
+    )
 
 
 def append(index: int, term: int, *terms: int) -> Message:
