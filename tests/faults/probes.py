@@ -81,6 +81,16 @@ class Observations:
     def polls_in(self, period: tuple[float, float]) -> list[Poll]:
         return [poll for poll in self.polls if period[0] <= poll.began_s and poll.ended_s <= period[1]]
 
+    def lasting(self, period: tuple[float, float], failed: Sequence[bool]) -> list[Poll]:
+        """Returns the failed polls in a period, except those of short failures: a request outlasts an election, during
+        which the probes rightly fail. `failed` has a flag for each poll."""
+        found: list[Poll] = []
+        for is_failed, group in groupby(zip(self.polls, failed, strict=True), key=lambda pair: pair[1]):
+            run = [poll for poll, _ in group]
+            if is_failed and run[-1].ended_s - run[0].began_s > REQUEST_TIMEOUT_S:
+                found += run
+        return [poll for poll in self.polls_in(period) if poll in found]
+
     def serves_at(self, poll: Poll) -> bool:
         return any(poll in self.polls_in(period) for period in self.periods(is_ok=True))
 
@@ -98,10 +108,11 @@ def check_probes(seen: Mapping[str, Observations], stalled: Collection[str] = ()
                     problems.append(f"{about} the status of {witness} did not report it")
         for period in own.periods(is_ok=True):
             about = f"{name} served requests for more than {GRACE_S:g} s, and"
-            if any((poll.readyz, poll.health) != (200, 200) for poll in own.polls_in(period)):
+            if own.lasting(period, [(poll.readyz, poll.health) != (200, 200) for poll in own.polls]):
                 problems.append(f"{about} /readyz or /health failed")
             for witness, other in seen.items():
-                if any(poll.reports(name, OWN_FAILURES) and other.serves_at(poll) for poll in other.polls_in(period)):
+                reported = other.lasting(period, [poll.reports(name, OWN_FAILURES) for poll in other.polls])
+                if any(map(other.serves_at, reported)):
                     problems.append(f"{about} the status of {witness} reported it as failing")
         if name not in stalled and any(poll.livez == 503 for poll in own.polls):
             problems.append(f"/livez of {name} failed without a local stall")

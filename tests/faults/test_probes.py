@@ -34,6 +34,12 @@ def test_timely_probes_pass() -> None:
     assert check_probes(observed(dead=TIMELY), stalled=["node1"]) == []
 
 
+def test_short_election_is_no_violation() -> None:
+    seen = observed()
+    seen["node2"].polls[45] = seen["node2"].polls[45]._replace(readyz=503, health=503)
+    assert check_probes(seen) == []
+
+
 @pytest.mark.parametrize(
     ("seen", "problem"),
     [

@@ -25,6 +25,7 @@ CONFLICT: Final = "ALARM: the committed log conflicts"
 CONNECT_S: Final = 15.0
 WATCHES_MAX: Final = 900
 """More than a node accepts, and fewer than this process may open."""
+WATCHES_AT_ONCE: Final = 50
 _WATCH_BODY: Final = b'{"create_request": {"key": "cXVpZXQ="}}'
 _WATCH: Final = b"POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n" % len(_WATCH_BODY)
 _PIPES: Final[WeakKeyDictionary[NetworkCluster, dict[int, LogPipe]]] = WeakKeyDictionary()
@@ -109,12 +110,16 @@ def many_watches(scene: Scene) -> Iterator[None]:
     "a node gets JSON watches until it refuses one: it continues to serve other requests"
     node = scene.cluster.nodes[scene.fault(scene.random.choice(scene.numbers))]
     with contextlib.ExitStack() as stack:
-        for _ in range(WATCHES_MAX):
-            connection = stack.enter_context(socket.create_connection((node.address, node.rest), CONNECT_S))
-            connection.sendall(_WATCH + _WATCH_BODY)
-            if not connection.recv(4096).startswith(b"HTTP/1.1 200"):
+        for _ in range(WATCHES_MAX // WATCHES_AT_ONCE):
+            address = (node.address, node.rest)
+            batch = [stack.enter_context(socket.create_connection(address, CONNECT_S)) for _ in range(WATCHES_AT_ONCE)]
+            for connection in batch:
+                connection.sendall(_WATCH + _WATCH_BODY)
+            accepted = sum(connection.recv(4096).startswith(b"HTTP/1.1 200") for connection in batch)
+            scene.hit(accepted)
+            if accepted < len(batch):
+                scene.note(f"{scene.hits} watches")
                 break
-            scene.hit(1)
         else:
             raise AssertionError(f"{node.name} accepted {WATCHES_MAX} watches")
         yield
