@@ -286,7 +286,7 @@ static PyObject *hide_changes(PyObject *module, PyObject *const *given, Py_ssize
         hide(PyTuple_GetItem(change, 2));
         hide(change);
     }
-    Py_RETURN_NONE;
+    return Py_NewRef(Py_None);
 }
 
 #define FAST(name) {#name, (PyCFunction)(void (*)(void))name, METH_FASTCALL, NULL}

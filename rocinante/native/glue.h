@@ -3,7 +3,9 @@
 #ifndef ROCINANTE_GLUE_H
 #define ROCINANTE_GLUE_H
 
-#define PY_SSIZE_T_CLEAN
+/* The wheel is tagged cp311-abi3 whichever Python builds it, so two parts of the C API must not be used:
+   - Py_RETURN_NONE and its relatives take no reference with the headers of 3.12, and None is not immortal in 3.11;
+   - with the headers of 3.13, formats with a length, such as y#, raise SystemError in 3.11 and 3.12. */
 #include <Python.h>
 #include <stddef.h>
 #include <stdint.h>
@@ -34,6 +36,11 @@ void free_object(PyObject *object);
 
 /* Whether a call was given this many arguments. If not, an exception is set. */
 int takes(Py_ssize_t given, Py_ssize_t wanted);
+
+/* Returns a new bytes object for the format "N" of Py_BuildValue, None if `at` is NULL, or NULL with an exception. */
+static inline PyObject *bytes_or_none(const void *at, size_t size) {
+    return at ? PyBytes_FromStringAndSize(at, (Py_ssize_t)size) : Py_NewRef(Py_None);
+}
 
 /* Work on many records runs without the interpreter's lock, so that the process's other threads need not wait. A few
    records are done before another thread would have woken. */

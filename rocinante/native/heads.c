@@ -295,15 +295,13 @@ static void dealloc(PyObject *given) {
 }
 
 static PyObject *new(PyTypeObject *type, PyObject *given, PyObject *names) {
-    Py_ssize_t bytes_max, secret_bytes;
-    const char *secret;
-    PyObject *version, *unread;
+    Py_ssize_t bytes_max;
+    PyObject *secret, *version, *unread;
     int has_all;
     static char *known[] = {"bytes_max", "secret", "version", "unread", "has_all", NULL};
-    if (!PyArg_ParseTupleAndKeywords(
-            given, names, "ny#OOp", known, &bytes_max, &secret, &secret_bytes, &version, &unread, &has_all))
+    if (!PyArg_ParseTupleAndKeywords(given, names, "nSOOp", known, &bytes_max, &secret, &version, &unread, &has_all))
         return NULL;
-    if (secret_bytes != SECRET_BYTES || !PyType_Check(version) ||
+    if (PyBytes_Size(secret) != SECRET_BYTES || !PyType_Check(version) ||
         !PyType_IsSubtype((PyTypeObject *)version, &PyTuple_Type)) {
         PyErr_SetString(PyExc_ValueError, "a secret of 16 bytes and a class of tuples are expected");
         return NULL;
@@ -312,7 +310,7 @@ static PyObject *new(PyTypeObject *type, PyObject *given, PyObject *names) {
     if (!self) return NULL;
     size_t entries_max = (bytes_max > 0 ? (size_t)bytes_max : 0) / sizeof(entry) / PARTS;
     self->size_max = entries_max < FIRST_ENTRIES ? FIRST_ENTRIES : entries_max < 1 << 24 ? (uint32_t)entries_max : 1 << 24;
-    memcpy(self->secret, secret, SECRET_BYTES);
+    memcpy(self->secret, PyBytes_AsString(secret), SECRET_BYTES);
     self->version = Py_NewRef(version);
     self->unread = Py_NewRef(unread);
     self->has_all = has_all;

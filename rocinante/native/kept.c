@@ -193,7 +193,7 @@ static PyObject *next_section(PyObject *given) {
     note_pace(self->values, &timed);
     PyObject *made = NULL;
     if (is_right(found, error) && count)
-        made = Py_BuildValue("(y#n)", (char *)section.at, (Py_ssize_t)section.used, (Py_ssize_t)count);
+        made = Py_BuildValue("(Nn)", bytes_or_none(section.at, section.used), (Py_ssize_t)count);
     free(section.at);
     return made;
 }
@@ -234,8 +234,8 @@ static PyObject *next_places(PyObject *given) {
     note_pace(self->keys, &timed);
     PyObject *made = NULL;
     if (is_right(found, error) && flags.used)
-        made = Py_BuildValue("(y#y#y#)", (char *)mains.at, (Py_ssize_t)mains.used, (char *)subs.at,
-                             (Py_ssize_t)subs.used, (char *)flags.at, (Py_ssize_t)flags.used);
+        made = Py_BuildValue("(NNN)", bytes_or_none(mains.at, mains.used), bytes_or_none(subs.at, subs.used),
+                             bytes_or_none(flags.at, flags.used));
     free(mains.at);
     free(subs.at);
     free(flags.at);

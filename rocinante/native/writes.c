@@ -140,13 +140,12 @@ static int read_request(int kind, const uint8_t *raw, size_t bytes, single_write
 
 static PyObject *made_of(int kind, const single_write *found) {
     const message *key = &found->key, *value = &found->value;
-    const char *content = (const char *)value->at; /* NULL gives None */
-    Py_ssize_t key_bytes = (Py_ssize_t)bytes_of(key), value_bytes = content ? (Py_ssize_t)bytes_of(value) : 0;
+    PyObject *name = bytes_or_none(key->at, bytes_of(key));
+    PyObject *content = bytes_or_none(value->at, value->at ? bytes_of(value) : 0);
     int64_t lease = (int64_t)found->lease;
-    if (!found->has_condition)
-        return Py_BuildValue("(y#y#LiO)", key->at, key_bytes, content, value_bytes, lease, kind, Py_None);
-    return Py_BuildValue("(y#y#Li(iiLO))", key->at, key_bytes, content, value_bytes, lease, kind, (int)found->place,
-                         (int)found->result, (int64_t)found->operand, found->reads ? Py_True : Py_False);
+    if (!found->has_condition) return Py_BuildValue("(NNLiO)", name, content, lease, kind, Py_None);
+    return Py_BuildValue("(NNLi(iiLO))", name, content, lease, kind, (int)found->place, (int)found->result,
+                         (int64_t)found->operand, found->reads ? Py_True : Py_False);
 }
 
 static PyObject *read_write(PyObject *module, PyObject *const *given, Py_ssize_t count) {
@@ -154,7 +153,7 @@ static PyObject *read_write(PyObject *module, PyObject *const *given, Py_ssize_t
     if (!takes(count, 2)) return NULL;
     long kind = PyLong_AsLong(given[0]);
     if (kind == -1 && PyErr_Occurred()) return NULL;
-    if (kind < KV_PUT || kind > KV_TXN) Py_RETURN_NONE;
+    if (kind < KV_PUT || kind > KV_TXN) return Py_NewRef(Py_None);
     buffers held = {.count = 0};
     size_t bytes;
     const uint8_t *raw = hold(&held, given[1], 0, &bytes);

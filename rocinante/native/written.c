@@ -90,7 +90,7 @@ static PyObject *next(PyObject *given) {
     note_pace(self->values, &timed);
     PyObject *made = NULL;
     if (is_right(found, error) && items.used)
-        made = Py_BuildValue("(y#y#)", (char *)items.at, (Py_ssize_t)items.used, (char *)sizes.at, (Py_ssize_t)sizes.used);
+        made = Py_BuildValue("(NN)", bytes_or_none(items.at, items.used), bytes_or_none(sizes.at, sizes.used));
     free(items.at);
     free(sizes.at);
     return made;
