@@ -25,7 +25,7 @@ from rocinante.limits import KIB, MIB
 
 QUEUE_BYTES_MAX: Final = 2 * MIB
 LINE_OVERHEAD_BYTES: Final = 256
-"""The memory that a queued line takes beside its text."""
+"""The memory that a queued line takes in addition to its text."""
 WRITE_BYTES_MAX: Final = 64 * KIB
 """Consecutive lines are written together, up to this size."""
 DRAIN_S: Final = 3.0

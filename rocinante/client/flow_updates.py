@@ -47,7 +47,7 @@ class FlowOutcome:
     applied: bool
     """Whether the condition held, and the record was written."""
     entry: FlowEntry | None
-    """The flow's live record after the write, whoever wrote it. None: there is none."""
+    """The flow's live record after the write. None: there is none."""
     index: int
     """The log index of the write."""
 

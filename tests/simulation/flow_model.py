@@ -76,9 +76,9 @@ class FlowModel:
                 value = _TIMES.pack(update.deadline_ms or deadline, updated) + rest[_TIMES.size :]
                 self._history.setdefault((origin, key), []).append((index, value))
         expected = [self.at(index, key, now_ms) for key, _ in records]
-        wanted = bytes(applied), [live and (live[0], widened(live[1])) for live in expected]
+        outcome = bytes(applied), [live and (live[0], widened(live[1])) for live in expected]
         found = response.applied, [live and (live.origin, widened(live.value)) for live in live_entries(response)]
-        return "" if found == wanted else f"the conditional write in entry {index} returns {found}, expected {wanted}"
+        return "" if found == outcome else f"the conditional write in entry {index} returns {found}, expected {outcome}"
 
     def _delete(self, index: int, origin: str, keys: Iterable[bytes]) -> None:
         for key in keys:
