@@ -35,6 +35,8 @@ _CERTAIN: Final = Handle(set(), 0)
 class Listener:
     """The result of `create_server`."""
 
+    sockets = ()
+
     def __init__(self, agent: Agent) -> None:
         self._agent = agent
 
