@@ -21,6 +21,7 @@ from rocinante.state.events import FlowChanges
 from rocinante.state.flow_rows import ReadBatch, by_width, held_rows, keys_in, later, read_batch
 from rocinante.state.flows import FlowTables
 from rocinante.state.frozen import OVER, Raw
+from rocinante.state.links import is_copy
 from rocinante.state.regions import U64
 
 _NOW_BYTES: Final = 8
@@ -35,7 +36,7 @@ def put(tables: FlowTables, body: bytes | memoryview) -> tuple[int, FlowChanges]
 def write(tables: FlowTables, origin: str, batch: ReadBatch) -> FlowChanges:
     """Writes a local batch. Records that would lose against what this datacenter already has get a later timestamp."""
     if tables.rules.causal_links and tables.links.imports:
-        batch = _with_later_timestamps(tables, batch)
+        batch = _with_later_timestamps(tables, origin, batch)
     return tables.write(origin, batch)
 
 
@@ -78,15 +79,17 @@ def end_late_records(tables: FlowTables, origin: str, batch: ReadBatch, changes:
                 tables.end_over(origin, store, rows, ended_ms[there[is_late]][first], changes)
 
 
-def _with_later_timestamps(tables: FlowTables, batch: ReadBatch) -> ReadBatch:
-    traces = tables.traces
-    if not traces.ended_ms and not any(each in tables.tables or traces.has(each) for each in tables.links.imports):
+def _with_later_timestamps(tables: FlowTables, origin: str, batch: ReadBatch) -> ReadBatch:
+    traces, imports = tables.traces, tables.links.imports
+    # After a recovery, other datacenters may still offer the own records that a write replaces.
+    recovered = origin if tables.links.history.inherited or any(map(is_copy, imports)) else ""
+    if not (recovered or traces.ended_ms or any(each in tables.tables or traces.has(each) for each in imports)):
         return batch
     oldest_ms = _oldest_ms(batch)
     if batch.pairs is not None:
         floors: dict[bytes, int] = {}
         for keys in keys_in(batch):
-            floors.update(zip(keys.tolist(), _floors(tables, keys, oldest_ms).tolist(), strict=True))
+            floors.update(zip(keys.tolist(), _floors(tables, keys, oldest_ms, recovered).tolist(), strict=True))
         if all(times_ms(value)[1] >= floors[key] for key, value in batch.pairs):
             return batch
         pairs = [
@@ -94,7 +97,7 @@ def _with_later_timestamps(tables: FlowTables, batch: ReadBatch) -> ReadBatch:
             for key, value in batch.pairs
         ]
         return read_batch(variable_batch(pairs))
-    floor_ms = _floors(tables, next(keys_in(batch)), oldest_ms)
+    floor_ms = _floors(tables, next(keys_in(batch)), oldest_ms, recovered)
     if int(floor_ms.max()) <= oldest_ms:
         return batch
     fixed = bytearray(unpacked(batch.written))
@@ -105,9 +108,13 @@ def _with_later_timestamps(tables: FlowTables, batch: ReadBatch) -> ReadBatch:
     return read_batch(bytes(fixed) if batch.packed is None else packed(bytes(fixed)))
 
 
-def _floors(tables: FlowTables, keys: Raw, oldest_ms: int) -> U64:
-    """Returns the least timestamp with which a write of each key wins. Values up to `oldest_ms` may be left at 0."""
+def _floors(tables: FlowTables, keys: Raw, oldest_ms: int, recovered: str) -> U64:
+    """Returns the least timestamp with which a write of each key wins, also over the records of the local origin
+    `recovered`. Values up to `oldest_ms` may be left at 0."""
     floor_ms: U64 = np.zeros(len(keys), np.uint64)
+    if (own := tables.store(recovered, keys.dtype.itemsize)) is not None:
+        found, rows = held_rows(own, keys)
+        floor_ms[found] = later(own.updated_ms(rows), 2)  # a takeover repeats a record one millisecond later
     for origin in tables.links.imports:
         if (store := tables.store(origin, keys.dtype.itemsize)) is not None:
             rows = store.find(keys)

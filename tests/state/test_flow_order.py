@@ -45,6 +45,16 @@ def test_put_wins_over_a_record_from_a_faster_clock(form):
     assert found(here, flow(1)) == ("dc2", 0, 500), "a late deletion of the replaced record does not end it"
 
 
+def test_put_after_a_recovery_wins_over_the_recovered_record():
+    here = linked()
+    imports(here)
+    put(here, "dc2", flow(1, 500))
+    links = here.machine.links
+    links.history = links.history.restored(7, 1)
+    put(here, "dc2", flow(1, 100), flow(2, 100))
+    assert (found(here, flow(1)), found(here, flow(2))) == (("dc2", 0, 502), ("dc2", 0, 100))
+
+
 def test_rules_4_keep_the_timestamp_of_the_writer():
     here = Cluster()
     here.machine.move_on(next(here._indexes), 1, encode_rules(4))
