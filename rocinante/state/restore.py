@@ -46,7 +46,7 @@ def restore_state(chunks: Iterable[bytes], source: KeySource = IN_MEMORY) -> Sta
                 builder.take(tag, payload)
             except SnapshotError:
                 raise
-            except (struct.error, ValueError, IndexError, DecodeError, InvalidArgument) as error:
+            except (struct.error, ValueError, IndexError, OverflowError, DecodeError, InvalidArgument) as error:
                 raise SnapshotError(f"snapshot: a section with tag {tag} cannot be read: {error}") from error
         return builder.finish()
     except BaseException:

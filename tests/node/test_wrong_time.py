@@ -77,6 +77,8 @@ def test_start_a_year_ahead_keeps_time_and_flows(tmp_path: Path) -> None:
         cluster.start()
         put_with_ttl(client, 1)
         cluster.wait_until(lambda: any("clock" in str(line) for line in client.admin.log()), "the time is in the log")
+        put_with_ttl(client, 1)
+        client.admin.snapshot()  # the stored commit index may lag, and a cluster without a time adopts its host's
         cluster.stop(1)
         clock = WallClock(cluster, YEAR_MS)
         cluster.start()

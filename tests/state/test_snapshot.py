@@ -189,6 +189,14 @@ def test_content_that_is_wrong_under_good_checksums_is_refused_or_restores_to_it
         machine.apply(machine.position.index + 1, 1, b"")
 
 
+def test_snapshot_with_a_huge_row_number_is_refused() -> None:
+    sections = list(SECTIONS)
+    tag, payload = sections[6]
+    sections[6] = tag, b"\x80" + payload[1:]
+    with pytest.raises(SnapshotError):
+        StateMachine().restore([b"".join(frame(VERSION_OLDEST, sections))])
+
+
 def test_a_snapshot_of_a_newer_version_is_refused() -> None:
     whole = b"".join(content(filled(entries=5)))
     with pytest.raises(SnapshotError, match="version 4; this software reads 2 to 3"):
