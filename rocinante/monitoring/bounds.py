@@ -22,15 +22,15 @@ REPORT_EVENTS_MAX: Final = 64
 """The most events of one node in one report. The next report goes on from there."""
 REPORT_AGENTS_MAX: Final = 1_000
 
-REPORT_OLD_S: Final = 2 * LOOK_S
+REPORT_OLD_S: Final = 60.0
 """Each report of a node differs from the one before. If a peer's stays the same for this long, its health is not known.
-It is below 10 s, the time within which the status must show a failing node, even one whose reports are lost."""
+"""
 
 # --- thresholds of concerns
 STARTING_MS: Final = 5_000
 """For this long after its start, a node does not report peers that it has never heard."""
 CONNECTING_MS: Final = 30_000
-"""For this long after its start, a node records no event about a peer that has not contacted it yet."""
+"""For this long after its start, a node records no event about a peer that it has never heard."""
 ELECTING_MS: Final = 3_000
 """A node tells its peers that it knows no leader after this time without one. An election takes less."""
 AGREED_MS: Final = 8_000

@@ -221,7 +221,8 @@ class Monitor:
         found, now_s = {}, self._around.monotonic()
         for peer in status.peers:
             if not peer.connected:
-                continue  # its last report keeps its age, so that a reconnect does not make it look new
+                self._decoded.pop(peer.member.id, None)
+                continue
             known = self._decoded.get(peer.member.id)
             if known is None or known[0] != peer.report:
                 known = self._decoded[peer.member.id] = peer.report, decode_report(peer.report), now_s

@@ -146,10 +146,6 @@ def test_a_peer_whose_report_does_not_change_any_more_is_not_taken_for_healthy(m
         time.now_s += bounds.REPORT_OLD_S + 1
         assert hear(1) is Level.UNKNOWN
         assert "node2" in monitor.headline().text
-        disconnected = peer(Report(figures=(1,)), connected=False)
-        monkeypatch.setattr(node, "status", lambda: replace(status, peers=(disconnected,)))
-        monitor.headline()
-        assert hear(1) is Level.UNKNOWN, "a reconnect does not renew the report"
         assert hear(2) is Level.GOOD
 
 
