@@ -40,6 +40,7 @@ class System(NamedTuple):
 
 SYSTEMS: Final = {
     "debian": System("bookworm", "http://deb.debian.org/debian"),
+    "debian13": System("trixie", "http://deb.debian.org/debian"),
     "gateways": System("bookworm", "http://deb.debian.org/debian"),
     "balancers": System("bookworm", "http://deb.debian.org/debian"),
     "ubuntu": System(
