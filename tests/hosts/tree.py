@@ -63,7 +63,11 @@ PACKAGES: Final = (
     "systemd",
     "systemd-sysv",
 )
-MORE: Final = {"gateways": ("curl", "keepalived", "kmod", "nftables"), "balancers": ("haproxy",)}
+MORE: Final = {
+    "debian13": ("python3-plyvel",),  # the package depends on it there, and hosts reach no mirror
+    "gateways": ("curl", "keepalived", "kmod", "nftables"),
+    "balancers": ("haproxy",),
+}
 """Further packages of some systems."""
 FILES: Final = {
     "etc/sudoers.d/admin": f"{USER} ALL=(ALL) NOPASSWD: ALL\n",
