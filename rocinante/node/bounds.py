@@ -37,6 +37,10 @@ UNKNOWN_PEERS_MAX: Final = 16
 SWITCH_S: Final = 0.0005
 """A thread that computes, for example the digest of a large table, lets others run this often. A write passes through
 several threads, and with Python's default of 5 ms it waited that long for each of them."""
+SWITCH_THREADS: Final = 100
+"""The number of threads up to which SWITCH_S applies. A node without REST streams has about 65."""
+SWITCH_PER_THREAD_S: Final = 0.00002
+"""Each further thread lengthens the switch interval by this much."""
 
 # --- log and snapshots
 HEAP_BUFFER_BYTES: Final = 32 * MIB

@@ -14,6 +14,7 @@ import select
 import signal
 import socket
 import sys
+import threading
 import time
 from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
@@ -345,6 +346,7 @@ class Daemon:
         own_name = OwnName(self.claimed, server.listen_also, rest.listen_also)
         while not self._stop_wanted(node):
             own_name.look()
+            sys.setswitchinterval(switch_interval_s(threading.active_count()))
             if select.select([self._woken], [], [], bounds.SIGNAL_POLL_S)[0]:
                 self._woken.recv(limits.KIB)
             if self._reload_signalled:
@@ -378,6 +380,15 @@ class Daemon:
         leader = node.replica.membership.name_of(status.leader) if status.leader else "none"
         line = f"{status.role.public}, term {status.term}, leader {leader}, commit {status.commit}"
         return f"not ready: {reason}; {line}" if reason else line
+
+
+def switch_interval_s(threads: int) -> float:
+    """Returns the interpreter's switch interval for a process with this many threads.
+
+    A thread that waits for the interpreter lock wakes up once per interval. With hundreds of REST streams and a short
+    interval, those wake-ups take all CPU time, more threads begin to wait, and the node never recovers.
+    """
+    return bounds.SWITCH_S + max(0, threads - bounds.SWITCH_THREADS) * bounds.SWITCH_PER_THREAD_S
 
 
 def keep_large_buffers() -> bool:
