@@ -147,6 +147,7 @@ def test_node_is_not_ready_with_a_new_leader_before_reads_succeed(leader: Leader
     """Under packet loss a node hears from a leader now and then, and serves nothing."""
     leader.run(8, leader.driven.settle)
     leader.driven.feed(raft_message(MessageType.HEARTBEAT, term=3))
+    leader.node.health.check()  # the election timeout is random, and may end before the next check
     status = leader.node.status()
     assert status.leader
     assert "no linearizable read has completed" in status.unavailable_reason
