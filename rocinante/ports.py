@@ -125,6 +125,8 @@ class PeerView:
     """Its last health report (rocinante/monitoring/reports.py); empty from an older version."""
     problem: str = ""
     """Why this node cannot connect to it, if more is known than that it does not answer."""
+    is_report_overdue: bool = False
+    """Whether newer reports should have arrived by now."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -227,7 +227,7 @@ class Monitor:
             if known is None or known[0] != peer.report:
                 known = self._decoded[peer.member.id] = peer.report, decode_report(peer.report), now_s
             _, report, came_s = known
-            is_old = now_s - came_s > bounds.REPORT_OLD_S
+            is_old = peer.is_report_overdue or now_s - came_s > bounds.REPORT_OLD_S
             found[peer.member.id] = outdated(peer.member.name, report) if is_old and report else report
         return found
 

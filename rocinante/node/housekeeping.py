@@ -132,8 +132,10 @@ class Housekeeping:
 
     def round(self) -> None:
         """Does the work that is due every EXPIRE_INTERVAL_MS. Raises RocinanteError when it cannot be done now."""
-        self._tell_peers()
-        self._check_room()
+        try:
+            self._check_room()
+        finally:
+            self._tell_peers()  # after the check, which updates the health report
         self._release_memory()
         if self._leads():
             self._lead()

@@ -189,6 +189,7 @@ def _peer_view(transport: Transport, status: Status, member: Member) -> PeerView
         version=info.version if info else "",
         report=info.report if info else b"",
         problem=transport.problem(member.id),
+        is_report_overdue=transport.is_info_overdue(member.id),
     )
 
 

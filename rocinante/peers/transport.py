@@ -41,6 +41,7 @@ class _Link:
     append: Channel
     heartbeat: Channel
     heard_at: float = 0.0
+    info_at: float = 0.0
     """self._monotonic() of the last batch from the peer; 0: never."""
     info: pb.NodeInfo | None = None
     lag: int = 0
@@ -214,7 +215,7 @@ class Transport:
         """Keep a peer's report. `commit` is this node's own commit index now: the lag is computed at once, because the
         report may be a second old when somebody reads it."""
         if link := self._links.get(sender):
-            link.info = info
+            link.info, link.info_at = info, self._monotonic()
             link.lag = max(0, commit - info.applied)
 
     def lag(self, identifier: int) -> int:
@@ -244,6 +245,14 @@ class Transport:
     def info(self, identifier: int) -> pb.NodeInfo | None:
         link = self._links.get(identifier)
         return link.info if link else None
+
+    def is_info_overdue(self, identifier: int) -> bool:
+        """Whether the peer's last report is too old to be trusted. Peers send one every second, but with packet loss or
+        a stalled thread other messages may still arrive while reports do not."""
+        link = self._links.get(identifier)
+        if link is None or link.info is None:
+            return False
+        return (self._monotonic() - link.info_at) * 1000 > bounds.PEER_FRESH_MS
 
     def peers(self) -> list[int]:
         return list(self._links)

@@ -131,6 +131,16 @@ def test_peers_hear_that_a_node_knows_no_leader_once_an_election_takes_too_long(
         assert told() == ["no-leader"]
 
 
+def test_connected_peer_with_an_overdue_report_is_not_healthy(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With packet loss a peer reconnects now and then, and its reports do not arrive."""
+    with LocalNode() as node:
+        status, monitor = node.status(), Monitor(node, node.member.id)
+        for is_overdue, level in ((False, Level.GOOD), (True, Level.UNKNOWN), (False, Level.GOOD)):
+            peers = (replace(peer(Report(figures=(1,))), is_report_overdue=is_overdue),)
+            monkeypatch.setattr(node, "status", lambda peers=peers: replace(status, peers=peers))
+            assert monitor.headline().level is level
+
+
 def test_a_peer_whose_report_does_not_change_any_more_is_not_taken_for_healthy(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each report has the time since the start. The thread that makes them may hang, while the node still answers."""
     time = Time()

@@ -30,6 +30,9 @@ class Network:
     def heard_ms(self, _peer: int) -> int:
         return 41_000
 
+    def is_info_overdue(self, _peer: int) -> bool:
+        return True
+
     def problem(self, _peer: int) -> str:
         return "connection refused"
 
