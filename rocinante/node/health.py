@@ -88,8 +88,11 @@ class StallDetector:
         elif self._was_pending:
             self.waited_s += passed_s
             if self.waited_s >= limit_s:
-                self.is_stalled, self._is_recovering = True, False
+                self.set_stalled()
         self._completed, self._was_pending = completed, is_pending
+
+    def set_stalled(self) -> None:
+        self.is_stalled, self._is_recovering = True, False
 
     def reset(self) -> None:
         self.waited_s, self.is_stalled, self._was_pending = 0.0, False, False
@@ -175,7 +178,15 @@ class HealthMonitor:
     def verdict(self) -> Verdict:
         """Reads and writes that stall while there is no leader raise no alarm: the lack of a leader is reported
         instead. They count as soon as there is one, so a node that keeps losing its leader is not ready in between."""
-        return self._leaderless_verdict if self._admission.leader == NONE else self._verdict
+        if self._admission.leader == NONE:
+            return self._leaderless_verdict
+        if self._has_joined and self._was_paused(self._monotonic()):  # and this thread has not run since
+            return self._verdict._replace(stall=self._verdict.stall or self._alarm(self._reads, self._limit_s))
+        return self._verdict
+
+    def _was_paused(self, now: float) -> bool:
+        """Whether the process has not run for so long that its earlier reads prove nothing."""
+        return now - self._checked_at > self._limit_s
 
     @property
     def _limit_s(self) -> float:
@@ -229,7 +240,7 @@ class HealthMonitor:
         """Samples all activities, publishes the verdict, and sends the canaries that are due."""
         now = self._monotonic()
         # While the whole process was paused, no activity had a chance to make progress.
-        passed_s, self._checked_at = min(now - self._checked_at, bounds.HEALTH_STEP_MAX_S), now
+        passed_s, was_paused = min(now - self._checked_at, bounds.HEALTH_STEP_MAX_S), self._was_paused(now)
         is_admitted = not self._admission.refusal
         has_leader = is_admitted and self._admission.leader != NONE
         self._notice_failed_writes()
@@ -243,8 +254,10 @@ class HealthMonitor:
                 detector.sample(passed_s, self._limit_s)
             else:
                 detector.reset()
+        if was_paused and self._has_joined:
+            self._reads.set_stalled()  # the node may be far behind, or cut off
         stalled = [detector for detector in self._detectors if detector.is_stalled]
-        self._verdict = self._judge(stalled)
+        self._verdict, self._checked_at = self._judge(stalled), now
         alarms = (self._reads.activity.alarm, self._writes.activity.alarm)
         if not (has_leader or self._reported.stall.startswith(alarms)):
             stalled = [each for each in stalled if each.activity.scope is not Scope.CLUSTER]
@@ -278,9 +291,13 @@ class HealthMonitor:
         live_s = bounds.STALL_LIVENESS_FACTOR * limit_s
         local = (each for each in stalled if each.activity.scope is Scope.PROCESS and each.waited_s >= live_s)
         return Verdict(
-            next((f"{each.activity.alarm} for {limit_s:g} s or more" for each in stalled), ""),
-            next((f"{each.activity.alarm} for {live_s:g} s or more" for each in local), ""),
+            next((self._alarm(each, limit_s) for each in stalled), ""),
+            next((self._alarm(each, live_s) for each in local), ""),
         )
+
+    @staticmethod
+    def _alarm(detector: StallDetector, duration_s: float) -> str:
+        return f"{detector.activity.alarm} for {duration_s:g} s or more"
 
     def _report(self, verdict: Verdict) -> None:
         """Logs a change of the verdict, and reports it to the peers."""

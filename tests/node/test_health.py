@@ -155,10 +155,13 @@ def test_node_is_not_ready_with_a_new_leader_before_reads_succeed(leader: Leader
     assert (status.leader, status.stall in status.alarms) == (0, True), "the alarm outlasts the leader"
 
 
-def test_paused_process_has_not_stalled(leader: Leader) -> None:
+def test_paused_process_stays_live_and_is_ready_after_its_next_read(leader: Leader) -> None:
     leader.driven.now += 3600
-    leader.node.health.check()
-    assert leader.node.status().stall == ""
+    for step in (lambda: None, leader.node.health.check):
+        step()
+        status = leader.node.status()
+        assert ("no linearizable read" in status.unavailable_reason, status.local_stall) == (True, "")
+    assert leader.run(2).unavailable_reason == ""
 
 
 @pytest.mark.parametrize("part", ["the event loop", "the apply thread", "the housekeeping thread", "/data"])
