@@ -235,6 +235,8 @@ class LinkPoint(NamedTuple):
     index: int  # type: ignore[assignment]  # hides tuple.index
     epoch: int = 0
     """The epoch of that log at the time (`state/history.py`); 0: it has none."""
+    own_index: int = 0
+    """In a hub's confirmation: the index up to which a reader needs the hub's own flows."""
 
 
 class LinksPort(Protocol):

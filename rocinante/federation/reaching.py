@@ -157,7 +157,7 @@ class Reaching:
         except CallFailed as failure:
             return failure
         response = pb.ReachedResponse.FromString(raw)
-        return LinkPoint(response.incarnation, response.index, response.epoch)
+        return LinkPoint(response.incarnation, response.index, response.epoch, response.own_index)
 
     async def _channel(self, endpoint: str) -> ClientCarrier:
         """Returns the connection to a node, which all requests share. Opens it again if it has ended. Raises

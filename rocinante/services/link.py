@@ -4,7 +4,7 @@ them."""
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from typing import Final
 
 from rocinante.access.need import ADMIN, KNOWN, LINK, READ_ALL_KEYS
@@ -100,27 +100,47 @@ class LinkService(Service):
         if request.timeout_ms:
             timeout_s = min(timeout_s, request.timeout_ms / 1000)
         point = LinkPoint(request.place.incarnation, request.place.index, request.place.epoch)
-        imported = self._state.imports.get(request.datacenter)
+        imported, hub = self._state.imports.get(request.datacenter), ""
         if imported is not None and imported.source != request.datacenter:
             # Its flows come through a hub, and are known here by their position in the hub's log.
             handed_on = self._node.links.wait_handed_on(imported.source, request.datacenter, point, timeout_s=timeout_s)
             point = await self._calls.bridge.wait(handed_on)
-        if not self._has(request.datacenter, point):
-            source = self._node.watch(0)
-            try:
-                wake = Wake()
-                source.on_events(wake)
-                async with asyncio.timeout(timeout_s):
-                    while not self._has(request.datacenter, point):
-                        self._check_link(request.datacenter)
-                        await wake.wait(1.0)
-            except TimeoutError:
-                raise Unavailable(f"the flows of {request.datacenter} did not come so far in {timeout_s:g} s") from None
-            finally:
-                source.close()
-        index = self._state.index_to_have(request.datacenter, self._state.position.index)
-        epoch = self._state.links.history.current
-        return pb.ReachedResponse(index=index, incarnation=self._state.incarnation, epoch=epoch)
+            hub = imported.source
+        await self._wait_for(request.datacenter, lambda: self._has(request.datacenter, point), timeout_s)
+        if hub:
+            # The deletion of a flow that the hub owns arrives with the hub's flows.
+            await self._wait_for(hub, lambda: self._has_hub_changes(hub, point), timeout_s)
+        state = self._state
+        return pb.ReachedResponse(
+            index=state.index_to_have(request.datacenter, state.position.index),
+            incarnation=state.incarnation,
+            epoch=state.links.history.current,
+            own_index=state.links.changed.get(self._calls.leader.status().datacenter, 0),
+        )
+
+    async def _wait_for(self, origin: str, has_arrived: Callable[[], bool], timeout_s: float) -> None:
+        """Waits for changes of an origin. Raises FailedPrecondition and Unavailable."""
+        if has_arrived():
+            return
+        source = self._node.watch(0)
+        try:
+            wake = Wake()
+            source.on_events(wake)
+            async with asyncio.timeout(timeout_s):
+                while not has_arrived():
+                    self._check_link(origin)
+                    await wake.wait(1.0)
+        except TimeoutError:
+            raise Unavailable(f"the flows of {origin} did not come so far in {timeout_s:g} s") from None
+        finally:
+            source.close()
+
+    def _has_hub_changes(self, hub: str, point: LinkPoint) -> bool:
+        imported = self._state.imports.get(hub)
+        if imported is None or imported.paused or not point.own_index:
+            return True
+        place = imported.place
+        return not place.part and place.incarnation == point.incarnation and place.index >= point.own_index
 
     def _has(self, origin: str, point: LinkPoint) -> bool:
         imported = self._state.imports.get(origin)

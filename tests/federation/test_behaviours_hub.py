@@ -85,3 +85,17 @@ def test_each_record_comes_once_round_a_hub_and_lives_as_long_as_at_home(datacen
             "those alone end whose time is up",
             timeout_s=20,
         )
+
+
+def test_deletion_of_a_hub_flow_is_confirmed_after_it_has_arrived(tmp_path: Path) -> None:
+    """The deletion reaches dc3 in the stream of the hub's own flows, which has a backlog here."""
+    own = {AHEAD: {"links": {"via": HUB}}, BEHIND: {"links": {"via": HUB, "bytesPerSecond": 100_000}}}
+    with Datacenters(tmp_path, NAMES, 1, own=own) as datacenters:
+        datacenters.start()
+        datacenters.wait_links()
+        hub, deleter, reader = map(datacenters.clients, NAMES)
+        hub.flows.put(flow(0), until=f"applied:{BEHIND}")
+        hub.flows.put([flow(number) for number in range(1, 2_500)], until=f"applied:{BEHIND}")  # delays what follows
+        deleter.flows.delete(flow(0))
+        deleter.flows.put(SHORT, until=f"applied:{BEHIND}")  # this also confirms all earlier writes
+        assert reader.flows.get(flow(0)) is None

@@ -170,14 +170,16 @@ class ReachedRequest(_message.Message):
     def __init__(self, cluster: _Optional[str] = ..., datacenter: _Optional[str] = ..., place: _Optional[_Union[LinkPlace, _Mapping]] = ..., timeout_ms: _Optional[int] = ...) -> None: ...
 
 class ReachedResponse(_message.Message):
-    __slots__ = ("index", "incarnation", "epoch")
+    __slots__ = ("index", "incarnation", "epoch", "own_index")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
+    OWN_INDEX_FIELD_NUMBER: _ClassVar[int]
     index: int
     incarnation: int
     epoch: int
-    def __init__(self, index: _Optional[int] = ..., incarnation: _Optional[int] = ..., epoch: _Optional[int] = ...) -> None: ...
+    own_index: int
+    def __init__(self, index: _Optional[int] = ..., incarnation: _Optional[int] = ..., epoch: _Optional[int] = ..., own_index: _Optional[int] = ...) -> None: ...
 
 class ListLinksRequest(_message.Message):
     __slots__ = ()
