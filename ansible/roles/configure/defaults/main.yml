@@ -8,3 +8,4 @@ configure_tls_directory: "{{ rocinante_tls_directory | default(inventory_dir ~ '
 configure_clients_know: false
 configure_join: false
 configure_start: true
+configure_stage: false
