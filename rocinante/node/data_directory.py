@@ -213,11 +213,11 @@ def _check_the_usual_place(config: ClusterConfig, controller: Controller, wanted
         )
 
 
-def _warn_of_override(config: ClusterConfig, asked: Path) -> None:
+def _warn_of_override(config: ClusterConfig, requested: Path) -> None:
     """Logs a warning if `--data-dir` is outside a `storage.dataDir` that the YAML sets."""
     configured = config.storage.data_dir
-    if configured != StorageOptions().data_dir and not asked.resolve().is_relative_to(configured.resolve()):
-        logger.warning("storage.dataDir (%s) is ignored: --data-dir overrides it with %s", configured, asked)
+    if configured != StorageOptions().data_dir and not requested.resolve().is_relative_to(configured.resolve()):
+        logger.warning("storage.dataDir (%s) is ignored: --data-dir overrides it with %s", configured, requested)
 
 
 def _second(wanted: Path, controller: Controller) -> Path:

@@ -147,7 +147,7 @@ def test_identity_ignores_data_that_was_moved_aside(hosts: Path) -> None:
     assert problems(node(hosts, "a"), node(hosts, "c")) == ""
 
 
-def test_bootstrap_is_doubted_beside_a_silent_cluster(hosts: Path) -> None:
+def test_bootstrap_is_refused_while_existing_cluster_does_not_respond(hosts: Path) -> None:
     new = node(hosts, "c")
     assert "does not list c" in compare(node(hosts, "a"), new)["c"]["doubt"]
     assert "a cannot be reached" in compare(node(hosts, "a", report="", unreachable=True), new)["c"]["doubt"]

@@ -7,7 +7,7 @@
   changed_when: configure_activated.stdout | length > 0
   when: configure_staged
   vars:
-    # A file that is newer than the process tells the next run that the restart is still due.
+    # A file that is newer than the process shows the next run that the restart is still due.
     configure_activate_script: |
       for file; do
           [ -e "$file.next" ] || continue

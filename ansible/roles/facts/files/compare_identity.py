@@ -97,7 +97,7 @@ def find_endpoint(identifier: str, node: Node, nodes: list[Node]) -> tuple[str, 
 
 def describe(node: Node, source: str, stored: dict[str, object]) -> Iterator[str]:
     """Yields a message for each stored value that differs from the inventory. Empty values are unknown."""
-    wanted = {
+    expected = {
         "rocinante_cluster": node.cluster,
         "rocinante_datacenter": node.datacenter,
         "rocinante_name": node.name,
@@ -105,9 +105,9 @@ def describe(node: Node, source: str, stored: dict[str, object]) -> Iterator[str
         "rocinante_port": node.port,
     }
     for variable, value in stored.items():
-        if value and wanted[variable] and value != wanted[variable]:
+        if value and expected[variable] and value != expected[variable]:
             yield (
-                f"{node.host}: {variable} is {wanted[variable]} in the inventory, but {value} in {source}. "
+                f"{node.host}: {variable} is {expected[variable]} in the inventory, but {value} in {source}. "
                 f"This value is permanent: set {variable} to {value}. {REMEDIES.get(variable, NODE_REMEDY)}."
             )
 

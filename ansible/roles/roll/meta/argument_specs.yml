@@ -6,7 +6,7 @@ argument_specs:
       - Gate (may one be lost?), hand leadership over if this node leads, act, gate again.
       - For plays with serial 1; whatever fails ends in a failure, so that the next node is not touched.
       - After a failure of the act or of the second gate it reverts the change, starts the node and waits until it serves.
-        The last message says whether it does, and otherwise has the command that brings it back.
+        The last message reports whether it does, and otherwise has the command that brings it back.
     options:
       roll_role:
         type: str

@@ -2,7 +2,7 @@
 # A node that serves with the change keeps it: the gate failed because of another node, so this one must not stop again.
 - name: Revert the change
   when: roll_revert | length > 0 and not (roll_at_gate and facts_node.name in roll_serving_at_gate)
-  # Whatever fails here, the node is still started, and the last message says whether it serves.
+  # Whatever fails here, the node is still started, and the last message reports whether it serves.
   ignore_errors: true # noqa: ignore-errors
   block:
     - name: Run the tasks that revert it
