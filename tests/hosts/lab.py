@@ -17,20 +17,22 @@ import os
 import shutil
 import signal
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
-from tests.hosts import cgroups
+from tests.hosts import bytecode, cgroups
 from tests.hosts.machine import Machine
-from tests.hosts.names import NETNS, OPERATOR, STATE, LabError, checked_name, run, scope, state_of
+from tests.hosts.names import BYTECODE, NETNS, OPERATOR, STATE, LabError, checked_name, run, scope, state_of
 from tests.hosts.tree import tree
 
 NETWORK: Final = "10.81"
 FIRST_HOST: Final = 11
 ROUTER: Final = "router"
 END_TIMEOUT_S: Final = 20.0
+BYTECODE_AGE_MAX_S: Final = 30 * 86400
 TWO_DATACENTERS: Final = {"dc1": ["dc1a", "dc1b", "dc1c"], "dc2": ["dc2a", "dc2b", "dc2c"]}
 
 
@@ -73,11 +75,12 @@ class Lab:
         """Make and boot it all; returns when every host has booted."""
         _check_names(self)
         base = tree()
+        _prepare_bytecode_cache()
         self.directory.mkdir(parents=True)
         try:
             (self.directory / "layout.json").write_text(json.dumps(self.layout))
             self._network()
-            files = self._keys()
+            files = self._keys() | _tuning(base)
             for machine in self.machines.values():
                 machine.prepare(base, files)
                 machine.start()
@@ -189,6 +192,22 @@ def labs() -> list[str]:
     """The names of all labs that are up, or have left something."""
     names = {path.name for path in STATE.iterdir()} if STATE.is_dir() else set()
     return sorted(names | {path.name.split("-")[1] for path in _namespaces(scope("")[:-1])})
+
+
+def _tuning(base: Path) -> dict[str, str]:
+    """Return the files that save a host repeated compilation, and dpkg's sync of every file that it unpacks."""
+    hook = Path(bytecode.__file__).read_text()
+    files = {f"etc/{python.name}/sitecustomize.py": hook for python in base.glob("etc/python3.*")}
+    return files | {"etc/dpkg/dpkg.cfg.d/lab": "force-unsafe-io\n"}
+
+
+def _prepare_bytecode_cache() -> None:
+    """Create the cache, and expire its old entries: each changed source file adds one."""
+    BYTECODE.mkdir(parents=True, exist_ok=True)
+    for entry in BYTECODE.iterdir():
+        with suppress(FileNotFoundError):  # another lab renamed or expired it
+            if entry.stat().st_mtime < time.time() - BYTECODE_AGE_MAX_S:
+                entry.unlink()
 
 
 def _of(name: str, line: str) -> bool:

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from tests.hosts import cgroups
-from tests.hosts.names import NETNS, LabError, checked_name, run, scope, state_of
+from tests.hosts import bytecode, cgroups
+from tests.hosts.names import BYTECODE, NETNS, LabError, checked_name, run, scope, state_of
 
 BOOT_TIMEOUT_S: Final = 90.0
 _LAUNCH: Final = """\
@@ -29,7 +29,7 @@ export SYSTEMD_NSPAWN_API_VFS_WRITABLE=network
 while :; do
     systemd-nspawn --quiet --directory={root} --hostname={name} --network-namespace-path={netns} \
         --capability=CAP_NET_ADMIN --register=no --keep-unit --resolv-conf=off --timezone=off --link-journal=no \
-        --console=pipe --boot && exit
+        --console=pipe {binds} --boot && exit
     status=$?
     [ $status = 133 ] || exit $status
 done
@@ -81,6 +81,7 @@ class Machine:
             root=self.directory / "root",
             name=self.name,
             netns=self.netns,
+            binds=" ".join(f"--bind={source}:{target}" for source, target in self._mounts().items()),
         )
         with (self.directory / "console").open("ab") as console:
             process = subprocess.Popen(
@@ -88,6 +89,10 @@ class Machine:
                 stdin=subprocess.DEVNULL, stdout=console, stderr=console, start_new_session=True, cwd="/",
             )  # fmt: skip
         (self.directory / "pid").write_text(str(process.pid))
+
+    def _mounts(self) -> dict[Path, str]:
+        """Return the directories that the host mounts at each boot, with their mount points."""
+        return {BYTECODE: bytecode.DIRECTORY}
 
     def leader(self) -> int | None:
         """The pid of its process 1 in our namespace."""

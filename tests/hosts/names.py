@@ -15,13 +15,15 @@ STATE: Final = Path("/var/lib/rocinante-lab")
 """`<lab>/` has the files that the hosts of a lab wrote, and its keys."""
 CACHE: Final = Path("/var/cache/rocinante-lab")
 """The trees that hosts start from."""
+BYTECODE: Final = Path("/var/cache/rocinante-lab-bytecode")
+"""The bytecode cache that all hosts share (bytecode.py)."""
 NETNS: Final = Path("/run/netns")
 OPERATOR: Final = "operator"
 """The host in the lab's network from which the tests act."""
 USER: Final = "admin"
 """The user that the tests log in as on a host; it may do everything by sudo."""
 COMMAND_TIMEOUT_S: Final = 60.0
-_NAME: Final = re.compile(r"[a-z][a-z0-9]{0,15}")
+_NAME: Final = re.compile(r"[a-z][a-z0-9_]{0,15}")
 
 
 class LabError(Exception):
@@ -31,7 +33,7 @@ class LabError(Exception):
 def checked_name(name: str) -> str:
     """The name, when it can be that of a lab or a host. Raises LabError."""
     if not _NAME.fullmatch(name):
-        raise LabError(f"{name!r} cannot be a name: a letter, then letters and digits, at most 16, all small")
+        raise LabError(f"{name!r} cannot be a name: a letter, then letters, digits and _, at most 16, all small")
     return name
 
 

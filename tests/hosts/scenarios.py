@@ -58,7 +58,7 @@ def names() -> list[str]:
 
 def lab_name(scenario: str) -> str:
     """The name of the scenario's lab, the same as in inventory/group_vars/all.yml."""
-    return "m" + scenario.replace("_", "")
+    return "m" + scenario
 
 
 def problem_of(status: int, output: str) -> str:

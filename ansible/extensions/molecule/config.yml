@@ -13,6 +13,14 @@ ansible:
         - --inventory=${MOLECULE_PROJECT_DIRECTORY}/extensions/molecule/inventory/one.yml
   env:
     ANSIBLE_ROLES_PATH: ${MOLECULE_PROJECT_DIRECTORY}/roles
+    ANSIBLE_CALLBACK_PLUGINS: ${MOLECULE_PROJECT_DIRECTORY}/../tests/hosts/plugins
+    # These programs enter the lab's network and know its keys. As inventory variables they would be templated for every task.
+    ANSIBLE_SSH_EXECUTABLE: /var/lib/rocinante-lab/m${MOLECULE_SCENARIO_NAME}/ssh
+    ANSIBLE_SCP_EXECUTABLE: /var/lib/rocinante-lab/m${MOLECULE_SCENARIO_NAME}/scp
+    ANSIBLE_SFTP_EXECUTABLE: /var/lib/rocinante-lab/m${MOLECULE_SCENARIO_NAME}/sftp
+    ANSIBLE_SSH_CONTROL_PATH_DIR: /var/lib/rocinante-lab/m${MOLECULE_SCENARIO_NAME}/control
+    # Unbuffered, Python reads a pipelined module one byte at a time.
+    PYTHONUNBUFFERED: ""
   cfg:
     defaults:
       gathering: explicit

@@ -1,7 +1,7 @@
 ---
-# How the hosts of a lab are reached (tests/hosts): the programs enter the lab's network, and know its keys.
+# The scenario's lab (tests/hosts). ../../config.yml says how its hosts are reached.
 lab_scenario: "{{ lookup('ansible.builtin.env', 'MOLECULE_SCENARIO_NAME') }}"
-lab_name: m{{ lab_scenario | replace('_', '') }}
+lab_name: m{{ lab_scenario }}
 lab_directory: /var/lib/rocinante-lab/{{ lab_name }}
 lab_source: "{{ lookup('ansible.builtin.env', 'MOLECULE_PROJECT_DIRECTORY') | dirname }}"
 lab_tool_python: "{{ lab_source }}/.venv/bin/python"

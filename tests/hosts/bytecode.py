@@ -1,0 +1,54 @@
+"""A bytecode cache that all hosts share. This file is installed on each host as Python's `sitecustomize`.
+
+Ansible sends every task as a zip file of sources, which Python compiles twice, and the package's postinst compiles
+all of its libraries. The cache is keyed by the Python version and the source text, so it returns the code that the
+compiler would. Only Ansible modules and `compileall` use it: nodes and commands run as on any host.
+"""
+
+# ruff: noqa: PTH105, PTH123 - importing pathlib would slow down every task
+
+import sys
+
+DIRECTORY = "/var/cache/lab-bytecode"
+"""Where a host has the cache mounted."""
+
+
+def install(directory: str) -> None:
+    """Route the compilation of zip imports and of source files through the cache in `directory`."""
+    import _imp
+    import marshal
+    import os
+    import zipimport
+    from importlib.machinery import SourceFileLoader
+    from types import CodeType
+
+    def cached(path: str, source: bytes, optimize: int = -1) -> CodeType:
+        level = sys.flags.optimize if optimize < 0 else optimize
+        entry = f"{directory}/{sys.hexversion:x}-{level}-{len(source)}-{_imp.source_hash(0, source).hex()}"
+        try:
+            with open(entry, "rb") as reader:
+                code: CodeType = marshal.loads(reader.read())
+        except (OSError, EOFError, ValueError):
+            code = compile(source, path, "exec", dont_inherit=True, optimize=level)
+            partial = f"{entry}.{os.urandom(8).hex()}"
+            try:
+                with open(partial, "wb") as writer:
+                    writer.write(marshal.dumps(code))
+                os.replace(partial, entry)
+            except OSError:  # only root may write
+                return code
+        _imp._fix_co_filename(code, path)  # type: ignore[attr-defined]
+        return code
+
+    def source_to_code(loader: object, data: bytes, path: str, *_: object, _optimize: int = -1) -> CodeType:
+        return cached(path, data, _optimize)
+
+    zipimport._compile_source = lambda path, source, *_: cached(path, source)  # type: ignore[attr-defined]
+    SourceFileLoader.source_to_code = source_to_code  # type: ignore[assignment]
+
+
+# With pipelining a module arrives on standard input, and the interpreter has no arguments.
+if __name__ == "sitecustomize" and (
+    len(sys.orig_argv) == 1 or any(word == "compileall" or "/AnsiballZ_" in word for word in sys.orig_argv)
+):
+    install(DIRECTORY)
