@@ -23,7 +23,7 @@ from tests.faults.history import Asked, is_write, longest_gap, read_history
 from tests.faults.loading import LoadProcess
 from tests.faults.namespaces import Lab
 from tests.faults.plan import Round, Stint
-from tests.faults.probes import GRACE_S, Prober, check_probes, polls_while_failing
+from tests.faults.probes import GRACE_S, Prober, check_probes, polls_while_failing, timeline
 from tests.faults.registry import GAP_S_MAX, Fault, Scene
 from tests.faults.verify import check_cluster, check_history, check_logs, check_scene, wait_whole
 from tests.support import warm
@@ -189,6 +189,8 @@ def _run_round(cluster: NetworkCluster, load: LoadProcess, round_: Round, place:
         result.rss_mib = max(cluster.rss_mib(number) for number in cluster.running())
         if not pace.keep:
             file.unlink()
+    elif prober is not None:
+        file.with_name(f"probes-{round_.number:04}.txt").write_text(timeline(prober.seen, begin))
     return result
 
 
