@@ -116,9 +116,28 @@ def _events(operations: Sequence[Operation]) -> _Event:
     return head
 
 
+def _equivalent_predecessors(operations: Sequence[Operation]) -> dict[int, int]:
+    """Maps each write with an unknown outcome to the last earlier one that has the same visible effect, if any.
+
+    A value that no call reads or compares is as good as any other such value. The earlier write can always take the
+    place of the later one, so the search uses them in order, and need not try every subset.
+    """
+    visible = {each.output for each in operations if each.input.verb == "get" and each.known}
+    visible |= {each.input.expected for each in operations} | {None}
+    last: dict[tuple[object, ...], int] = {}
+    found = {}
+    for number, (_, _, returned, call, _) in sorted(enumerate(operations), key=lambda pair: pair[1].called):
+        if returned == math.inf:
+            effect = (call.verb, call.expected, (call.value,) if call.value in visible else ())
+            if effect in last:
+                found[number] = last[effect]
+            last[effect] = number
+    return found
+
+
 def check(operations: Sequence[Operation], *, steps_max: int = STEPS_MAX) -> Verdict:
     """See the module. Raises ValueError for an operation that returns before it is called."""
-    head = _events(operations)
+    head, predecessors = _events(operations), _equivalent_predecessors(operations)
     left = sum(operation.known for operation in operations)
     state: Hashable = None
     done = 0
@@ -132,6 +151,9 @@ def check(operations: Sequence[Operation], *, steps_max: int = STEPS_MAX) -> Ver
         if event.is_call:
             operation = operations[event.number]
             possible, following = step(state, operation)
+            if not operation.known:
+                is_next = event.number not in predecessors or done >> predecessors[event.number] & 1
+                possible = bool(is_next) and following != state  # without an effect, it may as well never happen
             if possible:
                 key = (done | 1 << event.number, following)
                 if key not in seen:

@@ -115,7 +115,7 @@ def random_history(random: Random) -> list[Operation]:
     history: list[Operation] = []
     for _ in range(random.randint(1, 5)):
         called = random.randint(0, 8)
-        returned = None if random.random() < 0.2 else called + random.randint(1, 5)
+        returned = None if random.random() < 0.35 else called + random.randint(1, 5)
         verb = random.choice(("get", "get", "put", "cas"))
         value, expected = random.choice("ab"), random.choice("ab")
         if verb == "get":
@@ -135,6 +135,16 @@ def test_agrees_with_a_search_that_tries_every_order() -> None:
         assert verdict is by_trying_every_order(history), f"seed {seed}"
         verdicts.append(verdict)
     assert 200 < verdicts.count(YES) < 1300, "the cases are one-sided"
+
+
+def test_many_unknown_writes_do_not_exhaust_the_search() -> None:
+    """A long outage leaves dozens of them, and most never took effect."""
+    history = [op(number, None, "put", f"lost {number}") for number in range(12)]
+    history += [op(number, None, "delete") for number in range(12)]
+    history += [op(number, None, "cas", f"swapped {number}", "a") for number in range(12)]
+    history += [op(40, 41, "put", "a"), op(42, 43, "get", output="lost 7"), op(44, 45, "get", output=None)]
+    assert check(history) is YES
+    assert check([*history, op(46, 47, "get", output="lost 7")]) is NO
 
 
 def test_gives_up_after_the_bound() -> None:
