@@ -24,8 +24,6 @@ from typing import Final, NamedTuple, Self
 from tests.support.cluster import Cluster, NodeProcess
 
 GRACE_S: Final = 10.0
-MARGIN_S: Final = 1.0
-"""A request that fails at its deadline does not prove that the node failed until the very end."""
 PAUSE_S: Final = 0.25
 PROBE_TIMEOUT_S: Final = 2.0
 REQUEST_TIMEOUT_S: Final = 6.0
@@ -70,11 +68,12 @@ class Observations:
     polls: list[Poll] = field(default_factory=list)
 
     def periods(self, *, is_ok: bool) -> Iterator[tuple[float, float]]:
-        """Yields the periods in which all requests had this outcome, without their first `GRACE_S`."""
+        """Yields the periods in which all requests had this outcome, without their first `GRACE_S`. A period ends when
+        its last request begins: a request that was lost fails at its deadline, even if the node has recovered since."""
         for outcome, group in groupby(self.requests, key=lambda request: request.is_ok):
             run = list(group)
             began_s = run[0].ended_s if is_ok else run[0].began_s
-            ended_s = run[-1].began_s if is_ok else run[-1].ended_s - MARGIN_S
+            ended_s = run[-1].began_s
             if outcome == is_ok and began_s + GRACE_S < ended_s:
                 yield began_s + GRACE_S, ended_s
 
