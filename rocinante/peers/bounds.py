@@ -29,3 +29,5 @@ PEER_KEEPALIVE_S: Final = 5.0
 PEER_KEEPALIVE_TIMEOUT_S: Final = 5.0
 PEER_FRESH_MS: Final = 3_000
 """A peer that has been silent for longer counts as cut off on status pages."""
+REPORT_BACKLOG_S: Final = 0.5
+"""Reports that arrive within this time after a gap may be old."""

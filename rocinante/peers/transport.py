@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -35,13 +36,37 @@ INSTALL: Final = "/rocinante.v1.Peer/InstallSnapshot"
 _APPEND_CHANNEL: Final = frozenset({MessageType.APPEND, MessageType.APPEND_RESPONSE})
 
 
+class ReportTimer:
+    """Decides whether a peer's last report is too old to be trusted.
+
+    Peers send one every second. With packet loss or a stalled thread, other messages may arrive while reports do not.
+    The reports that end such a gap may have waited in the connection, so only a later one counts.
+    """
+
+    def __init__(self) -> None:
+        self._arrived_at: float | None = None
+        self._resumed_at = -math.inf
+
+    def arrived(self, now: float) -> None:
+        if self._is_silent(now):
+            self._resumed_at = now
+        self._arrived_at = now
+
+    def is_overdue(self, now: float) -> bool:
+        is_backlog = self._arrived_at is not None and self._arrived_at - self._resumed_at < bounds.REPORT_BACKLOG_S
+        return is_backlog or self._is_silent(now)
+
+    def _is_silent(self, now: float) -> bool:
+        return self._arrived_at is not None and (now - self._arrived_at) * 1000 > bounds.PEER_FRESH_MS
+
+
 @dataclass(slots=True)
 class _Link:
     member: Member
     append: Channel
     heartbeat: Channel
     heard_at: float = 0.0
-    info_at: float = 0.0
+    report_timer: ReportTimer = field(default_factory=ReportTimer)
     """self._monotonic() of the last batch from the peer; 0: never."""
     info: pb.NodeInfo | None = None
     lag: int = 0
@@ -215,7 +240,8 @@ class Transport:
         """Keep a peer's report. `commit` is this node's own commit index now: the lag is computed at once, because the
         report may be a second old when somebody reads it."""
         if link := self._links.get(sender):
-            link.info, link.info_at = info, self._monotonic()
+            link.info = info
+            link.report_timer.arrived(self._monotonic())
             link.lag = max(0, commit - info.applied)
 
     def lag(self, identifier: int) -> int:
@@ -247,12 +273,8 @@ class Transport:
         return link.info if link else None
 
     def is_info_overdue(self, identifier: int) -> bool:
-        """Whether the peer's last report is too old to be trusted. Peers send one every second, but with packet loss or
-        a stalled thread other messages may still arrive while reports do not."""
         link = self._links.get(identifier)
-        if link is None or link.info is None:
-            return False
-        return (self._monotonic() - link.info_at) * 1000 > bounds.PEER_FRESH_MS
+        return link is not None and link.report_timer.is_overdue(self._monotonic())
 
     def peers(self) -> list[int]:
         return list(self._links)

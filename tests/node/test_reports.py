@@ -11,6 +11,7 @@ from rocinante.formats.agents import AgentState, AgentView
 from rocinante.node import bounds
 from rocinante.node.reports import Agents, _peers, peer_views
 from rocinante.pb.v1 import peer_pb2 as pb
+from rocinante.peers.transport import ReportTimer
 from rocinante.ports import Member
 from rocinante.rest.metrics import parse_sample
 
@@ -46,6 +47,18 @@ def test_a_leader_that_is_gone_is_as_far_behind_on_every_page(progress: dict[int
     status: Any = SimpleNamespace(peers=progress, last_index=LAST)
     (view,) = peer_views(1, [GONE], Network(), status)  # type: ignore[arg-type]
     assert (view.lag, view.connected) == (150, False)
+
+
+def test_report_is_overdue_after_a_gap_until_reports_arrive_on_time() -> None:
+    timer = ReportTimer()
+    assert not timer.is_overdue(100)
+    timer.arrived(100)
+    assert (timer.is_overdue(102), timer.is_overdue(104)) == (False, True)
+    for now in (108.0, 108.1):  # delayed in the connection
+        timer.arrived(now)
+        assert timer.is_overdue(now + 0.8)
+    timer.arrived(109)
+    assert not timer.is_overdue(109)
 
 
 @pytest.mark.parametrize("name", ['rack "a"', "back\\name", "end\\", 'x",channel="y'])
