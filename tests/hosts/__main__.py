@@ -20,7 +20,7 @@ ROOT: Final = Path(__file__).resolve().parents[2]
 def _up(arguments: argparse.Namespace) -> None:
     layout = json.loads(arguments.layout) if arguments.layout else lab.TWO_DATACENTERS
     began = time.monotonic()
-    made = lab.Lab(arguments.lab, layout)
+    made = lab.Lab(arguments.lab, layout, arguments.data_disks)
     made.up()
     print(*made.machines.values(), sep="\n")
     print(f"{len(made.machines)} hosts in {time.monotonic() - began:.1f} s; ssh: {made.ssh} USER@HOST", file=sys.stderr)
@@ -40,6 +40,8 @@ def _tree(arguments: argparse.Namespace) -> None:
 
 
 def _packages(arguments: argparse.Namespace) -> None:
+    if arguments.previous:
+        packages.make_previous()
     print(packages.make_newest(arguments.dist))
 
 
@@ -67,9 +69,11 @@ def main() -> int:
     verbs.add_parser("list", help="the labs that are up, and what there is of them").set_defaults(do=_list)
     made = verbs.add_parser("packages", help="make the packages that scenarios install; where they are")
     made.add_argument("--dist", type=Path, default=ROOT / "dist", help="where `make package` put the one to begin with")
+    made.add_argument("--previous", action="store_true", help="also build the previous release, from the git history")
     made.set_defaults(do=_packages)
     up = verbs.add_parser("up", help="make a lab; returns when all hosts have booted")
     up.add_argument("--layout", metavar="JSON", help='{"dc1": ["host", ...], ...}; default: two of three hosts')
+    up.add_argument("--data-disks", action="store_true", help="mount a new disk at /var/lib/rocinante/HOST")
     up.set_defaults(do=_up)
     down = verbs.add_parser("down", help="remove a lab, or what is left of it")
     down.set_defaults(do=_down)

@@ -42,6 +42,8 @@ class Lab:
 
     name: str
     layout: dict[str, list[str]]
+    data_disks: bool = False
+    """Each host has a mount at /var/lib/rocinante/NAME."""
 
     @property
     def directory(self) -> Path:
@@ -83,12 +85,20 @@ class Lab:
             files = self._keys() | _tuning(base)
             for machine in self.machines.values():
                 machine.prepare(base, files)
+                if self.data_disks:
+                    machine.add_data_disk()
                 machine.start()
             for machine in self.machines.values():
                 machine.wait()
         except BaseException:
             remove(self.name)
             raise
+
+    def disconnect(self) -> None:
+        """End the ssh connections that Ansible keeps open, which would hang after a host has lost power."""
+        for control in self.directory.glob("control/*"):
+            with suppress(LabError):  # it has ended by itself
+                run(self.ssh, "-S", control, "-O", "exit", "host")
 
     def _network(self) -> None:
         self._namespace(ROUTER)

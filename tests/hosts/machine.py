@@ -8,9 +8,13 @@ its files; one that powers off can be started again.
 
 from __future__ import annotations
 
+import os
+import shutil
+import signal
 import subprocess
 import time
 import uuid
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -52,6 +56,17 @@ class Machine:
     def netns(self) -> Path:
         return NETNS / scope(self.lab, self.name)
 
+    @property
+    def disk(self) -> Path:
+        """The content of its data disk, if it has one."""
+        return self.directory / "disk"
+
+    def add_data_disk(self) -> None:
+        """Mount what looks like a new ext4 file system at its node's data directory, from the next boot on."""
+        for path, mode in ((self.disk, 0o755), (self.disk / "lost+found", 0o700)):
+            path.mkdir()
+            path.chmod(mode)
+
     def prepare(self, tree: Path, files: dict[str, str]) -> None:
         """Makes its disk, with these files (path and content; keys get the mode 0600)."""
         checked_name(self.name)
@@ -92,7 +107,8 @@ class Machine:
 
     def _mounts(self) -> dict[Path, str]:
         """Return the directories that the host mounts at each boot, with their mount points."""
-        return {BYTECODE: bytecode.DIRECTORY}
+        disk = {self.disk: f"/var/lib/rocinante/{self.name}"} if self.disk.is_dir() else {}
+        return {BYTECODE: bytecode.DIRECTORY} | disk
 
     def leader(self) -> int | None:
         """The pid of its process 1 in our namespace."""
@@ -146,8 +162,41 @@ class Machine:
         """Pull its plug: nothing in it hears of that. Its disk stays."""
         cgroups.remove(scope(self.lab, self.name) + ".")
 
+    def save(self, checkpoint: str) -> None:
+        """Copy its files to a checkpoint, as a power cut would leave them now. It keeps running."""
+        place = self.directory / "checkpoints" / checkpoint
+        shutil.rmtree(place, ignore_errors=True)
+        place.mkdir(parents=True)
+        pids = [int(pid) for pid in run("ip", "netns", "pids", self.netns.name).split()]
+        _signal(pids, signal.SIGSTOP)
+        try:
+            run("cp", "--archive", self.directory / "upper", *self.directory.glob(self.disk.name), place)
+        finally:
+            _signal(pids, signal.SIGCONT)
+        # The copy becomes a read-only layer of the overlay, so that a restore does not copy it back.
+        (place / "tree").write_text(f"{place / 'upper'}:{(self.directory / 'tree').read_text()}")
+
+    def has_checkpoint(self, checkpoint: str) -> bool:
+        return (self.directory / "checkpoints" / checkpoint / "tree").exists()
+
+    def restore(self, checkpoint: str) -> None:
+        """Switch it off, and return its files to a checkpoint."""
+        self.stop()
+        place = self.directory / "checkpoints" / checkpoint
+        for part in ("upper", "work"):
+            shutil.rmtree(self.directory / part)
+            (self.directory / part).mkdir()
+        shutil.rmtree(self.disk, ignore_errors=True)
+        run("cp", "--archive", place / "tree", *place.glob(self.disk.name), self.directory)
+
     def __str__(self) -> str:
         return f"{self.name} {self.address}"
+
+
+def _signal(pids: list[int], number: signal.Signals) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError):
+            os.kill(pid, number)
 
 
 def _children(pid: int) -> list[int]:

@@ -1,19 +1,22 @@
 """The packages that scenarios install: the one that was built, a next version of it, and one whose node cannot start.
 
 The last two are the first one, taken apart and put together again with another version number; the bad one with one
-line more, where the node starts. All else works in it, as with a real mistake.
+line more, where the node starts. All else works in it, as with a real mistake. The package of the previous
+release is built from the git history, by that release's own build script.
 """
 
 from __future__ import annotations
 
 import fcntl
 import shutil
+import sys
 import tempfile
 from pathlib import Path
 from typing import Final
 
 from tests.hosts.names import STATE, LabError, run
 
+ROOT: Final = Path(__file__).resolve().parents[2]
 PLACE: Final = STATE.parent / "rocinante-lab-packages"
 """The directory in which scenarios find the packages: ansible/extensions/molecule/inventory/group_vars/all.yml."""
 NEXT: Final = "99.0.0"
@@ -40,6 +43,40 @@ def make(built: Path) -> None:
     with (PLACE / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # scenarios that run at once
         _make(built)
+
+
+def make_previous() -> None:
+    """Make rocinante_previous.deb the package of the newest release, which is built once. Raises LabError."""
+    from tests.compatibility.released import COMMITS  # imports pytest, which the other commands do not need
+
+    version, commit = list(COMMITS.items())[-1]
+    cached = PLACE / f"release-{commit}.deb"
+    PLACE.mkdir(parents=True, exist_ok=True)
+    with (PLACE / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not cached.exists():
+            _build_release(version, commit, cached)
+        link = PLACE / "rocinante_previous.deb"
+        if link.resolve() != cached.resolve():
+            link.unlink(missing_ok=True)
+            link.symlink_to(cached.name)
+
+
+def _build_release(version: str, commit: str, path: Path) -> None:
+    for stale in PLACE.glob("building-*"):  # of a build that was killed
+        shutil.rmtree(stale)
+    with tempfile.TemporaryDirectory(prefix="building-", dir=PLACE) as scratch:
+        source = Path(scratch, "source")
+        try:
+            run("git", "clone", "--quiet", "--shared", "--no-checkout", ROOT, source)
+            run("git", "-C", source, "checkout", "--quiet", "--detach", commit)
+        except LabError as error:
+            raise LabError(f"release {version} is not in the git history (a shallow clone?): {error}") from None
+        for tools in (".venv", ".deps"):
+            if (ROOT / tools).exists():
+                (source / tools).symlink_to(ROOT / tools)
+        run(sys.executable, source / "packaging/deb/build.py", "--out", scratch, timeout_s=BUILD_TIMEOUT_S)
+        next(Path(scratch).glob("*.deb")).rename(path)
 
 
 def _make(built: Path) -> None:
