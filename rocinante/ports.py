@@ -169,13 +169,17 @@ class NodeStatus:
     """Why requests make no progress on this node (node/health.py); "": they do. It is also one of the alarms."""
     local_stall: str = ""
     """A lasting stall within this process or its host, which a restart may end; "": there is none."""
+    awaits_first_read: bool = False
+    """Whether the node has not served a linearizable read since it started."""
 
     @property
     def unavailable_reason(self) -> str:
         """Why the node cannot serve requests; "": it can. All readiness probes report this."""
         if self.not_ready_reason or self.role == "not_ready":
             return self.not_ready_reason or "not ready"
-        return self.stall or ("" if self.leader_member() else "no leader is known")
+        if self.stall or not self.leader_member():
+            return self.stall or "no leader is known"
+        return "starting: no linearizable read has completed yet" if self.awaits_first_read else ""
 
     def leader_member(self) -> Member | None:
         """The leader, where known: this node itself or one of its peers."""

@@ -24,7 +24,16 @@ from rocinante.limits import LINK_SKEW_MS_MAX
 from rocinante.monitoring import bounds
 from rocinante.monitoring.changes import Grown
 from rocinante.monitoring.incidents import name_of
-from rocinante.monitoring.problems import NO_LEADER, PROBLEMS, SILENT, alarm_concern, concern, end_of, explained
+from rocinante.monitoring.problems import (
+    NO_LEADER,
+    PROBLEMS,
+    SILENT,
+    STARTING,
+    alarm_concern,
+    concern,
+    end_of,
+    explained,
+)
 from rocinante.monitoring.reports import Report
 from rocinante.ports import NodeStatus, PeerView
 from rocinante.version import __version__
@@ -96,6 +105,8 @@ def own_concerns(
         return [concern("not-ready", name, text, level=level, **advice), *found]
     if not status.leader:
         found.append(concern(NO_LEADER, name, f"{name} knows no leader"))
+    elif status.awaits_first_read and not status.stall:
+        found.append(concern(STARTING, name, f"{name} has not served a read since it started"))
     found += _slow(name, strain)
     away = [peer for peer in status.peers if not (peer.connected or _is_unheard(status, peer))]
     return found + [_silent(status, peer, now_ms, failed.get(peer.member.id, "")) for peer in away]
@@ -127,10 +138,10 @@ def may_pass(concern: Concern, now_ms: int) -> bool:
 
 def is_recordable(concern: Concern, uptime_ms: int) -> bool:
     """Decides whether a node's own concern goes into its events. A grown backend does not, because it outlasts the
-    leader that reports it. Nor does a peer that a recently started node has never heard: on a busy host the first
-    connection can take many seconds."""
+    leader that reports it. Nor does a normal start, or a peer that a recently started node has never heard: on a busy
+    host the first connection can take many seconds."""
     is_connecting = concern.kind == SILENT and not concern.since_ms and uptime_ms < bounds.CONNECTING_MS
-    return concern.kind != GROWN and not is_connecting
+    return concern.kind not in (GROWN, STARTING) and not is_connecting
 
 
 def _is_unheard(status: NodeStatus, peer: PeerView) -> bool:

@@ -17,6 +17,7 @@ from rocinante.monitoring.incidents import OVER
 from rocinante.ports import NodeStatus
 
 SILENT: Final = "member-silent"
+STARTING: Final = "starting"
 NO_LEADER: Final = "no-leader"
 BAD, WARN, UNKNOWN = Level.BAD, Level.WARN, Level.UNKNOWN
 
@@ -74,6 +75,7 @@ PROBLEMS: Final = {
     "not-ready": Problem(
         WARN, "wait; if it stays so, look at its log", "rocinantenotready",
         _OTHER_NODES, _LOG, end="{subject} takes part in the cluster again"),
+    STARTING: Problem(WARN, "wait: it is catching up with the leader", "rocinantenotready", _OTHER_NODES, _LOG),
     "untold": Problem(
         UNKNOWN, "look at its own page, its log and its disk", "",
         "Whether users are served by {subject} is not known.", _LOG),

@@ -187,6 +187,8 @@ REMOVED_LINGER_S: Final = 2.0
 # --- health
 HEALTH_INTERVAL_S: Final = 1.0
 """How often the progress of each activity is sampled."""
+FIRST_READ_POLL_S: Final = 0.02
+"""How often a node that has not served a read yet checks whether it can."""
 HEALTH_STEP_MAX_S: Final = 1.5
 """The most that one sample adds to a wait. A longer interval means that the whole process was paused."""
 STALL_S_MIN: Final = 5.0

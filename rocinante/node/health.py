@@ -107,18 +107,18 @@ class Canary:
         self.is_pending = False
         """Whether a success is awaited. It stays set after a failure."""
         self.sent_at = -inf
-        self._is_in_flight = False
+        self.is_in_flight = False
 
     def send(self) -> None:
         """Sends the request, unless one is in flight."""
-        if self._is_in_flight:
+        if self.is_in_flight:
             return
         self.is_pending, self.sent_at = True, self._monotonic()
         try:
             future = self._request()
         except RocinanteError:
             return  # the caller sends it again
-        self._is_in_flight = True
+        self.is_in_flight = True
         future.add_done_callback(self._done)
 
     def _done(self, future: Future[Any]) -> None:
@@ -128,7 +128,7 @@ class Canary:
         if error is None or is_refused:
             self.succeeded += 1
             self.is_pending = False
-        self._is_in_flight = False
+        self.is_in_flight = False
 
 
 class Verdict(NamedTuple):
@@ -169,6 +169,10 @@ class HealthMonitor:
         """Causes come before their effects, because only the first stall is reported."""
         self._has_joined = False
         """Whether the node has known a leader since it began to accept requests."""
+        self._reads_before_start = 0
+        """The successful reads before the node last began to accept requests."""
+        self._first_read_state = (False, False)
+        """Whether the first read is due, and whether it is late."""
         self._resolved = self._unknown = self._syncs = 0
         self._checked_at = self._synced_at = self._monotonic()
         self._stopped = threading.Event()
@@ -183,6 +187,12 @@ class HealthMonitor:
         if self._has_joined and self._was_paused(self._monotonic()):  # and this thread has not run since
             return self._verdict._replace(stall=self._verdict.stall or self._alarm(self._reads, self._limit_s))
         return self._verdict
+
+    @property
+    def awaits_first_read(self) -> bool:
+        """Whether the node has served no read since it began to accept requests. It may know a leader long before it
+        has caught up."""
+        return bool(self._detectors) and self._read.succeeded == self._reads_before_start
 
     def _was_paused(self, now: float) -> bool:
         """Whether the process has not run for so long that its earlier reads prove nothing."""
@@ -228,13 +238,28 @@ class HealthMonitor:
             self._thread.join(timeout_s)
 
     def _run(self) -> None:
-        while not self._stopped.wait(bounds.HEALTH_INTERVAL_S):
+        while not self._stopped.wait(self._pause_s()):
             try:
-                self.check()
+                self._try_first_read()
+                if self._monotonic() - self._checked_at >= bounds.HEALTH_INTERVAL_S:
+                    self.check()
             except RocinanteError as error:
                 logger.debug("health check: %s", error)  # the ingress is full, so the event loop has stalled
             except Exception:  # top of the thread: the next check may succeed
                 logger.exception("the health check failed")
+
+    def _pause_s(self) -> float:
+        is_starting = (self.awaits_first_read and self._admission.enabled) or any(self._first_read_state)
+        return bounds.FIRST_READ_POLL_S if is_starting else bounds.HEALTH_INTERVAL_S
+
+    def _try_first_read(self) -> None:
+        """Reads as soon as there is a leader. Tells the peers if that takes more than one poll, and when it is done."""
+        is_due = self.awaits_first_read and not self._admission.refusal and self._admission.leader != NONE
+        before, self._first_read_state = self._first_read_state, (is_due, is_due and self._read.is_in_flight)
+        if is_due:
+            self._read.send()
+        if before[0] and before != self._first_read_state:
+            self._on_change()
 
     def check(self) -> None:
         """Samples all activities, publishes the verdict, and sends the canaries that are due."""
@@ -244,6 +269,8 @@ class HealthMonitor:
         is_admitted = not self._admission.refusal
         has_leader = is_admitted and self._admission.leader != NONE
         self._notice_failed_writes()
+        if not is_admitted:
+            self._reads_before_start = self._read.succeeded
         if not has_leader:
             self._read.is_pending = True  # it would fail
         elif self._read.is_pending or now - self._read.sent_at >= bounds.CANARY_READ_INTERVAL_S:

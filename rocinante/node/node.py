@@ -132,8 +132,8 @@ class Node:
             (peer, transport.connected(peer), len(info.report) if (info := transport.info(peer)) else 0)
             for peer in transport.peers()
         ]
-        alarms = list(self._alarms())
-        return status.role, status.term, status.leader, self.admission.enabled, peers, alarms
+        alarms, is_starting = list(self._alarms()), self.health.awaits_first_read
+        return status.role, status.term, status.leader, self.admission.enabled, is_starting, peers, alarms
 
     # --- life
 
@@ -309,6 +309,7 @@ class Node:
             recovering=replica.recovery.active,
             stall=self.health.verdict.stall,
             local_stall=self.health.verdict.local_stall,
+            awaits_first_read=self.health.awaits_first_read,
         )
 
     def _alarms(self) -> Iterator[str]:

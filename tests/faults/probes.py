@@ -28,7 +28,9 @@ PAUSE_S: Final = 0.25
 PROBE_TIMEOUT_S: Final = 2.0
 REQUEST_TIMEOUT_S: Final = 6.0
 """A little more than the node's own request timeout."""
-OWN_FAILURES: Final = frozenset({"not-ready", "no-leader", "disk-stalled", "stalled", "not-serving", "log-conflict"})
+OWN_FAILURES: Final = frozenset(
+    {"not-ready", "starting", "no-leader", "disk-stalled", "stalled", "not-serving", "log-conflict"}
+)
 """The kinds of concerns by which a node reports that it does not serve."""
 FAILURES: Final = OWN_FAILURES | {"member-silent", "untold"}
 """These also include what others report about a node that they cannot reach."""
@@ -103,7 +105,9 @@ def check_probes(seen: Mapping[str, Observations], stalled: Collection[str] = ()
             if any(200 in (poll.readyz, poll.health) for poll in own.polls_in(period)):
                 problems.append(f"{about} /readyz or /health responded with 200")
             for witness, other in seen.items():
-                if any(name in poll.members and not poll.reports(name, FAILURES) for poll in other.polls_in(period)):
+                # A node that is not ready has no connections, so it knows nothing about the others.
+                polls = [poll for poll in other.polls_in(period) if ("not-ready", witness) not in poll.concerns]
+                if any(name in poll.members and not poll.reports(name, FAILURES) for poll in polls):
                     problems.append(f"{about} the status of {witness} did not report it")
         for period in own.periods(is_ok=True):
             about = f"{name} served requests for more than {GRACE_S:g} s, and"

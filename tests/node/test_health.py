@@ -155,6 +155,20 @@ def test_node_is_not_ready_with_a_new_leader_before_reads_succeed(leader: Leader
     assert (status.leader, status.stall in status.alarms) == (0, True), "the alarm outlasts the leader"
 
 
+def test_node_is_not_ready_before_its_first_read(leader: Leader) -> None:
+    """A node that knows the leader may still need a snapshot."""
+    admission, leader.confirms = leader.node.replica.admission, False
+    admission.enabled = False
+    leader.run(1)
+    admission.enabled = True
+    status = leader.run(2)
+    assert (status.leader, status.alarms) == (status.id, ())
+    assert status.unavailable_reason.startswith("starting")
+    assert "starting" in [concern.kind for concern in leader.node.monitor.headline().concerns]
+    leader.confirms = True
+    assert leader.run(2).unavailable_reason == ""
+
+
 def test_paused_process_stays_live_and_is_ready_after_its_next_read(leader: Leader) -> None:
     leader.driven.now += 3600
     for step in (lambda: None, leader.node.health.check):

@@ -25,7 +25,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import IO, Final, Self
+from typing import IO, Any, Final, Self
 
 import grpc
 import yaml
@@ -344,12 +344,13 @@ class Cluster:
         self.wait_until(ready, f"{node.name} is ready", timeout_s)
 
     def wait_leader(self, timeout_s: float = AGREE_S, *, other_than: int | None = None) -> int:
-        """Waits until a majority agrees on a leader (another than `other_than`); returns its number."""
+        """Waits until a majority agrees on a leader (another than `other_than`), and the nodes that know it have served
+        their first read. Returns its number."""
         found: list[int] = []
 
         def agreed() -> bool:
             leader = self.leader()
-            if leader is not None and leader != other_than:
+            if leader is not None and leader != other_than and not any(map(_is_starting, self.statuses().values())):
                 found.append(leader)
             return bool(found)
 
@@ -456,6 +457,10 @@ class Cluster:
 def _identity(leader: object) -> object:
     """The leader's id, given as such or as an object about it."""
     return leader.get("id") if isinstance(leader, dict) else leader
+
+
+def _is_starting(status: Mapping[str, Any]) -> bool:
+    return any(each["kind"] == "starting" for each in status.get("headline", {}).get("concerns", ()))
 
 
 def _number(value: object) -> int:
