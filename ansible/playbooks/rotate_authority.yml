@@ -18,6 +18,11 @@
         facts_common: rocinante_tls_directory
         facts_playbook: playbooks/rotate_authority.yml
 
+    - name: Validate the CAs and the certificates
+      ansible.builtin.include_role:
+        name: configure
+        tasks_from: next_known
+
     - name: Pass the gate
       ansible.builtin.import_role:
         name: gate
@@ -35,12 +40,6 @@
           delegate_to: localhost
           become: false
           run_once: true
-
-    - name: See whether all nodes know it
-      ansible.builtin.include_role:
-        name: configure
-        tasks_from: next_known
-      when: configure_clients_know | default(false) | bool
 
 - name: Give each node a certificate of the next authority, once all clients know it
   hosts: rocinante_roll
@@ -93,7 +92,7 @@
     - name: Say what comes now
       ansible.builtin.debug:
         msg: >-
-          Give all clients authority.crt of the directory of the certificates, which has both authorities now. Then run
-          this again with -e configure_clients_know=true
+          Give all clients authority.crt of rocinante_tls_directory (by default .certificates beside the inventory), which
+          has both authorities now. Then run this again with -e configure_clients_know=true
       run_once: true
       when: not configure_clients_know | default(false) | bool

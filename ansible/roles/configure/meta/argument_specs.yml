@@ -41,10 +41,35 @@ argument_specs:
           changes over node by node.
       configure_tls_directory:
         type: str
-        default: "{{ rocinante_tls_directory | default(inventory_dir ~ '/certificates') }}"
+        default: "{{ rocinante_tls_directory | default(configure_tls_default_directory) }}"
         description: >-
-          Where, on your machine, the authority is that signs the nodes' certificates. It is made where there is none; its
-          key never leaves this directory.
+          The directory of the collection's CA on the control machine: C(.certificates) beside the inventory, or
+          C(certificates) if that contains a CA. A CA is created only while no host trusts one. Its key stays there.
+      configure_tls_days:
+        type: int
+        default: "{{ rocinante_tls_days | default(397) }}"
+        description: The lifetime of the certificates that the collection signs, 30 to 3650 days. A change re-issues them.
+      configure_tls_names:
+        type: list
+        elements: str
+        default: "{{ rocinante_tls_names | default([]) }}"
+        description: Further DNS names and IP addresses that each certificate must cover, such as a load balancer's.
+      configure_tls_authority:
+        type: str
+        default: "{{ rocinante_tls_authority | default('') }}"
+        description: The certificate of your own CA, on the control machine. With it the collection signs nothing.
+      configure_tls_certificate:
+        type: str
+        default: "{{ rocinante_tls_certificate | default('') }}"
+        description: The node's certificate from your own CA, optionally followed by intermediates.
+      configure_tls_key:
+        type: str
+        default: "{{ rocinante_tls_key | default('') }}"
+        description: The key of that certificate, without a passphrase. The file may be encrypted with ansible-vault.
+      configure_tls_chain:
+        type: str
+        default: "{{ rocinante_tls_chain | default('') }}"
+        description: The intermediate certificates, if they are in a separate file.
       configure_clients_know:
         type: bool
         default: false
@@ -57,24 +82,6 @@ argument_specs:
         type: bool
         default: true
         description: Whether a node that does not run is started.
-      configure_stage:
-        type: bool
-        default: false
-        description: >-
-          Whether settings that need a restart are written to C(rocinante.yaml.next) while the node runs. The entry point
-          C(activate) puts them in place.
-  activate:
-    short_description: Puts the staged configuration in place, keeps the previous one, and restarts the node
-    description: One host at a time, by the role roll.
-    options: *options
-  revert:
-    short_description: Restores the configuration from before C(activate), and restarts the node
-    description: By the role roll, after a failure.
-    options: *options
-  clean:
-    short_description: Removes the previous and the staged configuration
-    description: Once the node serves with the settings of the inventory.
-    options: *options
   accept:
     short_description: Has a node that runs accept the inventory's access tokens beside its own
     description: One host at a time, by the role roll; on all hosts before the next step.
@@ -104,12 +111,16 @@ argument_specs:
     description: The first step of a change to another authority.
     options: *options
   next_known:
-    short_description: Refuses to go on where a node does not know the next authority
-    description: On all hosts, before the first one gets a certificate of it.
+    short_description: Refuses a step of a CA rotation that would disconnect a node
+    description: On all hosts, before each step. In the second step every node must already trust the next CA.
     options: *options
   check:
     short_description: Refuses a change of TLS that would cut nodes off from each other
     description: On all hosts, before the first one is touched.
+    options: *options
+  tls_check:
+    short_description: Refuses a CA that differs from the one that the hosts trust, and invalid certificates
+    description: Changes nothing. It also reads the hosts outside the play. Part of C(check) and of the role itself.
     options: *options
   certify:
     short_description: Gives a node that runs a certificate of the next authority

@@ -1,12 +1,9 @@
 ---
-- name: Write by whom others are believed
-  ansible.builtin.copy:
-    src: "{{ configure_tls_directory }}/{{ configure_clients_know | bool | ternary('next', 'authority') }}.crt"
-    dest: /etc/rocinante/tls/authority.crt
-    owner: root
-    group: rocinante
-    mode: "0644"
-  register: configure_believed
+- name: Install the CAs of this step
+  ansible.builtin.include_tasks: certificate.yml
+  vars:
+    configure_tls_action: trust
+  when: not ansible_check_mode
 
 - name: Have commands on this host believe the same
   ansible.builtin.copy:
@@ -23,4 +20,4 @@
   ansible.builtin.systemd_service:
     name: "rocinante@{{ facts_node.name }}"
     state: reloaded
-  changed_when: configure_believed is changed
+  changed_when: ansible_check_mode or configure_tls_result.files | length > 0

@@ -1,34 +1,25 @@
 ---
-- name: Ask whether there is a certificate
-  ansible.builtin.stat:
-    path: /etc/rocinante/tls/node.crt
-    get_checksum: false
-  register: configure_certificate
+# Installs the files that configure_tls_action returns. A running node loads them without a restart.
+- name: Read the host's certificates
+  ansible.builtin.import_tasks: tls_read.yml
 
-- name: Read it
-  ansible.builtin.slurp:
-    src: /etc/rocinante/tls/node.crt
-  register: configure_certificate_read
-  when: configure_certificate.stat.exists
+- name: Determine the files that it needs
+  ansible.builtin.import_tasks: tls_plan.yml
 
-- name: Ask whether it is of this authority, for this address, and valid for another month
-  ansible.builtin.command:
-    argv:
-      - openssl
-      - verify
-      - -CAfile
-      - "{{ configure_tls_directory }}/{{ configure_signer }}.crt"
-      - "{{ '-verify_hostname' if facts_has_name else '-verify_ip' }}"
-      - "{{ facts_node.address }}"
-      - -attime
-      - "{{ now().timestamp() | int + 2592000 }}"
-    stdin: "{{ configure_certificate_read.content | default('') | b64decode }}"
-  register: configure_certificate_checked
-  delegate_to: localhost
-  become: false
-  changed_when: false
-  failed_when: false
-
-- name: Make a new one
-  ansible.builtin.include_tasks: sign.yml
-  when: configure_certificate_checked.rc != 0
+- name: Install the TLS files
+  when: configure_tls_result.files | length > 0
+  block:
+    - name: Replace the TLS files atomically
+      ansible.builtin.command:
+        argv: [python3, -I, -c, "{{ configure_tls_host_script }}", install, /etc/rocinante/tls, rocinante]
+        stdin: "{{ configure_tls_result.files | to_json }}"
+      register: configure_tls_installed
+      changed_when: true
+      no_log: true
+  rescue:
+    - name: Report why the TLS files were not installed
+      ansible.builtin.fail:
+        msg: >-
+          Cannot install the TLS files in /etc/rocinante/tls on {{ inventory_hostname }}:
+          {{ configure_tls_installed.stderr | default('', true) or configure_tls_installed.msg | default('see above') }}.
+          They are replaced together or not at all, so the node keeps working. Fix the cause and run the playbook again.

@@ -1,11 +1,12 @@
 ---
-- name: See to a certificate of the next authority
+- name: Install a certificate of the next CA
   ansible.builtin.include_tasks: certificate.yml
   vars:
-    configure_signer: next
+    configure_tls_action: certify
+  when: not ansible_check_mode
 
 - name: Have the node read it
   ansible.builtin.systemd_service:
     name: "rocinante@{{ facts_node.name }}"
     state: reloaded
-  changed_when: configure_certificate_checked.rc != 0
+  changed_when: ansible_check_mode or configure_tls_result.files | length > 0

@@ -1,14 +1,10 @@
 ---
-- name: Read by whom others are believed here
-  ansible.builtin.slurp:
-    src: /etc/rocinante/tls/authority.crt
-  register: configure_believed_before
+- name: Refuse a rotation without TLS
+  ansible.builtin.fail:
+    msg: There is a certificate authority only where rocinante_tls is true or both.
+  when: configure_tls_word not in ['true', 'both']
 
-- name: Refuse where the next authority is not known yet
-  ansible.builtin.assert:
-    that:
-      - lookup('ansible.builtin.file', configure_tls_directory ~ '/next.crt') in configure_believed_before.content | b64decode
-    fail_msg: >-
-      {{ inventory_hostname }} does not know the next authority, so it would refuse nodes with certificates of it: a run
-      before has ended early. Run this without configure_clients_know first
-    quiet: true
+- name: Validate this step of the rotation
+  ansible.builtin.include_tasks: tls_compare.yml
+  vars:
+    configure_tls_action: check_rotation

@@ -1,10 +1,7 @@
 ---
-- name: Refuse what it cannot be
-  ansible.builtin.assert:
-    that:
-      - configure_tls | string | lower in ['true', 'false', 'both']
-    fail_msg: "rocinante_tls: expected true, false or both (TLS and plain text)"
-    quiet: true
+# Again, because a play can use this role without its entry point check.
+- name: Validate the TLS settings
+  ansible.builtin.import_tasks: tls_check.yml
 
 - name: Commands on this host speak plain text as long as all nodes take it
   ansible.builtin.file:
@@ -12,48 +9,25 @@
     state: absent
   when: configure_tls_word != 'true'
 
+- name: Report the TLS files that would be replaced
+  ansible.builtin.debug:
+    msg: "A real run installs {{ configure_tls_result.pending | join(', ') }} in /etc/rocinante/tls"
+  changed_when: true
+  when: ansible_check_mode and configure_tls_word != 'false' and configure_tls_result.pending | length > 0
+
 - name: Certificates
   when: configure_tls_word != 'false' and not ansible_check_mode
   block:
-    - name: Make the directory of the authority, where you are
-      ansible.builtin.file:
-        path: "{{ configure_tls_directory }}"
-        state: directory
-        mode: "0700"
-      delegate_to: localhost
-      become: false
-      run_once: true
+    - name: Create the CA of a cluster that has none
+      ansible.builtin.include_tasks: authority.yml
+      when: configure_tls_result.create
 
-    - name: Make an authority
-      ansible.builtin.include_tasks:
-        file: authority.yml
-        apply:
-          delegate_to: localhost
-          become: false
-          run_once: true
-      vars:
-        configure_signer: authority
-
-    - name: Make the directory of the certificates
-      ansible.builtin.file:
-        path: /etc/rocinante/tls
-        state: directory
-        owner: root
-        group: rocinante
-        mode: "0750"
-
-    - name: See to its certificate
+    - name: Install the certificate and the CA
       ansible.builtin.include_tasks: certificate.yml
       vars:
-        configure_signer: authority
-
-    - name: Write by whom others are believed
-      ansible.builtin.copy:
-        src: "{{ configure_tls_directory }}/authority.crt"
-        dest: /etc/rocinante/tls/authority.crt
-        owner: root
-        group: rocinante
-        mode: "0644"
+        configure_tls_action: configure
+      # The result has no such list after a CA was created.
+      when: configure_tls_result.pending | default(['all']) | length > 0
 
 - name: Read the configuration that it has
   ansible.builtin.slurp:
@@ -72,8 +46,9 @@
 
 - name: Have commands on this host speak TLS, where nodes take nothing else
   ansible.builtin.copy:
-    src: "{{ configure_tls_directory }}/authority.crt"
+    src: /etc/rocinante/tls/authority.crt
     dest: /etc/rocinante/authority.crt
+    remote_src: true
     owner: root
     group: root
     mode: "0644"

@@ -20,17 +20,53 @@ configure_datacenters: >-
   {{ found }}
 configure_restart_node: "{{ facts_node | dict2items | rejectattr('key', 'equalto', 'endpoint') | items2dict }}"
 # The host was never a node of the cluster as it is now: what it has of an earlier time does not count.
-configure_is_new: "{{ configure_join | bool or not configure_before.stat.exists }}"
+configure_is_new: "{{ configure_join | bool or not configure_tokens_there.stat.exists and not configure_before.stat.exists }}"
 configure_tls_word: "{{ configure_tls | string | lower }}"
 configure_tls_files:
   authority: /etc/rocinante/tls/authority.crt
   certificate: /etc/rocinante/tls/node.crt
   key: /etc/rocinante/tls/node.key
-# A running node keeps these files until its own restart, so that a reboot never meets settings that no node has started with.
-configure_staged_files:
-  - /etc/rocinante/rocinante.yaml
-  - "/etc/rocinante/{{ facts_node.name }}.settings"
-configure_suffix: "{{ '.next' if configure_staged else '' }}"
+# Ansible does not parse hidden directories as inventory. Releases up to 0.4.0 used the visible one.
+configure_tls_default_directory: >-
+  {{ inventory_dir }}/{{ 'certificates' if (inventory_dir ~ '/certificates/authority.crt') is exists else '.certificates' }}
+# REST refuses a request for a DNS name that it does not know, also if the certificate covers it.
+configure_tls_host_names: >-
+  {{ [] if configure_tls_word == 'false' else configure_tls_names | reject('search', '^[0-9.]+$|[:*]') | map('lower')
+     | map('regex_replace', '[.]$', '') | unique | list }}
+configure_tls_host_script: "{{ lookup('ansible.builtin.file', 'node_files.py') }}"
+# The input and the output of files/tls_plan.py.
+configure_tls_request:
+  host: "{{ inventory_hostname }}"
+  name: "{{ facts_node.name }}"
+  address: "{{ facts_node.address }}"
+  names: "{{ configure_tls_names }}"
+  days: "{{ configure_tls_days }}"
+  directory: "{{ configure_tls_directory }}"
+  clients_know: "{{ configure_clients_know | bool }}"
+  joining: "{{ inventory_hostname if configure_join | bool else membership_host | default('') }}"
+  provided: >-
+    {%- set files = {} -%}
+    {%- for kind, given in [('authority', configure_tls_authority), ('certificate', configure_tls_certificate),
+                            ('key', configure_tls_key), ('chain', configure_tls_chain)] if given -%}
+    {%- set path = [inventory_dir, given | expanduser] | path_join -%}
+    {%- set _ = files.update({kind: {'path': path, 'content': lookup('ansible.builtin.file', path, errors='ignore')}}) -%}
+    {%- endfor -%}
+    {{ files }}
+  hosts: >-
+    {%- set hosts = {} -%}
+    {%- for node in facts_nodes -%}
+    {%- set outside = configure_tls_outside.results | default([]) | selectattr('item', 'equalto', node.host) | list -%}
+    {%- set files = (outside + [hostvars[node.host].configure_tls_read | default({})])[0].stdout | default('') -%}
+    {%- set own_files = configure_tls_read.stdout | default('') -%}
+    {%- set _ = hosts.update({node.host: {
+          'datacenter': node.datacenter,
+          'directory': hostvars[node.host].rocinante_tls_directory | default(''),
+          'authority': hostvars[node.host].rocinante_tls_authority | default(''),
+          'files': own_files if node.host == inventory_hostname else files,
+          'unreachable': outside | length > 0 and not files}}) -%}
+    {%- endfor -%}
+    {{ hosts }}
+configure_tls_result: "{{ configure_tls_planned.stdout | default('{}', true) | from_json }}"
 configure_yaml:
   artifact:
     cluster: "{{ configure_yaml_cluster | combine(configure_settings, recursive=true) }}"
@@ -43,6 +79,7 @@ configure_yaml_cluster: >-
                | combine({'accessFile': '/etc/rocinante/access.yaml'} if configure_access else {}),
      }
      | combine({'tls': configure_tls_files | combine({'plain': configure_tls_plain})} if configure_tls_word != 'false' else {})
+     | combine({'rest': {'allowedHosts': configure_tls_host_names}} if configure_tls_host_names else {})
      | combine({'datacenters': configure_datacenters} if configure_datacenters else {}) }}
 # In check mode, without the files that a real run writes before.
 configure_yaml_checked:

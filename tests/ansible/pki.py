@@ -1,0 +1,44 @@
+"""An operator's own PKI for tests, made by the `openssl` command: a root CA, an intermediate CA, node certificates."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+from typing import Final
+
+CA: Final = ("basicConstraints=critical,CA:TRUE", "keyUsage=critical,keyCertSign")
+
+
+class OperatorPki:
+    def __init__(self, directory: Path) -> None:
+        directory.mkdir(parents=True)
+        self.directory = directory
+        self.root = self._sign("root", None, 3650, CA)
+        self.intermediate = self._sign("intermediate", self.root, 1000, CA)
+
+    def issue(
+        self, name: str, names: str = "IP:127.0.0.1", usages: str = "serverAuth,clientAuth", days: int = 90
+    ) -> dict[str, Path]:
+        """Issues a node certificate, and returns the files by the last word of their inventory variables."""
+        extensions = ["basicConstraints=CA:FALSE", f"extendedKeyUsage={usages}", f"subjectAltName={names}"]
+        path = self._sign(name, self.intermediate, days, tuple(extensions))
+        return {
+            "authority": self.root,
+            "certificate": path,
+            "key": path.with_suffix(".key"),
+            "chain": self.intermediate,
+        }
+
+    def _sign(self, name: str, issuer: Path | None, days: int, extensions: tuple[str, ...]) -> Path:
+        path = self.directory / f"{name}.crt"
+        key, request, settings = (path.with_suffix(suffix) for suffix in (".key", ".csr", ".ext"))
+        settings.write_text("\n".join(extensions))
+        new_key = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", key)
+        openssl("req", "-new", *new_key, "-subj", f"/O={self.directory.name}/CN={name}", "-out", request)
+        signer = ("-CA", issuer, "-CAkey", issuer.with_suffix(".key")) if issuer else ("-signkey", key)
+        openssl("x509", "-req", "-in", request, *signer, "-days", days, "-extfile", settings, "-out", path)
+        return path
+
+
+def openssl(*arguments: object) -> str:
+    return subprocess.run(["openssl", *map(str, arguments)], capture_output=True, text=True, check=True).stdout
