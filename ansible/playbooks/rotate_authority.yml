@@ -92,7 +92,7 @@
     - name: Say what comes now
       ansible.builtin.debug:
         msg: >-
-          Give all clients authority.crt of rocinante_tls_directory (by default .certificates beside the inventory), which
+          Give all clients authority.crt of rocinante_tls_directory (by default .certificates next to the inventory), which
           has both authorities now. Then run this again with -e configure_clients_know=true
       run_once: true
       when: not configure_clients_know | default(false) | bool

@@ -1,4 +1,4 @@
-"""An operator's own PKI for tests, made by the `openssl` command: a root CA, an intermediate CA, node certificates."""
+"""An operator's own PKI for tests, created by `openssl`: a root CA, an intermediate CA, node certificates."""
 
 from __future__ import annotations
 

@@ -74,10 +74,10 @@ def public_key(owner: x509.Certificate | PrivateKey) -> bytes:
     return owner.public_key().public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
 
 
-def missing_from(bundle: Certificates, wanted: Certificates) -> Certificates:
-    """Returns the CAs of `wanted` that `bundle` lacks. A CA that was renewed with the same key is the same CA."""
+def missing_from(bundle: Certificates, required: Certificates) -> Certificates:
+    """Returns the CAs of `required` that `bundle` lacks. A CA that was renewed with the same key is the same CA."""
     known = {(each.subject, public_key(each)) for each in bundle}
-    return [each for each in wanted if (each.subject, public_key(each)) not in known]
+    return [each for each in required if (each.subject, public_key(each)) not in known]
 
 
 def validity(certificate: x509.Certificate) -> tuple[datetime, datetime]:

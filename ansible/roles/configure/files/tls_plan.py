@@ -331,7 +331,7 @@ class Plan:
 
 
 def _share_authority(one: dict[str, Any], other: dict[str, Any]) -> bool:
-    """Tells whether two hosts must trust each other. A datacenter may have a CA directory of its own."""
+    """Returns whether two hosts must trust each other. A datacenter may have a CA directory of its own."""
     return bool(one["datacenter"] == other["datacenter"] or one["directory"] == other["directory"])
 
 

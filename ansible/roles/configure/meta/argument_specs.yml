@@ -43,7 +43,7 @@ argument_specs:
         type: str
         default: "{{ rocinante_tls_directory | default(configure_tls_default_directory) }}"
         description: >-
-          The directory of the collection's CA on the control machine: C(.certificates) beside the inventory, or
+          The directory of the collection's CA on the control machine: C(.certificates) next to the inventory, or
           C(certificates) if that contains a CA. A CA is created only while no host trusts one. Its key stays there.
       configure_tls_days:
         type: int
