@@ -74,7 +74,15 @@ def compiled() -> Extension:
     )
 
 
-is_compiled = WANTED == "yes" or (WANTED != "no" and can_compile())
+def should_compile() -> bool:
+    if sysconfig.get_config_var("Py_GIL_DISABLED"):  # it has no stable ABI, and the module relies on the GIL
+        if WANTED == "yes":
+            raise SystemExit("ROCINANTE_COMPILED is yes, but a free-threaded Python cannot use the compiled module")
+        return False
+    return WANTED == "yes" or (WANTED != "no" and can_compile())
+
+
+is_compiled = should_compile()
 setup(
     cmdclass={"build_py": BuildWithPage, "build_ext": BuildForAnyHost},
     ext_modules=[compiled()] if is_compiled else [],
