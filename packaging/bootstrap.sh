@@ -42,13 +42,13 @@ apt_install() {
 
 find_python() {
     local candidate
-    for candidate in ${PYTHON:-python3 python3.13 python3.12 python3.11}; do
+    for candidate in ${PYTHON:-python3 python3.14 python3.13 python3.12 python3.11}; do
         if "$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
             command -v "$candidate"
             return
         fi
     done
-    die "no Python 3.11 or later (looked for: ${PYTHON:-python3 python3.13 python3.12 python3.11}); set PYTHON=…"
+    die "no Python 3.11 or later (looked for: ${PYTHON:-python3 python3.14 python3.13 python3.12 python3.11}); set PYTHON=…"
 }
 
 # Whether .venv works, and has the Python that was asked for (if one was).
@@ -68,12 +68,27 @@ make_venv() {
     quietly "$python" -m venv "$venv"
 }
 
-# There is no ready-made plyvel for other processors than x86_64: pip compiles it.
+# Prints the package with the header files of .venv's Python, if they are missing.
+missing_python_headers() {
+    "$venv/bin/python" -c 'import os, sys, sysconfig
+if not os.path.exists(sysconfig.get_path("include") + "/Python.h"):
+    print("python%d.%d-dev" % sys.version_info[:2])'
+}
+
+# plyvel has wheels only for x86_64 and Python up to 3.12. Elsewhere it is compiled during its installation.
 need_compiler() {
-    [ "$(uname -m)" != x86_64 ] || return 0
-    if ! command -v g++ >/dev/null || [ ! -e /usr/include/leveldb/db.h ]; then
-        apt_install g++ python3-dev libleveldb-dev
+    local missing compiler=${CXX:-g++}
+    if [ "$(uname -m)" = x86_64 ] && "$venv/bin/python" -c 'import sys; sys.exit(sys.version_info >= (3, 13))'; then
+        return
     fi
+    mapfile -t missing < <(missing_python_headers)
+    command -v "${compiler%% *}" >/dev/null || missing+=(g++)
+    # The compiler also finds headers outside /usr/include.
+    [ -e /usr/include/leveldb/db.h ] || $compiler ${CPPFLAGS:-} -E -x c++ - <<<'#include <leveldb/db.h>' &>/dev/null ||
+        missing+=(libleveldb-dev)
+    [ ${#missing[@]} != 0 ] || return 0
+    say "plyvel has no wheel for $("$venv/bin/python" -V) on $(uname -m), and must be compiled"
+    apt_install "${missing[@]}"
 }
 
 fill_venv() {
@@ -181,7 +196,7 @@ case ${1:-} in
 run) set_up run requirements.lock && compile_native ;;
 dev) set_up dev requirements-dev.lock && compile_native ;;
 compiler)
-    [ -e $module ] || { apt_install gcc python3-dev && rm -f "$logs/native" && compile_native; }
+    [ -e $module ] || { apt_install gcc libc6-dev $(missing_python_headers) && rm -f "$logs/native" && compile_native; }
     [ -e $module ] || die "rocinante/native cannot be compiled: see .deps/last-command.log"
     ;;
 add)
