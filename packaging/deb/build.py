@@ -8,6 +8,8 @@ laid out as a virtual environment whose interpreter is the distribution's:
     lib/python3                                            … what all share: pure Python, and Rocinante itself, whose
                                                            compiled module is for every Python from 3.11 on
 
+plyvel has no wheel for Python 3.13. There, site-packages links to the distribution's python3-plyvel.
+
 Nothing in it depends on the machine it was built on, but for the compiler that made rocinante/native: the wheels are
 those of requirements.lock, by their hashes, for glibc 2.28; times are the commit's (SOURCE_DATE_EPOCH), owners are
 root, bytecode is made when the package is installed.
@@ -33,8 +35,11 @@ from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 HERE: Final = Path(__file__).resolve().parent
-PYTHONS: Final = ("3.11", "3.12")
-"""The Python versions of Debian 12 and Ubuntu 24.04. The dependency on python3 follows from them."""
+PYTHONS: Final = ("3.11", "3.12", "3.13")
+"""The Python versions of Debian 12, Ubuntu 24.04 and Debian 13. The dependency on python3 follows from them."""
+SYSTEM_PLYVEL_PYTHONS: Final = ("3.13",)
+"""The last of `PYTHONS`, for which plyvel has no wheel."""
+SYSTEM_PLYVEL: Final = "/usr/lib/python3/dist-packages/plyvel"
 MACHINES: Final = {"x86_64": "amd64"}
 """plyvel has wheels for no other; a package for them would have to be compiled on each distribution."""
 PLATFORM: Final = "manylinux_2_28"
@@ -129,6 +134,8 @@ class Build:
         target = self._packages(version)
         self._call(*install_command(self.source / "requirements.lock", version, target))
         tidy(target)
+        if version in SYSTEM_PLYVEL_PYTHONS:
+            (target / "plyvel").symlink_to(SYSTEM_PLYVEL)
 
     def _share(self) -> None:
         """Pure Python that is the same for all Pythons is there once; then lists that would be wrong go."""
@@ -235,6 +242,7 @@ class Build:
             "ARCHITECTURE": MACHINES[self.machine],
             "SIZE": str(size // 1024),
             "PYTHON": f"python3 (>= {PYTHONS[0]}), python3 (<< {following(PYTHONS[-1])})",
+            "PLYVEL": f"python3 (<< {SYSTEM_PLYVEL_PYTHONS[0]}) | python3-plyvel (>= 1.5)",
         }
         text = (HERE / "control").read_text()
         for name, value in fields.items():
@@ -266,7 +274,8 @@ def install_command(lock: Path, version: str, target: Path) -> list[str]:
     ]  # fmt: skip
     for name in SDISTS:
         command += ["--no-binary", name, "--no-build-isolation-package", name]
-    return [*command, "--requirement", str(without(lock, BUILD_ONLY))]
+    excluded = (*BUILD_ONLY, "plyvel") if version in SYSTEM_PLYVEL_PYTHONS else BUILD_ONLY
+    return [*command, "--requirement", str(without(lock, excluded))]
 
 
 def tidy(packages: Path) -> None:

@@ -44,7 +44,7 @@ def test_what_is_in_it(names: list[str]) -> None:
         "/opt/rocinante/lib/python3/rocinante/native/_compiled.abi3.so",
     ):
         assert wanted in names, wanted
-    for version in ("311", "312"):
+    for version in ("311", "312", "313"):
         assert re.search(rf"^/opt/rocinante/lib/python3.../site-packages/.*cpython-{version}-x86_64.*\.so$", text, re.M)
     assert not re.search(r"\.pyc|__pycache__|\.venv|/tests/", text), "no bytecode, no tests of the libraries"
 
