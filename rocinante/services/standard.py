@@ -41,11 +41,10 @@ class HealthService(Service):
         self._changed = asyncio.Event()
 
     def methods(self) -> dict[str, Method]:
-        return {
-            "Check": Method(EVERYBODY, self.check),
-            "List": Method(EVERYBODY, self.list),
-            "Watch": Method(EVERYBODY, self.watch),
-        }
+        methods = {"Check": Method(EVERYBODY, self.check), "Watch": Method(EVERYBODY, self.watch)}
+        if "List" in self.contract.methods_by_name:  # only in recent versions of grpcio-health-checking
+            methods["List"] = Method(EVERYBODY, self.list)
+        return methods
 
     def set_serving(self, serving: bool) -> None:
         """Set whether the server accepts calls."""
