@@ -15,9 +15,15 @@ SEEDS ?= 500
 SECONDS ?= 60
 # The programs of `make kubernetes`, as conda-forge has them
 KUBERNETES := kubernetes-server=1.34.3 kubernetes-node=1.34.3 kubernetes-client=1.34.3 coredns
+# The Pythons of `make wheel-test` and `make lower-bounds`, from conda-forge; t is free-threaded
+PYTHONS := 3.11 3.12 3.13 3.14 3.14t
+# $(call conda,DIRECTORY,PACKAGES)
+conda = tool=$$(command -v micromamba mamba conda | head -n 1) || true; \
+	[ -n "$$tool" ] || { echo "$(1) comes from conda-forge: please install micromamba"; exit 1; }; \
+	"$$tool" create --quiet --yes --prefix "$(CURDIR)/$(1)" --channel conda-forge $(2)
 PYTHON_FILES := rocinante tests setup.py packaging
 
-.PHONY: help run demo test verify types checks format lock proto wheel package image containers kubernetes installed systemd-test bench bench-flows bench-test bench-keys bench-goals chaos simulate simulate-coverage faults gateways operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-test molecule clean distclean setup setup-dev
+.PHONY: help run demo test verify types checks format lock proto wheel package image containers kubernetes installed distributions wheel-test lower-bounds systemd-test bench bench-flows bench-test bench-keys bench-goals chaos simulate simulate-coverage faults gateways operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-test molecule clean distclean setup setup-dev
 
 help: ## what there is (this list)
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /\1\t/' | while IFS=$$'\t' read -r name text; \
@@ -38,7 +44,7 @@ verify: setup-dev ## format, lint, strict types, generated code, lock, architect
 	@$(MAKE) --no-print-directory --jobs 2 --output-sync=target types checks
 
 types: setup-dev ## strict types alone
-	PYTHONHASHSEED=0 $(PY) -m mypy --strict rocinante packaging tests/tools tests/support tests/node tests/chaos tests/simulation tests/gateways tests/operations tests/balancers tests/linearizability tests/fuzz tests/faults tests/mutations tests/raft tests/hosts tests/ansible tests/systemd
+	PYTHONHASHSEED=0 $(PY) -m mypy --strict rocinante packaging tests/tools tests/support tests/node tests/chaos tests/simulation tests/gateways tests/operations tests/balancers tests/linearizability tests/fuzz tests/faults tests/mutations tests/raft tests/hosts tests/ansible tests/systemd tests/platforms
 
 checks: setup-dev
 	$(PY) -m ruff format --check $(PYTHON_FILES)
@@ -77,14 +83,28 @@ containers: setup-dev ## as root: the manifests of packaging/kubernetes over rea
 
 kubernetes: setup-dev ## as root: an API server of Kubernetes on three nodes, and one on etcd; the manifests on real kubelets (after `make image`; minutes; ARGS="--only restarts")
 	@$(BOOTSTRAP) apt podman containerd runc containernetworking-plugins etcd-server openssl iptables iproute2
-	@[ -x .deps/kubernetes/bin/kubelet ] || { tool=$$(command -v micromamba mamba conda | head -n 1) || true; \
-		[ -n "$$tool" ] || { echo "Kubernetes' programs come from conda-forge: please install micromamba"; exit 1; }; \
-		"$$tool" create --quiet --yes --prefix .deps/kubernetes --channel conda-forge $(KUBERNETES); }
+	@[ -x .deps/kubernetes/bin/kubelet ] || { $(call conda,.deps/kubernetes,$(KUBERNETES)); }
 	nice $(PY) -m tests.kubernetes .deps/kubernetes/bin $(ARGS)
 
 installed: wheel ## as root: three nodes of what the wheel, git and the image install, outside the checkout; `make image` comes first (minutes; ARGS=wheel)
 	@$(BOOTSTRAP) apt podman runc iproute2
 	nice $(PY) -m tests.containers.installed $(ARGS)
+
+distributions: setup-dev ## as root: `make run`, a part of `make test` and the package on Debian 12, Debian 13 and Ubuntu 24.04 (ARGS="-k debian13")
+	@$(BOOTSTRAP) apt debootstrap
+	$(PY) -m pytest -p no:cacheprovider tests/platforms/distributions.py $(ARGS)
+
+wheel-test: setup-dev $(PYTHONS:%=.deps/python-%/bin/python) ## build the wheel with each Python from 3.11 to 3.14, and run each wheel on each of them (minutes)
+	@$(BOOTSTRAP) apt g++ libleveldb-dev
+	$(PY) -m pytest -p no:cacheprovider tests/platforms/wheels.py $(ARGS)
+
+lower-bounds: setup-dev .deps/python-3.11/bin/python ## install the oldest version of every dependency that is admitted, and test with them (minutes)
+	@$(BOOTSTRAP) compiler
+	@$(BOOTSTRAP) apt redis-server
+	$(PY) -m pytest -p no:cacheprovider tests/platforms/lower_bounds.py $(ARGS)
+
+.deps/python-%/bin/python:
+	@$(call conda,.deps/python-$*,$(if $(filter %t,$*),python-freethreading=$(*:t=),python=$* python-gil))
 
 systemd-test: setup-dev ## as root: the package's life, and the units on a real systemd host (minutes)
 	@$(BOOTSTRAP) apt-test

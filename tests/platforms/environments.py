@@ -1,0 +1,77 @@
+"""Builds wheels with a chosen Python, and installs them into virtual environments outside the checkout."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from functools import cache
+from pathlib import Path
+from typing import Final
+
+from tests.support.ports import free_ports
+from tests.support.tools import ROOT
+
+HERE: Final = Path(__file__).resolve().parent
+OUTPUT_CHARACTERS_MAX: Final = 8_000
+
+
+def run(*command: str | Path, cwd: Path = Path("/"), **variables: str) -> str:
+    """Run a command without this checkout on its Python path, and return its standard output."""
+    inherited = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "ROCINANTE_COMPILED")}
+    done = subprocess.run(
+        command, cwd=cwd, env=inherited | variables, stdin=subprocess.DEVNULL, capture_output=True, text=True
+    )
+    output = done.stdout[-OUTPUT_CHARACTERS_MAX:] + done.stderr[-OUTPUT_CHARACTERS_MAX:]
+    assert done.returncode == 0, f"exit status {done.returncode}\n{output}"
+    return done.stdout
+
+
+@cache
+def uv() -> str:
+    return run(ROOT / "packaging" / "uv.sh").strip()
+
+
+def interpreter(version: str) -> Path:
+    """Return the Python of this version that the Makefile has installed."""
+    path = ROOT / ".deps" / f"python-{version}" / "bin" / "python"
+    assert path.exists(), f"Python {version} is missing: make {path.relative_to(ROOT)}"
+    return path
+
+
+def copy_checkout(target: Path) -> Path:
+    """Copy the files that git tracks or would add, so that no earlier build takes part."""
+    for name in run("git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", cwd=ROOT).split("\0"):
+        if (ROOT / name).is_file():
+            (target / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(ROOT / name, target / name)
+    return target
+
+
+class Environment:
+    """A new virtual environment."""
+
+    def __init__(self, directory: Path, version: str) -> None:
+        run(uv(), "venv", "--quiet", "--no-project", "--python", interpreter(version), directory)
+        self.python = directory / "bin" / "python"
+        self.rocinante = directory / "bin" / "rocinante"
+
+    def install(self, *arguments: str | Path) -> None:
+        run(uv(), "pip", "install", "--quiet", "--no-config", "--python", self.python, *arguments)
+
+    def versions(self) -> dict[str, str]:
+        """Return the version of each installed package."""
+        lines = run(uv(), "pip", "list", "--format", "freeze", "--python", self.python).split()
+        return dict(line.split("==") for line in lines)
+
+    def build_wheel(self, project: Path, out: Path, **variables: str) -> Path:
+        """Build a project with the setuptools of this environment."""
+        script = "import sys; from setuptools import build_meta; build_meta.build_wheel(sys.argv[1])"
+        run(self.python, "-I", "-c", script, out, cwd=project, **variables)
+        (wheel,) = out.glob("*.whl")
+        return wheel
+
+    def smoke_test(self, client: Environment | None = None) -> None:
+        """Run a node of this environment, and use it with the Python client of `client` or of this environment."""
+        ports = map(str, free_ports(2))
+        run(self.python, "-I", HERE / "smoke.py", self.rocinante, (client or self).python, *ports)

@@ -1,0 +1,32 @@
+"""Reads the requirements that users install: those of the server, the client package and the Ansible collection."""
+
+from __future__ import annotations
+
+import tomllib
+from pathlib import Path
+from typing import Final
+
+import yaml
+from packaging.requirements import Requirement
+from packaging.version import Version
+
+from tests.support.tools import ROOT
+
+CLIENT: Final = ROOT / "packaging" / "client"
+
+
+def declared(project: Path) -> list[Requirement]:
+    """Return the dependencies of a project, with those of its extras and its build system."""
+    tables = tomllib.loads((project / "pyproject.toml").read_text())
+    extras = [line for lines in tables["project"]["optional-dependencies"].values() for line in lines]
+    lines = (*tables["project"]["dependencies"], *extras, *tables["build-system"]["requires"])
+    return [Requirement(line) for line in lines]
+
+
+def ansible_core() -> Requirement:
+    runtime = yaml.safe_load((ROOT / "ansible" / "meta" / "runtime.yml").read_text())
+    return Requirement(f"ansible-core{runtime['requires_ansible']}")
+
+
+def lower_bound(requirement: Requirement) -> Version | None:
+    return max((Version(part.version) for part in requirement.specifier if part.operator in (">=", "==")), default=None)
