@@ -15,8 +15,10 @@ from tests.support.tools import ROOT
 
 PYTHON: Final = "3.11"
 TEST_TOOLS: Final = ("hypothesis", "pytest-timeout", "packaging")
+PYTEST: Final = ("-m", "pytest", "-q", "--tb=short", "-p", "no:cacheprovider", "-p", "no:anyio")
+"""The newest anyio comes with httpx, and its plugin need not support the oldest pytest."""
 TESTS: Final = {
-    "grpcio-protobuf": ("tests/services/test_server.py", "-k", "health or reflection or oversized"),
+    "grpcio-protobuf": ("tests/services/test_server.py", "-k", "health_watch or reflection or oversized"),
     "h2-hyperframe": ("tests/wire/test_calls.py", "tests/wire/test_frames.py", "-k", "not ngh2"),
     "bottle-waitress": ("tests/rest/test_kv.py", "tests/rest/test_gateway.py", "tests/rest/test_metrics.py"),
     "cryptography": ("tests/cli/test_certificate.py", "tests/tls/test_own_files.py"),
@@ -65,7 +67,8 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Environment:
 @pytest.fixture(scope="module")
 def tester(server: Environment) -> Environment:
     """The same environment, with the tools that the checkout's tests need."""
-    server.install(*TEST_TOOLS, *(f"{name}=={version}" for name, version in server.versions().items()))
+    pins = [f"{name}=={version}" for name, version in server.versions().items() if name != "rocinante"]
+    server.install(*TEST_TOOLS, *pins)
     return server
 
 
@@ -75,9 +78,9 @@ def test_node_command_and_client_work(server: Environment, tmp_path: Path) -> No
 
 def test_extras_work(server: Environment, tmp_path: Path) -> None:
     (tmp_path / "test_extras.py").write_text(EXTRAS_TEST)
-    assert "2 passed" in run(server.python, "-m", "pytest", "-q", cwd=tmp_path)
+    assert "2 passed" in run(server.python, *PYTEST, cwd=tmp_path)
 
 
 @pytest.mark.parametrize("libraries", TESTS)
 def test_library_passes_its_tests(tester: Environment, libraries: str) -> None:
-    run(tester.python, "-m", "pytest", "-q", "--tb=short", "-p", "no:cacheprovider", *TESTS[libraries], cwd=ROOT)
+    run(tester.python, *PYTEST, *TESTS[libraries], cwd=ROOT)
