@@ -104,7 +104,7 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 @pytest.fixture(scope="module")
 def developer_system(directory: Path) -> Callable[[str], System]:
-    """Systems with what README.md asks for (python3, make, git), and a repository of this checkout's files in /src."""
+    """Systems with the prerequisites of README.md (python3, make, git), and this checkout in /src."""
 
     @cache
     def make(name: str) -> System:
