@@ -1,7 +1,19 @@
 # What prometheus.yml needs: each node's REST address, and the rules. The job's name is what the rules and the dashboard expect.
+# The Ansible collection generates the job from the inventory: playbooks/prometheus.yml.
 rule_files: [rocinante.rules.yml]
 scrape_configs:
   - job_name: rocinante
     scrape_interval: 15s
+    # In the metrics of a link, datacenter is the remote one. The target's label must not replace it.
+    honor_labels: true
+    # Remove these two lines for a cluster without TLS.
+    scheme: https
+    tls_config: {ca_file: /etc/prometheus/rocinante/authority.crt}
+    # Remove this line for a cluster without tokens. The file has mode 0600, and belongs to the user of Prometheus:
+    #   rocinante access token prometheus --may metrics --save /etc/prometheus/rocinante/token >> access.yaml
+    authorization: {credentials_file: /etc/prometheus/rocinante/token}
     static_configs:
       - targets: ["10.1.0.11:8001", "10.1.0.12:8001", "10.1.0.13:8001"]
+        labels: {datacenter: dc1}
+      - targets: ["[2001:db8:2::11]:8001", "[2001:db8:2::12]:8001", "[2001:db8:2::13]:8001"]
+        labels: {datacenter: dc2}

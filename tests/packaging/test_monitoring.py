@@ -285,7 +285,9 @@ class Prometheus:
         config["rule_files"] = [str(RULES)]
         (job,) = config["scrape_configs"]
         job["scrape_interval"] = job["scrape_timeout"] = "1s"
-        job["static_configs"] = [{"targets": [f"127.0.0.1:{item.rest}" for item in cluster.nodes.values()]}]
+        del job["scheme"], job["tls_config"], job["authorization"]
+        targets = [f"127.0.0.1:{item.rest}" for item in cluster.nodes.values()]
+        job["static_configs"] = [job["static_configs"][0] | {"targets": targets}]
         file = directory / "prometheus.yml"
         file.write_text(yaml.safe_dump(config))
         self.log = (directory / "prometheus.log").open("wb")

@@ -1,0 +1,66 @@
+---
+- name: Refuse a run without nodes
+  ansible.builtin.fail:
+    msg: Nothing was done. The run includes no host of the group rocinante. Add at least one to --limit.
+  when: scrape_nodes | length == 0
+
+- name: Refuse a missing or malformed token
+  ansible.builtin.fail:
+    msg: >-
+      Nothing was done. scrape_token must be a token of 16 to 128 letters, digits and -._~+/. Create one with
+      `rocinante access token prometheus --may metrics`, add its hash to rocinante_access, and run site.yml.
+  when: (scrape_token | length > 0 or scrape_token_hosts | length > 0) and scrape_token is not match('[A-Za-z0-9._~+/-]{16,128}=*$')
+
+# The nodes have the right CAs in every case: the collection's, the operator's, or both during a rotation.
+- name: Read the CAs that the nodes trust
+  ansible.builtin.slurp:
+    src: "{{ scrape_node_authority }}"
+  loop: "{{ scrape_tls_hosts }}"
+  delegate_to: "{{ item }}"
+  register: scrape_trusted
+  run_once: true
+  failed_when: false
+  ignore_unreachable: true
+
+- name: Refuse TLS without a CA
+  ansible.builtin.fail:
+    msg: Nothing was done. Cannot read {{ scrape_node_authority }} on any node. Check that they are reachable, and run site.yml first.
+  when: scrape_tls_hosts | length > 0 and scrape_authorities | length == 0
+
+- name: Create the directory
+  ansible.builtin.file:
+    path: "{{ scrape_directory }}"
+    state: directory
+    mode: "0755"
+
+- name: Write the token
+  ansible.builtin.copy:
+    content: "{{ scrape_token }}"
+    dest: "{{ scrape_directory }}/token"
+    owner: "{{ scrape_owner }}"
+    mode: "0600"
+  no_log: true
+  diff: false
+  when: scrape_token | length > 0
+
+- name: Write the CA file
+  ansible.builtin.copy:
+    content: "{{ scrape_authorities | join('\n') }}\n"
+    dest: "{{ scrape_directory }}/authority.crt"
+    mode: "0644"
+  when: scrape_tls_hosts | length > 0
+
+- name: Write the targets and the jobs
+  ansible.builtin.template:
+    src: "{{ item }}.j2"
+    dest: "{{ scrape_directory }}/{{ item }}"
+    mode: "0644"
+  loop: [nodes.yml, agents.yml, scrape.yml]
+  register: scrape_written
+
+- name: Report that Prometheus must load the jobs # noqa: no-handler  (only a message)
+  ansible.builtin.debug:
+    msg: >-
+      {{ scrape_directory }}/scrape.yml changed. Name it in scrape_config_files of prometheus.yml (before Prometheus 2.43,
+      copy its jobs there), and reload Prometheus.
+  when: scrape_written.results | last is changed
