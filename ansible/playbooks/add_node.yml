@@ -18,6 +18,30 @@
     - name: Collect what is known of all nodes
       ansible.builtin.import_role:
         name: facts
+      vars:
+        facts_all_hosts: true
+        facts_joining: "{{ membership_host }}"
+
+    - name: Refuse a run without the new host or without a member of its datacenter
+      ansible.builtin.assert:
+        that:
+          - membership_host in ansible_play_hosts_all
+          - add_node_members | intersect(ansible_play_hosts_all) | length > 0
+        fail_msg: >-
+          Nothing was done. The run needs {{ membership_host }} and a member of its rocinante_datacenter,
+          {{ hostvars[membership_host].rocinante_datacenter }} (the inventory has {{ add_node_members | join(', ') or 'none' }}).
+          Check that variable and --limit. A new datacenter is installed by site.yml
+        quiet: true
+      run_once: true
+      vars:
+        add_node_members: >-
+          {{ facts_nodes | selectattr('datacenter', 'equalto', hostvars[membership_host].rocinante_datacenter)
+             | map(attribute='host') | reject('equalto', membership_host) | list }}
+
+    - name: Refuse a configuration that cannot work
+      ansible.builtin.include_role:
+        name: configure
+        tasks_from: check
 
     - name: Look at the new host
       ansible.builtin.include_role:
@@ -51,6 +75,7 @@
     - name: Wait until its datacenter is well, with it
       ansible.builtin.import_role:
         name: gate
+      when: not ansible_check_mode
 
 - name: Tell the other nodes' files
   hosts: rocinante
@@ -58,4 +83,6 @@
   gather_facts: false
   any_errors_fatal: true
   roles:
-    - configure
+    - role: configure
+      vars:
+        configure_stage: true

@@ -35,6 +35,9 @@
     - name: Collect what is known of all nodes
       ansible.builtin.import_role:
         name: facts
+      vars:
+        # The host may be lost, and is no longer a member.
+        facts_compare: false
 
     - name: Stop the node, also after a boot
       ansible.builtin.systemd_service:

@@ -6,7 +6,9 @@
   any_errors_fatal: true
   max_fail_percentage: 0
   roles:
-    - facts
+    - role: facts
+      vars:
+        facts_all_hosts: true
     - preflight
   tasks:
     - name: Refuse a new host of a running cluster
@@ -27,7 +29,9 @@
   max_fail_percentage: 0
   roles:
     - install
-    - configure
+    - role: configure
+      vars:
+        configure_stage: true
 
 - name: Wait for all datacenters
   hosts: rocinante
@@ -49,6 +53,12 @@
             tasks_from: reload
           when: not configure_restart_needed
 
+        - name: Remove what a failed run has left
+          ansible.builtin.include_role:
+            name: configure
+            tasks_from: clean
+          when: not configure_restart_needed and configure_running.stdout is search('[.](next|previous)$', multiline=true)
+
         - name: Queue the nodes that run with older settings than their file has
           ansible.builtin.include_role:
             name: roll
@@ -64,7 +74,18 @@
   any_errors_fatal: true
   max_fail_percentage: 0
   roles:
-    - roll
+    - role: roll
+      vars:
+        roll_tasks: activate
+        roll_revert: revert
+        roll_note: >-
+          Their new settings are staged in /etc/rocinante/rocinante.yaml.next, and have no effect on a reboot.
+          {{ facts_node.name ~ ' has its previous configuration again.' if configure_reverted | default({}) is changed else '' }}
+  tasks:
+    - name: Remove the previous configuration
+      ansible.builtin.include_role:
+        name: configure
+        tasks_from: clean
 
 - name: Take no plain text any more, where all nodes speak TLS
   hosts: rocinante

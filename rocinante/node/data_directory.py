@@ -58,6 +58,8 @@ def settle(config: ClusterConfig, controller: Controller, asked: Path | None = N
     Raises DataDirectoryError, with the remedy, where it cannot tell which data is the node's, or where another node's
     data is in the way; and StorageError.
     """
+    if asked is not None:
+        _warn_of_override(config, asked)
     if asked is not None and asked.name not in _names(config, controller.name):
         return DataDirectory(asked, by_name=False)
     wanted = (asked or new_place(config, controller, config.storage.data_dir)).absolute()
@@ -71,7 +73,8 @@ def settle(config: ClusterConfig, controller: Controller, asked: Path | None = N
         _check_the_usual_place(config, controller, wanted)
     if found is not None and found.cluster_id == config.cluster_id(found.lineage):
         return DataDirectory(_beside(config, controller, wanted, found))
-    _tell_of_others(config, controller, wanted)
+    if found is None:  # otherwise it has another cluster's data, which the node refuses when it opens it
+        _tell_of_others(config, controller, wanted)
     return DataDirectory(wanted)
 
 
@@ -208,6 +211,13 @@ def _check_the_usual_place(config: ClusterConfig, controller: Controller, wanted
             f"storage.dataDir is {wanted.parent}, and the data of {controller.name} ({controller.endpoint}) is in"
             f" {left}: move it (mv {left} {wanted}), or say --data-dir {wanted} to begin without it"
         )
+
+
+def _warn_of_override(config: ClusterConfig, requested: Path) -> None:
+    """Logs a warning if `--data-dir` is outside a `storage.dataDir` that the YAML sets."""
+    configured = config.storage.data_dir
+    if configured != StorageOptions().data_dir and not requested.resolve().is_relative_to(configured.resolve()):
+        logger.warning("storage.dataDir (%s) is ignored: --data-dir overrides it with %s", configured, requested)
 
 
 def _second(wanted: Path, controller: Controller) -> Path:

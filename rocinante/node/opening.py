@@ -217,8 +217,10 @@ def _key_source(engine: Engine, config: ClusterConfig) -> DiskSource | None:
 
 
 def _as_named(config: ClusterConfig, members: dict[int, Member]) -> dict[int, Member]:
-    """Gives members the names that the YAML has for them now, unless another member, which is not in the YAML, has that
-    name."""
+    """Gives members the REST ports and names that the YAML has for them now. A member keeps its name if another member,
+    which is not in the YAML, has the new one."""
+    ports = {controller.id: controller.rest for controller in config.controllers}
+    members = {key: replace(member, rest=ports.get(key, member.rest)) for key, member in members.items()}
     names = {controller.id: controller.name for controller in config.controllers}
     taken = {member.name for identifier, member in members.items() if identifier not in names}
     return {

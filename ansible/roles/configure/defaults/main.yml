@@ -14,3 +14,4 @@ configure_tls_chain: "{{ rocinante_tls_chain | default('') }}"
 configure_clients_know: false
 configure_join: false
 configure_start: true
+configure_stage: false

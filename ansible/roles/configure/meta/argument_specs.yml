@@ -82,6 +82,24 @@ argument_specs:
         type: bool
         default: true
         description: Whether a node that does not run is started.
+      configure_stage:
+        type: bool
+        default: false
+        description: >-
+          Whether settings that need a restart are written to C(rocinante.yaml.next) while the node runs. The entry point
+          C(activate) puts them in place.
+  activate:
+    short_description: Puts the staged configuration in place, keeps the previous one, and restarts the node
+    description: One host at a time, by the role roll.
+    options: *options
+  revert:
+    short_description: Restores the configuration from before C(activate), and restarts the node
+    description: By the role roll, after a failure.
+    options: *options
+  clean:
+    short_description: Removes the previous and the staged configuration
+    description: Once the node serves with the settings of the inventory.
+    options: *options
   accept:
     short_description: Has a node that runs accept the inventory's access tokens beside its own
     description: One host at a time, by the role roll; on all hosts before the next step.

@@ -1,4 +1,15 @@
 ---
+- name: Refuse a data directory that the unit would ignore
+  ansible.builtin.assert:
+    that:
+      - configure_data_directory | regex_replace('/+$', '') == '/var/lib/rocinante'
+    fail_msg: >-
+      Nothing was done. rocinante_settings has storage.dataDir: {{ configure_data_directory }}, but the systemd unit always uses
+      /var/lib/rocinante/{{ facts_node.name }}. Remove the setting. For a separate disk, mount it there
+    quiet: true
+  vars:
+    configure_data_directory: "{{ configure_settings.storage.dataDir | default('/var/lib/rocinante') }}"
+
 - name: Read the configuration that it has
   ansible.builtin.slurp:
     src: /etc/rocinante/rocinante.yaml

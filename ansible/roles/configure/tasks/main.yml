@@ -33,12 +33,12 @@
   vars:
     configure_first_tokens: "{{ configure_others_tokens | b64decode or configure_tokens | join('\n') ~ '\n' }}"
   # A host on which nothing was installed has no such group: nothing can be said of what a real run would do.
-  when: (configure_is_new or not configure_tokens_there.stat.exists) and not ansible_check_mode
+  when: (configure_join | bool or not configure_tokens_there.stat.exists) and not ansible_check_mode
 
 - name: Leave other tokens than the inventory's as they are
   ansible.builtin.debug:
     msg: The access tokens of {{ inventory_hostname }} are not those of the inventory; playbooks/rotate_secrets.yml changes them.
-  when: configure_tokens_there.stat.exists and configure_tokens_found != configure_tokens and not configure_is_new
+  when: configure_tokens_there.stat.exists and configure_tokens_found != configure_tokens and not configure_join | bool
 
 - name: Refuse mistakes in who may do what, in check mode too
   ansible.builtin.include_role:
@@ -75,10 +75,29 @@
     facts_valid_text: "{{ configure_yaml_checked | to_yaml }}"
   when: ansible_check_mode
 
+- name: Read the settings of the running node
+  ansible.builtin.command:
+    argv: [sh, -c, "{{ configure_running_script }}", running, "{{ facts_node.name }}"]
+  register: configure_running
+  changed_when: false
+  failed_when: false
+  when: configure_stage | bool and not ansible_check_mode
+  vars:
+    configure_running_script: |
+      systemctl show --property=ActiveState --value "rocinante@$1"
+      cat "/etc/rocinante/$1.settings"
+      ls /etc/rocinante
+
+- name: Decide whether the configuration is staged until the node's restart
+  ansible.builtin.set_fact:
+    configure_staged: >-
+      {{ configure_before.stat.exists and configure_running.stdout_lines | default([]) | first | default('') in ['active', 'reloading']
+         and lookup('ansible.builtin.template', 'node.settings.j2').splitlines() | last not in configure_running.stdout_lines }}
+
 - name: Write the cluster's YAML
   ansible.builtin.template:
     src: rocinante.yaml.j2
-    dest: /etc/rocinante/rocinante.yaml
+    dest: "/etc/rocinante/rocinante.yaml{{ configure_suffix }}"
     owner: root
     group: root
     mode: "0644"
@@ -96,10 +115,22 @@
 - name: Write with which settings
   ansible.builtin.template:
     src: node.settings.j2
-    dest: "/etc/rocinante/{{ facts_node.name }}.settings"
+    dest: "/etc/rocinante/{{ facts_node.name }}.settings{{ configure_suffix }}"
     owner: root
     group: root
     mode: "0644"
+
+# A mounted disk belongs to root when it is new, and to another user id when it comes from another host.
+- name: Give the data directory to the node's user
+  ansible.builtin.command:
+    argv: [sh, -c, "{{ configure_owner_script }}", owner, "/var/lib/rocinante/{{ facts_node.name }}"]
+  register: configure_owned
+  changed_when: configure_owned.stdout | length > 0
+  when: configure_running.stdout_lines | default([]) | first | default('') != 'active' and not ansible_check_mode
+  vars:
+    configure_owner_script: |
+      [ ! -d "$1" ] || find "$1/" -xdev -ignore_readdir_race -name lost+found -prune -o \
+          ! -user rocinante -print -exec chown --no-dereference rocinante:rocinante {} +
 
 - name: Start the node, and after every boot
   ansible.builtin.systemd_service:
@@ -127,5 +158,5 @@
 - name: Say whether it runs with older settings
   ansible.builtin.set_fact:
     configure_restart_needed: >-
-      {{ configure_settings_file.stat.exists and configure_since.stdout | length > 1
+      {{ configure_staged or configure_settings_file.stat.exists and configure_since.stdout | length > 1
          and configure_settings_file.stat.mtime > configure_since.stdout[1:] | float + 1 }}

@@ -20,7 +20,7 @@ configure_datacenters: >-
   {{ found }}
 configure_restart_node: "{{ facts_node | dict2items | rejectattr('key', 'equalto', 'endpoint') | items2dict }}"
 # The host was never a node of the cluster as it is now: what it has of an earlier time does not count.
-configure_is_new: "{{ configure_join | bool or not configure_tokens_there.stat.exists and not configure_before.stat.exists }}"
+configure_is_new: "{{ configure_join | bool or not configure_before.stat.exists }}"
 configure_tls_word: "{{ configure_tls | string | lower }}"
 configure_tls_files:
   authority: /etc/rocinante/tls/authority.crt
@@ -67,6 +67,11 @@ configure_tls_request:
     {%- endfor -%}
     {{ hosts }}
 configure_tls_result: "{{ configure_tls_planned.stdout | default('{}', true) | from_json }}"
+# A running node keeps these files until its own restart, so that a reboot never meets settings that no node has started with.
+configure_staged_files:
+  - /etc/rocinante/rocinante.yaml
+  - "/etc/rocinante/{{ facts_node.name }}.settings"
+configure_suffix: "{{ '.next' if configure_staged else '' }}"
 configure_yaml:
   artifact:
     cluster: "{{ configure_yaml_cluster | combine(configure_settings, recursive=true) }}"

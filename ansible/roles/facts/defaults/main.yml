@@ -1,3 +1,6 @@
 ---
 # Whose members are the nodes of all datacenters.
 facts_group: rocinante
+facts_compare: true
+facts_all_hosts: false
+facts_joining: ""

@@ -9,12 +9,27 @@ argument_specs:
       - Sets C(facts_node) for the host itself, and C(facts_peers), the nodes of its datacenter, itself included.
       - Sets C(facts_has_name) where the host's address is a host name.
       - Refuses variables of the inventory that are misspelt, and ports that are no numbers.
-      - No host is asked for anything.
+      - Refuses a cluster name, datacenter, node name, address or gRPC port that differs from what the host has stored,
+        in its data directory or, without one, in its YAML. Changes nothing.
     options:
       facts_group:
         type: str
         default: rocinante
         description: Whose members are the nodes of all datacenters.
+      facts_compare:
+        type: bool
+        default: true
+        description: Whether the inventory is compared with the hosts. Otherwise no host is contacted.
+      facts_all_hosts:
+        type: bool
+        default: false
+        description: >-
+          Whether the hosts that the run leaves out are compared too, if they can be reached. For playbooks that write the
+          addresses of all nodes into the YAML.
+      facts_joining:
+        type: str
+        default: ""
+        description: A host that is being added. Its stored identity is ignored, unless a node is enabled or running on it.
   asker:
     short_description: Chooses the host that sends commands to the cluster of its datacenter
     description:

@@ -56,8 +56,13 @@
 
 - name: Derive how the node and its datacenter are reached
   ansible.builtin.set_fact:
+    # As the role configure writes them.
+    facts_cluster: "{{ facts_settings.name | default(configure_cluster) | default(rocinante_cluster) | default('') }}"
+    facts_datacenter: "{{ facts_settings.datacenter | default(rocinante_datacenter) }}"
     facts_has_name: "{{ facts_node.address is not regex('^[0-9.]+$|:') }}"
     facts_endpoints: "{{ facts_peers | map(attribute='endpoint') | join(',') }}"
+  vars:
+    facts_settings: "{{ rocinante_settings | default({}) }}"
 
 - name: Names and addresses are each used once
   ansible.builtin.assert:
@@ -68,3 +73,7 @@
       Two nodes of a datacenter have the same name, or two nodes the same address:
       {{ facts_nodes | map(attribute='name') | zip(facts_nodes | map(attribute='address')) | map('join', ' ') | join(', ') }}
     quiet: true
+
+- name: Compare the inventory with the hosts
+  ansible.builtin.import_tasks: identity.yml
+  when: facts_compare | bool

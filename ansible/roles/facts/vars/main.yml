@@ -36,3 +36,20 @@ facts_left_out: >-
   {%- endif -%}
   {%- endfor -%}
   {{ found }}
+facts_read_command: [python3, -I, "-", /etc/rocinante, /var/lib/rocinante]
+facts_limited_out: "{{ groups[facts_group] | reject('in', ansible_play_hosts_all) | list if facts_all_hosts | bool else [] }}"
+# The input of files/compare_identity.py.
+facts_reports: >-
+  {%- set found = [] -%}
+  {%- for node in facts_nodes -%}
+  {%- set read = hostvars[node.host].facts_stored | default({}) if node.host in ansible_play_hosts_all
+                 else facts_stored_elsewhere.results | default([]) | selectattr('item', 'equalto', node.host) | first | default({}) -%}
+  {%- set _ = found.append(node | combine({
+        'cluster': hostvars[node.host].facts_cluster | default(hostvars[node.host].rocinante_cluster) | default(''),
+        'datacenter': hostvars[node.host].facts_datacenter | default(node.datacenter),
+        'report': read.stdout if read.rc | default(1) == 0 else '',
+        'unreachable': read | length > 0 and read.rc | default(1) != 0,
+        'joins': node.host == facts_joining,
+        'limited_out': node.host not in ansible_play_hosts_all})) -%}
+  {%- endfor -%}
+  {{ found }}

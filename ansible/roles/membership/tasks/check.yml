@@ -4,7 +4,6 @@
     name: facts
     tasks_from: asker
 
-# Where no cluster runs yet nobody answers, and all nodes of the inventory begin one.
 - name: Ask which nodes the cluster has, if it runs
   ansible.builtin.command:
     argv: [rocinante, members, list, --timeout, "5", --output, json, --cluster, "{{ facts_endpoints }}"]
@@ -27,7 +26,14 @@
       member of it. Add it: ansible-playbook playbooks/add_node.yml -e membership_host={{ inventory_hostname }}. If it was
       removed for good, take it out of the inventory
     quiet: true
-  vars:
-    membership_lists: >-
-      {{ membership_answers.results | selectattr('rc', 'defined') | selectattr('rc', 'equalto', 0) | map(attribute='stdout')
-         | map('from_json') | list }}
+
+# No response does not mean that there is no cluster: it may be stopped, or unreachable from here.
+- name: Refuse a new host of a cluster that does not respond
+  ansible.builtin.assert:
+    that:
+      - membership_lists | length > 0 or membership_identity.doubt | default('') | length == 0
+    fail_msg: >-
+      Nothing was done. No node of {{ rocinante_datacenter }} responds, and {{ membership_identity.doubt | default('') }}. Start the
+      existing nodes (site.yml with an inventory that does not have this host), then add the host:
+      ansible-playbook playbooks/add_node.yml -e membership_host={{ inventory_hostname }}
+    quiet: true

@@ -4,3 +4,5 @@ roll_tasks: restart
 roll_what: restart
 roll_hand_over: true
 roll_wanted: true
+roll_revert: ""
+roll_note: ""

@@ -5,6 +5,8 @@ argument_specs:
     description:
       - Gate (may one be lost?), hand leadership over if this node leads, act, gate again.
       - For plays with serial 1; whatever fails ends in a failure, so that the next node is not touched.
+      - After a failure of the act or of the second gate it reverts the change, starts the node and waits until it serves.
+        The last message reports whether it does, and otherwise has the command that brings it back.
     options:
       roll_role:
         type: str
@@ -22,6 +24,14 @@ argument_specs:
         type: bool
         default: true
         description: Whether a leader hands over before the act.
+      roll_revert:
+        type: str
+        default: ""
+        description: Which tasks of that role revert the act, if it fails or the node does not serve afterwards.
+      roll_note:
+        type: str
+        default: ""
+        description: A sentence for the message after a failure.
   order:
     short_description: The order in which nodes are rolled
     description: >-

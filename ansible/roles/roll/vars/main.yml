@@ -1,12 +1,29 @@
 ---
+roll_at_gate: "{{ 'is not well after' in roll_error }}"
+# The names of the nodes that are ready: when the gate failed, and after the recovery.
+roll_serving_at_gate: >-
+  {{ (gate_status.stdout | default('{}', true) | from_json).nodes | default([]) | selectattr('answered')
+     | rejectattr('role', 'equalto', 'not_ready') | map(attribute='name') | list }}
+roll_serving: >-
+  {{ (roll_status.stdout | default('{}', true) | from_json).nodes | default([]) | selectattr('answered')
+     | rejectattr('role', 'equalto', 'not_ready') | map(attribute='name') | list }}
+roll_is_down: "{{ roll_touched | default(false) and facts_node.name not in roll_serving }}"
 # The advice after a failure.
-roll_hints: "{{ [roll_hint_gate if roll_at_gate else roll_hint_host] + ([roll_hint_package] if roll_what == 'upgrade' else []) }}"
-roll_at_gate: "{{ 'is not well after' in ansible_failed_result.msg | default('') | string }}"
+roll_hints:
+  - "{{ roll_note }}"
+  - "{{ roll_hint_gate if roll_at_gate else '' }}"
+  - "{{ roll_hint_down if roll_is_down else roll_hint_serves if roll_touched | default(false) else roll_hint_untouched }}"
 roll_hint_gate: >-
   Look at the nodes that are named above, which may be others than {{ facts_node.name }} (rocinante status; journalctl -u
-  rocinante@NAME on their hosts), and mend what is wrong.
-roll_hint_host: "Look at the host (journalctl -u rocinante@{{ facts_node.name }}), and mend it."
+  rocinante@NAME on their hosts).
+roll_hint_untouched: "{{ facts_node.name }} was not stopped. Fix the cause, then run this again."
+roll_hint_serves: >-
+  {{ facts_node.name }} is serving (its log: journalctl -u rocinante@{{ facts_node.name }}). Fix the cause, then run this again.
+roll_hint_down: >-
+  {{ facts_node.name }} is down. On {{ inventory_hostname }}, find the cause with journalctl -u rocinante@{{ facts_node.name }}.
+  {{ roll_hint_package if roll_what == 'upgrade' else '' }}
+  Bring it back with: systemctl restart rocinante@{{ facts_node.name }}
 # Not "the old one": after a way back that failed it is the newer one.
 roll_hint_package: >-
-  If {{ facts_node.name }} does not start with this package, install the one that it had before, {{ install_before | default('') }}
-  (apt-get install --allow-downgrades /var/cache/rocinante/FILE.deb), and start the node.
+  If it does not start with this package, install the one that it had before, {{ install_before | default('') }}
+  (apt-get install --allow-downgrades /var/cache/rocinante/FILE.deb).
