@@ -109,7 +109,9 @@ cd / && python3 -I -c 'import sys; assert not any("/opt/rocinante" in path for p
 /opt/rocinante/bin/python3 -I -c 'import grpc, ngh2, numpy, plyvel; assert grpc.__file__.startswith("/opt/rocinante/")'
 echo installed
 
-mkdir -p /var/lib/rocinante/node1 /etc/systemd/system/multi-user.target.wants
+mkdir -p /var/lib/rocinante/node1 /var/cache/rocinante /etc/systemd/system/multi-user.target.wants
+mount -t tmpfs none /var/lib/rocinante/node1
+cp /tmp/rocinante.deb /var/cache/rocinante
 echo data >/var/lib/rocinante/node1/log
 echo mine >/etc/rocinante/rocinante.yaml
 echo ROCINANTE_OPTIONS=--join >/etc/default/rocinante
@@ -130,9 +132,11 @@ grep -q join /etc/default/rocinante
 echo removed
 
 dpkg --purge rocinante >/dev/null
-for path in /var/lib/rocinante /etc/rocinante /etc/default/rocinante \
+[ "$(find /var/lib/rocinante -mindepth 1)" = /var/lib/rocinante/node1 ]
+for path in /var/cache/rocinante /etc/rocinante /etc/default/rocinante \
     /etc/systemd/system/multi-user.target.wants/rocinante@node1.service; do
-    [ ! -e "$path" ] && [ ! -L "$path" ]
+    [ ! -e "$path" ]
+    [ ! -L "$path" ]
 done
 getent passwd rocinante >/dev/null
 echo purged
