@@ -2,7 +2,9 @@
 argument_specs:
   main:
     short_description: Refuses a host that Rocinante cannot run on, before anything is changed
-    description: Changes nothing. All datacenters are looked at before the first host is touched.
+    description:
+      - Changes nothing. All datacenters are looked at before the first host is touched.
+      - Warns if NTP does not synchronize the clock, and if a port of the node is an ephemeral port that is not reserved.
     options:
       preflight_memory_mib_min:
         type: int
@@ -15,5 +17,5 @@ argument_specs:
       preflight_supported:
         type: list
         elements: str
-        default: [Debian 12, Ubuntu 24]
+        default: [Debian 12, Debian 13, Ubuntu 24]
         description: Distributions with their major version.

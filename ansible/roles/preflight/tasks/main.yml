@@ -30,16 +30,22 @@
     fail_msg: "{{ ansible_facts.memtotal_mb }} MiB of memory, at least {{ preflight_memory_mib_min }} are needed"
     quiet: true
 
-- name: Ask for the free room where the data will be
+- name: Read the free space of the data disk, the state of the clock and the ephemeral ports
   ansible.builtin.command:
-    cmd: df --output=avail --block-size=1M /var/lib
-  register: preflight_room
+    argv: [sh, -ec, "{{ preflight_script }}", sh, "/var/lib/rocinante/{{ facts_node.name }}"]
+    expand_argument_vars: false
+  register: preflight_result
   changed_when: false
   check_mode: false
 
 - name: There is room for the data
   ansible.builtin.assert:
     that:
-      - preflight_room.stdout_lines[1] | int >= preflight_disk_mib_min
-    fail_msg: "{{ preflight_room.stdout_lines[1] | int }} MiB free below /var/lib, at least {{ preflight_disk_mib_min }} are needed"
+      - preflight_host.free_mib | int >= preflight_disk_mib_min
+    fail_msg: "{{ preflight_host.free_mib | int }} MiB free below {{ preflight_host.directory }}, at least {{ preflight_disk_mib_min }} are needed"
     quiet: true
+
+- name: Warn about host settings
+  ansible.builtin.debug:
+    msg: "{{ preflight_warnings | select | list }}"
+  when: preflight_warnings | select | list | length > 0

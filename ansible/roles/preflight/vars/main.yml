@@ -1,0 +1,34 @@
+---
+# The data will be on the file system of the deepest existing directory of its path.
+preflight_script: |
+  directory=$1
+  until [ -d "$directory" ]; do directory=$(dirname "$directory"); done
+  free=$(df --output=avail --block-size=1M "$directory")
+  echo "directory=$directory"
+  echo "free_mib=$(echo "$free" | tail -n 1)"
+  echo "synchronized=$(timedatectl show --property=NTPSynchronized --value)"
+  echo "ephemeral=$(cat /proc/sys/net/ipv4/ip_local_port_range)"
+  echo "reserved=$(cat /proc/sys/net/ipv4/ip_local_reserved_ports)"
+preflight_host: "{{ dict(preflight_result.stdout_lines | map('split', '=', 1)) }}"
+# The kernel lists reserved ports as 7400,8000-8010.
+preflight_unreserved: >-
+  {%- set ephemeral = preflight_host.ephemeral.split() | map('int') | list -%}
+  {%- set reserved = preflight_host.reserved.split(',') | select | map('split', '-') | list -%}
+  {%- set found = [] -%}
+  {%- for port in [facts_node.port | int, facts_node.rest | int] if ephemeral and ephemeral[0] <= port <= ephemeral[1] -%}
+  {%- for span in reserved if span[0] | int <= port <= span[-1] | int -%}
+  {%- else -%}
+  {%- set _ = found.append(port) -%}
+  {%- endfor -%}
+  {%- endfor -%}
+  {{ found }}
+preflight_warnings:
+  - "{{ preflight_warning_clock if preflight_host.synchronized != 'yes' else '' }}"
+  - "{{ preflight_warning_ports if preflight_unreserved | length > 0 else '' }}"
+preflight_warning_clock: >-
+  WARNING: the clock of {{ inventory_hostname }} is not synchronized by NTP, according to timedatectl. Install and start
+  systemd-timesyncd or chrony.
+preflight_warning_ports: >-
+  WARNING: on {{ inventory_hostname }} an outgoing connection can take port {{ preflight_unreserved | join(' or ') }}
+  (net.ipv4.ip_local_port_range is {{ preflight_host.ephemeral.split() | join('-') }}), and then the node cannot start. Set
+  net.ipv4.ip_local_reserved_ports={{ ([preflight_host.reserved] + preflight_unreserved) | select | join(',') }} in /etc/sysctl.d.
