@@ -23,7 +23,7 @@
     - name: Bring the package
       ansible.builtin.import_role:
         name: install
-        tasks_from: bring
+        tasks_from: stage
       when: install_due
 
     - name: Queue the nodes
@@ -45,4 +45,6 @@
       vars:
         roll_role: install
         roll_tasks: upgrade
+        roll_revert: revert
         roll_what: upgrade
+        roll_note: "{{ install_revert_note | default('') }}"

@@ -22,19 +22,5 @@
       failed_when: >-
         bad_node_roll.rc == 0
         or 'The nodes after it were not touched' not in (bad_node_roll.stdout + bad_node_roll.stderr) | split | join(' ')
-
-    - name: The same again is refused before anything is touched
-      ansible.builtin.command:
-        argv:
-          - ansible-playbook
-          - --inventory=../inventory/one.yml
-          - --limit=dc1
-          - --extra-vars={{ bad_node_vars }}
-          - '--extra-vars={"gate_patience_s": 6}'
-          - ../../../playbooks/upgrade.yml
-        chdir: "{{ playbook_dir }}"
-      register: bad_node_again
-      changed_when: true
-      failed_when: >-
-        bad_node_again.rc == 0 or 'Queue the nodes' in bad_node_again.stdout
-        or 'dc1 is not well after 6 s' not in (bad_node_again.stdout + bad_node_again.stderr) | split | join(' ')
+        or 'dc1b went back to' not in (bad_node_roll.stdout + bad_node_roll.stderr) | split | join(' ')
+        or 'dc1b is serving' not in (bad_node_roll.stdout + bad_node_roll.stderr) | split | join(' ')

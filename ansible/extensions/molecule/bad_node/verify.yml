@@ -1,26 +1,22 @@
 ---
-- name: The roll stopped at the second node, and the cluster serves on
+- name: The roll stopped at the second node, which serves again with its previous package
   hosts: dc1
   become: true
   gather_facts: false
-  vars:
-    bad_node_expected: {a: 99.0.0, b: 99.0.1}
-    bad_node_place: "{{ inventory_hostname[-1] }}"
-    bad_node_others: >-
-      {{ groups['dc1'] | reject('search', 'b$') | map('extract', hostvars, 'ansible_host')
-      | map('regex_replace', '$', ':7400') | join(',') }}
   tasks:
-    - name: Ask what is installed
+    - name: Only the first node has a new package
       ansible.builtin.command:
-        cmd: dpkg-query --show --showformat=${Version} rocinante
+        cmd: dpkg-query --show --showformat=${db:Status-Status}/${Version} rocinante
       register: bad_node_version
       changed_when: false
       failed_when: >-
-        (bad_node_version.stdout != bad_node_expected[bad_node_place]) if bad_node_place in bad_node_expected
-        else bad_node_version.stdout.startswith('99.')
+        bad_node_version.stdout is not match('installed/99[.]0[.]0$' if inventory_hostname == 'dc1a' else 'installed/(?!99[.])')
+
+    - name: Every node runs
+      ansible.builtin.uri:
+        url: "http://{{ ansible_host }}:7401/readyz"
 
     - name: A write is taken
       ansible.builtin.command:
-        argv: [rocinante, kv, put, after, the bad node, --cluster, "{{ bad_node_others }}"]
+        argv: [rocinante, kv, put, after, the bad node, --cluster, "{{ ansible_host }}:7400"]
       changed_when: true
-      when: bad_node_place != 'b'

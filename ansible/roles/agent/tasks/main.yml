@@ -17,6 +17,13 @@
     fail_msg: "agent_token: expected 16 to 128 letters, digits and -._~+/ (rocinante access token NAME makes one)"
     quiet: true
 
+# A node gets the package from site.yml.
+- name: Install the package on a host that runs only agents
+  ansible.builtin.include_role:
+    name: install
+    tasks_from: missing
+  when: rocinante_package is defined and 'rocinante' not in group_names
+
 - name: Look for a token that an earlier run wrote
   ansible.builtin.find:
     paths: "{{ agent_directory }}"

@@ -3,12 +3,15 @@
 facts_known:
   - rocinante_access
   - rocinante_address
+  - rocinante_apt_key
+  - rocinante_apt_source
   - rocinante_backups
   - rocinante_cluster
   - rocinante_datacenter
   - rocinante_listen
   - rocinante_name
   - rocinante_package
+  - rocinante_package_checksum
   - rocinante_port
   - rocinante_rest_port
   - rocinante_settings

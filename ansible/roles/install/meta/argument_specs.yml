@@ -8,18 +8,56 @@ argument_specs:
       install_package:
         type: str
         default: "{{ rocinante_package }}"
-        description: The .deb, on the machine that Ansible runs on.
+        description: >-
+          The .deb as a file on the machine that Ansible runs on, as an http or https URL, or as C(apt:VERSION) for a version in
+          the apt repository. That machine downloads it.
+      install_checksum:
+        type: str
+        default: "{{ rocinante_package_checksum | default('') }}"
+        description: C(sha256:DIGEST) or C(sha512:DIGEST) of the file. Required for a URL.
+      install_apt_source:
+        type: str
+        default: "{{ rocinante_apt_source | default('') }}"
+        description: The apt repository, as C(URL SUITE COMPONENT) or C(URL ./). Required for C(apt:VERSION).
+      install_apt_key:
+        type: str
+        default: "{{ rocinante_apt_key | default('') }}"
+        description: The file with the repository's public key, on the machine that Ansible runs on. Required for C(apt:VERSION).
+      install_apt_architecture:
+        type: str
+        default: amd64
+        description: The Debian architecture of the host, for the download from the apt repository.
+      install_download_directory:
+        type: str
+        default: "{{ lookup('ansible.builtin.env', 'XDG_CACHE_HOME') | default('~/.cache', true) }}/rocinante"
+        description: Where downloads are cached, on the machine that Ansible runs on.
       install_directory:
         type: path
         default: /var/cache/rocinante
         description: Where it is put on the host.
+      install_lock_timeout_s:
+        type: int
+        default: 300
+        description: How long to wait for another process to release dpkg's lock, in seconds.
+  missing:
+    short_description: Installs the package on a host that runs only agents
+    description: If the host has another version, it keeps it and gets a warning.
+    options: *options
   plan:
-    short_description: Decides whether the node is upgraded, and refuses a package that cannot read the cluster's data
+    short_description: Decides whether the node is upgraded, and refuses a package that cannot read the cluster's data or skips a release
     description:
       - On all nodes, after the gate and before the first one is touched.
       - Sets C(install_due); a node that runs the package's version already is left alone.
     options: *options
+  stage:
+    short_description: Copies the package to the host, and refuses it if its dependencies cannot be met
+    description: After C(plan), and before any node stops. The host keeps this package and the installed one.
+    options: *options
   upgrade:
-    short_description: Stops the node, installs the package, starts the node
-    description: One host at a time, by the role roll. The host keeps this package and the one before.
+    short_description: Waits for dpkg's lock, stops the node, installs the package, starts the node
+    description: One host at a time, by the role roll. After a failure it runs C(revert).
+    options: *options
+  revert:
+    short_description: Reinstalls the previous package after a failed upgrade, and starts the node
+    description: The new package stays if the cluster has adopted its rules, because the previous one cannot read that data.
     options: *options

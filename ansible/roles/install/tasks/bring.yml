@@ -9,7 +9,7 @@
 
 - name: Copy the package
   ansible.builtin.copy:
-    src: "{{ install_package }}"
+    src: "{{ install_local_file }}"
     dest: "{{ install_file }}"
     owner: root
     group: root

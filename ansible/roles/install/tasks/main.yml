@@ -5,9 +5,9 @@
 - name: A node's version is changed by the playbook upgrade only
   ansible.builtin.assert:
     that:
-      - not install_is_there or not install_is_other
+      - not install_is_there or install_version == install_new_version
     fail_msg: >-
-      {{ inventory_hostname }} has {{ install_version }}, and {{ install_package | basename }} is {{ install_wanted.stdout }}, which is
+      {{ inventory_hostname }} has {{ install_version }}, and {{ install_label }} is {{ install_new_version }}, which is
       {{ install_is_older | ternary(install_hint_older, install_hint_newer) }}
     quiet: true
   vars:
@@ -16,8 +16,8 @@
 
 - name: Bring the package
   ansible.builtin.import_tasks: bring.yml
-  when: not install_is_there
+  when: not install_is_complete
 
 - name: Install the package
   ansible.builtin.import_tasks: package.yml
-  when: not install_is_there
+  when: not install_is_complete

@@ -6,7 +6,7 @@
   ansible.builtin.shell:
     cmd: >-
       set -o pipefail;
-      dpkg-deb --fsys-tarfile {{ install_package | quote }}
+      dpkg-deb --fsys-tarfile {{ install_local_file | quote }}
       | tar --extract --to-stdout ./opt/rocinante/lib/python3/rocinante/version.py
     executable: /bin/bash
   register: install_module
@@ -22,13 +22,38 @@
     that:
       - install_format | int >= gate_rules | int + 2
     fail_msg: >-
-      Nothing was done. {{ inventory_hostname }} has {{ install_version }}, and {{ install_package | basename }} is {{ install_wanted.stdout }}, which is
+      Nothing was done. {{ inventory_hostname }} has {{ install_version }}, and {{ install_label }} is {{ install_new_version }}, which is
       older and cannot read the data that {{ rocinante_datacenter }} has by now. Set rocinante_package in the inventory to the package that the nodes
       run. To go back all the same, see docs/install.md, Upgrades
     quiet: true
   when: install_is_older
   vars:
     install_format: "{{ install_module.stdout | regex_search('DATA_FORMAT: Final = ([0-9]+)', '\\1') | first }}"
+
+- name: Read the list of releases, if the major version changes
+  ansible.builtin.shell:
+    cmd: >-
+      set -o pipefail;
+      dpkg-deb --fsys-tarfile {{ install_local_file | quote }}
+      | tar --extract --to-stdout ./usr/share/doc/rocinante/CHANGELOG.md.gz | zcat | grep '^## '
+    executable: /bin/bash
+  register: install_changelog
+  changed_when: false
+  failed_when: false # a package without a changelog is judged by its number
+  check_mode: false
+  delegate_to: localhost
+  become: false
+  when: install_changes_major
+
+- name: Refuse to skip a release
+  ansible.builtin.assert:
+    that:
+      - install_skipped | length == 0
+    fail_msg: >-
+      Nothing was done. {{ inventory_hostname }} and its datacenter have {{ install_current_versions | join(', ') }}, and {{ install_label }} is
+      {{ install_new_version }}, which skips release {{ install_skipped | join(', ') }}. Only nodes of consecutive releases work together: run
+      upgrade.yml for all nodes with each release in turn (docs/install.md, Upgrades)
+    quiet: true
 
 - name: Ask since when the node runs # noqa: command-instead-of-module  (the module has no such output)
   ansible.builtin.command:
@@ -55,6 +80,6 @@
 - name: Say what changes
   ansible.builtin.debug:
     msg: >-
-      {{ install_version ~ ' becomes ' ~ install_wanted.stdout if install_is_other
+      {{ install_version ~ ' becomes ' ~ install_new_version if install_is_other
          else 'runs an older version than is installed, and is restarted' if install_due
-         else install_wanted.stdout ~ ' runs already: nothing to do' }}
+         else install_new_version ~ ' runs already: nothing to do' }}

@@ -1,28 +1,45 @@
 ---
-# Before the files are replaced: a process that runs loads some of them only when it needs them.
-- name: Stop the node
-  ansible.builtin.systemd_service:
-    name: "rocinante@{{ facts_node.name }}"
-    state: stopped
+- name: Wait for dpkg while the node still serves
+  ansible.builtin.import_tasks: lock.yml
 
-- name: Install the package
-  ansible.builtin.import_tasks: package.yml
+- name: Check again after the wait that the datacenter can spare the node
+  ansible.builtin.include_role:
+    name: gate
+  vars:
+    gate_spare: true
+  when: install_lock.stdout | default('') == 'waited'
 
-- name: Start the node
-  ansible.builtin.systemd_service:
-    name: "rocinante@{{ facts_node.name }}"
-    state: started
-    daemon_reload: true
+- name: Record the rules with which the previous version ran
+  ansible.builtin.set_fact:
+    install_rules_before: "{{ gate_rules }}"
+    install_revert_due: true
 
-- name: Look for packages of earlier upgrades
-  ansible.builtin.find:
-    paths: "{{ install_directory }}"
-    patterns: rocinante_*.deb
-  register: install_packages
+- name: Replace the package
+  block:
+    # Before the files are replaced: a process that runs loads some of them only when it needs them.
+    - name: Stop the node
+      ansible.builtin.systemd_service:
+        name: "rocinante@{{ facts_node.name }}"
+        state: stopped
 
-- name: Keep this one and the one before, for the way back
-  ansible.builtin.file:
-    path: "{{ item }}"
-    state: absent
-  loop: >-
-    {{ (install_packages.files | rejectattr('path', 'equalto', install_file) | sort(attribute='mtime') | map(attribute='path') | list)[:-1] }}
+    - name: Install the package
+      ansible.builtin.import_tasks: package.yml
+
+    - name: Start the node
+      ansible.builtin.systemd_service:
+        name: "rocinante@{{ facts_node.name }}"
+        state: started
+        daemon_reload: true
+  rescue:
+    - name: Record why the upgrade failed
+      ansible.builtin.set_fact:
+        install_error: >-
+          {{ ansible_failed_task.name }}: {{ ansible_failed_result.msg | default('see above') | string | trim }}
+          {{ ansible_failed_result.stderr | default('') | trim }}
+
+    - name: Go back to the previous package
+      ansible.builtin.include_tasks: revert.yml
+
+    - name: Replace the package and start the node
+      ansible.builtin.fail:
+        msg: "{{ install_error }}"

@@ -21,9 +21,6 @@ roll_hint_serves: >-
   {{ facts_node.name }} is serving (its log: journalctl -u rocinante@{{ facts_node.name }}). Fix the cause, then run this again.
 roll_hint_down: >-
   {{ facts_node.name }} is down. On {{ inventory_hostname }}, find the cause with journalctl -u rocinante@{{ facts_node.name }}.
-  {{ roll_hint_package if roll_what == 'upgrade' else '' }}
-  Bring it back with: systemctl restart rocinante@{{ facts_node.name }}
-# Not "the old one": after a way back that failed it is the newer one.
-roll_hint_package: >-
-  If it does not start with this package, install the one that it had before, {{ install_before | default('') }}
-  (apt-get install --allow-downgrades /var/cache/rocinante/FILE.deb).
+  Bring it back with: {{ roll_install_command }}systemctl restart rocinante@{{ facts_node.name }}
+# After a failed upgrade the role install names the package that the node needs first, if any.
+roll_install_command: "{{ 'dpkg --install ' ~ install_recovery_file ~ ' && ' if install_recovery_file | default('') else '' }}"
