@@ -1,0 +1,22 @@
+---
+# Retired hosts, or whole datacenters:  ansible-playbook playbooks/uninstall.yml -e uninstall_confirm=dc1d,dc2
+# Data and backups stay, unless -e uninstall_data=true and -e uninstall_backups=true are given.
+- name: Select the hosts
+  hosts: all
+  gather_facts: false
+  any_errors_fatal: true
+  max_fail_percentage: 0
+  tasks:
+    - name: Resolve the confirmed names
+      ansible.builtin.import_role:
+        name: uninstall
+        tasks_from: select
+
+- name: Check all hosts, then uninstall
+  hosts: uninstall_targets
+  become: true
+  gather_facts: false
+  any_errors_fatal: true
+  max_fail_percentage: 0
+  roles:
+    - uninstall

@@ -1,0 +1,4 @@
+---
+uninstall_confirm: ""
+uninstall_data: false
+uninstall_backups: false

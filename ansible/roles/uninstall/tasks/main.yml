@@ -1,0 +1,86 @@
+---
+- name: Check that the host may be uninstalled
+  ansible.builtin.import_tasks: check.yml
+
+- name: Wait for dpkg before anything is stopped
+  ansible.builtin.import_role:
+    name: install
+    tasks_from: lock
+
+- name: Look for keepalived's configuration, if the role gateway wrote it
+  ansible.builtin.command:
+    argv: [grep, --quiet, --line-regexp, --fixed-strings, "# Of the role gateway.", /etc/keepalived/keepalived.conf]
+  register: uninstall_gateway
+  changed_when: false
+  failed_when: false
+  check_mode: false
+
+# Before the agent stops, so that another gateway takes over the addresses and the connections.
+- name: Stop keepalived, also after a boot
+  ansible.builtin.systemd_service:
+    name: keepalived
+    state: stopped
+    enabled: false
+  register: uninstall_keepalived
+  failed_when: uninstall_keepalived is failed and 'Could not find the requested service' not in uninstall_keepalived.msg
+  when: uninstall_gateway.rc == 0
+
+- name: Remove the package
+  ansible.builtin.import_tasks: package.yml
+
+- name: Look for links, drop-ins and runtime files of the units
+  ansible.builtin.shell:
+    cmd: |
+      for unit in {{ uninstall_units | map('quote') | join(' ') }}; do
+          find /etc/systemd/system -maxdepth 2 \( -name "$unit" -o -name "$unit.d" -o -name "$unit.wants" \) -prune -print
+      done
+      for agent in conntrack haproxy ratelimit; do
+          ls -d /run/rocinante-$agent /run/private/rocinante-$agent 2>/dev/null || true
+      done
+      ls /var/lib/systemd/timers/stamp-rocinante-backup.timer 2>/dev/null || true
+  register: uninstall_leftovers
+  changed_when: false
+  check_mode: false
+
+- name: Remove them, and the files of the role gateway
+  ansible.builtin.file:
+    path: "{{ item }}"
+    state: absent
+  loop: >-
+    {{ uninstall_leftovers.stdout_lines + ['/etc/sysctl.d/60-rocinante-gateway.conf', '/etc/modules-load.d/rocinante-gateway.conf']
+       + (['/etc/keepalived/keepalived.conf'] if uninstall_gateway.rc == 0 else []) }}
+
+- name: Make systemd forget the units # noqa: command-instead-of-module  (the module has no reset-failed)
+  ansible.builtin.shell:
+    cmd: systemctl daemon-reload && { systemctl reset-failed 'rocinante*' || true; }
+  changed_when: false
+
+# As the user who wrote the list of files.
+- name: Delete the scheduled backups if requested
+  ansible.builtin.command:
+    argv: [runuser, --user, rocinante, --, python3, -I, -c, "{{ uninstall_backups_script }}", /var/lib/rocinante-backup/history.json]
+    removes: /var/lib/rocinante-backup/history.json
+  when: uninstall_backups | bool
+
+# A mount point is emptied and stays, with its lost+found.
+- name: Delete tokens, keys, configuration and cached packages, and the data if requested
+  ansible.builtin.shell:
+    cmd: |
+      set -e
+      for directory in {{ uninstall_directories | map('quote') | join(' ') }}; do
+          [ -e "$directory" ] || continue
+          find -H "$directory" -mindepth 1 ! -type d ! -path '*/lost+found/*' -delete -printf .
+          find -H "$directory" -depth -type d ! -name lost+found -exec rmdir {} \; -printf . 2>/dev/null
+      done
+  register: uninstall_deleted
+  changed_when: uninstall_deleted.stdout | length > 0
+
+- name: Print the remaining steps
+  ansible.builtin.debug:
+    msg: >-
+      {{ 'The data in /var/lib/rocinante is kept (uninstall_data=true deletes it).' if not uninstall_data | bool else '' }}
+      {{ 'Scheduled backups are kept (uninstall_backups=true deletes them).' if not uninstall_backups | bool else '' }}
+      Take {{ ansible_play_hosts_all | join(', ') }} out of the inventory, and run site.yml if other nodes remain.
+      {{ 'They keep the flows of ' ~ uninstall_datacenters | join(', ') ~ ' until `rocinante link forget` (docs/links.md).'
+         if uninstall_datacenters else '' }}
+  run_once: true
