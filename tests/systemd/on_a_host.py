@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from rocinante.errors import EXIT_DATA, EXIT_STORAGE
+from tests.ansible.test_collection import BIN, call
 from tests.hosts.lab import Lab
 from tests.hosts.load import in_words
 from tests.hosts.machine import Machine
@@ -384,3 +385,56 @@ def load(lab: Lab, directory: Path) -> Iterator[Path]:
     finally:
         process.kill()
         process.wait()
+
+
+MOUNT = "var-lib-rocinante-node1.mount"
+LATE_DISK = {
+    MOUNT: f"[Unit]\nRequires=late-disk.service\nAfter=late-disk.service\n"
+    f"[Mount]\nWhat=/srv/disk\nWhere={DATA}\nOptions=bind,nofail\n",
+    "late-disk.service": "[Unit]\nDefaultDependencies=no\n[Service]\nType=oneshot\nRemainAfterExit=yes\n"
+    "ExecStart=/bin/sh -c 'until [ -e /run/attached ]; do sleep 0.1; done'\n",
+}
+
+
+def test_unit_leaves_unmounted_directory_to_root(host: Host) -> None:
+    """A node that could write there would start empty while its disk is missing."""
+    host.sh(f"systemctl stop 'rocinante@*'; rm -rf /var/lib/rocinante/*; mkdir {DATA}")
+    host.configure()
+    with pytest.raises(LabError):
+        host.sh(f"systemctl start {UNIT}")
+    assert host.sh(f"systemctl stop {UNIT}; stat -c %U {DATA}; ls -A {DATA}") == "root"
+
+
+def test_unit_waits_for_new_disk_and_takes_it_over(host: Host) -> None:
+    host.sh(f"chown rocinante {DATA}; mkdir -p /srv/disk; mkdir -m 0700 /srv/disk/lost+found")
+    for name, text in LATE_DISK.items():
+        host.machine.run("tee", f"/etc/systemd/system/{name}", stdin=text)
+    host.sh(f"systemctl daemon-reload; systemctl enable --now --no-block {UNIT}")
+    host.wait(lambda: host.show("ActiveState", "late-disk") == "activating", "the request for the disk")
+    assert host.sh(f"systemctl list-jobs --no-legend {UNIT}.service").split()[-1] == "waiting"
+    host.sh("touch /run/attached")
+    host.wait(lambda: host.show("ActiveState") == "active", "a node")
+    host.sh("rocinante kv put greeting hello; test -s /srv/disk/identity.json")
+    assert host.sh("stat -c %U /srv/disk /srv/disk/lost+found").split() == ["rocinante", "root"]
+
+
+def test_uninstall_refuses_member_and_removes_datacenter(host: Host, lab: Lab, tmp_path: Path) -> None:
+    variables = {
+        "ansible_host": host.machine.address,
+        "ansible_user": "admin",
+        "ansible_ssh_executable": str(lab.ssh),
+        "ansible_ssh_args": "-o ControlMaster=no",
+        "ansible_python_interpreter": "/usr/bin/python3",
+        "rocinante_datacenter": "dc1",
+    }
+    (tmp_path / "hosts.json").write_text(json.dumps({"rocinante": {"hosts": {"dc1a": variables}}}))
+    command = (str(BIN / "ansible-playbook"), "-i", str(tmp_path / "hosts.json"), "playbooks/uninstall.yml", "-e")
+    host.sh("systemctl enable --now rocinante-haproxy")
+    done = call(tmp_path, *command, "uninstall_confirm=dc1a")
+    assert "dc1a is still a member of dc1" in " ".join(done.stdout.split()), done.stdout + done.stderr
+    assert host.show("ActiveState") == "active"
+    done = call(tmp_path, *command, "uninstall_confirm=dc1")
+    assert done.returncode == 0, done.stdout + done.stderr
+    left = host.sh("find /etc /opt /run /usr -xdev -name '*rocinante*' ! -name '*.mount'; pgrep -ax rocinante || true")
+    assert (left, host.sh("systemctl list-units --all --no-legend 'rocinante*'")) == ("", "")
+    host.sh(f"test -s {DATA}/identity.json; ! dpkg --status rocinante")

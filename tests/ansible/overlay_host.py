@@ -1,0 +1,178 @@
+"""A cheap host for playbooks that install and remove the package. Needs root.
+
+It is this machine's file system under an overlay in memory, with a network of its own. dpkg, apt, their locks and the
+package's prerm and postrm are real. The package is tiny, and scripts stand in for systemctl and the `rocinante`
+command; they keep their state in /run/test. All hosts of the inventory are this one machine.
+"""
+
+from __future__ import annotations
+
+import gzip
+import json
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Final
+
+import yaml
+
+from tests.support.tools import ROOT
+
+BIN: Final = Path(sys.executable).parent
+SYSTEMCTL: Final = """\
+#!/bin/sh
+cd /run/test
+[ "$1" != --no-block ] || shift
+case "$*" in
+*ExecMainStartTimestamp*) echo @99999999999 ;;
+show*) echo LoadState=loaded; echo "ActiveState=$(cat state)" ;;
+is-enabled*) echo enabled ;;
+stop*) echo "$*" >>log; echo inactive >state; [ ! -e on-stop ] || sh on-stop ;;
+start* | restart*)
+    echo "$*" >>log
+    [ ! -e on-start ] || sh on-start
+    rocinante node && echo active >state ;;
+esac
+"""
+COMMAND: Final = """\
+#!/bin/sh
+cd /run/test
+node() {
+    printf '{"name": "%s", "role": "%s", "answered": %s, "version": "%s", ' "$@"
+    printf '"leader": 1, "term": 1, "applied": 1, "commit": 1, "rules": %s, "alarms": []}' "$(cat rules)"
+}
+case "$1" in
+node) exit NODE_STATUS ;;
+members) cat members ;;
+status)
+    own=false; [ "$(cat state)" != active ] || own=SERVES
+    peers="$(node b leader true "$(cat peers)"), $(node c follower true "$(cat peers)")"
+    echo "{\\"nodes\\": [$(node a follower $own VERSION), $peers]}" ;;
+esac
+"""
+INVENTORY: Final = {
+    "all": {"vars": {"ansible_connection": "local", "ansible_become": False}, "hosts": {"retired": {}, "agent": {}}},
+    "rocinante": {
+        "vars": {"rocinante_cluster": "shop", "rocinante_datacenter": "dc1"},
+        "hosts": {name: {"rocinante_address": f"127.0.0.{number}"} for number, name in enumerate("abc", 1)},
+    },
+}
+_MOUNT: Final = """\
+set -e
+place=$1; shift
+mount -t tmpfs none "$place"; cd "$place"; mkdir upper work root
+mount -t overlay -o lowerdir=/,upperdir=upper,workdir=work overlay root
+mount -t proc proc root/proc; mount -t tmpfs tmpfs root/run; mount --rbind /dev root/dev
+for shared in "$@"; do mkdir -p "root$shared"; mount --bind "$shared" "root$shared"; done
+ip link set lo up
+exec chroot root sh -c 'echo ready; exec cat'
+"""
+
+
+def build_package(
+    directory: Path, version: str, *, name: str = "rocinante", fault: str = "", releases: tuple[str, ...] = ()
+) -> Path:
+    """Builds a package. `fault` is `start`, `serve`, `depends`, or the name of a maintainer script that fails."""
+    tree = directory / f"tree-{name}-{version}-{fault}"
+    command = COMMAND.replace("VERSION", version).replace("NODE_STATUS", "1" if fault == "start" else "0")
+    control = f"Package: {name}\nVersion: {version}\nArchitecture: amd64\nMaintainer: none\nDescription: none\n"
+    files = {
+        "DEBIAN/control": control + ("Depends: python3 (>= 99)\n" if fault == "depends" else ""),
+        "DEBIAN/conffiles": "/etc/default/rocinante\n",
+        "DEBIAN/prerm": (ROOT / "packaging/deb/prerm").read_text(),
+        "DEBIAN/postrm": (ROOT / "packaging/deb/postrm").read_text(),
+        "DEBIAN/preinst": f"#!/bin/sh\nexit {int(fault == 'preinst')}\n",
+        "DEBIAN/postinst": f"#!/bin/sh\n[ ! -e /run/test/postinst-fails ] && exit {int(fault == 'postinst')}\n",
+        "etc/default/rocinante": "",
+        "opt/rocinante/lib/python3/rocinante/version.py": "DATA_FORMAT: Final = 7\n",
+        "usr/bin/rocinante": command.replace("SERVES", "false" if fault == "serve" else "true"),
+        "usr/share/doc/rocinante/CHANGELOG.md.gz": "",
+    }
+    for path, text in files.items():
+        (tree / path).parent.mkdir(parents=True, exist_ok=True)
+        (tree / path).write_text(text)
+        (tree / path).chmod(0o755 if text.startswith("#!") else 0o644)
+    changelog = "## Unreleased\n" + "".join(f"## {release}, 2026-01-01\n" for release in releases)
+    (tree / "usr/share/doc/rocinante/CHANGELOG.md.gz").write_bytes(gzip.compress(changelog.encode()))
+    package = directory / f"{name}_{version}_amd64.deb"
+    subprocess.run(["dpkg-deb", "--build", tree, package], check=True, capture_output=True)
+    shutil.rmtree(tree)
+    return package
+
+
+class OverlayHost:
+    """See the module. `directory` has the same content inside and outside."""
+
+    def __init__(self, pid: int, directory: Path, stack: ExitStack) -> None:
+        self.directory = directory
+        self._root = Path(f"/proc/{pid}/root")
+        self._stack = stack
+        self._prefix = [
+            "nsenter", f"--target={pid}", "--mount", "--net", "--root", "--wd", "env", "-i", "LC_ALL=C.UTF-8",
+            "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/run/test", "ANSIBLE_PIPELINING=1",
+            f"ANSIBLE_CONFIG={ROOT}/ansible/ansible.cfg", "ANSIBLE_NOCOLOR=1",
+        ]  # fmt: skip
+
+    def sh(self, script: str) -> str:
+        done = subprocess.run([*self._prefix, "sh", "-ec", script], capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout.strip()
+
+    def write(self, path: str, text: str) -> None:
+        file = self._root / path.lstrip("/")
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(text)
+        file.chmod(0o755 if text.startswith("#!") else 0o644)
+
+    def existing(self, *paths: str) -> list[str]:
+        return self.sh(f"ls -d {' '.join(paths)} 2>/dev/null || true").split()
+
+    def start(self, *command: str) -> subprocess.Popen[str]:
+        """Starts a program that runs until the test ends, and waits for its first line."""
+        process = subprocess.Popen([*self._prefix, *command], stdout=subprocess.PIPE, text=True)
+        self._stack.enter_context(process)
+        self._stack.callback(process.kill)
+        assert process.stdout is not None
+        assert process.stdout.readline()
+        return process
+
+    def installed(self) -> str:
+        return self.sh("dpkg-query --show --showformat='${db:Status-Status} ${Version}' rocinante || true")
+
+    def play(self, playbook: str | list[dict[str, object]], *options: str, **variables: object) -> tuple[int, str]:
+        """Runs a playbook of the collection, or the given plays. Returns the exit status and the output."""
+        if isinstance(playbook, str):
+            file = ROOT / "ansible" / "playbooks" / playbook
+        else:
+            file = self.directory / "play.yml"
+            file.write_text(yaml.safe_dump(playbook))
+        extra = json.dumps({"ansible_python_interpreter": "/usr/bin/python3", "gate_patience_s": 0} | variables)
+        command = [str(BIN / "ansible-playbook"), "-i", "/run/test/hosts.yml", "-e", extra, *options, str(file)]
+        done = subprocess.run(
+            [*self._prefix, *command], stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False
+        )
+        return done.returncode, " ".join((done.stdout + done.stderr).split())
+
+
+@contextmanager
+def overlay_host(directory: Path) -> Iterator[OverlayHost]:
+    place, shared = directory / "host", directory / "shared"
+    place.mkdir()
+    shared.mkdir()
+    arguments = [str(path) for path in (place, ROOT, Path(sys.prefix).resolve(), shared)]
+    command = ["unshare", "--mount", "--net", "sh", "-c", _MOUNT, "sh", *arguments]
+    with ExitStack() as stack:
+        holder = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+        assert holder.stdout is not None
+        assert holder.stdout.readline() == b"ready\n"
+        host = OverlayHost(holder.pid, shared, stack)
+        host.write("/usr/local/bin/systemctl", SYSTEMCTL)
+        state = {"state": "active", "rules": "4", "peers": "0.4.0", "log": "", "hosts.yml": yaml.safe_dump(INVENTORY)}
+        for name, text in state.items():
+            host.write(f"/run/test/{name}", text)
+        # Without this machine's package lists, as on a host without a network; apt reads them for seconds.
+        host.sh("mkdir -p /run/systemd/system; mount -t tmpfs none /var/lib/apt/lists")
+        yield host
