@@ -89,6 +89,23 @@ def test_site_validates_before_any_change(
     assert "changed=0" in output
 
 
+@pytest.mark.parametrize(("limit", "message"), [("b", ""), ("c", "a cannot be reached, and may have a cluster")])
+def test_site_with_limit_tolerates_lost_host_except_for_a_new_one(tmp_path: Path, limit: str, message: str) -> None:
+    """A script stands in for ssh, so nothing is contacted."""
+    if not message:
+        write_data(tmp_path / "b", "b")
+    (tmp_path / "ssh").write_text("#!/bin/sh\nexit 255\n")
+    (tmp_path / "ssh").chmod(0o755)
+    (tmp_path / "host_vars").mkdir()
+    (tmp_path / "host_vars/a.yml").write_text(f"ansible_connection: ssh\nansible_ssh_executable: {tmp_path}/ssh\n")
+    first = loaded("playbooks", "site.yml")[0]
+    first["roles"].remove("preflight")
+    status, output = play(tmp_path, [first], {}, f"--limit={limit}")
+    assert '"unreachable": true' in output
+    assert (status != 0) == bool(message), output
+    assert message in output
+
+
 @pytest.mark.parametrize(
     ("old", "new", "kept", "starts", "message"),
     [

@@ -120,7 +120,8 @@
     group: root
     mode: "0644"
 
-# A mounted disk belongs to root when it is new, and to another user id when it comes from another host.
+# A mounted disk belongs to root when it is new, and to another user id when it comes from another host. The directory below
+# a disk that is not mounted yet stays as it is: the node must not write there.
 - name: Give the data directory to the node's user
   ansible.builtin.command:
     argv: [sh, -c, "{{ configure_owner_script }}", owner, "/var/lib/rocinante/{{ facts_node.name }}"]
@@ -129,7 +130,9 @@
   when: configure_running.stdout_lines | default([]) | first | default('') != 'active' and not ansible_check_mode
   vars:
     configure_owner_script: |
-      [ ! -d "$1" ] || find "$1/" -xdev -ignore_readdir_race -name lost+found -prune -o \
+      [ -d "$1" ] || exit 0
+      mountpoint --quiet "$1" || ! findmnt --fstab --mountpoint "$1" >/dev/null || exit 0
+      find "$1/" -xdev -ignore_readdir_race -name lost+found -prune -o \
           ! -user rocinante -print -exec chown --no-dereference rocinante:rocinante {} +
 
 - name: Start the node, and after every boot

@@ -8,6 +8,8 @@
   register: configure_others
   failed_when: false
   ignore_unreachable: true
+  # Otherwise any_errors_fatal and run_once end the play at an unreachable host all the same.
+  ignore_errors: true
   check_mode: false
   no_log: true
 

@@ -12,4 +12,4 @@
 
 - name: Restart the node with the previous configuration
   ansible.builtin.import_tasks: restart.yml
-  when: configure_reverted is changed
+  when: configure_reverted.stdout | default('') | length > 0

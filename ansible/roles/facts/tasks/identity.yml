@@ -15,6 +15,8 @@
   changed_when: false
   failed_when: false
   ignore_unreachable: true
+  # Otherwise any_errors_fatal and run_once end the play at an unreachable host all the same.
+  ignore_errors: true
   check_mode: false
   run_once: true
   delegate_to: "{{ item }}"

@@ -11,6 +11,8 @@
   changed_when: false
   failed_when: false
   ignore_unreachable: true
+  # Otherwise any_errors_fatal and run_once end the play at an unreachable host all the same.
+  ignore_errors: true
   check_mode: false
   delegate_to: "{{ item }}"
   loop: "{{ [facts_asker] + ([] if hostvars[facts_asker].facts_enabled.rc == 0 else membership_absent) }}"
