@@ -14,6 +14,8 @@
   changed_when: false
   failed_when: false
   ignore_unreachable: true
+  # Otherwise run_once ends the play at an unreachable host all the same.
+  ignore_errors: true
   check_mode: false
   vars:
     # A host is often left out because it is down.
