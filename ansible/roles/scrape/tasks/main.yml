@@ -21,6 +21,8 @@
   run_once: true
   failed_when: false
   ignore_unreachable: true
+  # Otherwise run_once ends the play at an unreachable host all the same.
+  ignore_errors: true
 
 - name: Refuse TLS without a CA
   ansible.builtin.fail:
