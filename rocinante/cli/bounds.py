@@ -20,6 +20,12 @@ LINEAGE_CHARACTERS_MAX: Final = 63
 RESTORE_SKIP: Final = 1_000_000_000
 """A restore skips so many revisions and log indexes, so that none is used twice (a day of 10,000 writes per second)."""
 
+# --- `snapshot backup`
+BACKUP_KEEP: Final = 7
+BACKUP_MIN_FREE_MIB: Final = 1024
+"""Twice the default of storage.diskReserveBytes, which is also where the alert RocinanteDiskFilling begins."""
+BACKUP_LEADER_POLL_S: Final = 0.5
+
 # --- the sniffer
 SNIFF_FLOWS_MAX: Final = 200_000
 """Default of --max-flows; each takes about 600 bytes."""

@@ -6,26 +6,37 @@ import os
 import re
 import secrets
 import time
-from collections.abc import Iterable, Iterator
-from contextlib import ExitStack
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from rocinante.cli.bounds import LINEAGE_CHARACTERS_MAX, RESTORE_SKIP
-from rocinante.cli.common import ClusterGroup, OutputCommand, answer, settings, some_path, verb
+from rocinante.cli.backup_directory import open_backups
+from rocinante.cli.bounds import (
+    BACKUP_KEEP,
+    BACKUP_LEADER_POLL_S,
+    BACKUP_MIN_FREE_MIB,
+    LINEAGE_CHARACTERS_MAX,
+    RESTORE_SKIP,
+)
+from rocinante.cli.common import ClusterGroup, OutputCommand, Settings, answer, settings, some_path, verb
 from rocinante.cli.help import argument, option
 from rocinante.cli.output import complain, progress
+from rocinante.cli.quantities import duration, whole
 from rocinante.cli.reaching import first_answer
-from rocinante.errors import ConfigError, FailedPrecondition, InvalidArgument, NotFound
+from rocinante.errors import ConfigError, FailedPrecondition, InvalidArgument, NotFound, Unavailable
+from rocinante.formats.backup_history import MAX_AGE_S
 from rocinante.formats.snapshot_file import SavedSnapshot, SnapshotWriter, read_content, read_header
 from rocinante.identity import format_id
+from rocinante.limits import CLIENT_TRY_TIMEOUT_S, MIB
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from rocinante.client import Client, Status
     from rocinante.config import ClusterConfig, Controller
     from rocinante.state.kv.keys import KeySource
     from rocinante.state.machine import StateMachine
@@ -33,7 +44,7 @@ if TYPE_CHECKING:
 
 app = typer.Typer(
     cls=ClusterGroup,
-    help="Save the state to a file, check such a file, and restore a cluster from it.",
+    help="Save the state to a file, keep a series of backups, check a file, and restore a cluster from it.",
     no_args_is_help=True,
 )
 
@@ -87,17 +98,27 @@ def _save_online(ctx: typer.Context, file: Path, writer: SnapshotWriter) -> tupl
     options = settings(ctx)
     with options.client() as client:
         node, status = first_answer(client, options.endpoints())
-        backup = client.admin.save(endpoint=node, timeout_s=_SAVE_TIMEOUT_S)
-        with progress("saving") as advance:
-            for chunk in backup:
-                writer.write(chunk)
-                advance(writer.size_bytes, backup.total_bytes)
+        state = _download(client, node, file, writer)
+    return state, (status.cluster, status.datacenter, status.lineage)
+
+
+def _download(
+    client: Client, node: str, file: Path, writer: SnapshotWriter, check_space: Callable[[int], None] | None = None
+) -> StateMachine:
+    """Writes a node's state and loads it. `check_space` gets the number of remaining bytes before each write."""
+    backup = client.admin.save(endpoint=node, timeout_s=_SAVE_TIMEOUT_S)
+    with progress("saving") as advance:
+        for chunk in backup:
+            if check_space is not None:
+                check_space(max(len(chunk), backup.total_bytes - writer.size_bytes))
+            writer.write(chunk)
+            advance(writer.size_bytes, backup.total_bytes)
     state = _checked(writer.content(), writer.size_bytes, str(file))
     if backup.index and (backup.index, backup.term) != state.position:
         raise FailedPrecondition(
             f"the node announced the state after entry {backup.index} and sent that of {state.position.index}"
         )
-    return state, (status.cluster, status.datacenter, status.lineage)
+    return state
 
 
 def _save_left_behind(data_dir: Path, file: Path, writer: SnapshotWriter) -> tuple[StateMachine, Names]:
@@ -124,6 +145,104 @@ def _save_left_behind(data_dir: Path, file: Path, writer: SnapshotWriter) -> tup
         identity = found.identity
         cluster = identity.cluster or format_id(identity.cluster_id)
         return found.state, (cluster, identity.datacenter, identity.lineage)
+
+
+HistoryOption = Annotated[
+    Path | None,
+    option(
+        "--history FILE",
+        "The file that lists the backups written by this command (default: history.json in DIRECTORY).",
+        parser=some_path,
+    ),
+]
+MaxAgeOption = Annotated[
+    float,
+    option(
+        "--max-age DURATION",
+        "The age at which the last backup is overdue. It is recorded in the history, for the alert.",
+        parser=duration(above_s=0),
+    ),
+]
+MinFreeOption = Annotated[
+    int | None,
+    option(
+        "--min-free-mib N",
+        "Fail rather than leave less free space, in MiB (default: twice storage.diskReserveBytes of --config, and at "
+        f"least {BACKUP_MIN_FREE_MIB}).",
+        parser=whole(),
+    ),
+]
+
+
+@verb(
+    app,
+    "backup",
+    "rocinante snapshot backup /var/backups/rocinante",
+    "rocinante snapshot backup /srv/backups --keep 48 --max-age 3h",
+)
+def backup(
+    ctx: typer.Context,
+    directory: Annotated[Path, argument("DIRECTORY", "The directory of the backups.", parser=some_path)],
+    keep: Annotated[int, option("--keep N", "How many backups to keep.", parser=whole(1))] = BACKUP_KEEP,
+    history: HistoryOption = None,
+    max_age: MaxAgeOption = MAX_AGE_S,
+    min_free_mib: MinFreeOption = None,
+) -> None:
+    """Save the state to a new file in a directory, verify it, and then delete old backups.
+
+    rocinante-backup.timer runs this command. It needs a leader, and reads from a follower if one is up to date. It
+    deletes only files that it wrote itself, and none after a failure.
+    """
+    options = settings(ctx)
+    min_free_bytes = _default_min_free_bytes(options) if min_free_mib is None else min_free_mib * MIB
+    with open_backups(directory, history, max_age, min_free_bytes) as backups:
+        backups.check_space(0)
+        with options.client() as client:
+            node, status = _current_node(client, options)
+            file = backups.new_file(status.cluster, status.datacenter)
+            with SnapshotWriter(file) as writer:
+                state = _download(client, node, file, writer, backups.check_space)
+                saved = writer.finish(status.cluster, status.datacenter, *state.position, status.lineage)
+        backups.add(file, saved)
+        deleted = backups.prune(saved, keep)
+    counts = _counts(state)
+    lines = [f"saved to {_line(file, saved, counts)}", *(f"deleted {path}" for path in deleted)]
+    answer(ctx, {"path": os.fspath(file), **asdict(saved), **counts, "deleted": deleted}, lines)
+
+
+def _default_min_free_bytes(options: Settings) -> int:
+    """Returns the free space that a node on the same disk needs, to accept writes and to take its own snapshots."""
+    from rocinante.config import load_config
+
+    reserve = 0 if options.config is None else load_config(options.config)[0].storage.disk_reserve_bytes
+    return max(2 * reserve, BACKUP_MIN_FREE_MIB * MIB)
+
+
+def _current_node(client: Client, options: Settings) -> tuple[str, Status]:
+    """Chooses a node that has applied everything committed so far, a follower if possible. A node that is cut off or
+    catching up would return old data. Raises Unavailable if no leader responds in time."""
+    endpoints, deadline = options.endpoints(), time.monotonic() + options.patience_s
+    while True:
+        _, seen = first_answer(client, endpoints)
+        members = [*endpoints, *(peer.endpoint for peer in seen.peers if peer.endpoint not in endpoints)]
+        responses = dict(_statuses(client, members))
+        if leaders := [(node, status) for node, status in responses.items() if status.role == "leader"]:
+            break
+        if time.monotonic() >= deadline:
+            raise Unavailable(f"{seen.cluster}/{seen.datacenter} has no leader, so no backup was taken")
+        time.sleep(BACKUP_LEADER_POLL_S)
+    node, leader = max(leaders, key=lambda found: found[1].term)
+    for follower, status in _statuses(client, list(responses)):
+        if status.role == "follower" and status.cluster_id == leader.cluster_id and status.applied >= leader.commit:
+            return follower, status
+    return node, leader
+
+
+def _statuses(client: Client, endpoints: Sequence[str]) -> Iterator[tuple[str, Status]]:
+    """Yields the status of each node that responds."""
+    for endpoint in endpoints:
+        with suppress(Unavailable):
+            yield endpoint, client.cluster.status(endpoint, timeout_s=CLIENT_TRY_TIMEOUT_S)
 
 
 @verb(app, "verify", "rocinante snapshot verify backup.snap", cls=OutputCommand)

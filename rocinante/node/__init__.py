@@ -48,6 +48,7 @@ Time
     rules_upgrade   moves the cluster to newer apply rules
 Reports
     reports         /metrics, the peers in /v1/status, the agents that report to this node
+    backup_metrics  the schedule and the last success of this host's backups
     logview         the last log entries as lines
 """
 

@@ -49,6 +49,7 @@ from rocinante.errors import (
 from rocinante.identity import format_id
 from rocinante.log_queue import queued_output
 from rocinante.node import bounds, failure
+from rocinante.node.backup_metrics import backup_metrics
 from rocinante.node.claiming import OwnName, claim_patiently, lineage_of_the_others
 from rocinante.node.data_directory import settle
 from rocinante.node.early import EarlyRest
@@ -288,7 +289,7 @@ class Daemon:
             wwwroot=controller.wwwroot,
             threads=self.config.rest.threads,
             allowed_hosts=self.config.rest.allowed_hosts,
-            metrics_sources=[server.metrics],
+            metrics_sources=[server.metrics, lambda: backup_metrics(self.config.name, self.config.datacenter)],
             keyring=self.keyring,
             tls=self.tls,
         )

@@ -1,0 +1,109 @@
+"""The directory of `rocinante snapshot backup`: its lock, its free space, verification and retention."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import secrets
+import shutil
+import time
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from urllib.parse import quote
+
+from rocinante.cli.output import complain
+from rocinante.errors import FailedPrecondition
+from rocinante.formats.backup_history import BackupRecord, read_history, write_history
+from rocinante.formats.snapshot_file import SavedSnapshot, read_content, read_header
+
+
+class BackupDirectory:
+    """A directory of backups, with the history that says which files in it this command wrote."""
+
+    def __init__(self, path: Path, history_file: Path, max_age_s: float, min_free_bytes: int) -> None:
+        self._path, self._history_file, self._min_free_bytes = path, history_file, min_free_bytes
+        self._history = read_history(history_file)
+        self._history.max_age_s = max_age_s
+        write_history(history_file, self._history)
+
+    def new_file(self, cluster: str, datacenter: str) -> Path:
+        """Choose a name. Its random part separates hosts that share the directory."""
+        now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+        return self._path / quote(f"{cluster}-{datacenter}-{now}-{secrets.token_hex(2)}.snap", safe="")
+
+    def check_space(self, remaining_bytes: int) -> None:
+        """Raise FailedPrecondition if writing this much more would leave less than the minimum free."""
+        free = shutil.disk_usage(self._path).free
+        if free - remaining_bytes < self._min_free_bytes:
+            raise FailedPrecondition(
+                f"{self._path} has {free >> 20} MiB free; the backup needs {remaining_bytes >> 20} MiB more, and"
+                f" {self._min_free_bytes >> 20} MiB must stay free (--min-free-mib): free some space, or use another"
+                " disk. No backup was deleted"
+            )
+
+    def add(self, file: Path, saved: SavedSnapshot) -> None:
+        """Verify a new file and record it. If either fails, delete it and raise FailedPrecondition or OSError."""
+        try:
+            _verify(file, saved)
+            record = BackupRecord(str(file), saved.cluster, saved.datacenter, saved.digest, saved.taken_ms)
+            self._history.backups.append(record)
+            write_history(self._history_file, self._history)
+        except (FailedPrecondition, OSError):
+            file.unlink(missing_ok=True)
+            raise
+
+    def prune(self, newest: SavedSnapshot, keep: int) -> list[str]:
+        """Delete all but the last `keep` complete backups of the newest one's datacenter. Return the deleted paths."""
+        records = self._history.of(newest.cluster, newest.datacenter)
+        here = [record for record in records if Path(record.path).parent == self._path]
+        complete = [record for record in here if _is_complete(record)]
+        deleted = [record.path for record in complete[:-keep]]
+        for path in deleted:
+            Path(path).unlink()
+        forgotten = set(here) - set(complete[-keep:])
+        self._history.backups = [record for record in self._history.backups if record not in forgotten]
+        write_history(self._history_file, self._history)
+        return deleted
+
+
+@contextmanager
+def open_backups(
+    path: Path, history_file: Path | None, max_age_s: float, min_free_bytes: int
+) -> Iterator[BackupDirectory]:
+    """Create the directory if it is missing, and lock its history. Raises FailedPrecondition, OSError."""
+    path.mkdir(0o700, parents=True, exist_ok=True)
+    if not os.access(path, os.W_OK | os.X_OK):
+        raise FailedPrecondition(f"{path} is not writable: give it to the user of this command, or use another one")
+    history_file = history_file or path / "history.json"
+    with history_file.with_name(f".{history_file.name}.lock").open("a") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise FailedPrecondition(f"another backup is using {history_file}: wait until it ends") from None
+        yield BackupDirectory(path.resolve(), history_file, max_age_s, min_free_bytes)
+
+
+def _verify(file: Path, saved: SavedSnapshot) -> None:
+    """Compare the file on the disk, not its cached pages, with the content that was saved and loaded."""
+    if hasattr(os, "posix_fadvise"):
+        with file.open("rb") as opened:
+            os.posix_fadvise(opened.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    if read_header(file) != saved:
+        raise FailedPrecondition(f"{file}: the header differs from the one that was written; check the disk")
+    deque(read_content(file, saved), maxlen=0)
+
+
+def _is_complete(record: BackupRecord) -> bool:
+    """Check that the file still has the recorded header and its full size. Raises OSError."""
+    try:
+        header = read_header(Path(record.path))
+        if (header.digest, header.taken_ms) == (record.digest, record.taken_ms):
+            return True
+    except FileNotFoundError:
+        return False
+    except FailedPrecondition:
+        pass
+    complain(f"{record.path} has changed since it was written: it is neither counted nor deleted")
+    return False

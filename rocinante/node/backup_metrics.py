@@ -1,0 +1,28 @@
+"""Metrics of this host's scheduled backups, from the files of rocinante-backup.timer and rocinante-backup.service."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Final
+
+from rocinante.errors import FailedPrecondition
+from rocinante.formats.backup_history import BackupHistory, read_history
+
+TIMER_LINK: Final = Path("/etc/systemd/system/timers.target.wants/rocinante-backup.timer")
+"""Exists while the timer is enabled, so it also shows a schedule whose service never ran."""
+HISTORY: Final = Path("/var/lib/rocinante-backup/history.json")
+
+
+def backup_metrics(cluster: str, datacenter: str, timer: Path = TIMER_LINK, file: Path = HISTORY) -> dict[str, float]:
+    """Return the metrics in the form of `NodePort.metrics`. An unreadable history counts as no backup."""
+    try:
+        history = read_history(file)
+    except (FailedPrecondition, OSError):
+        history = BackupHistory()
+    backups = history.of(cluster, datacenter)
+    return {
+        "backup_scheduled": float(os.path.lexists(timer)),
+        "backup_last_success_timestamp_seconds": backups[-1].taken_ms / 1000 if backups else 0.0,
+        "backup_max_age_seconds": history.max_age_s,
+    }
