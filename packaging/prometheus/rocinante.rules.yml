@@ -228,6 +228,15 @@ groups:
         annotations:
           summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} has opened {{ $value | humanizePercentage }} of the files that it may'
           runbook_url: docs/operations.md#rocinantefewfiledescriptors
+      # One host with a recent backup is enough. The timestamp of a host that never had one is 0, so it counts as overdue.
+      - alert: RocinanteBackupOverdue
+        expr: >-
+          min by (cluster, datacenter) ((time() - rocinante_backup_last_success_timestamp_seconds - rocinante_backup_max_age_seconds and rocinante_backup_scheduled == 1) * on (job, instance) group_left (cluster, datacenter) rocinante_node_info) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.cluster }}/{{ $labels.datacenter }} has scheduled backups, but no recent one succeeded'
+          runbook_url: docs/operations.md#rocinantebackupoverdue
       # The label datacenter of a link's metrics is the other one; here that is called link, and datacenter is who says so.
       - alert: RocinanteLinkDown
         expr: >-

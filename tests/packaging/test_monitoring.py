@@ -226,6 +226,13 @@ ALERTS: Final[dict[str, tuple[list[tuple[str, str]], list[tuple[str, str]]]]] = 
         of("rocinante_link_diverged", "0x90", datacenter="dc2"),
         datacenter="dc2",
     ),
+    "RocinanteBackupOverdue": when(
+        "rocinante_backup_last_success_timestamp_seconds",
+        "60x90",
+        "0+60x90",
+        of("rocinante_backup_scheduled", "1x90"),
+        of("rocinante_backup_max_age_seconds", "300x90"),
+    ),
     "RocinanteFewFileDescriptors": when("process_open_fds", "90x90", "70x90", of("process_max_fds", "100x90")),
 }
 

@@ -16,6 +16,7 @@ EXPOSURE_MAX = {
     "rocinante-sniffer@.service": 2.0,
     "rocinante-conntrack.service": 2.0,
     "rocinante-haproxy.service": 1.5,
+    "rocinante-backup.service": 1.5,
     "rocinante-ratelimit.service": 1.5,
 }
 
@@ -31,7 +32,7 @@ def test_exposure(unit: str) -> None:
 
 
 @requires("systemd-analyze")
-@pytest.mark.parametrize("unit", [*EXPOSURE_MAX, "rocinante.target"])
+@pytest.mark.parametrize("unit", [*EXPOSURE_MAX, "rocinante.target", "rocinante-backup.timer"])
 def test_systemd_understands_every_line(unit: str) -> None:
     command = ["systemd-analyze", "--man=no", "verify", str(UNITS / unit)]
     said = subprocess.run(command, capture_output=True, text=True, check=False).stderr
