@@ -26,7 +26,7 @@
   become: true
   gather_facts: false
   any_errors_fatal: true
-  max_fail_percentage: 0
+  # No max_fail_percentage: it would end the play before the role's rescue starts the nodes again.
   tasks:
     - name: Collect what is known of all nodes
       ansible.builtin.import_role:
@@ -43,6 +43,11 @@
       ansible.builtin.import_role:
         name: facts
         tasks_from: asker
+
+    - name: Check the free space
+      ansible.builtin.import_role:
+        name: backup
+        tasks_from: check_space
 
     - name: Install what a replaced machine does not have
       ansible.builtin.import_role:
@@ -73,11 +78,7 @@
         name: backup
         tasks_from: restore
 
-    - name: Start the nodes after every boot too
-      ansible.builtin.systemd_service:
-        name: "rocinante@{{ facts_node.name }}"
-        enabled: true
-
     - name: Wait until the datacenter is well
       ansible.builtin.import_role:
-        name: gate
+        name: backup
+        tasks_from: wait

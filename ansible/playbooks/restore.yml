@@ -28,7 +28,7 @@
   become: true
   gather_facts: false
   any_errors_fatal: true
-  max_fail_percentage: 0
+  # No max_fail_percentage: it would end the play before the role's rescue starts the nodes again.
   tasks:
     - name: Collect what is known of all nodes
       ansible.builtin.import_role:
@@ -48,4 +48,5 @@
 
     - name: Wait until the datacenter is well
       ansible.builtin.import_role:
-        name: gate
+        name: backup
+        tasks_from: wait

@@ -1,46 +1,31 @@
 ---
-- name: Choose the host that asks
-  ansible.builtin.include_role:
-    name: facts
-    tasks_from: asker
+- name: Find the leader from every host that responds
+  ansible.builtin.command:
+    argv: "{{ backup_status_command }}"
+  register: backup_status
+  changed_when: false
+  failed_when: false
+  ignore_unreachable: true
+  check_mode: false
 
-- name: Save the state
-  when: inventory_hostname == facts_asker
-  block:
-    - name: Name the file
-      ansible.builtin.set_fact:
-        backup_name: "{{ rocinante_cluster }}-{{ rocinante_datacenter }}-{{ now(utc=true, fmt='%Y%m%dT%H%M%SZ') }}.snap"
+- name: Note which hosts can save their datacenter
+  ansible.builtin.set_fact:
+    backup_leader: "{{ backup_status_nodes | selectattr('role', 'equalto', 'leader') | sort(attribute='term') | map(attribute='endpoint') | list }}"
+    backup_tried: false
+    backup_done: false
 
-    - name: Ask the cluster for its state
-      ansible.builtin.command:
-        argv:
-          - rocinante
-          - snapshot
-          - save
-          - --output
-          - json
-          - --cluster
-          - "{{ facts_endpoints }}"
-          - "{{ backup_scratch }}/{{ backup_name }}"
-        creates: "{{ backup_scratch }}/{{ backup_name }}"
-      register: backup_saved
+- name: Save each datacenter
+  ansible.builtin.include_tasks: attempt.yml
+  when: not ansible_check_mode
 
-    - name: Bring the file here
-      ansible.builtin.include_tasks: bring.yml
-      vars:
-        backup_source: "{{ backup_scratch }}/{{ backup_name }}"
-        backup_target: "{{ backup_directory }}/{{ backup_name }}"
-
-    - name: Say what it is
-      ansible.builtin.debug:
-        msg: >-
-          {{ backup_directory }}/{{ backup_name }}: entry {{ backup_said.index }}, {{ backup_said['keys'] }} keys,
-          {{ backup_said.flows }} flows, revision {{ backup_said.revision }}
-      vars:
-        backup_said: "{{ backup_saved.stdout | from_json }}"
-  always:
-    - name: Remove the copy on the host
-      ansible.builtin.file:
-        path: "{{ backup_scratch }}/{{ backup_name }}"
-        state: absent
-      when: backup_name is defined
+- name: Fail for the datacenters that were not saved
+  ansible.builtin.fail:
+    msg: >-
+      No backup of {{ backup_unsaved | map(attribute='rocinante_datacenter') | unique | join(', ') }}.
+      {% for host in backup_unsaved %}{{ host.inventory_hostname }}:
+      {{ 'saving failed, see above' if host.backup_tried | default(false)
+         else 'unreachable' if host.backup_status.unreachable | default(false)
+         else host.backup_status.stderr | default('') | trim or host.backup_status.msg | default('') or 'found no leader' }}.
+      {% endfor %}A datacenter is saved only while it has a leader and one of its hosts responds
+  when: backup_unsaved | length > 0
+  run_once: true

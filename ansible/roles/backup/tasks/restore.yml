@@ -1,61 +1,90 @@
 ---
-- name: Put the file on every node
-  ansible.builtin.copy:
-    src: "{{ backup_file }}"
-    dest: "{{ backup_scratch }}/restore.snap"
-    owner: root
-    group: root
-    mode: "0600"
-
-- name: Verify it, before anything is stopped
-  ansible.builtin.command:
-    argv: [rocinante, snapshot, verify, "{{ backup_scratch }}/restore.snap"]
-  changed_when: false
-
 - name: Find a word that this cluster never had
   ansible.builtin.set_fact:
     backup_lineage: "restored-{{ now(utc=true, fmt='%Y%m%dt%H%M%S') }}"
   run_once: true
 
-- name: Stop all nodes
-  ansible.builtin.systemd_service:
-    name: "rocinante@{{ facts_node.name }}"
-    state: stopped
+# A failure on one host takes all hosts to the rescue. That needs a play without max_fail_percentage, and a block
+# without run_once: with either, Ansible ends the play first.
+- name: Restore all nodes, or none
+  any_errors_fatal: true
+  block:
+    - name: Check the file
+      ansible.builtin.import_tasks: check_file.yml
 
-- name: Make the data directory from the file, and move the old one aside
-  ansible.builtin.command:
-    argv:
-      - rocinante
-      - snapshot
-      - restore
-      - "{{ backup_scratch }}/restore.snap"
-      - --config
-      - /etc/rocinante/rocinante.yaml
-      - --name
-      - "{{ facts_node.name }}"
-      - --data-dir
-      - "{{ backup_data }}"
-      - --lineage
-      - "{{ backup_lineage }}"
-      - --force
-  changed_when: true
+    - name: Check the free space
+      ansible.builtin.import_tasks: check_space.yml
 
-- name: Give it to the node
-  ansible.builtin.file:
-    path: "{{ backup_data }}"
-    state: directory
-    recurse: true
-    owner: rocinante
-    group: rocinante
-    mode: u=rwX,go=
+    # The new cluster gets its name and its members from this file.
+    - name: Refuse a configuration that differs from the inventory
+      ansible.builtin.fail:
+        msg: >-
+          {{ backup_config }} {{ 'describes ' ~ backup_configured if backup_host_cluster else 'is missing' }}, and the inventory describes
+          {{ backup_expected }}. Correct the inventory, or run site.yml first (remove_node.yml before it for a lost host)
+      when: backup_configured != backup_expected
+      vars:
+        backup_configured: >-
+          {{ backup_host_cluster.name | default('') }}/{{ backup_host_cluster.datacenter | default('dc1') }} with
+          {{ backup_host_cluster.controllers | default([]) | length }} nodes
+        backup_expected: "{{ facts_cluster }}/{{ facts_datacenter }} with {{ facts_peers | length }} nodes"
 
-- name: Start all nodes
-  ansible.builtin.systemd_service:
-    name: "rocinante@{{ facts_node.name }}"
-    state: started
-    no_block: true
+    - name: Put the file on every node
+      ansible.builtin.copy:
+        src: "{{ backup_path }}"
+        dest: "{{ backup_scratch }}/restore.snap"
+        mode: "0600"
+      diff: false # a diff would read the file into memory, and print it
 
-- name: Remove the file
-  ansible.builtin.file:
-    path: "{{ backup_scratch }}/restore.snap"
-    state: absent
+    - name: Try the restore in a temporary directory, before anything is stopped
+      ansible.builtin.command:
+        argv: >-
+          {{ ['sh', '-c', lookup('ansible.builtin.file', 'trial.sh'), 'trial', backup_data, facts_node.name, backup_owner] + backup_restore_command }}
+        expand_argument_vars: false
+      changed_when: false
+
+    - name: Note that nodes may be stopped from here on
+      ansible.builtin.set_fact:
+        backup_stopped: true
+
+    - name: Stop all nodes
+      ansible.builtin.systemd_service:
+        name: "rocinante@{{ facts_node.name }}"
+        state: stopped
+
+    - name: Make the data directory from the file, and move the old one aside
+      ansible.builtin.command:
+        argv: "{{ backup_restore_command + ['--data-dir', backup_data, '--force'] }}"
+      changed_when: true
+
+    - name: Give it to the node
+      ansible.builtin.file:
+        path: "{{ backup_data }}"
+        state: directory
+        recurse: true
+        owner: "{{ backup_owner }}"
+        group: "{{ backup_owner }}"
+        mode: u=rwX,go=
+
+    - name: Note that all nodes have the restored data
+      ansible.builtin.set_fact:
+        backup_replaced: true
+
+    - name: Start all nodes
+      ansible.builtin.systemd_service:
+        name: "rocinante@{{ facts_node.name }}"
+        state: started
+        enabled: true
+        no_block: true
+
+    - name: Remove the file
+      ansible.builtin.file:
+        path: "{{ backup_scratch }}/restore.snap"
+        state: absent
+  rescue:
+    - name: Recover the datacenter
+      ansible.builtin.include_tasks: recover.yml
+
+    - name: Report the failure and the state of the datacenter
+      ansible.builtin.fail:
+        msg: "{{ backup_report }}"
+      run_once: true
