@@ -187,7 +187,7 @@ class Build:
 
     def _install_files(self) -> None:
         systemd, share = self.source / "systemd", "usr/share/doc/rocinante"
-        for unit in [*systemd.glob("*.service"), *systemd.glob("*.target")]:
+        for unit in [*systemd.glob("*.service"), *systemd.glob("*.target"), *systemd.glob("*.timer")]:
             self._put(f"lib/systemd/system/{unit.name}", unit)
         self._put("usr/lib/sysusers.d/rocinante.conf", systemd / "rocinante.sysusers")
         self._put("usr/lib/tmpfiles.d/rocinante.conf", systemd / "rocinante.tmpfiles")
