@@ -109,7 +109,7 @@ lower-bounds: setup-dev .deps/python-3.11/bin/python ## install the oldest versi
 systemd-test: setup-dev ## as root: the package's life, and the units on a real systemd host (minutes)
 	@$(BOOTSTRAP) apt-test
 	@$(BOOTSTRAP) apt lintian
-	$(PY) -m pytest -p no:cacheprovider tests/packaging/life_of_package.py tests/systemd/on_a_host.py $(ARGS)
+	$(PY) -m pytest -p no:cacheprovider tests/packaging/life_of_package.py tests/systemd/on_a_host.py tests/systemd/scheduled_backups.py $(ARGS)
 
 bench: setup-dev ## puts, gets and transactions of three nodes beside etcd, also under a watch; the Python client beside redis-py
 	@$(BOOTSTRAP) apt-test

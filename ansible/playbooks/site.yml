@@ -21,6 +21,11 @@
         name: configure
         tasks_from: check
 
+    - name: Refuse invalid settings of scheduled backups
+      ansible.builtin.import_role:
+        name: backup
+        tasks_from: check_schedule
+
 - name: Install and configure
   hosts: rocinante
   become: true
@@ -119,3 +124,13 @@
          + ansible_play_hosts_all | map('extract', hostvars) | rejectattr('rocinante_tls', 'defined') | map(attribute='inventory_hostname') | list
          + ansible_play_hosts_all | map('extract', hostvars) | selectattr('rocinante_tls', 'defined')
            | selectattr('rocinante_tls', 'in', [false, 'false', 'False']) | map(attribute='inventory_hostname') | list }}
+
+- name: Apply the backup schedule
+  hosts: rocinante
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Enable or remove scheduled backups
+      ansible.builtin.import_role:
+        name: backup
+        tasks_from: schedule

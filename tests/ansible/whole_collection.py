@@ -93,7 +93,7 @@ def test_a_run_that_would_cut_nodes_off_is_refused(
 def test_plain_text_is_taken_until_all_nodes_speak_tls(
     limit: str, tls: str, without: list[str], tmp_path: Path
 ) -> None:
-    play = dict(loaded("playbooks", "site.yml")[-1])
+    play = next(play for play in loaded("playbooks", "site.yml") if play["name"].startswith("Take no plain text"))
     finish = next(task for task in play["tasks"] if task["name"] == "Finish the change to TLS")
     assert "site_without_tls | length == 0" in finish["when"]
     show = {

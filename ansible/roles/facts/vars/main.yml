@@ -5,6 +5,10 @@ facts_known:
   - rocinante_address
   - rocinante_apt_key
   - rocinante_apt_source
+  - rocinante_backup_directory
+  - rocinante_backup_keep
+  - rocinante_backup_max_age
+  - rocinante_backup_schedule
   - rocinante_backups
   - rocinante_cluster
   - rocinante_datacenter
