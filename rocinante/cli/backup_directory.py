@@ -20,7 +20,7 @@ from rocinante.formats.snapshot_file import SavedSnapshot, read_content, read_he
 
 
 class BackupDirectory:
-    """A directory of backups, with the history that says which files in it this command wrote."""
+    """A directory of backups, with the history of the files that this command wrote."""
 
     def __init__(self, path: Path, history_file: Path, max_age_s: float, min_free_bytes: int) -> None:
         self._path, self._history_file, self._min_free_bytes = path, history_file, min_free_bytes

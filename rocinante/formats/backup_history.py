@@ -30,7 +30,7 @@ class BackupRecord:
 
 @dataclass(slots=True)
 class BackupHistory:
-    """The backups in the order in which they were written, whatever the clock said."""
+    """The backups in the order in which they were written, regardless of their timestamps."""
 
     backups: list[BackupRecord] = field(default_factory=list)
     max_age_s: float = MAX_AGE_S

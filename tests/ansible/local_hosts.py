@@ -90,9 +90,9 @@ class LocalHosts:
     def client(self, *names: str) -> Client:
         return Client([self.endpoint(name) for name in names], timeout_s=60)
 
-    def systemctl(self, verb: str, *names: str) -> None:
+    def systemctl(self, action: str, *names: str) -> None:
         for name in names:
-            subprocess.run([self.root / "bin" / "systemctl", verb, f"rocinante@{name}"], check=True)
+            subprocess.run([self.root / "bin" / "systemctl", action, f"rocinante@{name}"], check=True)
 
     def fail(self, pattern: str, *, once: bool = True) -> None:
         """Make the `systemctl` or `rocinante` command line that matches a regular expression fail."""

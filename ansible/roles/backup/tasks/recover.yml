@@ -1,5 +1,5 @@
 ---
-# No failure on one host may end the recovery of the others. backup_report says what was achieved.
+# No failure on one host may end the recovery of the others. backup_report describes what was achieved.
 - name: Bring the datacenter back with one set of data # noqa: ignore-errors
   ignore_errors: true
   ignore_unreachable: true
