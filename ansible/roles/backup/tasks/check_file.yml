@@ -10,17 +10,23 @@
   delegate_to: localhost
   become: false
 
-- name: Refuse a file that is no backup of this datacenter
+- name: Refuse a file that is no backup
   ansible.builtin.fail:
     msg: >-
-      {% if backup_header.stderr %}{{ backup_header.stderr }}. Give backup_file the full path of a backup on the control machine
-      {%- elif not backup_file_datacenter or not backup_file_bytes %}{{ backup_file }} is not a complete backup of Rocinante. Use another file
-      {%- elif backup_file_datacenter != facts_datacenter | string %}{{ backup_file }} is a backup of datacenter {{ backup_file_datacenter }},
-      not of {{ rocinante_datacenter }}. Give backup_file a backup of {{ rocinante_datacenter }}
-      ({{ facts_cluster }}-{{ rocinante_datacenter }}-*.snap), or correct backup_confirm
-      {%- else %}{{ backup_file }} is a backup of cluster {{ backup_file_cluster }}, not of {{ facts_cluster }}. Give backup_file
-      a backup of {{ facts_cluster }}. To restore another cluster's data on purpose, add -e backup_from_cluster={{ backup_file_cluster }}
-      {%- endif %}
-  when: >-
-    not backup_file_bytes or backup_file_datacenter != facts_datacenter | string
-    or (backup_file_cluster not in [facts_cluster | string, backup_from_cluster] and not backup_salvaging)
+      {{ backup_header.stderr or backup_file ~ ' is not a complete backup of Rocinante' }}.
+      Give backup_file the full path of a backup on the control machine
+  when: backup_file_bytes | string | length == 0
+
+- name: Refuse a backup of another datacenter
+  ansible.builtin.fail:
+    msg: >-
+      {{ backup_file }} is a backup of datacenter {{ backup_file_datacenter }}, not of {{ facts_datacenter }}. Give backup_file a backup
+      of {{ facts_datacenter }} ({{ facts_cluster }}-{{ facts_datacenter }}-*.snap), or correct backup_confirm
+  when: backup_file_datacenter | string != facts_datacenter | string
+
+- name: Refuse a backup of another cluster
+  ansible.builtin.fail:
+    msg: >-
+      {{ backup_file }} is a backup of cluster {{ backup_file_cluster }}, not of {{ facts_cluster }}. Give backup_file a backup
+      of {{ facts_cluster }}. To restore another cluster's data on purpose, add -e backup_from_cluster={{ backup_file_cluster }}
+  when: backup_file_cluster | string not in [facts_cluster | string, backup_from_cluster | string] and not backup_salvaging
