@@ -198,7 +198,7 @@ fuzz: setup-dev ## hostile input for every decoder and interface: Hypothesis, sc
 	nice $(PY) -m tests.fuzz --seconds $(SECONDS)
 
 collection-test: setup-dev ## the Ansible collection without hosts: its linter, and what its plays write and refuse (minutes)
-	$(PY) -m pytest -p no:cacheprovider tests/ansible/whole_*.py tests/ansible/failed_runs.py tests/ansible/package_lifecycle.py $(ARGS)
+	$(PY) -m pytest -p no:cacheprovider tests/ansible/whole_*.py tests/ansible/failed_runs.py tests/ansible/package_lifecycle.py tests/ansible/backup_playbooks.py $(ARGS)
 
 molecule: setup-dev ## as root: the Ansible collection on real systemd hosts, every scenario (SCENARIO="default upgrade", ARGS="--jobs 2")
 	@$(BOOTSTRAP) apt-test

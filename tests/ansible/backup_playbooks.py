@@ -28,7 +28,14 @@ def hosts(tmp_path: Path) -> Iterator[LocalHosts]:
         with hosts.client(*DC1) as client:
             client.kv.put("k", "saved")
             leader = client.cluster.status().leader_endpoint
-            save: list[str | Path] = [tmp_path / "bin/rocinante", "snapshot", "save", "-c", leader, tmp_path / "dc1.snap"]
+            save: list[str | Path] = [
+                tmp_path / "bin/rocinante",
+                "snapshot",
+                "save",
+                "-c",
+                leader,
+                tmp_path / "dc1.snap",
+            ]
             subprocess.run(save, check=True)
             client.kv.put("k", "current")
         yield hosts

@@ -37,8 +37,8 @@ case "$*" in
 *start*)
     # The timeout ends the node even if the test is killed.
     exec 9>"$host/running"; flock 9
-    setsid timeout --foreground 900 {python} -m rocinante.cli.main node --config "$host/rocinante.yaml" --name "$name" \\
-        --data-dir "$host/lib/$name" </dev/null >>"$host/log" 2>&1 &
+    setsid timeout --foreground 900 {python} -m rocinante.cli.main node --config "$host/rocinante.yaml" \\
+        --name "$name" --data-dir "$host/lib/$name" </dev/null >>"$host/log" 2>&1 &
     echo $! >"$host/pid" ;;
 esac
 """
