@@ -6,7 +6,7 @@
   tasks:
     - name: Make the packages that they will get
       ansible.builtin.command:
-        argv: ["{{ lab_tool_python }}", -m, tests.hosts, packages]
+        argv: "{{ [lab_tool_python, '-m', 'tests.hosts', 'packages'] + (['--previous'] if lab_previous else []) }}"
         chdir: "{{ lab_source }}"
       changed_when: true
 

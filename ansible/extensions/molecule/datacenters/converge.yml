@@ -33,13 +33,13 @@
       ansible.builtin.include_tasks: tasks/cut.yml
       vars: {datacenters_way: cut}
 
-    - name: Upgrade one of them to the next version
+    - name: Upgrade one of them from the previous release
       ansible.builtin.command:
         argv:
           - ansible-playbook
           - --inventory=../inventory/two.yml
           - --limit=dc2
-          - --extra-vars=rocinante_package={{ lab_packages }}/rocinante_next.deb
+          - --extra-vars=rocinante_package={{ lab_packages }}/rocinante_now.deb
           - ../../../playbooks/upgrade.yml
         chdir: "{{ playbook_dir }}"
       changed_when: true

@@ -32,11 +32,10 @@
   become: true
   gather_facts: false
   tasks:
-    - name: Ask the node for its version
-      ansible.builtin.uri:
-        url: "http://{{ ansible_host }}:7401/v1/status"
-      register: verify_status
-      failed_when: (verify_status.json.version == '99.0.0') != (rocinante_datacenter == 'dc2')
+    - name: Only the upgraded datacenter runs the current package
+      ansible.builtin.import_tasks: ../tasks/runs_package.yml
+      vars:
+        runs_package: "{{ 'now' if rocinante_datacenter == 'dc2' else 'previous' }}"
 
     - name: Ask whether it has the flows of the other datacenter
       ansible.builtin.uri:

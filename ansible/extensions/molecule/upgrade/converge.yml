@@ -1,4 +1,32 @@
 ---
+- name: The way back is open while some nodes run the previous release
+  hosts: localhost
+  gather_facts: false
+  vars_files: [../inventory/group_vars/all.yml]
+  tasks:
+    - name: Upgrade one node, and take it back
+      ansible.builtin.command:
+        argv:
+          - ansible-playbook
+          - --inventory=../inventory/{{ lab_inventory }}
+          - --limit=dc1a
+          - --extra-vars=rocinante_package={{ lab_packages }}/rocinante_{{ item }}.deb
+          - ../../../playbooks/upgrade.yml
+        chdir: "{{ playbook_dir }}"
+      loop: [now, previous]
+      register: upgrade_one
+      changed_when: true
+      failed_when: upgrade_one.rc != 0 or ' becomes ' not in upgrade_one.stdout
+
+- name: All nodes run the previous release again
+  hosts: dc1
+  gather_facts: false
+  tasks:
+    - name: Compare the node's version with the package's
+      ansible.builtin.import_tasks: ../tasks/runs_package.yml
+      vars:
+        runs_package: previous
+
 - name: Packages of an earlier upgrade
   hosts: dc1
   become: true
@@ -42,13 +70,13 @@
       register: upgrade_writers
       changed_when: true
 
-    - name: Upgrade to the next version
+    - name: Upgrade from the previous release
       ansible.builtin.command:
         argv:
           - ansible-playbook
           - --inventory=../inventory/{{ lab_inventory }}
           - --limit=dc1
-          - --extra-vars=rocinante_package={{ lab_packages }}/rocinante_next.deb
+          - --extra-vars=rocinante_package={{ lab_packages }}/rocinante_now.deb
           - ../../../playbooks/upgrade.yml
         chdir: "{{ playbook_dir }}"
       changed_when: true

@@ -28,17 +28,11 @@
       vars:
         verify_report: "{{ verify_file.content | b64decode | from_json }}"
 
-- name: What runs now
+- name: What the upgrade has left
   hosts: dc1
   become: true
   gather_facts: false
   tasks:
-    - name: Ask the node for its version
-      ansible.builtin.uri:
-        url: "http://{{ ansible_host }}:7401/v1/status"
-      register: verify_status
-      failed_when: verify_status.json.version != '99.0.0'
-
     - name: Look for packages
       ansible.builtin.find:
         paths: /var/cache/rocinante
@@ -46,28 +40,31 @@
       register: verify_packages
       failed_when: verify_packages.matched != 2  # this one, and the one before
 
-- name: The way back
+- name: The way back is closed once the data has the new format
   hosts: localhost
   gather_facts: false
   vars_files: [../inventory/group_vars/all.yml]
   tasks:
-    - name: Give one node the package from before
+    - name: The previous release is refused before any node stops
       ansible.builtin.command:
         argv:
           - ansible-playbook
           - --inventory=../inventory/{{ lab_inventory }}
           - --limit=dc1a
+          - --extra-vars=rocinante_package={{ lab_packages }}/rocinante_previous.deb
           - ../../../playbooks/upgrade.yml
         chdir: "{{ playbook_dir }}"
-      changed_when: true
+      register: verify_back
+      changed_when: false
+      failed_when: >-
+        verify_back.rc == 0 or 'Queue the nodes' in verify_back.stdout
+        or 'cannot read the data' not in (verify_back.stdout + verify_back.stderr) | split | join(' ')
 
-- name: The version on the host after that
-  hosts: dc1a
-  become: true
+- name: All nodes run the current package
+  hosts: dc1
   gather_facts: false
   tasks:
-    - name: Ask the node for its version
-      ansible.builtin.uri:
-        url: "http://{{ ansible_host }}:7401/v1/status"
-      register: verify_status
-      failed_when: verify_status.json.version == '99.0.0'
+    - name: Compare the node's version with the package's
+      ansible.builtin.import_tasks: ../tasks/runs_package.yml
+      vars:
+        runs_package: now

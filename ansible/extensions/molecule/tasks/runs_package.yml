@@ -1,0 +1,9 @@
+---
+# Tasks: the node answers with the version of the package rocinante_{{ runs_package }}.deb.
+- name: Ask the node for its version
+  ansible.builtin.uri:
+    url: "http://{{ ansible_host }}:7401/v1/status"
+  register: runs_status
+  failed_when: not (runs_version | replace('~', '.') ~ '.').startswith(runs_status.json.version ~ '.')
+  vars:
+    runs_version: "{{ lookup('ansible.builtin.pipe', 'dpkg-deb --field ' ~ lab_packages ~ '/rocinante_' ~ runs_package ~ '.deb Version') }}"
