@@ -12,7 +12,7 @@
 
     - name: Make and boot them
       ansible.builtin.command:
-        argv: ["{{ lab_tool_python }}", -m, tests.hosts, up, "{{ lab_name }}", --layout, "{{ lab_layout | to_json }}"]
+        argv: ["{{ lab_tool_python }}", -m, tests.hosts, up, "{{ lab_name }}", --data-disks, --layout, "{{ lab_layout | to_json }}"]
         chdir: "{{ lab_source }}"
       changed_when: true
       vars:

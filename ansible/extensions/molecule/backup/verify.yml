@@ -27,8 +27,8 @@
 
     - name: The old data is still there
       ansible.builtin.find:
-        paths: /var/lib/rocinante
-        patterns: "{{ facts_node.name }}.before-restored-*"
+        paths: /var/lib/rocinante/{{ facts_node.name }}
+        patterns: before-restored-*
         file_type: directory
       register: backup_before
       failed_when: backup_before.matched != 1

@@ -26,9 +26,17 @@
         enabled: false
 
     - name: Lose the data
+      ansible.builtin.command:
+        cmd: find /var/lib/rocinante/{{ inventory_hostname }} -mindepth 1 ! -name lost+found -delete
+      changed_when: true
+
+    - name: Make the disk look new
       ansible.builtin.file:
         path: /var/lib/rocinante/{{ inventory_hostname }}
-        state: absent
+        state: directory
+        recurse: true
+        owner: root
+        group: root
 
 - name: What is left does not serve by itself
   hosts: dc1a

@@ -12,6 +12,13 @@
       ansible.builtin.import_role:
         name: gate
 
+    - name: The data is on the mounted disk
+      ansible.builtin.command:
+        argv: [findmnt, --noheadings, --output=TARGET, "--target=/var/lib/rocinante/{{ facts_node.name }}/identity.json"]
+      register: reboot_mount
+      changed_when: false
+      failed_when: reboot_mount.stdout != '/var/lib/rocinante/' ~ facts_node.name
+
     - name: What was written is on every node, read from its own state
       ansible.builtin.uri:
         url: "http://{{ facts_node.address }}:{{ facts_node.rest }}/v1/kv/before?raw"
