@@ -21,7 +21,7 @@ PYTHONS := 3.11 3.12 3.13 3.14 3.14t
 conda = tool=$$(command -v micromamba mamba conda | head -n 1) || true; \
 	[ -n "$$tool" ] || { echo "$(1) comes from conda-forge: please install micromamba"; exit 1; }; \
 	"$$tool" create --quiet --yes --prefix "$(CURDIR)/$(1)" --channel conda-forge $(2)
-PYTHON_FILES := rocinante tests setup.py packaging
+PYTHON_FILES := rocinante tests setup.py packaging ansible/roles
 
 .PHONY: help run demo test verify types checks format lock proto wheel package image containers kubernetes installed distributions wheel-test lower-bounds systemd-test bench bench-flows bench-test bench-keys bench-goals chaos simulate simulate-coverage faults gateways operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-test molecule clean distclean setup setup-dev
 
@@ -44,7 +44,7 @@ verify: setup-dev ## format, lint, strict types, generated code, lock, architect
 	@$(MAKE) --no-print-directory --jobs 2 --output-sync=target types checks
 
 types: setup-dev ## strict types alone
-	PYTHONHASHSEED=0 $(PY) -m mypy --strict rocinante packaging tests/tools tests/support tests/node tests/chaos tests/simulation tests/gateways tests/operations tests/balancers tests/linearizability tests/fuzz tests/faults tests/mutations tests/raft tests/hosts tests/ansible tests/systemd tests/platforms
+	PYTHONHASHSEED=0 $(PY) -m mypy --strict rocinante packaging ansible/roles tests/tools tests/support tests/node tests/chaos tests/simulation tests/gateways tests/operations tests/balancers tests/linearizability tests/fuzz tests/faults tests/mutations tests/raft tests/hosts tests/ansible tests/systemd tests/platforms
 
 checks: setup-dev
 	$(PY) -m ruff format --check $(PYTHON_FILES)
