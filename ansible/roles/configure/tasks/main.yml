@@ -88,10 +88,12 @@
       cat "/etc/rocinante/$1.settings"
       ls /etc/rocinante
 
+# A smaller datacenter cannot be rolled: its operator restarts the nodes, which must then find the new settings.
 - name: Decide whether the configuration is staged until the node's restart
   ansible.builtin.set_fact:
     configure_staged: >-
-      {{ configure_before.stat.exists and configure_running.stdout_lines | default([]) | first | default('') in ['active', 'reloading']
+      {{ facts_peers | length >= 3 and configure_before.stat.exists
+         and configure_running.stdout_lines | default([]) | first | default('') in ['active', 'reloading']
          and lookup('ansible.builtin.template', 'node.settings.j2').splitlines() | last not in configure_running.stdout_lines }}
 
 - name: Write the cluster's YAML
