@@ -214,6 +214,12 @@ class Watch(Protocol):
         """Registers `wake`. A node's thread calls it when `get` may have something, when `index` has moved, and when
         old revisions of the keys were compacted. It must be short and must not block."""
 
+    def pause(self) -> None:
+        """Stops the calls of `wake`, so that the watch costs nothing. Do not call `get` before `resume`."""
+
+    def resume(self, index: int) -> None:
+        """Ends a pause, and skips the entries up to `index`."""
+
     def close(self) -> None: ...
 
 

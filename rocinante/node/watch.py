@@ -84,6 +84,13 @@ class Watcher:
         if has_news:
             wake()
 
+    def pause(self) -> None:
+        self._hub.pause(self)
+
+    def resume(self, index: int) -> None:
+        self._given = max(self._given, index)
+        self._hub.resume(self, self._given)
+
     def close(self) -> None:
         self._hub.remove(self)
 
@@ -101,6 +108,7 @@ class WatchHub:
         self.lock = threading.Lock()
         self.watchers: dict[Watcher, None] = {}
         """In the order in which they came, which is also the order in which they are woken."""
+        self._paused: set[Watcher] = set()
         self.history: deque[AppliedEvents] = deque()
         self.history_bytes = 0
         self.gone = 0
@@ -119,7 +127,7 @@ class WatchHub:
 
     @property
     def count(self) -> int:
-        return len(self.watchers)
+        return len(self.watchers) + len(self._paused)
 
     def is_busy(self, now_s: float) -> bool:
         """Whether anybody watches now, or did lately: clients that wait for one event come and go. The node asks this
@@ -186,7 +194,7 @@ class WatchHub:
         with self.lock:
             if self.has_ended:
                 raise Unavailable("the node stops")
-            if len(self.watchers) >= bounds.WATCHERS_MAX:
+            if self.count >= bounds.WATCHERS_MAX:
                 raise ResourceExhausted(f"{bounds.WATCHERS_MAX} watchers are open, no more are taken")
             if from_index > applied:
                 raise OutOfRange(f"from_index: {from_index} is in the future, the node is at {applied}")
@@ -201,8 +209,27 @@ class WatchHub:
             self.begun += 1
             return watcher
 
+    def pause(self, watcher: Watcher) -> None:
+        with self.lock:
+            if watcher in self.watchers:
+                del self.watchers[watcher]
+                self._paused.add(watcher)
+
+    def resume(self, watcher: Watcher, index: int) -> None:
+        """Lets a paused watcher continue after `index`, or fail at its next read if the history begins later."""
+        with self.lock:
+            if watcher not in self._paused:
+                return
+            self._paused.remove(watcher)
+            if index < self._complete_after:
+                watcher.place = -1
+                return
+            watcher.place = self.gone + bisect_right(self.history, index, key=_INDEX)
+            self.watchers[watcher] = None
+
     def remove(self, watcher: Watcher) -> None:
         with self.lock:
+            self._paused.discard(watcher)
             self.watchers.pop(watcher, None)
 
     def end(self) -> None:

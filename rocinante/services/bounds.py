@@ -42,6 +42,10 @@ WATCH_SILENT_REVISIONS_MAX: Final = 1024
 there."""
 WATCH_DRAIN_ENTRIES_MAX: Final = 256
 """Log entries whose events are gathered before they are sent."""
+WATCH_PARKING_STREAMS_MIN: Final = 32
+"""With this many watch streams, idle ones are parked (`etcd/parking.py`)."""
+WATCH_PARKING_WATCHES_MAX: Final = 8
+"""A stream with more watches is not parked, because parking costs time for each one."""
 FLOW_WATCH_RECORDS_MAX: Final = 1_000
 """Flows as objects in one event; more flows take several events."""
 FLOW_WATCH_RESPONSE_BYTES_MAX: Final = 1 * MIB

@@ -25,12 +25,14 @@ from tests.support.local_node import LocalNode
 PUT_TYPE, DELETE_TYPE = kv_pb2.Event.PUT, kv_pb2.Event.DELETE
 
 
-@pytest.fixture(params=["woken by each change", "changes are passed over"])
+@pytest.fixture(params=["woken by each change", "changes are passed over", "streams are parked"])
 def watching(wire: Wire, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[WatchClient]:
     """The node of these tests applies entries on a thread of its own. A real one mostly does so on the event loop's
     thread, where a resting stream passes over the changes that it does not want."""
     if request.param == "changes are passed over":
         monkeypatch.setattr("rocinante.services.etcd.watch.get_ident", lambda: 0)
+    if request.param == "streams are parked":
+        monkeypatch.setattr(bounds, "WATCH_PARKING_STREAMS_MIN", 1)
     client = WatchClient(wire)
     yield client
     client.end()
@@ -56,6 +58,29 @@ def test_history_then_live_without_a_gap_or_a_repeat(wire: Wire, watching: Watch
     for number in range(10):
         put(wire, b"k%d" % number)
     assert [revision for _, revision, _ in watching.events(17)] == list(range(5, 22))
+
+
+def test_parked_streams_get_their_own_events_and_read_no_others(
+    wire: Wire, node: LocalNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bounds, "WATCH_PARKING_STREAMS_MIN", 2)
+    of_key, of_prefix = WatchClient(wire), WatchClient(wire)
+    of_key.create(key=b"k")
+    of_prefix.create(key=b"p/", range_end=b"p0")
+    for key in (b"k", b"p/1"):  # each stream works once while both are open, and is then parked
+        put(wire, key)
+    assert (of_key.events(1)[0][1], of_prefix.events(1)[0][1]) == (2, 3)
+    sort, read = Interest.sort, []
+    monkeypatch.setattr(Interest, "sort", lambda self, changes: read.extend(changes) or sort(self, changes))
+    for _ in range(50):
+        put(wire, b"other")
+    for key in (b"p/2", b"k"):
+        put(wire, key)
+    assert (of_prefix.events(1)[0][1], of_key.events(1)[0][1]) == (54, 55)
+    assert len(read) < 50, "without parking, each stream reads all 52 changes"
+    for client in (of_key, of_prefix):
+        client.end()
+    assert node.wait_until(lambda: node.watchers == 0, WAIT_S)
 
 
 def test_a_change_that_cannot_be_read_at_first_still_comes(
@@ -278,7 +303,7 @@ def test_a_client_that_has_nothing_more_to_ask_is_told_all_the_same(
     for _ in range(2):
         revision = put(wire, b"k")
         assert watching.events(1) == [(PUT_TYPE, revision, b"k")]
-    assert node.watchers == 1
+    assert node.watchers == 1 + (bounds.WATCH_PARKING_STREAMS_MIN == 1)  # the parking has a watch of its own
 
 
 def test_the_stream_ends_when_there_is_no_watch_and_none_can_come(

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
-from functools import partial
+from functools import cached_property, partial
 from math import inf
 from threading import get_ident
 from typing import Final
@@ -26,6 +26,7 @@ from rocinante.ports import Watch
 from rocinante.services import bounds
 from rocinante.services.bridge import Wake
 from rocinante.services.call import Call, Calls, Method
+from rocinante.services.etcd.parking import ParkedStream, Parking
 from rocinante.services.etcd.service import NO_LEADER, EtcdService, as_reason, fill_header
 from rocinante.services.etcd.watcher import Answer, Interest, Watcher
 from rocinante.state.events import AppliedEvents, KvChanges
@@ -52,13 +53,18 @@ class WatchService(EtcdService):
     def methods(self) -> dict[str, Method]:
         return {"Watch": Method(READ_KEYS, self.watch)}
 
+    @cached_property
+    def _parking(self) -> Parking:
+        return Parking(self._calls.node)
+
     async def watch(self, call: Call, requests: AsyncIterator[rpc_pb2.WatchRequest]) -> None:
         """Runs until the client leaves, or a request cannot be read. A client that closes only its own side still gets
         events, as long as it has a watch."""
         await self._led(call, lambda: self._serve(call, requests), NO_LEADER)
 
     async def _serve(self, call: Call, requests: AsyncIterator[rpc_pb2.WatchRequest]) -> None:
-        stream = _Stream(self._calls, call)
+        stream = _Stream(self._calls, call, self._parking)
+        self._parking.stream_opened()
         reader = asyncio.create_task(stream.read(requests))
         try:
             while await stream.turn():
@@ -66,6 +72,7 @@ class WatchService(EtcdService):
         finally:
             # The source is closed first, because the wait below may be cancelled once more.
             stream.close()
+            self._parking.stream_closed()
             reader.cancel()
             await asyncio.gather(reader, return_exceptions=True)
 
@@ -86,8 +93,9 @@ async def refuse(
 class _Stream:
     """The watches of one stream. All but `read` is called by one coroutine."""
 
-    def __init__(self, calls: Calls, call: Call) -> None:
+    def __init__(self, calls: Calls, call: Call, parking: Parking) -> None:
         self._calls = calls
+        self._parking = parking
         self._call = call
         self._state = calls.node.state
         self._loop = asyncio.get_running_loop()
@@ -152,11 +160,24 @@ class _Stream:
         if not busy and self._requests.empty():
             known = min((watcher.known_revision for watcher in self._notified.values()), default=inf)
             self._rests, self._silent_to = not self._progress_asked, known + bounds.WATCH_SILENT_REVISIONS_MAX
+            parked = self._park()
             try:
                 await self._calls.loss.rest(self._wake, self._patience_s(), self._call.metadata)
             finally:
                 self._rests = False
+                if parked is not None:
+                    self._parking.resume(parked)
+                    self._seen_revision = max(self._seen_revision, parked.revision)
         return True
+
+    def _park(self) -> ParkedStream | None:
+        """Parks the stream if only an event or a request can give it work."""
+        is_idle = self._rests and self._taken is None and not (self._notified or self._wake.is_set)
+        if not is_idle or self._source is None or len(self._watchers) > bounds.WATCH_PARKING_WATCHES_MAX:
+            return None
+        parked = self._parking.park(self._source, list(self._watchers.values()), self._wake)
+        self._rests = parked is None  # a paused source must not be read
+        return parked
 
     def close(self) -> None:
         if self._source is not None:

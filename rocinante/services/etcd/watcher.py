@@ -180,25 +180,26 @@ class Places(Generic[T]):
                 yield from self._found.get((key[:length], True), ())
 
 
+def is_other_range(watcher: Watcher) -> bool:
+    """Whether a watch is for neither a single key nor a prefix."""
+    return bool(watcher.range_end) and with_prefix(watcher.key)[1] != watcher.range_end
+
+
 class Interest:
     def __init__(self) -> None:
         self._places = Places[Watcher]()
         self._others: dict[Watcher, None] = {}
         """Watches of ranges that are no prefix."""
 
-    @staticmethod
-    def _is_other(watcher: Watcher) -> bool:
-        return bool(watcher.range_end) and with_prefix(watcher.key)[1] != watcher.range_end
-
     def add(self, watcher: Watcher) -> None:
-        if self._is_other(watcher):
+        if is_other_range(watcher):
             self._others[watcher] = None
         else:
             self._places.add(watcher, watcher.key, is_prefix=bool(watcher.range_end))
 
     def remove(self, watcher: Watcher) -> None:
         """Remove a watch, which must have been added."""
-        if self._is_other(watcher):
+        if is_other_range(watcher):
             del self._others[watcher]
         else:
             self._places.remove(watcher, watcher.key, is_prefix=bool(watcher.range_end))

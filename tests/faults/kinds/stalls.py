@@ -105,7 +105,7 @@ def log_unread(scene: Scene) -> Iterator[None]:
     scene.wait_logged("handing leadership over", leader)
 
 
-@fault("many-watches", sizes=[3], gap_s_max=5.0)
+@fault("many-watches", gap_s_max=5.0)
 def many_watches(scene: Scene) -> Iterator[None]:
     "a node gets JSON watches until it refuses one: it continues to serve other requests"
     node = scene.cluster.nodes[scene.fault(scene.random.choice(scene.numbers))]
