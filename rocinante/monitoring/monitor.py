@@ -53,6 +53,7 @@ from rocinante.monitoring.event_log import EarlyEvents, EventLog, told_once, wri
 from rocinante.monitoring.figures import Counts, Latencies, Meter, in_order
 from rocinante.monitoring.history import History
 from rocinante.monitoring.incidents import Incidents
+from rocinante.monitoring.problems import concern
 from rocinante.monitoring.reports import Report, cut, decode_report, encode_report
 from rocinante.monitoring.traffic import Traffic
 from rocinante.ports import NodePort, NodeStatus
@@ -149,10 +150,12 @@ class Monitor:
     def fail(self, error: str) -> None:
         """Records that this node ends because its disk has failed. The next report tells the peers."""
         status = self._node.status()
-        self._happened(DISK_FAILED, Level.BAD, f"{status.name} has ended: its disk has failed ({error})")
+        text = f"{status.name} has ended: its disk has failed ({error})"
+        self._happened(DISK_FAILED, Level.BAD, text)
         self._settle(self._time_ms() or self._node.now_ms())  # there is no later
         told = {peer: report for peer, report in self._told(status).items() if report is not None}
-        self._prepare((), told or {self._own: Report()})  # peers that have told nothing yet know nothing
+        ended = concern("not-ready", status.name, text, level=Level.BAD)
+        self._prepare([ended], told or {self._own: Report()})  # peers that have told nothing yet know nothing
 
     def note(self, kind: str, text: str, level: Level = Level.INFO) -> None:
         """Records an event of this node. It may be called from any thread, and costs next to nothing."""

@@ -127,10 +127,11 @@ def _check_caught_up(ask: Ask) -> Check:
 def _checks(status: NodeStatus) -> list[Check]:
     leader, alarms = status.leader_member(), [alarm for alarm in status.alarms if alarm != status.stall]
     connected = 1 + sum(peer.connected for peer in status.peers)
+    is_up = status.role != "not_ready" and not status.not_ready_reason
     return [
         Check(
             "node",
-            status.role != "not_ready" and not status.not_ready_reason and not status.stall,
+            is_up and not status.stall and not (leader and status.awaits_first_read),
             status.unavailable_reason,
             f"{status.role} in term {status.term}",
         ),

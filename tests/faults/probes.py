@@ -129,7 +129,8 @@ def polls_while_failing(seen: Mapping[str, Observations]) -> int:
 
 def timeline(seen: Mapping[str, Observations], zero_s: float) -> str:
     """Returns all requests and polls, one per line, with their times in seconds after `zero_s`."""
-    rows = [(each, name) for name, own in seen.items() for each in (*own.requests, *own.polls)]
+    rows: list[tuple[Request | Poll, str]] = [(each, name) for name, own in seen.items() for each in own.requests]
+    rows += [(each, name) for name, own in seen.items() for each in own.polls]
     return "".join(
         f"{each.began_s - zero_s:7.2f} {each.ended_s - zero_s:7.2f} {name} {type(each).__name__} {each[2:]}\n"
         for each, name in sorted(rows, key=lambda row: row[0].began_s)

@@ -20,6 +20,7 @@ from rocinante.node.health import Activity, Scope, StallDetector
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.ports import NodeStatus
 from rocinante.raft.types import MessageType, Role
+from rocinante.rest.health import _checks
 from rocinante.rest.server import RestServer
 from rocinante.state.command import Kind
 from tests.faults.preload import FaultyDisk, Operation
@@ -164,6 +165,7 @@ def test_node_is_not_ready_before_its_first_read(leader: Leader) -> None:
     status = leader.run(2)
     assert (status.leader, status.alarms) == (status.id, ())
     assert status.unavailable_reason.startswith("starting")
+    assert [check.name for check in _checks(status) if check.critical and not check.ok] == ["node"]
     assert "starting" in [concern.kind for concern in leader.node.monitor.headline().concerns]
     leader.confirms = True
     assert leader.run(2).unavailable_reason == ""
@@ -171,9 +173,9 @@ def test_node_is_not_ready_before_its_first_read(leader: Leader) -> None:
 
 def test_paused_process_stays_live_and_is_ready_after_its_next_read(leader: Leader) -> None:
     leader.driven.now += 3600
-    for step in (lambda: None, leader.node.health.check):
-        step()
-        status = leader.node.status()
+    before_check = leader.node.status()
+    leader.node.health.check()
+    for status in (before_check, leader.node.status()):
         assert ("no linearizable read" in status.unavailable_reason, status.local_stall) == (True, "")
     assert leader.run(2).unavailable_reason == ""
 
