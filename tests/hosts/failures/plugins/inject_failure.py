@@ -1,0 +1,94 @@
+"""An Ansible callback plugin that records the tasks of a run and makes one of them fail.
+
+`ROCINANTE_RUN_DIRECTORY` receives `events.jsonl`, one line for each result. If it contains `target.json` (a task's
+identity, a host, and `after`), that task fails on that host the first time that it runs, and `injected` is created.
+The failure replaces the action's result, so `failed_when`, `ignore_errors` and `rescue` treat it as a real one. With
+`after`, the action has taken effect before it reports the failure.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+from typing import Any, Final
+
+from ansible.executor.task_executor import TaskExecutor
+from ansible.plugins.callback import CallbackBase
+
+MESSAGE: Final = "injected failure"
+
+
+def identity(task: Any) -> dict[str, str]:
+    """Identify a task by its play, its name as written, and its file with the files that include it."""
+    files: list[str] = []
+    parent = task
+    while parent is not None:
+        path = Path(parent.get_path().rpartition(":")[0])
+        name = f"{path.parents[1].name}/{path.name}" if path.parent.name == "tasks" else path.name
+        if name and name not in files:
+            files.append(name)
+        parent = parent._parent
+    return {"play": str(task.get_play().name), "file": " < ".join(files), "task": str(task.get_ds().get("name"))}
+
+
+def arm(target: dict[str, Any], marker: Path) -> None:
+    """Wrap the action of the target task. The workers are forked later, and inherit the wrapper."""
+    original = TaskExecutor._get_action_handler_with_module_context
+
+    def get_handler(executor: Any, *args: Any, **kwargs: Any) -> Any:
+        handler, context = original(executor, *args, **kwargs)
+        task = executor._task
+        if executor._host.name != target["host"] or marker.exists() or identity(task) != target["identity"]:
+            return handler, context
+        marker.touch()
+        task.retries = 0  # as if all retries had failed, without their delays
+        run = handler.run
+
+        def fail(*args: Any, **kwargs: Any) -> dict[str, Any]:
+            changed = target["after"] and run(*args, **kwargs).get("changed", False)
+            return {"failed": True, "changed": changed, "rc": 1, "msg": MESSAGE, "stdout": "", "stderr": MESSAGE}
+
+        handler.run = fail
+        return handler, context
+
+    TaskExecutor._get_action_handler_with_module_context = get_handler
+
+
+class CallbackModule(CallbackBase):  # type: ignore[misc]
+    """See the module."""
+
+    CALLBACK_VERSION = 2.0
+    CALLBACK_TYPE = "aggregate"
+    CALLBACK_NAME = "inject_failure"
+    CALLBACK_NEEDS_ENABLED = False
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._directory = Path(os.environ["ROCINANTE_RUN_DIRECTORY"])
+        self._identities: dict[str, dict[str, str]] = {}
+        if (target := self._directory / "target.json").exists():
+            arm(json.loads(target.read_text()), self._directory / "injected")
+
+    def v2_runner_on_start(self, host: Any, task: Any) -> None:
+        self._identities[task._uuid] = identity(task)
+
+    def v2_runner_on_ok(self, result: Any) -> None:
+        self._record(result, "changed" if result.is_changed() else "ok")
+
+    def v2_runner_on_failed(self, result: Any, ignore_errors: bool = False) -> None:
+        self._record(result, "ignored" if ignore_errors else "failed")
+
+    def v2_runner_on_unreachable(self, result: Any) -> None:
+        self._record(result, "failed")
+
+    def _record(self, result: Any, status: str) -> None:
+        event = {
+            "identity": self._identities[result.task._uuid],
+            "action": result.task.action.rpartition(".")[2],
+            "host": result.host.name,
+            "status": status,
+            "message": str(result.result.get("msg", "")),
+        }
+        with (self._directory / "events.jsonl").open("a") as events:
+            events.write(json.dumps(event) + "\n")
