@@ -23,7 +23,7 @@ conda = tool=$$(command -v micromamba mamba conda | head -n 1) || true; \
 	"$$tool" create --quiet --yes --prefix "$(CURDIR)/$(1)" --channel conda-forge $(2)
 PYTHON_FILES := rocinante tests setup.py packaging ansible/roles
 
-.PHONY: help run demo test verify types checks format lock proto wheel package image containers kubernetes installed distributions wheel-test lower-bounds systemd-test bench bench-flows bench-test bench-keys bench-goals chaos simulate simulate-coverage faults gateways operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-test molecule clean distclean setup setup-dev
+.PHONY: help run demo test verify types checks format lock proto wheel package image containers kubernetes installed distributions wheel-test lower-bounds systemd-test bench bench-flows bench-test bench-keys bench-goals chaos simulate simulate-coverage faults gateways operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-test molecule failure-test clean distclean setup setup-dev
 
 help: ## what there is (this list)
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /\1\t/' | while IFS=$$'\t' read -r name text; \
@@ -205,6 +205,11 @@ molecule: setup-dev ## as root: the Ansible collection on real systemd hosts, ev
 	@$(BOOTSTRAP) add requirements-molecule.lock
 	@$(MAKE) --no-print-directory package ARGS=
 	$(PY) -m tests.hosts.scenarios $(SCENARIO) --package $$(ls -t dist/rocinante_*.deb | head -n 1) $(ARGS)
+
+failure-test: setup-dev ## as root: fail each state-changing task of four playbooks once, and check the cluster (ARGS="upgrade --resume")
+	@$(BOOTSTRAP) apt-test
+	@$(MAKE) --no-print-directory package ARGS=
+	$(PY) -m tests.hosts.failures --package $$(ls -t dist/rocinante_*.deb | head -n 1) $(ARGS)
 
 soak: setup-dev ## an hour's writes, faster: memory and disk stay flat
 	$(PY) -m tests.benchmarks.soak $(ARGS)
