@@ -44,11 +44,11 @@ def test_injection_fails_discovered_task_on_one_host(tmp_path: Path, after: bool
 
 def test_outages_pairs_each_name_with_its_command() -> None:
     message = (
-        "It failed. dc1a is down. Run on dc1a: systemctl start rocinante@dc1a "
+        "It failed. dc1a is down. Bring it back with: dpkg --install /c/r_0.4.deb && systemctl start r@dc1a "
         "dc1 is down. Remove the cause, then run: ansible-playbook playbooks/restore.yml -e backup_file=/b/x.snap."
     )
     assert outages(message) == {
-        "dc1a": "systemctl start rocinante@dc1a",
+        "dc1a": "dpkg --install /c/r_0.4.deb && systemctl start r@dc1a",
         "dc1": "ansible-playbook playbooks/restore.yml -e backup_file=/b/x.snap",
     }
     assert outages("dc1a is serving.") == {}

@@ -163,16 +163,19 @@ class Machine:
         cgroups.remove(scope(self.lab, self.name) + ".")
 
     def save(self, checkpoint: str) -> None:
-        """Copy its files to a checkpoint, as a power cut would leave them now. It keeps running."""
+        """Copy its files to a checkpoint while it keeps running. Only its data disk may be in active use."""
         place = self.directory / "checkpoints" / checkpoint
         shutil.rmtree(place, ignore_errors=True)
         place.mkdir(parents=True)
-        pids = [int(pid) for pid in run("ip", "netns", "pids", self.netns.name).split()]
-        _signal(pids, signal.SIGSTOP)
-        try:
-            run("cp", "--archive", self.directory / "upper", *self.directory.glob(self.disk.name), place)
-        finally:
-            _signal(pids, signal.SIGCONT)
+        run("cp", "--archive", self.directory / "upper", place)
+        if self.disk.is_dir():
+            # Paused only for the small data disk: a longer pause would trip the node's watchdog.
+            pids = [int(pid) for pid in run("ip", "netns", "pids", self.netns.name).split()]
+            _signal(pids, signal.SIGSTOP)
+            try:
+                run("cp", "--archive", self.disk, place)
+            finally:
+                _signal(pids, signal.SIGCONT)
         # The copy becomes a read-only layer of the overlay, so that a restore does not copy it back.
         (place / "tree").write_text(f"{place / 'upper'}:{(self.directory / 'tree').read_text()}")
 

@@ -1,8 +1,8 @@
 """Make each state-changing task of a playbook fail once, and check the cluster: `python -m tests.hosts.failures`.
 
 A run without a failure shows which tasks change something. Each of them is a case. After the failed run every node
-accepts a write and has all acknowledged data, or the last message says what is down and its command repairs that. From
-that state a second run must finish the job, and a reboot of all hosts must bring every node back.
+accepts a write and has all acknowledged data, or the last message reports what is down and its command repairs that.
+From that state a second run must finish the job, and a reboot of all hosts must bring every node back.
 """
 
 from __future__ import annotations

@@ -46,12 +46,12 @@ def _check_setting(cluster: Cluster) -> None:
 
 
 def _check_version(cluster: Cluster) -> None:
-    wanted = run("dpkg-deb", "--field", package("now"), "Version").strip()
+    expected = run("dpkg-deb", "--field", package("now"), "Version").strip()
     for host in NODES:
         state = cluster.lab.machine(host).run("dpkg-query", "-Wf", "${db:Status-Status} ${Version}", "rocinante")
         running = cluster.status(host)["version"]
-        if state != f"installed {wanted}" or not wanted.replace("~", ".").startswith(running):
-            raise Violation(f"{host} runs {running} and its package is {state}, expected {wanted}")
+        if state != f"installed {expected}" or not expected.replace("~", ".").startswith(running):
+            raise Violation(f"{host} runs {running} and its package is {state}, expected {expected}")
 
 
 def _check_restored(cluster: Cluster) -> None:

@@ -12,14 +12,14 @@ from typing import Final
 
 from tests.hosts.failures.cluster import NODES, SPARE, Cluster, Violation, eventually
 from tests.hosts.failures.operations import BACKED_UP, CURRENT, Operation, package
-from tests.hosts.failures.runs import Case, Run
+from tests.hosts.failures.runs import RUN_TIMEOUT_S, Case, Run
 from tests.hosts.names import LabError
 
 BLANK: Final = "blank"
 _FAILED: Final = "failed"
 """The checkpoints of hosts on which nothing is installed, and of the state after the failed run."""
 _DOWN: Final = re.compile(r"\b(\w+) is down")
-_COMMAND: Final = re.compile(r"\b(?:ansible-playbook|systemctl) .*?(?=[.,;] |\.?$)")
+_COMMAND: Final = re.compile(r"\b(?:ansible-playbook|dpkg|systemctl) .*?(?=[.,;] |\.?$)")
 
 
 def outages(message: str) -> dict[str, str]:
@@ -92,8 +92,8 @@ class Trial:
         # The new node of add_node.yml did not run before, so the others must serve without any command.
         down = {name: command for name, command in outages(failed.last_message).items() if name != SPARE}
         for name, command in down.items():
-            if command.startswith("systemctl") and name in NODES:
-                self._cluster.lab.machine(name).run("sh", "-c", command)
+            if not command.startswith("ansible-playbook") and name in NODES:
+                self._cluster.lab.machine(name).run("sh", "-c", command, timeout_s=RUN_TIMEOUT_S)
             else:
                 self._succeed(["sh", "-c", command], logs / f"recovery-{name}")
         return f"{', '.join(down)} down, and serving after the message's command" if down else "serving"
