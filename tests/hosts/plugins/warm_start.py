@@ -10,12 +10,12 @@ import gc
 from pathlib import Path
 from typing import Any, Final
 
+import ansible.constants
 from ansible.plugins import loader
 from ansible.plugins.callback import CallbackBase
+from ansible.release import __version__
 
-from ansible import constants, release
-
-PAYLOADS: Final = Path(__file__).resolve().parents[3] / ".molecule" / f"payloads-{release.__version__}"
+PAYLOADS: Final = Path(__file__).resolve().parents[3] / ".molecule" / f"payloads-{__version__}"
 POLL_INTERVAL_S: Final = 0.01
 """How often Ansible looks for results while it waits; its default is 1 ms."""
 
@@ -29,8 +29,8 @@ class CallbackModule(CallbackBase):  # type: ignore[misc]
     CALLBACK_NEEDS_ENABLED = False
 
     def v2_playbook_on_start(self, playbook: Any) -> None:
-        constants.DEFAULT_INTERNAL_POLL_INTERVAL = POLL_INTERVAL_S
-        cache = Path(constants.DEFAULT_LOCAL_TMP, "ansiballz_cache")
+        ansible.constants.DEFAULT_INTERNAL_POLL_INTERVAL = POLL_INTERVAL_S
+        cache = Path(ansible.constants.DEFAULT_LOCAL_TMP, "ansiballz_cache")
         if not cache.exists():
             PAYLOADS.mkdir(parents=True, exist_ok=True)
             cache.symlink_to(PAYLOADS)
