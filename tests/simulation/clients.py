@@ -16,6 +16,7 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.ports import Outcome, SessionRef
 from rocinante.raft.types import NONE
 from rocinante.services.etcd import watch as service
+from rocinante.services.etcd.parking import Parking
 from rocinante.services.streams import MOVES, LeaderLoss
 from rocinante.state.command import Kind
 from tests.linearizability.checker import Call, Operation
@@ -174,7 +175,7 @@ class _Stream:
             loss=self.loss,
         )
         call: Any = SimpleNamespace(write_bytes=self._write, by_now=lambda: ANYBODY, metadata=(MOVES,))
-        stream = service._Stream(calls, call)
+        stream = service._Stream(calls, call, Parking(host.node))
         create = rpc_pb2.WatchCreateRequest(key=b"\0", range_end=b"\0", start_revision=self._start_revision)
         stream._requests.put_nowait(rpc_pb2.WatchRequest(create_request=create))
         try:
