@@ -127,8 +127,9 @@ def test_all_front_ends_have_one_limit_and_take_changed_files(cluster: Cluster, 
 
             def are_both_shown() -> bool:
                 """Refusals are shown for some seconds only."""
-                assert [asked(each.port, "/limit/shop?user=ann") for each in (one, other)] == [429] * 2
-                return {"lb1", "lb2"} == {name for each in client.limits.limited() for name in each.front_ends}
+                statuses = [asked(each.port, "/limit/shop?user=ann") for each in (one, other)]
+                shown = {name for each in client.limits.limited() for name in each.front_ends}
+                return (statuses, shown) == ([429, 429], {"lb1", "lb2"})  # lb2 may not know the last request yet
 
             until(are_both_shown)
             taken = client.limits.take("shop/user", "ann", limit=6, window_s=86_400, units=0)
