@@ -36,6 +36,7 @@ from tests.node.test_versions import use
 from tests.node.tools import FAST
 from tests.state.harness import Driver, content
 from tests.support.cluster import Cluster
+from tests.support.tools import ROOT
 
 KEYS = 1_000
 TOGETHER = 50
@@ -98,10 +99,16 @@ def test_the_keys_of_a_release_without_a_store_move_at_the_first_start_that_may_
 
 
 def test_version_0_3_0_and_this_one_go_on_with_each_others_keys(tmp_path: Path) -> None:
-    """0.3.0 does not mark how far the values go, and leaves the marks of this version as they are."""
+    """0.3.0 does not mark how far the values go, and leaves the marks of this version as they are. This version
+    keeps the old rules here, as it does while another member runs 0.3.0."""
+    (tmp_path / "sitecustomize.py").write_text(
+        "from rocinante.node.rules_upgrade import RulesUpgrade\nRulesUpgrade._known_by_all = lambda *_: 0\n"
+    )
     with Cluster(tmp_path / "cluster", nodes=1, timers=FAST, storage={"keepEntries": 0}) as cluster:
         for turn, version in enumerate((released("0.3.0"), None, released("0.3.0"), None)):
             use(cluster, 1, version)
+            if version is None:
+                cluster.nodes[1].environment = {"PYTHONPATH": os.pathsep.join(map(str, (tmp_path, ROOT)))}
             cluster.start(1)
             cluster.wait_leader()
             assert count(cluster, 1) == 2 * turn
