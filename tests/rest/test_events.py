@@ -207,7 +207,8 @@ def test_a_node_that_is_not_ready_streams_its_role_and_status_and_counts_once_it
         assert next(stream).data["status"]["not_ready_reason"] == "replaying the log"
         rest.node.be_normal()
         assert next(event for event in stream if event.name == "role").data["role"] == "leader"
-        next(stream)  # by then changes are watched again
+        for _ in range(2):  # the first status may be sent with the role, before changes are watched again
+            next(stream)
         rest.http.put("/v1/kv/a", content=b"1")
         assert next(event for event in stream if event.name == "status" and event.data["counts"]["kv_events"])
 
