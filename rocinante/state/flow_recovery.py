@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from rocinante.errors import FailedPrecondition, InvalidArgument
 from rocinante.state.bodies import Rows, read_last_rows, read_origin, write_origin, write_rows
 from rocinante.state.events import FlowChange, FlowChanges
-from rocinante.state.flow_rows import held_rows
+from rocinante.state.flow_rows import are_held, held_rows
 from rocinante.state.flows import FlowTables
 from rocinante.state.history import Copy, Epoch, EpochPosition, encode_positions, read_positions
 from rocinante.state.importing import rewritten
@@ -152,9 +152,19 @@ def _merge(tables: FlowTables, own: str, label: str, span: Rows, later_ms: int, 
     if rows.size:
         store = tables.tables[own].stores[span.key_bytes]
         store.mark_rows(store.find(copied.keys[rows]))
-    done = np.concatenate((held, copied.ended_over(span.first, span.stop)))
-    tables.drop(label, copied, done, FlowChange.DELETE, changes)
+    ended = copied.ended_over(span.first, span.stop)
+    _keep_tombstones(tables, own, copied, ended)
+    tables.drop(label, copied, np.concatenate((held, ended)), FlowChange.DELETE, changes)
     return len(rows)
+
+
+def _keep_tombstones(tables: FlowTables, own: str, copied: RowStore, ended: I64) -> None:
+    """Records the flows of a copy that have ended meanwhile as own deletions. If they were only missing from the next
+    whole table, its readers would show an older record of another origin until that origin's deletion arrives."""
+    ended = ended[~are_held(tables.stores(own), copied.keys[ended])]
+    if ended.size and tables.entry.change is not None:
+        flows = sum(each.live for each in tables.stores(own) if each.key_bytes == copied.key_bytes)
+        tables.traces.add_tombstones(own, copied.keys[ended], copied.updated_ms(ended), tables.entry, flows)
 
 
 def _is_outdated(tables: FlowTables, label: str, store: RowStore, rows: I64) -> NDArray[np.bool_]:
