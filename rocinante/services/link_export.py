@@ -45,7 +45,7 @@ _GATHER_S: Final = 0.01
 """The pause after a message. Each message is a command in the other cluster's log, and costs its nodes some
 milliseconds of processor time, whatever it contains. …"""
 _MUCH_BYTES: Final = 16 * 1024
-_GATHER_MUCH_S: Final = 0.025
+_GATHER_MUCH_S: Final = 0.02
 """… The pause after a message of at least _MUCH_BYTES: with so many changes nobody waits for a single write."""
 _TELL_S: Final = 0.5
 """If nothing changes, the position and the time are sent this often, so that the other side sees that the link
