@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import struct
 from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Final
 
@@ -47,7 +48,9 @@ def make_older(
         sink.finish()
     first = entries[0].index if entries else 1 if snapshot is None else snapshot.index + 1
     extent = Bounds(first, first - 1, 0 if hard is None else 1)
-    with plyvel.DB(str(path / "log"), create_if_missing=True, compression=None, write_buffer_size=1 << 16) as db:
+    with closing(
+        plyvel.DB(str(path / "log"), create_if_missing=True, compression=None, write_buffer_size=1 << 16)
+    ) as db:
         db.put(records.KEY_FORMAT, encode_format(FORMAT))
         db.put(records.KEY_IDENTITY, records.encode_identity(ME))
         db.put(records.KEY_SNAPSHOT, records.seal(records.encode_meta(snapshot or SnapshotMeta())))
