@@ -131,3 +131,22 @@ def test_roll_brings_node_back(tmp_path: Path, old: str, new: str, kept: str, st
     assert ("Bring it back with: systemctl restart rocinante@a" in output) == ("is down" in message)
     if not message:
         assert list(tmp_path.glob("rocinante.yaml.*")) == []
+
+
+def test_roll_has_printed_recovery_command_when_connection_is_lost(tmp_path: Path) -> None:
+    """The roll's action stops the node, and then switches to a script that fails as ssh does."""
+    (tmp_path / "state").write_text("active")
+    (tmp_path / "ssh").write_text("#!/bin/sh\nexit 255\n")
+    (tmp_path / "ssh").chmod(0o755)
+    tasks = [
+        {"copy": {"content": "inactive", "dest": str(tmp_path / "state")}},
+        {"ping": None, "vars": {"ansible_connection": "ssh", "ansible_ssh_executable": str(tmp_path / "ssh")}},
+    ]
+    (tmp_path / "roles/lost/tasks").mkdir(parents=True)
+    (tmp_path / "roles/lost/tasks/main.yml").write_text(yaml.safe_dump(tasks))
+    roll = {"hosts": "a", "roles": ["facts", {"role": "roll", "vars": {"roll_role": "lost", "roll_tasks": "main"}}]}
+    status, output = play(tmp_path, [roll], {})
+    assert status != 0
+    last_message, _, rest = output.rpartition("systemctl start rocinante@a")
+    assert last_message.endswith("a may stay stopped. Then run on a: ")
+    assert "UNREACHABLE" in rest

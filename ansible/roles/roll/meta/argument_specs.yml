@@ -23,7 +23,7 @@ argument_specs:
       roll_hand_over:
         type: bool
         default: true
-        description: Whether a leader hands over before the act.
+        description: Whether the action stops the node. A leader then hands over first, and the recovery command is printed.
       roll_revert:
         type: str
         default: ""

@@ -13,6 +13,12 @@
       changed_when: true
       when: roll_hand_over and gate_leader == facts_node.name
 
+    # Ansible runs no rescue after a lost connection or Ctrl-C, so this is then the last message.
+    - name: Print the recovery command
+      ansible.builtin.debug:
+        msg: "{{ roll_hint_interrupted }}"
+      when: roll_hand_over
+
     - name: Record that the node may need recovery from here on
       ansible.builtin.set_fact:
         roll_touched: true

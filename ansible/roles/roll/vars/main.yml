@@ -19,6 +19,9 @@ roll_hint_gate: >-
 roll_hint_untouched: "{{ facts_node.name }} was not stopped. Fix the cause, then run this again."
 roll_hint_serves: >-
   {{ facts_node.name }} is serving (its log: journalctl -u rocinante@{{ facts_node.name }}). Fix the cause, then run this again.
+roll_hint_interrupted: >-
+  If this run is interrupted, {{ facts_node.name }} may stay stopped. Then run on {{ inventory_hostname }}:
+  systemctl start rocinante@{{ facts_node.name }}
 roll_hint_down: >-
   {{ facts_node.name }} is down. On {{ inventory_hostname }}, find the cause with journalctl -u rocinante@{{ facts_node.name }}.
   Bring it back with: {{ roll_install_command }}systemctl restart rocinante@{{ facts_node.name }}
