@@ -83,6 +83,8 @@ CANDIDATES: Final[Mapping[str, Sequence[Setting]]] = {
     "etcd": (Setting(128, 16), Setting(128, 64), Setting(128, 128)),
     "rocinante": (Setting(4_096, 8), Setting(8_192, 4), Setting(16_384, 4), Setting(32_768, 4), Setting(65_536, 3)),
 }
+BASELINE: Final = "baseline"
+"""The name of the cluster that runs another version of Rocinante."""
 
 
 def pattern(records: int, encoding: Encoding = Encoding.PLAIN) -> Pattern:
@@ -109,6 +111,7 @@ class Target(ABC):
 
     def __init__(self, system: Any) -> None:
         self.system, self.name = system, str(system.name)
+        self.kind = "rocinante" if self.name == BASELINE else self.name
 
     async def connect(self) -> Any:
         """One connection, which has a method `close`."""
@@ -258,7 +261,7 @@ class Scenario:
         """(all calls, those that were answered in the measured time, the processor time of the nodes in it)."""
         channels = [await target.connect() for _ in range(setting.connections)]
         make, calls = target.maker(setting.batch), Calls()
-        made = deque(self._prepared(make, setting.batch, PREPARED_PER_S[target.name]))
+        made = deque(self._prepared(make, setting.batch, PREPARED_PER_S[target.kind]))
 
         async def send(channel: Any, number: int, _due_s: float) -> bool:
             requests = made.popleft() if made else make(number * setting.batch)  # they were made in this order
@@ -292,7 +295,7 @@ def best_setting(
     target: Target, scenario: Scenario, candidates: Mapping[str, Sequence[Setting]] = CANDIDATES
 ) -> Setting:
     """The one that does most in short tries of each, in turns: the machine's pace is not the same in any two."""
-    tried = dict.fromkeys(candidates[target.name], 0.0)
+    tried = dict.fromkeys(candidates[target.kind], 0.0)
     for setting in [*tried] * TRIES:
         seconds = scenario.seconds / 3
         short = replace(scenario, settings={target.name: setting}, seconds=seconds, warm_up=seconds / 2)
@@ -301,13 +304,13 @@ def best_setting(
     return max(tried, key=lambda setting: tried[setting])
 
 
-def start(name: str, directory: Path, stack: ExitStack, encoding: Encoding) -> Target:
+def start(name: str, directory: Path, stack: ExitStack, encoding: Encoding, tree: Path | None = None) -> Target:
     if name == "redis":
         return Sets(stack.enter_context(Redis(directory)))
     if name == "etcd":
         return Keys(stack.enter_context(Etcd(directory)))
     flows = {"max": BENCH_TABLE_MAX, "maxBytes": 16 << 30}
-    return Flows(stack.enter_context(Rocinante(directory, flows=flows)), encoding)
+    return Flows(stack.enter_context(Rocinante(directory, name=name, tree=tree, flows=flows)), encoding)
 
 
 def main() -> int:
@@ -318,6 +321,7 @@ def main() -> int:
     parser.add_argument("--scenarios", nargs="+", choices=["best", *FIXED], default=["best", *FIXED])
     parser.add_argument("--encoding", choices=list(Encoding), type=Encoding, default=Encoding.PACKED,
                         help="of Rocinante's batches")  # fmt: skip
+    parser.add_argument("--baseline", type=Path, help="another source tree, built, whose nodes take turns too")
     options = parser.parse_args()
     if options.seconds <= 0 or options.rounds < 1 or options.warm_up < 0:
         parser.error("--seconds must be above 0, --rounds at least 1, --warm-up not negative")
@@ -326,6 +330,8 @@ def main() -> int:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rocinante-compare-")))
         names = [name for name in CANDIDATES if name in options.systems]
         targets = [start(name, directory / name, stack, options.encoding) for name in names]
+        if options.baseline:
+            targets.insert(0, start(BASELINE, directory / BASELINE, stack, options.encoding, options.baseline))
         for name in options.scenarios:
             scenario = Scenario(name, {}, options.seconds, options.warm_up)
             chosen = {each.name: FIXED.get(name) or best_setting(each, scenario) for each in targets}
