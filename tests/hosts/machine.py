@@ -14,6 +14,7 @@ import signal
 import subprocess
 import time
 import uuid
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -162,23 +163,6 @@ class Machine:
         """Pull its plug: nothing in it hears of that. Its disk stays."""
         cgroups.remove(scope(self.lab, self.name) + ".")
 
-    def save(self, checkpoint: str) -> None:
-        """Copy its files to a checkpoint while it keeps running. Only its data disk may be in active use."""
-        place = self.directory / "checkpoints" / checkpoint
-        shutil.rmtree(place, ignore_errors=True)
-        place.mkdir(parents=True)
-        run("cp", "--archive", self.directory / "upper", place)
-        if self.disk.is_dir():
-            # Paused only for the small data disk: a longer pause would trip the node's watchdog.
-            pids = [int(pid) for pid in run("ip", "netns", "pids", self.netns.name).split()]
-            _signal(pids, signal.SIGSTOP)
-            try:
-                run("cp", "--archive", self.disk, place)
-            finally:
-                _signal(pids, signal.SIGCONT)
-        # The copy becomes a read-only layer of the overlay, so that a restore does not copy it back.
-        (place / "tree").write_text(f"{place / 'upper'}:{(self.directory / 'tree').read_text()}")
-
     def has_checkpoint(self, checkpoint: str) -> bool:
         return (self.directory / "checkpoints" / checkpoint / "tree").exists()
 
@@ -194,6 +178,29 @@ class Machine:
 
     def __str__(self) -> str:
         return f"{self.name} {self.address}"
+
+
+def save(machines: Collection[Machine], checkpoint: str) -> None:
+    """Copy the files of running hosts to a checkpoint. Only their data disks may be in active use.
+
+    All data disks are copied during one pause, as after a common power cut. Copies from different moments could lack
+    writes that a majority has acknowledged. The pause must stay shorter than the nodes' watchdog timeout.
+    """
+    places = {machine: machine.directory / "checkpoints" / checkpoint for machine in machines}
+    for machine, place in places.items():
+        shutil.rmtree(place, ignore_errors=True)
+        place.mkdir(parents=True)
+        run("cp", "--archive", machine.directory / "upper", place)
+        # The copy becomes a read-only layer of the overlay, so that a restore does not copy it back.
+        (place / "tree").write_text(f"{place / 'upper'}:{(machine.directory / 'tree').read_text()}")
+    pids = [int(pid) for machine in machines for pid in run("ip", "netns", "pids", machine.netns.name).split()]
+    _signal(pids, signal.SIGSTOP)
+    try:
+        for machine, place in places.items():
+            if machine.disk.is_dir():
+                run("cp", "--archive", machine.disk, place)
+    finally:
+        _signal(pids, signal.SIGCONT)
 
 
 def _signal(pids: list[int], number: signal.Signals) -> None:

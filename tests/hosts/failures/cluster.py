@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from tests.hosts.failures import runs
 from tests.hosts.lab import Lab
+from tests.hosts.machine import save
 from tests.hosts.names import USER, LabError
 
 COLLECTION: Final = Path(__file__).resolve().parents[3] / "ansible"
@@ -97,8 +98,7 @@ class Cluster:
             self.lab.machine(host).wait()
 
     def save(self, checkpoint: str) -> None:
-        for machine in self.lab.machines.values():
-            machine.save(checkpoint)
+        save(self.lab.machines.values(), checkpoint)
 
     def request(self, host: str, path: str, *options: str) -> str:
         """Send a REST request from the operator's network, and return the body. Raises Violation."""
