@@ -11,6 +11,21 @@
 #include <stdint.h>
 #include <string.h>
 
+/* For the same reason, only the running interpreter changes reference counts. The inline code of older headers changes
+   those of immortal objects too. On 3.14 the count of True then overflows after 2^30 calls, and True tests as false. */
+#undef Py_INCREF
+#undef Py_DECREF
+#undef Py_XINCREF
+#undef Py_XDECREF
+#undef Py_NewRef
+#undef Py_XNewRef
+#define Py_INCREF(object) Py_IncRef((PyObject *)(object))
+#define Py_DECREF(object) Py_DecRef((PyObject *)(object))
+#define Py_XINCREF Py_INCREF
+#define Py_XDECREF Py_DECREF
+#define Py_NewRef(object) (Py_NewRef)((PyObject *)(object))
+#define Py_XNewRef(object) (Py_XNewRef)((PyObject *)(object))
+
 enum { BUFFERS_MAX = 12 };
 
 typedef struct {

@@ -1,7 +1,8 @@
 """Calls every function and method of the installed compiled module, and prints a digest of the results of each.
 
 It fails if one is left out, or if the calls change the reference count of None, True or False. Those objects are
-immortal from Python 3.12 on, so a module built with later headers may omit references that 3.11 needs.
+immortal from Python 3.12 on. A module built with later headers may omit references that 3.11 needs, and one built with
+earlier headers may raise their counts on 3.14 until they overflow.
 """
 
 from __future__ import annotations
