@@ -23,6 +23,7 @@ from rocinante.state.bodies import Rows, read_last_rows, read_origin, write_orig
 from rocinante.state.events import FlowChange, FlowChanges
 from rocinante.state.flow_rows import are_held, held_rows
 from rocinante.state.flows import FlowTables
+from rocinante.state.frozen import Raw
 from rocinante.state.history import Copy, Epoch, EpochPosition, encode_positions, read_positions
 from rocinante.state.importing import rewritten
 from rocinante.state.links import LATER_MS_MAX, LinkPlace, is_copy, read_incarnation
@@ -144,8 +145,7 @@ def _merge(tables: FlowTables, own: str, label: str, span: Rows, later_ms: int, 
     rows = held[~copied.are_marked(held)]  # marked ones are left from an earlier attempt
     if store is not None:
         found, there = held_rows(store, copied.keys[rows])
-        is_kept = store.updated_ms(there) >= copied.updated_ms(rows[found])
-        rows = np.delete(rows, found[is_kept & ~_is_outdated(tables, label, store, there)])
+        rows = np.delete(rows, found[_is_kept(tables, own, label, store, there, copied.updated_ms(rows[found]))])
     batches = rewritten(copied, rows, 0, later_ms)
     tables.check_room(own, batches)
     changes += [tables.write(own, batch) for batch in batches]
@@ -156,6 +156,19 @@ def _merge(tables: FlowTables, own: str, label: str, span: Rows, later_ms: int, 
     _keep_tombstones(tables, own, copied, ended)
     tables.drop(label, copied, np.concatenate((held, ended)), FlowChange.DELETE, changes)
     return len(rows)
+
+
+def _is_kept(tables: FlowTables, own: str, label: str, store: RowStore, rows: I64, copied_ms: Raw) -> NDArray[np.bool_]:
+    """Checks which own records win over the copy's records of the same flows, which have these timestamps."""
+    own_ms = store.updated_ms(rows)
+    outdated = _is_outdated(tables, label, store, rows)
+    is_kept: NDArray[np.bool_] = (own_ms >= copied_ms) & ~outdated
+    # A write made during the recovery may expire, return with one copy, and so look outdated to the next copy. Its
+    # trace ends older records, as it would if the flow were not in the table (`flow_order.end_late_records`).
+    if (newer := np.flatnonzero(outdated & (own_ms > copied_ms))).size:
+        for _, found, traced_ms in tables.traces.find(store.keys[rows[newer]], 0, lambda origin: origin == own):
+            is_kept[newer[found]] = traced_ms > copied_ms[newer[found]]
+    return is_kept
 
 
 def _keep_tombstones(tables: FlowTables, own: str, copied: RowStore, ended: I64) -> None:
