@@ -57,6 +57,7 @@ STEPS: Final = (
     ("role grant-permission", "orders readwrite /orders/ --prefix", "Role orders updated"),
     ("user grant-role", "shop orders", "Role orders is granted to user shop"),
     ("auth enable", "", "Authentication Enabled"),
+    ("auth status", ROOT, "Authentication Status: true"),
     ("put", "/orders/1 x", "user name is empty"),
     ("put", "--user=shop:other /orders/1 x", "authentication failed, invalid user ID or password"),
     ("put", "--user=shop:secret /orders/1 x", "OK"),
@@ -82,6 +83,8 @@ OF_FILES: Final = {
     "snapshot restore",
 }  # fmt: skip
 """They ask no server."""
+VERSION_SPECIFIC: Final = {"migrate", "auth status"}
+"""Only etcdctl 3.4 has the first, and only 3.5 the second."""
 ELSEWHERE: Final = {
     "check perf": "takes a minute: `make etcd-clients`",
     "check datascale": "seconds, and asks for metrics: the same",
@@ -103,7 +106,8 @@ def run_all(program: str, node: LocalNode, server: GrpcServer, mirror: LocalNode
 
 
 def _run_steps(program: str, known: dict[str, str], mirror: LocalNode) -> None:
-    for subcommand, rest, expected in STEPS:
+    missing = VERSION_SPECIFIC - subcommands(program)
+    for subcommand, rest, expected in (step for step in STEPS if step[0] not in missing):
         words, _, typed = _filled(rest, known).partition("< ")
         command = [program, f"--endpoints={known['endpoint']}", *subcommand.split(), *words.split()]
         pattern = _filled(expected, known)

@@ -13,7 +13,7 @@ from rocinante.access.keyring import AccessKeyring
 from rocinante.security.tokens import REFUSAL, Tokens
 from rocinante.services.server import GrpcServer
 from tests.services import subcommands
-from tests.services.subcommands import ELSEWHERE, OF_FILES, STEPS, run_all
+from tests.services.subcommands import ELSEWHERE, OF_FILES, STEPS, VERSION_SPECIFIC, run_all
 from tests.support.etcd import EtcdProcess
 from tests.support.keyrings import NEW, OLD
 from tests.support.local_node import LocalNode
@@ -34,7 +34,9 @@ def run(server: GrpcServer) -> Run:
 
 
 def test_every_subcommand(node: LocalNode, serve: Serve) -> None:
-    assert {step[0] for step in STEPS} | OF_FILES | ELSEWHERE.keys() == subcommands.subcommands("etcdctl")
+    assert {step[0] for step in STEPS} | OF_FILES | ELSEWHERE.keys() == subcommands.subcommands(
+        "etcdctl"
+    ) | VERSION_SPECIFIC
     with LocalNode() as mirror:
         run_all("etcdctl", node, serve(node), mirror, serve(mirror))
 
