@@ -23,7 +23,7 @@ RATE = {"writer": {"document": {"results": [{"system": "rocinante", "per_second"
 class Slow:
     """A system that answers nothing for a while."""
 
-    name = "etcd"
+    name = kind = "etcd"
     system = SimpleNamespace(pids=lambda: [os.getpid()])
 
     async def connect(self) -> Slow:
