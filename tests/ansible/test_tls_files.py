@@ -137,7 +137,7 @@ MISTAKES: Final[dict[str, Callable[[OperatorPki], dict[str, Path]]]] = {
     "no subject alternative name for 127.0.0.1": lambda pki: pki.issue("node", "DNS:127.0.0.1,IP:127.0.0.2"),
     "usage clientAuth": lambda pki: pki.issue("node", usages="serverAuth"),
     "usage serverAuth": lambda pki: pki.issue("node", usages="clientAuth"),
-    "has expired": lambda pki: pki.issue("node", days=-1),
+    "has expired": lambda pki: pki.issue("node", days=0),
     "expires within 14 days": lambda pki: pki.issue("node", days=7),
     "without a passphrase": encrypted_key,
     "absent.crt is missing": lambda pki: pki.issue("node") | {"certificate": pki.directory / "absent.crt"},
