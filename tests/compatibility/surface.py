@@ -8,6 +8,7 @@ It imports nothing of the tests, so that it can list an older version, too.
 
 from __future__ import annotations
 
+import enum
 import importlib
 import inspect
 import json
@@ -32,6 +33,8 @@ MESSAGES: Final = (
 )  # fmt: skip
 EXAMPLE: Final = "packaging/rocinante.example.yaml"
 """It has every setting."""
+STANDARD_LIBRARY: Final = "standard library"
+"""Stands for a signature that Python defines, and that differs between its versions."""
 _ANY: Final = ("VAR_POSITIONAL", "VAR_KEYWORD")
 Surface = dict[str, Any]
 
@@ -48,8 +51,11 @@ def surface(root: Path) -> Surface:
     }
 
 
-def _parameters(function: Any) -> list[list[Any]] | None:
+def _parameters(function: Any) -> list[list[Any]] | str | None:
     """[name, kind, whether it may be left out] of each; None for what is no function."""
+    package = str(getattr(function, "__module__", "")).partition(".")[0]
+    if isinstance(function, enum.EnumType) or package in sys.stdlib_module_names:
+        return STANDARD_LIBRARY
     try:
         found = inspect.signature(function).parameters.values()
     except (TypeError, ValueError):
@@ -149,6 +155,8 @@ def _settings(root: Path) -> Iterator[str]:
 
 def gone(before: Any, now: Any, path: str = "") -> Iterator[str]:
     """The parts of a surface that a later one lacks or has changed. New parts are fine, unless they are required."""
+    if STANDARD_LIBRARY in (before, now):
+        return
     if isinstance(before, dict):
         for name, value in before.items():
             if isinstance(now, dict) and name in now:
