@@ -54,6 +54,18 @@ def _precondition_in_http(_step: Step, ours: Told, theirs: Told) -> bool:
     return (here.code, there.code, here.value) == ("400", "412", there.value)
 
 
+def _error_member(_step: Step, ours: Told, theirs: Told) -> bool:
+    """Debian 13 builds etcd 3.5 with grpc-gateway 2, whose errors have their text only in `message`."""
+
+    def without(answer: Answer) -> Answer:
+        if not isinstance(answer.value, dict) or "message" not in answer.value:
+            return answer
+        return Answer(answer.code, {name: each for name, each in answer.value.items() if name != "error"})
+
+    here, there = _answers(ours), _answers(theirs)
+    return here != there and list(map(without, here)) == there
+
+
 def _text_about_json(step: Step, ours: Told, theirs: Told) -> bool:
     here, there = _answer(ours), _answer(theirs)
     return isinstance(step, Post) and here.code == there.code == "400" and "in JSON" in str(here.value)
@@ -113,7 +125,18 @@ def _refused_watch(step: Step, ours: Told, theirs: Told) -> bool:
 
 
 def _no_keys(step: Step, ours: Told, theirs: Told) -> bool:
+    if isinstance(step, Watch):
+        return _refused_watch(step, ours, theirs) and _has_empty_range(step.request)
     return isinstance(step, Ask) and _text(theirs) in _NO_RIGHT and _has_empty_range(step.request)
+
+
+def _missing_role_first(_step: Step, ours: Told, theirs: Told) -> bool:
+    return (_text(ours), _text(theirs)) == ("etcdserver: role name not found", "etcdserver: invalid auth management")
+
+
+def _unknown_enum_name(step: Step, ours: Told, theirs: Told) -> bool:
+    """grpc-gateway 2 takes the default value instead."""
+    return isinstance(step, Post) and "Invalid enum value" in _text(ours) and not _failed(theirs)
 
 
 def _has_empty_range(request: Any) -> bool:
@@ -168,10 +191,13 @@ def _alarms(step: Step, ours: Told, theirs: Told) -> bool:
 
 DIFFERENCES: Final[tuple[Difference, ...]] = (
     Difference("a lock's or an election's error has its own code", EVERY, _codes_of_queues),
+    Difference("an error in JSON repeats its message as `error`", EVERY, _error_member),
     Difference("the words about a body that is no JSON", EVERY, _text_about_json),
     Difference("the revision in the first answer of a watch that begins in the past", EVERY, _revision_of_created),
     Difference("a missing right is the first error", EVERY, _refused_first),
     Difference("a range without keys needs no right", EVERY, _no_keys),
+    Difference("a missing role is reported before an invalid range", EVERY, _missing_role_first),
+    Difference("an unknown name of an enum value in JSON is refused", EVERY, _unknown_enum_name, changes=True),
     Difference("leases come in the order of their numbers", EVERY, _order_of_leases),
     Difference("what is left of a lease, to the second, and the order of its keys", EVERY, _left_of_a_lease),
     Difference("a value has 2 KiB less room", EVERY, _near_the_limit, changes=True),

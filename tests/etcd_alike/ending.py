@@ -85,7 +85,7 @@ def _post(place: Place, method: str, request: Any) -> Callable[[], Any]:
         value = answer.json()
         error = value["error"] if isinstance(value.get("error"), dict) else value
         code = error.get("grpc_code", error.get("code"))
-        return code if answer.status_code == {None: 200, 2: 500, 14: 503}[code] else (answer.status_code, value)
+        return code if answer.status_code == {None: 200, 2: 500, 14: 503}.get(code) else (answer.status_code, value)
 
     return ask
 
