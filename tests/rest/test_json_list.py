@@ -63,7 +63,7 @@ def test_encodings_that_json_may_come_in(encoding: str) -> None:
         (b"[1,]", "body: is not JSON: "),
         (b"[NaN]", "body: is not JSON: NaN"),
         (b'["\xff"]', "body: is not JSON: 'utf-8' codec"),
-        (b"[" * 9000 + b"]" * 9000, "body: is not JSON: nested too deeply"),
+        (b"[" * 30_000 + b"]" * 30_000, "body: is not JSON: nested too deeply"),
     ],
 )
 def test_the_refusal_says_what_is_wrong_and_where(body: bytes, says: str) -> None:
