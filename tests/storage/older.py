@@ -58,7 +58,8 @@ def make_older(
         db.put(records.KEY_BOUNDS, encode_numbers(extent))
         for at in range(0, len(entries), 20):
             if at + 20 >= len(entries):
-                db.compact_range()  # otherwise LevelDB may leave tables behind that no longer count
+                # Otherwise closing may interrupt a compaction and leave an unused table. The default range is empty.
+                db.compact_range(start=b"\0", stop=b"\xff")
             some = entries[at : at + 20]
             extent = Bounds(first, some[-1].index, extent.sequence + 1)
             with db.write_batch(transaction=True, sync=True) as batch:
