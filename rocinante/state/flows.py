@@ -189,8 +189,8 @@ class FlowTables:
         if store is None:
             return 0, changes
         due = store.due(rows.first, rows.stop, now_ms)
-        if self.rules.causal_links and self.links.is_cut_off(rows.origin, now_ms):
-            # A silent datacenter may have an older record of a closed connection, which would live much longer.
+        if self.rules.causal_links and self.links.may_lack_old_records(rows.origin, now_ms):
+            # Another datacenter may have an older record of a closed connection, which would live much longer.
             states = values_of(store.slots[due])["tcp_state"]
             if (closed := due[(states >= TcpState.FIN_WAIT) & (states <= TcpState.CLOSE)]).size:
                 self._trace(rows.origin, store, closed)

@@ -227,12 +227,14 @@ class Links:
         self.imports = others
         self.ahead_ms = max([0, *(other.skew_ms for other in others.values() if other.skew_ms <= SKEW_MS_MAX)])
 
-    def is_cut_off(self, origin: str, now_ms: int) -> bool:
-        """Checks whether a linked datacenter has been silent for longer than an idle link is. `now_ms` is on the clock
-        of `origin`."""
+    def may_lack_old_records(self, origin: str, now_ms: int) -> bool:
+        """Checks whether old records may still arrive: a copy is incomplete or being transferred, or its datacenter has
+        been silent for longer than an idle link is. `now_ms` is on the clock of `origin`."""
         if (imported := self.imports.get(origin)) is not None and imported.source_ms:
             now_ms += imported.here_ms - imported.source_ms
-        return not self.incarnation or any(now_ms - each.here_ms > _SILENT_MS for each in self.imports.values())
+        return not self.incarnation or any(
+            each.incomplete or each.place.part or now_ms - each.here_ms > _SILENT_MS for each in self.imports.values()
+        )
 
     @property
     def tracks_changes(self) -> bool:

@@ -12,7 +12,27 @@ from tests.failover.scenario import run
 from tests.simulation.lives import campaign
 
 SEEDS = range(1, 16)
-REGRESSION_SEEDS = (169, 213, 238, 413, 517, 523, 527, 540, 836, 1027, 1042, 1069, 1931, 1964, 2868, 3180, 4633, 4777)
+REGRESSION_SEEDS = (
+    169,
+    213,
+    238,
+    413,
+    517,
+    523,
+    527,
+    540,
+    836,
+    1027,
+    1042,
+    1069,
+    1931,
+    1964,
+    2868,
+    3180,
+    3495,
+    4633,
+    4777,
+)
 
 
 def test_failover_scenarios_keep_invariants() -> None:
