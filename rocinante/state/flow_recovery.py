@@ -172,8 +172,9 @@ def _is_kept(tables: FlowTables, own: str, label: str, store: RowStore, rows: I6
 
 
 def _keep_tombstones(tables: FlowTables, own: str, copied: RowStore, ended: I64) -> None:
-    """Records the flows of a copy that have ended meanwhile as own deletions. If they were only missing from the next
-    whole table, its readers would show an older record of another origin until that origin's deletion arrives."""
+    """Records the flows of a copy that have ended during its transfer as own deletions. If they were only missing from
+    the next whole table, its readers would show an older record of another origin until that origin's deletion
+    arrives."""
     ended = ended[~are_held(tables.stores(own), copied.keys[ended])]
     if ended.size and tables.entry.change is not None:
         flows = sum(each.live for each in tables.stores(own) if each.key_bytes == copied.key_bytes)

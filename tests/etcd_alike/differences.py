@@ -57,13 +57,13 @@ def _precondition_in_http(_step: Step, ours: Told, theirs: Told) -> bool:
 def _error_member(_step: Step, ours: Told, theirs: Told) -> bool:
     """Debian 13 builds etcd 3.5 with grpc-gateway 2, whose errors have their text only in `message`."""
 
-    def without(answer: Answer) -> Answer:
-        if not isinstance(answer.value, dict) or "message" not in answer.value:
-            return answer
-        return Answer(answer.code, {name: each for name, each in answer.value.items() if name != "error"})
+    def without_error(response: Answer) -> Answer:
+        if not isinstance(response.value, dict) or "message" not in response.value:
+            return response
+        return Answer(response.code, {name: each for name, each in response.value.items() if name != "error"})
 
     here, there = _answers(ours), _answers(theirs)
-    return here != there and list(map(without, here)) == there
+    return here != there and list(map(without_error, here)) == there
 
 
 def _text_about_json(step: Step, ours: Told, theirs: Told) -> bool:
