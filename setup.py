@@ -61,7 +61,7 @@ def can_compile() -> bool:
 
 def compiled() -> Extension:
     """For every Python from 3.11 on, and the same bytes wherever it is built by the same compiler."""
-    version = runpy.run_path(str(HERE / NATIVE / "sources.py"))["version_of"](HERE / NATIVE)
+    version = runpy.run_path(str(HERE / NATIVE / "source_hash.py"))["version_of"](HERE / NATIVE)
     return Extension(
         "rocinante.native._compiled",
         sorted(str(NATIVE / path.name) for path in (HERE / NATIVE).glob("*.c")),

@@ -34,8 +34,8 @@ def rocinante_endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str
     """The gRPC address of the node, as HOST:PORT. Its data stays from test to test."""
     from rocinante.client import Client
     from rocinante.config import StorageEngine
-    from rocinante.dev import layout
     from rocinante.errors import RocinanteError
+    from rocinante.tools.dev import layout
 
     for _ in range(_TRIES):  # another run of pytest may take the same port at the same moment
         directory = tmp_path_factory.mktemp("rocinante")

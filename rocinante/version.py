@@ -9,7 +9,7 @@ PROTOCOL_VERSION_OLDEST: Final = 1
 one node at a time."""
 PROTOCOL_VERSION_NEWEST: Final = PROTOCOL_VERSION + 4
 """The newest protocol that a node accepts. Nodes of the next version send nothing that this one does not understand;
-the version after that may. In a cluster that applies by rules N, nodes speak protocol N + 1 (`node/rules_upgrade.py`):
+the version after that may. In a cluster that applies by rules N, nodes speak protocol N + 1 (`server/node/consensus/cluster_version.py`):
 versions that do not know these rules refuse it."""
 DATA_FORMAT: Final = 7
 """The newest data format that a node opens."""

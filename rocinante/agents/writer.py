@@ -26,7 +26,7 @@ from rocinante.client import Client, FlowChange, FlowSelection, FlowsFound, PutF
 from rocinante.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, RocinanteError, Unavailable
 from rocinante.flows import FlowRecord
 from rocinante.limits import CLIENT_TIMEOUT_S
-from rocinante.wire.turn import give_way
+from rocinante.net.scheduler import give_way
 
 log = logging.getLogger(__name__)
 

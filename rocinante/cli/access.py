@@ -19,7 +19,7 @@ from rocinante.errors import InvalidArgument
 from rocinante.identity import NAME, is_name, one_spelling
 
 if TYPE_CHECKING:
-    from rocinante.access.policy import Listed
+    from rocinante.server.auth.policy import Listed
 
 
 app = typer.Typer(cls=Group, help="Make access tokens, and check the access file.", no_args_is_help=True)
@@ -49,7 +49,7 @@ def token(
 
     These lines have only a hash of the token. The token itself is shown once, on standard error.
     """
-    from rocinante.access.policy import hash_of, make_token
+    from rocinante.server.auth.policy import hash_of, make_token
 
     rights = _rights(may or [])
     if not is_name(name):
@@ -70,7 +70,7 @@ def token(
 @verb(app, "check", "rocinante access check /etc/rocinante/access.yaml", cls=OutputCommand)
 def check(ctx: typer.Context, file: Annotated[Path, argument("FILE", "The access file.")]) -> None:
     """Check an access file: print a line for each mistake, or a table of all callers and their rights."""
-    from rocinante.access.file import read_callers
+    from rocinante.server.auth.access_file import read_callers
 
     found = read_callers(file)
     document = [{"name": each.name, "may": list(map(str, each.rights)), "until": each.expires} for each in found]
@@ -84,7 +84,7 @@ def _shown_by(listed: Listed) -> str:
 
 def _rights(texts: list[str]) -> list[str]:
     """The rights as the file has them. Raises InvalidArgument."""
-    from rocinante.access.need import parse_right
+    from rocinante.server.auth.permissions import parse_right
 
     try:
         return [str(parse_right(text)) for text in texts]
@@ -94,7 +94,7 @@ def _rights(texts: list[str]) -> list[str]:
 
 def _first_of(file: Path) -> str:
     """The first token in a file. Raises InvalidArgument, ConfigError."""
-    from rocinante.security.tokens import client_token
+    from rocinante.net.tokens import client_token
 
     found = client_token(file)
     if not found:
@@ -145,7 +145,7 @@ def authority(
 
     Give its certificate to all nodes and clients, so that they trust what it signs. Keep its key off the nodes.
     """
-    from rocinante.access.authority import make_authority
+    from rocinante.net.ca import make_authority
 
     _say_made(ctx, [make_authority(directory, name, days)])
 
@@ -173,8 +173,8 @@ def nodes(
     ] = None,
 ) -> None:
     """Make a certificate for each node of the cluster that has none yet, for its name and address."""
-    from rocinante.access.authority import FileExists, make_certificate
     from rocinante.config import load_config
+    from rocinante.net.ca import FileExists, make_certificate
 
     try:
         others = [_maybe_of_all(address) for address in also or ()]
@@ -208,7 +208,7 @@ def client(
     renew: RenewOption = False,
 ) -> None:
     """Make a certificate for a client."""
-    from rocinante.access.authority import make_certificate
+    from rocinante.net.ca import make_certificate
 
     if not name or "/" in name or name in (".", "..", "authority"):
         raise InvalidArgument("name", f"{shown(name)} cannot be the name of its file")

@@ -1,6 +1,6 @@
 """`rocinante bench`: measures a cluster.
 
-Each verb is a function of `rocinante/bench` (`bench/options.py`). This file makes the commands, and prints the
+Each verb is a function of `rocinante/tools/bench` (`tools/bench/options.py`). This file makes the commands, and prints the
 reports. Exit status: 0, 1 (a stage without a single answer, or something was lost), 2 (wrong use), 3 (the cluster
 cannot be reached).
 """
@@ -17,26 +17,26 @@ from typing import Annotated, Any, get_args, get_type_hints
 
 import typer
 
-from rocinante.bench.failover import failover
-from rocinante.bench.figures import Report, machine
-from rocinante.bench.gateways import conntrack
-from rocinante.bench.keys import kv
-from rocinante.bench.limit import limit
-from rocinante.bench.link import link
-from rocinante.bench.lookup import lookup
-from rocinante.bench.mirror import mirror
-from rocinante.bench.options import Floats, Ints, Option
-from rocinante.bench.restart import restart, snapshot
-from rocinante.bench.running import Run
-from rocinante.bench.sticks import stick
-from rocinante.bench.throughput import flows
-from rocinante.bench.watch import watch
 from rocinante.cli.common import CLUSTER_VARIABLE, settings, verb
 from rocinante.cli.help import Group
 from rocinante.cli.output import Table, complain, progress, say_json, show
-from rocinante.cli.quantities import DURATION, duration
-from rocinante.demo.network import DemoError
+from rocinante.cli.param_types import DURATION, duration
 from rocinante.errors import EXIT_FAILED
+from rocinante.tools.bench.failover import failover
+from rocinante.tools.bench.gateways import conntrack
+from rocinante.tools.bench.harness import Run
+from rocinante.tools.bench.kv import kv
+from rocinante.tools.bench.link import link
+from rocinante.tools.bench.lookup import lookup
+from rocinante.tools.bench.mirror import mirror
+from rocinante.tools.bench.options import Floats, Ints, Option
+from rocinante.tools.bench.ratelimit import limit
+from rocinante.tools.bench.restart import restart, snapshot
+from rocinante.tools.bench.stats import Report, machine
+from rocinante.tools.bench.sticks import stick
+from rocinante.tools.bench.throughput import flows
+from rocinante.tools.bench.watch import watch
+from rocinante.tools.netns.network import DemoError
 from rocinante.version import __version__
 
 Benchmark = Callable[..., Report]

@@ -36,7 +36,7 @@ from rocinante.cli.output import (
     shown,
     write_documents_as,
 )
-from rocinante.cli.quantities import COUNT_MAX, duration, whole
+from rocinante.cli.param_types import COUNT_MAX, duration, whole
 from rocinante.limits import CLIENT_TIMEOUT_S, CLIENT_TIMEOUT_S_MAX
 
 if TYPE_CHECKING:
@@ -47,9 +47,9 @@ CLUSTER_VARIABLE: Final = "ROCINANTE_CLUSTER"
 AUTHORITY: Final = "ROCINANTE_CACERT"
 CERTIFICATE: Final = "ROCINANTE_CERT"
 KEY: Final = "ROCINANTE_KEY"
-"""As in security/tls.py, which takes long to load."""
+"""As in net/tls.py, which takes long to load."""
 DEFAULT_SHOWN: Final = "127.0.0.1, ports 35001 to 35003"
-"""The default of client/router.py, which takes too long to load for --help."""
+"""The default of client/endpoints.py, which takes too long to load for --help."""
 HOSTS_CLUSTER: Final = Path("/etc/rocinante/rocinante.yaml")
 """The cluster YAML of this host's node."""
 HOSTS_TOKENS: Final = Path("/etc/rocinante/tokens")
@@ -102,7 +102,7 @@ class Settings:
 
         Raises InvalidArgument, ConfigError.
         """
-        from rocinante.client.router import parse_endpoints
+        from rocinante.client.endpoints import parse_endpoints
 
         config_file = self.config
         if config_file is None and not (self.cluster or os.environ.get(CLUSTER_VARIABLE)):
@@ -144,7 +144,7 @@ class Settings:
     def client(self) -> Iterator[Client]:
         """A client for one command. If no node listens, its first call fails at once, unless --timeout is given. If
         there is no leader, the error says so."""
-        from rocinante.cli.reaching import check_absence, explained
+        from rocinante.cli.diagnostics import check_absence, explained
 
         endpoints = self.endpoints()
         with self.open() as client:
@@ -156,7 +156,7 @@ class Settings:
 
     def read_again(self) -> tuple[str, ...]:
         """The endpoints and the access token after the files have changed. Raises InvalidArgument, ConfigError."""
-        from rocinante.security.tokens import VARIABLE, client_token
+        from rocinante.net.tokens import VARIABLE, client_token
 
         if self.token_file is not None:
             os.environ[VARIABLE] = client_token(self.token_file)
@@ -171,7 +171,7 @@ class Settings:
     def take_token_of(self, file: Path) -> None:
         """Presents the first token of a file that the user names. Clients take it from the environment. Raises
         BadParameter."""
-        from rocinante.security.tokens import VARIABLE, client_token
+        from rocinante.net.tokens import VARIABLE, client_token
 
         try:
             os.environ[VARIABLE] = client_token(file)
@@ -182,7 +182,7 @@ class Settings:
     def _take_token_of_nodes(self, file: Path) -> None:
         """If the user gave no token, presents the first one in the node's file, where this process may read it. Raises
         ConfigError."""
-        from rocinante.security.tokens import VARIABLE, client_token
+        from rocinante.net.tokens import VARIABLE, client_token
 
         if VARIABLE not in os.environ and file.is_file() and os.access(file, os.R_OK):
             os.environ[VARIABLE] = client_token(file)

@@ -18,10 +18,10 @@ from rocinante.cli.common import some_path, verb
 from rocinante.cli.help import Command, described, option
 from rocinante.cli.output import complain, redraw, screen_table, styled
 from rocinante.config import StorageEngine
-from rocinante.dev.launcher import Launcher, Options
-from rocinante.dev.layout import DevError
-from rocinante.dev.process import Condition
-from rocinante.dev.view import COLUMNS, HELP, LINK_COLUMNS, LinkRow, Row, View
+from rocinante.tools.dev.launcher import Launcher, Options
+from rocinante.tools.dev.layout import DevError
+from rocinante.tools.dev.process import Condition
+from rocinante.tools.dev.view import COLUMNS, HELP, LINK_COLUMNS, LinkRow, Row, View
 
 DATACENTERS_MAX: Final = 4
 MESSAGES_MAX: Final = 6

@@ -18,9 +18,9 @@ from typing import Any, Final
 import typer
 from typer.core import TyperCommand, TyperGroup
 
-from rocinante.cli.declaration import adopt, declaration
 from rocinante.cli.output import styled
-from rocinante.cli.quantities import DURATION, Seconds
+from rocinante.cli.param_introspection import adopt, declaration
+from rocinante.cli.param_types import DURATION, Seconds
 
 Records = dict[str, list[tuple[str, str]]]
 """Section → names with what they take, and their descriptions."""

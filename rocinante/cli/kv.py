@@ -28,7 +28,7 @@ from rocinante.cli.common import (
 )
 from rocinante.cli.help import argument, option
 from rocinante.cli.output import Table, complain, say_json, shown, value_cell, write
-from rocinante.cli.quantities import duration, whole
+from rocinante.cli.param_types import duration, whole
 from rocinante.errors import InvalidArgument, NotFound, RocinanteError
 from rocinante.formats.key_json import bytes_to_json, kv_to_json
 from rocinante.limits import VALUE_BYTES_MAX

@@ -15,11 +15,11 @@ import typer
 from rocinante.cli.common import HOSTS_LIMITS, ClusterGroup, answer, from_cluster, limit_option, settings, verb
 from rocinante.cli.help import argument, option
 from rocinante.cli.output import Columns, Table, again_and_again, duration, show
-from rocinante.cli.quantities import duration as parse_duration
+from rocinante.cli.param_types import duration as parse_duration
 from rocinante.errors import NotFound
 
 if TYPE_CHECKING:
-    from rocinante.ratelimits import Limited
+    from rocinante.ratelimit import Limited
 
 app = typer.Typer(cls=ClusterGroup, help="Show who is refused by rate limits.", no_args_is_help=True)
 
@@ -41,7 +41,7 @@ def list_(ctx: typer.Context, count: Count = None) -> None:
     first."""
     with settings(ctx).client() as client:
         found = client.limits.limited()[:count]
-    from rocinante.ratelimits import limited_json
+    from rocinante.ratelimit import limited_json
 
     documents = [limited_json(each) for each in found]
     answer(ctx, documents, _table(found)._replace(export=Table.of_documents(documents, _CSV_COLUMNS)))
@@ -107,7 +107,7 @@ def get(
 def clear(ctx: typer.Context, limit: LimitArgument, key: KeyArgument) -> None:
     """Reset the count of a limited client in the present window."""
     from rocinante.cli.limit_usage import not_counted
-    from rocinante.ratelimits import redact
+    from rocinante.ratelimit import redact
 
     with settings(ctx).client() as client:
         try:

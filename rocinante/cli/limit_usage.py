@@ -13,8 +13,8 @@ from shlex import join
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rocinante.errors import NotFound
-from rocinante.ratelimits import ends_ms, redact, window_at
-from rocinante.ratelimits.entries import descriptors_of_text, text_of_entries
+from rocinante.ratelimit import ends_ms, redact, window_at
+from rocinante.ratelimit.entries import descriptors_of_text, text_of_entries
 
 if TYPE_CHECKING:
     from rocinante.client import Client
@@ -60,7 +60,7 @@ def usage_documents(client: Client, name: str, key: str, files: Sequence[Path]) 
 def _find_rule(name: str, key: str, files: Sequence[Path]) -> _Rule | None:
     if not files:
         return None
-    from rocinante.agents.ratelimit.file import load_rules
+    from rocinante.agents.ratelimit.config import load_rules
 
     rules = load_rules(files)
     for domain, entries in descriptors_of_text(name, key):

@@ -22,7 +22,7 @@ NodeArgument = Annotated[
     str, argument("NODE", "The node's name, its HOST:PORT, or its id (16 hex digits).", autocompletion=_names)
 ]
 _NAMES_RULES: Final = 3
-"""The rules from which on members may have host names (node/membership.py)."""
+"""The rules from which on members may have host names (server/node/consensus/membership.py)."""
 _STEPS: Final = """
 On the host of {name}, now:
   systemctl stop rocinante@{name}
@@ -185,7 +185,7 @@ def show_members(ctx: typer.Context, members: Members) -> None:
 
 def endpoint_parts(endpoint: str) -> tuple[str, int]:
     """The address and the port, from the command line. Raises BadParameter."""
-    from rocinante.client.router import parse_endpoint
+    from rocinante.client.endpoints import parse_endpoint
 
     try:
         address, port = split_endpoint(parse_endpoint(endpoint))

@@ -77,8 +77,8 @@ def node(
     Exit status: 1 a port is taken, 2 the file is wrong, 65 the data is damaged or another node's, 74 the disk failed,
     75 the data directory cannot be used now (another process has it, or there is no room).
     """
-    from rocinante.config.values import listen_addresses
-    from rocinante.node.daemon import run
+    from rocinante.config.parsers import listen_addresses
+    from rocinante.server.daemon.main import run
 
     try:
         places = listen_addresses(listen.split(",")) if listen.strip() else ()
@@ -124,9 +124,9 @@ def check(ctx: typer.Context, file: Annotated[Path, argument("FILE", "The cluste
 
     The exit status is 2 if there is one. On a host of the cluster, the access files and certificates are checked, too.
     Host names are looked up, and a name without an address gives a warning."""
-    from rocinante.access.file import check_access
     from rocinante.config import load_config
-    from rocinante.config.named import check_tls_files, look_names_up
+    from rocinante.config.external_checks import check_tls_files, look_names_up
+    from rocinante.server.auth.access_file import check_access
 
     try:
         found, warnings = load_config(file)

@@ -28,7 +28,7 @@ from typing import IO, Any, Final, NamedTuple, NoReturn
 
 import typer
 
-from rocinante.cli.csv_text import csv_line
+from rocinante.cli.csv_format import csv_line
 from rocinante.errors import RocinanteError
 
 _PLAIN_WIDTH = 32_000

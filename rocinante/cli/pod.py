@@ -16,7 +16,7 @@ from rocinante.errors import ConfigError, DataDirectoryError, InvalidArgument, S
 
 if TYPE_CHECKING:
     from rocinante.config import ClusterConfig, Controller
-    from rocinante.pods import Pod, StatefulSet
+    from rocinante.kubernetes import Pod, StatefulSet
 
 app = typer.Typer()
 
@@ -51,8 +51,8 @@ def pod(
     itself before it stops; one that merely restarts stays a member. The exit status is that of `rocinante node`.
     """
     from rocinante.config import StorageEngine, load_config
+    from rocinante.kubernetes import StatefulSet
     from rocinante.log_queue import queued_output
-    from rocinante.pods import StatefulSet
 
     loaded, _ = load_config(config)
     if loaded.storage.engine is StorageEngine.MEMORY:
@@ -71,9 +71,9 @@ def _pod(config: Path, loaded: ClusterConfig, stateful_set: StatefulSet, address
     """Puts the parts of a pod together. Raises InvalidArgument, ConfigError."""
     from rocinante.config import load_config
     from rocinante.identity import is_ip
-    from rocinante.node.early import EarlyRest
-    from rocinante.pods import Asking, Pod, Seat
-    from rocinante.security.tls import Tls
+    from rocinante.kubernetes import Asking, Pod, Seat
+    from rocinante.net.tls import Tls
+    from rocinante.server.daemon.startup_probe import EarlyRest
 
     file = _file(config, loaded, stateful_set, address)
     described, _ = load_config(file)
@@ -106,7 +106,7 @@ def _pod(config: Path, loaded: ClusterConfig, stateful_set: StatefulSet, address
 def _file(config: Path, loaded: ClusterConfig, stateful_set: StatefulSet, address: str) -> Path:
     """The YAML that the node reads: the cluster's, or a copy that has this pod, too. Raises InvalidArgument."""
     from rocinante.identity import one_spelling
-    from rocinante.pods import further_pods, with_controllers
+    from rocinante.kubernetes import further_pods, with_controllers
 
     name = stateful_set.pod
     try:
@@ -141,7 +141,7 @@ def _renew(config: Path, stateful_set: StatefulSet, address: str) -> None:
 
 def _data(config: ClusterConfig, controller: Controller, asked: Path | None) -> Path | None:
     """The directory with the node's data. Data that cannot be read counts, too: the node reports it."""
-    from rocinante.node.data_directory import find
+    from rocinante.server.node.persistence.data_directory import find
 
     if asked is not None:
         return asked if (asked / "identity.json").exists() else None

@@ -23,10 +23,10 @@ from rocinante.cli.bounds import (
     RESTORE_SKIP,
 )
 from rocinante.cli.common import ClusterGroup, OutputCommand, Settings, answer, settings, some_path, verb
+from rocinante.cli.diagnostics import first_answer
 from rocinante.cli.help import argument, option
 from rocinante.cli.output import complain, progress
-from rocinante.cli.quantities import duration, whole
-from rocinante.cli.reaching import first_answer
+from rocinante.cli.param_types import duration, whole
 from rocinante.errors import ConfigError, FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from rocinante.formats.backup_history import MAX_AGE_S
 from rocinante.formats.snapshot_file import SavedSnapshot, SnapshotWriter, read_content, read_header
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from rocinante.client import Client, Status
     from rocinante.config import ClusterConfig, Controller
-    from rocinante.state.kv.keys import KeySource
+    from rocinante.state.kv.backend import KeySource
     from rocinante.state.machine import StateMachine
 
 
@@ -123,7 +123,7 @@ def _download(
 
 def _save_left_behind(data_dir: Path, file: Path, writer: SnapshotWriter) -> tuple[StateMachine, Names]:
     """Writes the state from the disk of a stopped node: its snapshot, and all of the log after it."""
-    from rocinante.node.restoring import left_behind
+    from rocinante.server.node.restore import left_behind
 
     with ExitStack() as opened:
         with progress("reading") as advance:
@@ -309,7 +309,7 @@ def restore(
     members of the YAML; they may differ from those of the old cluster. It refuses nodes with data of the old
     cluster, or of a restore with another --lineage.
     """
-    from rocinante.node.restoring import keys_beside, make_directories
+    from rocinante.server.node.restore import keys_beside, make_directories
 
     saved = read_header(file)
     found, chosen = _chosen(config, name)
@@ -379,7 +379,7 @@ def _check_lineage(lineage: str | None, saved: SavedSnapshot, *, alone: bool) ->
 
 def _directory(config: ClusterConfig, controller: Controller, data_dir: Path | None, name: str | None) -> Path:
     """The directory in which the node will look for its data."""
-    from rocinante.node.data_directory import place_to_restore
+    from rocinante.server.node.persistence.data_directory import place_to_restore
 
     if data_dir is not None and name is not None:
         return data_dir.absolute()
@@ -387,7 +387,7 @@ def _directory(config: ClusterConfig, controller: Controller, data_dir: Path | N
 
 
 def _check_free(directories: Iterable[Path]) -> None:
-    from rocinante.node.restoring import is_free
+    from rocinante.server.node.restore import is_free
 
     for directory in directories:
         if not is_free(directory):
@@ -401,8 +401,8 @@ def _checked(
 ) -> StateMachine:
     """Loads the state from a snapshot's content, as a node would, and compares it with the header. `keys`: where its
     keys go; None: they are only counted."""
-    from rocinante.node.restoring import state_of
-    from rocinante.state.kv.keys import PASSING
+    from rocinante.server.node.restore import state_of
+    from rocinante.state.kv.backend import PASSING
 
     with progress("checking") as advance:
         state = state_of(_counted(chunks, total, advance), where, keys or PASSING)

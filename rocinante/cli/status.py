@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from rocinante.cli.common import AUTHORITY, Settings, answer, limit_option, settings, verb
+from rocinante.cli.diagnostics import first_answer
 from rocinante.cli.help import option
 from rocinante.cli.output import (
     INTERVAL_S,
@@ -34,10 +35,9 @@ from rocinante.cli.output import (
     say_json,
     show,
 )
-from rocinante.cli.quantities import duration as parse_duration
-from rocinante.cli.reaching import first_answer
+from rocinante.cli.param_types import duration as parse_duration
 from rocinante.errors import EXIT_FAILED, EXIT_UNAVAILABLE, RocinanteError
-from rocinante.formats.alike import values_of
+from rocinante.formats.dataclass_convert import values_of
 from rocinante.formats.health import Level, event_to_json
 from rocinante.identity import format_id
 from rocinante.limits import CLIENT_TRY_TIMEOUT_S, LOG_LINES_MAX

@@ -26,8 +26,8 @@ from rocinante.cli.common import (
 )
 from rocinante.cli.help import argument, option
 from rocinante.cli.output import Columns, Table, complain, duration, print_csv, say, say_json_list, show
-from rocinante.cli.quantities import duration as parse_duration
-from rocinante.cli.stick_views import (
+from rocinante.cli.param_types import duration as parse_duration
+from rocinante.cli.stick_format import (
     Shown,
     added_up,
     change_json,

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rocinante.cli.quantities import Seconds
+from rocinante.cli.param_types import Seconds
 from rocinante.errors import InvalidArgument
 from rocinante.identity import is_ip
 from rocinante.sticks import TYPES, Column, KeyType, Rate, Shape, StickError, StickTable, Value, bounds

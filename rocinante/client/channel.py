@@ -30,16 +30,16 @@ from functools import partial
 from math import inf
 from typing import Final, Self
 
-from rocinante.client import forks, waiting
+from rocinante.client import atfork, sync
 from rocinante.client.bounds import CLIENT_IDLE_S
 from rocinante.identity import is_ip, split_endpoint
 from rocinante.limits import CLIENT_KEEPALIVE_AFTER_S, CLIENT_KEEPALIVE_TIMEOUT_S, KIB
-from rocinante.resolver import Resolver
-from rocinante.wire.calling import ClientConnection
-from rocinante.wire.codes import Status
-from rocinante.wire.connection import CallEnded, MessageCame
-from rocinante.wire.http2 import Broken, StreamGone
-from rocinante.wire.pulse import Keepalive
+from rocinante.net.client_connection import ClientConnection
+from rocinante.net.codes import Status
+from rocinante.net.connection import CallEnded, MessageCame
+from rocinante.net.http2 import Broken, StreamGone
+from rocinante.net.keepalive import Keepalive
+from rocinante.net.resolver import Resolver
 
 Metadata = Iterable[tuple[str, str | bytes]]
 NO_ANSWER: Final = "no answer in time"
@@ -67,7 +67,7 @@ class Call:
         self._channel, self.number = channel, number
         self.messages: deque[MessageCame] = deque()
         self.ended: CallEnded | None = None
-        self.changed: waiting.Changed | None = None
+        self.changed: sync.Changed | None = None
         """Exists once somebody has waited for another thread that reads."""
         self.began_s = time.monotonic()
         self.until_s = inf if timeout_s is None else self.began_s + timeout_s
@@ -144,7 +144,7 @@ class Channel:
         except BaseException:
             self._socket.close()
             raise
-        forks.keep(self)
+        atfork.keep(self)
 
     def after_fork(self) -> None:
         """Called in a forked child, where greenlets of gevent go on. They must not read from the parent's
@@ -218,7 +218,7 @@ class Channel:
             call = self._calls[number] = Call(self, number, timeout_s)
             if is_read_aside:
                 self._read_aside(call)
-            if (task := waiting.present_task()) is None:
+            if (task := sync.present_task()) is None:
                 self._send_all(call)
             else:
                 task.soon(partial(self._send_soon, call))
@@ -352,7 +352,7 @@ class Channel:
 
     def _wait(self, call: Call) -> None:
         """Waits until the call has a message or has ended."""
-        has_thread = waiting.present_task() is not None or call.number in self._aside
+        has_thread = sync.present_task() is not None or call.number in self._aside
         try:
             while not (call.messages or call.ended):
                 if (left_s := call.until_s - time.monotonic()) <= 0:
@@ -369,7 +369,7 @@ class Channel:
             self._let_others_read()
 
     def _wait_for_reader(self, call: Call, left_s: float, *, has_thread: bool) -> None:
-        call.changed = call.changed or waiting.Changed(self._lock)
+        call.changed = call.changed or sync.Changed(self._lock)
         if has_thread:
             self._read_aside(call)
         else:

@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Generic, TypeVar, Unpack
 
-from rocinante.client import forks
+from rocinante.client import atfork
 from rocinante.client.connection import Closing, Connection, Options
 from rocinante.client.kv import Kv
 
@@ -43,7 +43,7 @@ class _Part(Generic[T]):
     def __get__(self, client: Client | None, owner: type[Client]) -> T:
         if client is None:
             return self  # type: ignore[return-value]  # documentation tools read the attribute of the class
-        with forks.busy:
+        with atfork.busy:
             made: T = client.__dict__.setdefault(self._make.__name__, self._make(client))
         return made
 

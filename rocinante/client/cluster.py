@@ -26,7 +26,7 @@ from rocinante.client.retry import Failed
 from rocinante.client.types import LogEntry, Member, Members, SnapshotResult, StateDigest, Status, TimeChange
 from rocinante.errors import InvalidArgument, OutcomeUnknown, RocinanteError, Unauthenticated, Unavailable
 from rocinante.formats.agents import AgentView, newest
-from rocinante.formats.alike import message_of, view_of
+from rocinante.formats.dataclass_convert import message_of, view_of
 from rocinante.formats.health import Event, Incident, moment
 from rocinante.formats.links import KeyConflict, KeyConflicts, LinkAction, LinkDone, LinkView
 from rocinante.pb.v1 import admin_pb2, cluster_pb2, link_pb2, monitoring_pb2

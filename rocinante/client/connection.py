@@ -14,24 +14,24 @@ from secrets import token_hex
 from typing import TYPE_CHECKING, Self, TypedDict, TypeVar
 from weakref import WeakSet
 
-from rocinante.client import forks
+from rocinante.client import atfork
 from rocinante.client.bounds import CLIENT_CLOSE_TIMEOUT_S
+from rocinante.client.endpoints import Router, parse_endpoint, parse_endpoints
 from rocinante.client.methods import CLOSE_SESSION, MEMBERS, OPEN_SESSION, Method
 from rocinante.client.retry import Attempts, Caller, Deadline, Failed, Timeout, Try, check_timeout
-from rocinante.client.router import Router, parse_endpoint, parse_endpoints
 from rocinante.client.session import Sessions
 from rocinante.client.transport import Transport
 from rocinante.errors import RocinanteError
 from rocinante.identity import endpoint as format_endpoint
 from rocinante.limits import CLIENT_TIMEOUT_S, CLIENT_TRY_TIMEOUT_S
+from rocinante.net.tokens import own_token
 from rocinante.pb.v1 import cluster_pb2
-from rocinante.security.tokens import own_token
 
 if TYPE_CHECKING:
     from rocinante.client.affinity.affinity import FlowAffinity
     from rocinante.client.limits import Limits
     from rocinante.client.lock import Lock
-    from rocinante.client.mirror.follower import Mirror
+    from rocinante.client.mirror.base import Mirror
     from rocinante.client.types import Member
     from rocinante.client.writer.writer import FlowWriter
 
@@ -87,7 +87,7 @@ class Connection:
         cert: str | Path | None = None,
         key: str | Path | None = None,
     ) -> None:
-        from rocinante.security.tls import own_files
+        from rocinante.net.tls import own_files
 
         self._seeds, self._discover = self._parse(endpoints), discover
         self._timeout_s, self._try_timeout_s = check_timeout(timeout_s), check_timeout(try_timeout_s)
@@ -101,7 +101,7 @@ class Connection:
         self.mirrors: WeakSet[Mirror] = WeakSet()
         """Mirrors on this connection, which end with it."""
         self._begin()
-        forks.keep(self)
+        atfork.keep(self)
 
     def _begin(self) -> None:
         rng = random.Random()

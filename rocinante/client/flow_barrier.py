@@ -24,8 +24,8 @@ from rocinante.client.connection import Connection
 from rocinante.client.flow_messages import FLOW_WAIT_APPLIED
 from rocinante.client.methods import MEMBERS
 from rocinante.client.retry import Attempts, Deadline, Failed, Next, Try
+from rocinante.client.sync import beside, result_of
 from rocinante.client.types import Member
-from rocinante.client.waiting import beside, result_of
 from rocinante.errors import InvalidArgument, NotApplied, NotFound, RocinanteError, Unavailable
 from rocinante.identity import format_id
 from rocinante.pb.v1 import cluster_pb2, flow_pb2

@@ -1,5 +1,5 @@
 """`client.flows.cut`: ends connections on all gateways. It overwrites each connection's record with a special one
-(flows/extras.py), and the gateways' agents then delete the connection from their kernels. Nodes of every version
+(flows/extensions.py), and the gateways' agents then delete the connection from their kernels. Nodes of every version
 accept such records."""
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from rocinante.client.flow_messages import Flow, FlowSelection, keys_of
 from rocinante.client.types import CutFlowsResult, FlowEntry
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.flows import encode_batch, iter_pairs, validate_batch
-from rocinante.flows.extras import cut_batch
+from rocinante.flows.extensions import cut_batch
 from rocinante.formats.agents import connected_gateways
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX, FLOW_GET_KEYS_MAX
 

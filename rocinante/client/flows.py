@@ -35,6 +35,7 @@ from rocinante.client.flow_writes import FlowWrites
 from rocinante.client.flow_writes import encode_batches as encode_batches
 from rocinante.client.log_watch import FlowWatch
 from rocinante.client.retry import Timeout
+from rocinante.client.sync import beside
 from rocinante.client.types import (
     CutFlowsResult,
     DeleteFlowsResult,
@@ -45,7 +46,6 @@ from rocinante.client.types import (
     FlowEntry,
     FlowPage,
 )
-from rocinante.client.waiting import beside
 from rocinante.client.writer.pending import BatchReport
 from rocinante.client.writer.writer import FlowWriter
 from rocinante.errors import InvalidArgument

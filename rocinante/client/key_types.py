@@ -9,10 +9,10 @@ from datetime import timedelta
 from typing import Final
 
 from rocinante.client.methods import Method
+from rocinante.enums import NamedNumber
 from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.formats.duration import EXAMPLES, parse_duration
 from rocinante.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
-from rocinante.named import NamedNumber
 from rocinante.pb.etcd import kv_pb2, rpc_pb2
 
 KV_RANGE: Final = Method("/etcdserverpb.KV/Range", rpc_pb2.RangeRequest, rpc_pb2.RangeResponse)

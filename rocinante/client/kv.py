@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any
 
-from rocinante.client import forks
+from rocinante.client import atfork
 from rocinante.client.bounds import CLIENT_RANGE_PAGE_KEYS, LOCK_TTL_S, MIRROR_BYTES_MAX
 from rocinante.client.connection import Connection
 from rocinante.client.key_types import (
@@ -98,7 +98,7 @@ class Kv:
     def _put_if_absent(
         self, key: bytes | str, value: bytes | str, ttl: Ttl | None, timeout_s: float | None
     ) -> PutResult:
-        with forks.busy:
+        with atfork.busy:
             from rocinante.client import txn
         wanted = txn.Txn(self._connection).when(txn.version(key) == 0).then(txn.put(key, value, ttl=ttl))
         done = wanted.otherwise(txn.get(key)).commit(timeout_s=timeout_s)
@@ -236,7 +236,7 @@ class Kv:
 
     def txn(self) -> Txn:
         """Builds a transaction: `kv.txn().when(...).then(...).otherwise(...).commit()` (client/txn.py)."""
-        with forks.busy:
+        with atfork.busy:
             from rocinante.client.txn import Txn
 
         return Txn(self._connection)
@@ -255,7 +255,7 @@ class Kv:
         it raises Unavailable; None: as long as it takes. `on_lost` is called in another thread if the holder can no
         longer be sure of the lock.
         """
-        with forks.busy:
+        with atfork.busy:
             from rocinante.client.lock import Lock
 
         return Lock(self._connection, self, name, ttl=ttl, wait_s=wait_s, on_lost=on_lost)

@@ -7,7 +7,7 @@ datacenters.
 Contract. A decision takes some microseconds, and never waits for the network: it adds this process's own count to the
 latest counts of all others. Counts of others arrive after some milliseconds; what was let through elsewhere meanwhile
 may exceed the limit. No request is refused before all processes together have reached the limit. While the cluster is
-away, decisions go on with its last counts, and the own counts are published afterwards (`limits_exchange.py`).
+away, decisions go on with its last counts, and the own counts are published afterwards (`limits_sync.py`).
 
 Windows follow each other without a gap, and are the same for all processes: one of 60 s begins with each full minute of
 the cluster's time.
@@ -24,12 +24,12 @@ import time
 from collections import Counter
 from typing import Final, NamedTuple
 
-from rocinante.client import ending, forks
+from rocinante.client import atfork, shutdown
 from rocinante.client.connection import Connection
 from rocinante.client.key_types import to_bytes
-from rocinante.client.limits_exchange import Due, Exchange
+from rocinante.client.limits_sync import Due, Exchange
 from rocinante.errors import InvalidArgument, NotFound, RocinanteError
-from rocinante.ratelimits import (
+from rocinante.ratelimit import (
     REFUSALS,
     LimitCounts,
     Limited,
@@ -45,7 +45,7 @@ from rocinante.ratelimits import (
     refused_digests,
     window_at,
 )
-from rocinante.ratelimits.entries import IDENTITY_BYTES
+from rocinante.ratelimit.entries import IDENTITY_BYTES
 
 _NOWHERE: Final = (0, b"")
 """The place of units that are not counted."""
@@ -96,15 +96,15 @@ class Limits:
         self._counts = LimitCounts(secrets.token_bytes(IDENTITY_BYTES))
         self._refusals = Refusals(self._counts.identity, socket.gethostname() or "?")
         self._exchange = Exchange(connection, self._counts, self._refusals, self._clock, self._lock)
-        forks.keep(self)
-        ending.keep(self)
+        atfork.keep(self)
+        shutdown.keep(self)
         connection.writers.add(self)
 
     def after_fork(self) -> None:
         """Called in a forked child. It has an identity of its own, and its parent's counts are those of another
         process."""
         was_closed = self._exchange.is_closed
-        forks.abandon(self._exchange)
+        atfork.abandon(self._exchange)
         self._lock = threading.Lock()
         self._counts = self._counts.reborn(secrets.token_bytes(IDENTITY_BYTES))
         self._refusals = Refusals(self._counts.identity, self._refusals.front_end)

@@ -25,7 +25,7 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Self
 
-from rocinante.client import forks
+from rocinante.client import atfork
 from rocinante.client.connection import Closing, Connection
 from rocinante.client.key_types import (
     KV_END_LEASE,
@@ -37,7 +37,7 @@ from rocinante.client.key_types import (
     key_range,
     seconds_of,
 )
-from rocinante.client.waiting import Flag
+from rocinante.client.sync import Flag
 from rocinante.errors import FailedPrecondition, NotFound, OutOfRange, RocinanteError, Unavailable
 from rocinante.pb.etcd import rpc_pb2
 
@@ -67,7 +67,7 @@ class _Lease:
         self._connection, self._alarm_s, self._told = connection, ends_s, told
         self._ending, self._gone = threading.Event(), Flag()
         self._is_parents = False
-        forks.keep(self)
+        atfork.keep(self)
         threading.Thread(target=self._run, name="lock", daemon=True).start()
 
     def after_fork(self) -> None:

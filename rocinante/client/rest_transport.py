@@ -38,15 +38,15 @@ from rocinante.errors import (
     Unavailable,
 )
 from rocinante.flows import TcpState, parse_address
-from rocinante.formats.alike import message_of
+from rocinante.formats.dataclass_convert import message_of
 from rocinante.formats.flow_messages import record_to_message
 from rocinante.formats.links import link_from_json
 from rocinante.identity import format_id, parse_id
 from rocinante.limits import REQUEST_TIMEOUT_S_MAX
+from rocinante.net.tls import TlsFiles, client_context
+from rocinante.net.tokens import bearer
 from rocinante.pb.v1 import cluster_pb2, flow_pb2, link_pb2
-from rocinante.security.tls import TlsFiles, client_context
-from rocinante.security.tokens import bearer
-from rocinante.state.tally import ORDERS
+from rocinante.state.aggregation import ORDERS
 
 try:
     import httpx

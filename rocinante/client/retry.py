@@ -30,10 +30,10 @@ from enum import Enum
 from typing import Final, NamedTuple, TypeVar
 
 from rocinante.client.bounds import CLIENT_BACKOFF_S, CLIENT_BACKOFF_S_MAX, CLIENT_TRIES_MAX
+from rocinante.client.endpoints import Router
 from rocinante.client.key_types import ASKS_FOR_PAGES
-from rocinante.client.router import Router
 from rocinante.client.session import SessionRef, Sessions, Ticket
-from rocinante.client.waiting import Flag
+from rocinante.client.sync import Flag
 from rocinante.errors import (
     Closed,
     Code,

@@ -19,7 +19,7 @@ from typing import Any, Final, Generic, Self, TypeVar
 
 from google.protobuf.message import Message
 
-from rocinante.client import forks
+from rocinante.client import atfork
 from rocinante.client.connection import Connection
 from rocinante.client.retry import CLOSED, Backoff, Deadline, Failed, Next, check_timeout, next_step
 from rocinante.client.transport import Messages
@@ -63,7 +63,7 @@ class Resumable(Generic[R]):
         self._moves = False
         """The call was ended only because the stream is to continue on another node."""
         self._inherited = False
-        forks.keep(self)
+        atfork.keep(self)
 
     def after_fork(self) -> None:
         """The stream stays the parent's, and goes on there."""

@@ -22,12 +22,12 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
-from rocinante.client import waiting
+from rocinante.client import sync
 from rocinante.client.bounds import CLIENT_CONNECT_S, CLIENT_CONNECT_S_MAX, CLIENT_STREAMS_MAX
 from rocinante.client.channel import NO_ANSWER, Call, Channel, NotGrpc
+from rocinante.client.endpoints import Router
 from rocinante.client.methods import Method
 from rocinante.client.retry import CLOSED, Failed, Next, Try, answered
-from rocinante.client.router import Router
 from rocinante.errors import (
     Code,
     ConfigError,
@@ -38,12 +38,12 @@ from rocinante.errors import (
     Unavailable,
 )
 from rocinante.limits import GRPC_MESSAGE_BYTES_MAX
-from rocinante.resolver import Resolver
-from rocinante.security.tokens import bearer_metadata
-from rocinante.wire.connection import CallEnded
+from rocinante.net.connection import CallEnded
+from rocinante.net.resolver import Resolver
+from rocinante.net.tokens import bearer_metadata
 
 if TYPE_CHECKING:
-    from rocinante.security.tls import TlsFiles
+    from rocinante.net.tls import TlsFiles
 
 Q = TypeVar("Q")
 R = TypeVar("R")
@@ -109,7 +109,7 @@ _contexts: Final[dict[TlsFiles, tuple[object, ssl.SSLContext]]] = {}
 def context_of(files: TlsFiles) -> ssl.SSLContext:
     """The TLS context of the present files, or of their last valid content. Raises ConfigError where they never were
     valid."""
-    from rocinante.security.tls import client_context
+    from rocinante.net.tls import client_context
 
     stamps, known = files.stamps(), _contexts.get(files)
     if known is not None and known[0] == stamps:
@@ -210,7 +210,7 @@ class Transport:
         if not has_own:
             call = self._begin(attempt, *what, timeout_s=timeout_s, is_open=is_open, is_read_aside=True)
             return Messages(self, method, call, None)
-        channel = waiting.aside(lambda: self._connect(endpoint, time.monotonic() + attempt.timeout_s))
+        channel = sync.aside(lambda: self._connect(endpoint, time.monotonic() + attempt.timeout_s))
         with self._lock:
             self._others.add(channel)
         own = None if self._is_closed else channel.call(*what, timeout_s=timeout_s, is_open=is_open)
@@ -236,7 +236,7 @@ class Transport:
         those of `Channel.call`. Raises Failed."""
         endpoint = attempt.endpoint
         for _ in range(2):
-            channel = self._channels.get(endpoint) or waiting.aside(lambda: self._open(endpoint, attempt.timeout_s))
+            channel = self._channels.get(endpoint) or sync.aside(lambda: self._open(endpoint, attempt.timeout_s))
             if (call := channel.call(path, request, metadata, **options)) is not None:
                 return call
             with self._lock:

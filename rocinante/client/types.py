@@ -240,7 +240,7 @@ class Status:
             for peer in status.peers
         )
         own["rules"] = max(1, status.rules)  # the first version does not send it
-        from rocinante.formats.alike import view_of
+        from rocinante.formats.dataclass_convert import view_of
         from rocinante.formats.health import Headline, figures_view
 
         headline = view_of(Headline, status.headline) if status.HasField("headline") else None

@@ -1,7 +1,7 @@
 """The cluster YAML: its options (`model`), reading and checking it (`load`), and which of its controllers this process
 is (`claim`)."""
 
-from rocinante.config.claim import Claim, ClaimError, claim
+from rocinante.config.external_checks import check_named_file, check_token_file
 from rocinante.config.load import load_config
 from rocinante.config.model import (
     NO_FILE,
@@ -20,7 +20,7 @@ from rocinante.config.model import (
     Timers,
     TlsOptions,
 )
-from rocinante.config.named import check_named_file, check_token_file
+from rocinante.config.node_lock import Claim, ClaimError, claim
 
 __all__ = [
     "NO_FILE",

@@ -18,10 +18,10 @@ import yaml
 from yaml.composer import Composer
 from yaml.resolver import Resolver
 
-from rocinante.config import bounds, check, model
-from rocinante.config.values import META, Problems, Section, is_nothing
+from rocinante.config import bounds, model, validation
+from rocinante.config.parsers import META, Problems, Section, is_nothing
 from rocinante.errors import ConfigError
-from rocinante.formats.text import decode_text
+from rocinante.formats.encoding import decode_text
 from rocinante.identity import endpoint
 
 _SECTIONS: Final[dict[str, type]] = {
@@ -238,13 +238,13 @@ def _artifact(top: Section) -> model.ClusterConfig | None:
     cluster.only(_CLUSTER_KEYS)
     name = cluster.name("name")
     datacenter = cluster.name("datacenter", default="dc1")
-    uses = check.Uniqueness(cluster.problems)
+    uses = validation.Uniqueness(cluster.problems)
     controllers = _controllers(cluster, uses)
     datacenters = _datacenters(cluster, datacenter, uses)
     sections = {key: _options(cluster, key, kind) for key, kind in _SECTIONS.items()}
-    check.relations(cluster, sections["timers"], sections["rotation"])
-    check.tls(cluster, sections["tls"], sections["grpc"])
-    check.links(cluster, sections["links"], datacenter, [each.name for each in datacenters])
+    validation.relations(cluster, sections["timers"], sections["rotation"])
+    validation.tls(cluster, sections["tls"], sections["grpc"])
+    validation.links(cluster, sections["links"], datacenter, [each.name for each in datacenters])
     if cluster.problems.found or name is None or datacenter is None:
         return None
     return model.ClusterConfig(name, controllers, datacenter, cleanup, datacenters, **sections)
@@ -307,7 +307,7 @@ def _zones(section: Section, timeouts: model.FlowTimeouts | None) -> tuple[tuple
     return tuple(found.items())
 
 
-def _controllers(cluster: Section, uses: check.Uniqueness) -> tuple[model.Controller, ...]:
+def _controllers(cluster: Section, uses: validation.Uniqueness) -> tuple[model.Controller, ...]:
     items = cluster.items("controllers", maximum=bounds.CONFIG_CONTROLLERS_MAX)
     controllers = []
     roots: dict[str, tuple[int, str]] = {}
@@ -315,14 +315,14 @@ def _controllers(cluster: Section, uses: check.Uniqueness) -> tuple[model.Contro
         controller = _controller(item, position, uses, roots)
         if controller is not None:
             controllers.append(controller)
-    check.warn_wwwroots(cluster.problems, roots)
+    validation.warn_wwwroots(cluster.problems, roots)
     if len(controllers) == len(items):
-        check.warn_size(cluster, len(items))
+        validation.warn_size(cluster, len(items))
     return tuple(controllers)
 
 
 def _controller(
-    item: Section, position: int, uses: check.Uniqueness, roots: dict[str, tuple[int, str]]
+    item: Section, position: int, uses: validation.Uniqueness, roots: dict[str, tuple[int, str]]
 ) -> model.Controller | None:
     if not item.is_mapping("address, port and rest"):
         return None
@@ -347,11 +347,11 @@ def _controller(
     return model.Controller(name, address, port, rest, root, listen)
 
 
-def _datacenters(cluster: Section, own: str | None, uses: check.Uniqueness) -> tuple[model.Datacenter, ...]:
+def _datacenters(cluster: Section, own: str | None, uses: validation.Uniqueness) -> tuple[model.Datacenter, ...]:
     """The other datacenters. Names and addresses must be unique, also beside this cluster's."""
     if is_nothing(cluster.value("datacenters")):
         return ()
-    names = check.Uniqueness(cluster.problems)
+    names = validation.Uniqueness(cluster.problems)
     found = []
     for item in cluster.items("datacenters", minimum=0, maximum=bounds.CONFIG_DATACENTERS_MAX):
         if not item.is_mapping("name and controllers"):
@@ -368,7 +368,7 @@ def _datacenters(cluster: Section, own: str | None, uses: check.Uniqueness) -> t
     return tuple(found)
 
 
-def _place(item: Section, uses: check.Uniqueness) -> str:
+def _place(item: Section, uses: validation.Uniqueness) -> str:
     """The endpoint of a controller of another datacenter; "" after a complaint."""
     if not item.is_mapping("address and port"):
         return ""

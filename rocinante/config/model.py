@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from rocinante import limits
-from rocinante.config.values import option
+from rocinante.config.parsers import option
 from rocinante.identity import cluster_id, endpoint, server_id
-from rocinante.security.tls import TlsFiles
+from rocinante.net.tls import TlsFiles
 
 _TEN_YEARS_S: Final = 315_360_000
 NO_FILE: Final = Path()
@@ -86,7 +86,7 @@ class StorageOptions:
 
     engine: StorageEngine = option("engine", StorageEngine.LEVELDB)
     data_dir: Path = option("dataDir", Path("/var/lib/rocinante"))
-    """The base directory, in which each node has one of its own (node/data_directory.py)."""
+    """The base directory, in which each node has one of its own (server/node/persistence/data_directory.py)."""
     compact_entries: int = option("compactEntries", 20_000, 100, 10_000_000, "entries")
     """A snapshot is taken, and the log compacted behind it, after this many entries since the last one …"""
     compact_bytes: int = option("compactBytes", 256 * limits.MIB, limits.MIB, 64 * 1024 * limits.MIB, "bytes")
@@ -188,7 +188,7 @@ class RestOptions:
 @dataclass(frozen=True, slots=True)
 class AuthOptions:
     token_file: Path = option("tokenFile", NO_FILE)
-    """The file with the access tokens (security/tokens.py) on each host; without one, every caller is let in."""
+    """The file with the access tokens (net/tokens.py) on each host; without one, every caller is let in."""
     access_file: Path = option("accessFile", NO_FILE)
     """The file with the callers' rights (access/) on each host. The tokens of `token_file` may do everything."""
     audit: AuditTarget = option("audit", AuditTarget.OFF)
@@ -199,7 +199,7 @@ class AuthOptions:
 
 @dataclass(frozen=True, slots=True)
 class TlsOptions:
-    """With the three files, all ports and all connections to other nodes use TLS (security/tls.py)."""
+    """With the three files, all ports and all connections to other nodes use TLS (net/tls.py)."""
 
     authority: Path = option("authority", NO_FILE)
     certificate: Path = option("certificate", NO_FILE)
@@ -299,7 +299,7 @@ class ClusterConfig:
         return cluster_id(self.name, self.datacenter, lineage)
 
     def data_directory(self, controller: Controller) -> Path:
-        """The directory in which this controller begins if it has no data yet (node/data_directory.py)."""
+        """The directory in which this controller begins if it has no data yet (server/node/persistence/data_directory.py)."""
         return self.storage.data_dir / f"{self.name}-{controller.name}"
 
     def controller(self, name: str) -> Controller | None:

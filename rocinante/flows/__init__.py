@@ -14,6 +14,7 @@ from rocinante.flows.batch import (
     payload,
     validate_batch,
 )
+from rocinante.flows.columnar import packed, unpacked, unpacked_bytes
 from rocinante.flows.errors import FlowError
 from rocinante.flows.filter import FlowFilter
 from rocinante.flows.flow_columns import FlowColumns, decode_columns, encode_columns, encode_keys
@@ -27,7 +28,6 @@ from rocinante.flows.key import (
     parse_protocol,
     unpack_key,
 )
-from rocinante.flows.packing import packed, unpacked, unpacked_bytes
 from rocinante.flows.record import Backend, FlowFlag, FlowRecord, TcpState
 from rocinante.flows.value import is_past, times_ms, unpack_record
 

@@ -37,8 +37,8 @@ from rocinante.flows.value import (
     unpack_record,
     unpack_tail,
 )
-from rocinante.native.plain import layout
-from rocinante.native.plain.batches import disorder
+from rocinante.native.fallback import layout
+from rocinante.native.fallback.batches import disorder
 
 MAGIC: Final = b"RFB1"
 VERSION: Final = 1
@@ -180,7 +180,7 @@ class Claim(NamedTuple):
     """The header of a batch that has not been validated."""
 
     kind: int
-    """A BatchKind, its packed form (`packing.py`), or an unknown number."""
+    """A BatchKind, its packed form (`columnar.py`), or an unknown number."""
     count: int  # type: ignore[assignment]  # hides tuple.count
 
 

@@ -226,7 +226,7 @@ _ADDRESS_BYTES: Final = {key: address for address, key in _KEY_BYTES.items()}
 
 
 def encode_filter(asked: FlowFilter) -> bytes:
-    """Encodes everything but the origin. A backend must be one address or a name (`state/deletion.py` makes sure of
+    """Encodes everything but the origin. A backend must be one address or a name (`state/delete_by_filter.py` makes sure of
     it), because networks of backends have no encoding."""
     parts = [_HEAD.pack(_VERSION, asked.zone is not None, asked.zone or 0)]
     for choices, width in ((asked.protocols, 1), (asked.states, 1), (asked.ports, 2)):

@@ -15,7 +15,7 @@ protocol without ports has 0 in both.
 Sites of one cluster that use the same private addresses are *groups* of gateways. A key has room for a zone, but not
 for a name. So the zone is a hash of the group's name, and nobody has to store it. It is the same in every datacenter
 and after any loss of data. Two names have one zone with a probability of one in 15,000. An agent whose zone is used by
-another group refuses to start (cli/agent_gateway.py), and one of the two groups needs another name.
+another group refuses to start (cli/agent/conntrack_run.py), and one of the two groups needs another name.
 """
 
 from __future__ import annotations

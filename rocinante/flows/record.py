@@ -14,6 +14,7 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from rocinante.enums import NamedNumber
 from rocinante.flows.errors import FlowError, check_range
 from rocinante.flows.key import (
     ADDRESS_BYTES,
@@ -26,7 +27,6 @@ from rocinante.flows.key import (
     plain_address,
     single_key,
 )
-from rocinante.named import NamedNumber
 
 U16_MAX: Final = 0xFFFF
 U32_MAX: Final = 0xFFFF_FFFF

@@ -27,8 +27,8 @@ from rocinante.flows.batch import (
     validate_batch,
     values_of,
 )
+from rocinante.flows.columnar import is_packed, least, packed, unpacked
 from rocinante.flows.key import PROTOCOL_ICMP, PROTOCOL_ICMPV6
-from rocinante.flows.packing import is_packed, least, packed, unpacked
 from rocinante.flows.record import U64_MAX, FlowFlag, TcpState
 
 NO_DEADLINE: Final = U64_MAX

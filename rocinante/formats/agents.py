@@ -8,7 +8,7 @@ from enum import StrEnum
 from typing import Annotated, Any, Final
 
 from rocinante.errors import InvalidArgument
-from rocinante.formats.alike import values_of
+from rocinante.formats.dataclass_convert import values_of
 
 SILENT_MS: Final = 35_000
 """Agents report every 10 s. One that has been silent for this long may be gone."""

@@ -25,9 +25,9 @@ from rocinante.flows import (
     validate_batch,
 )
 from rocinante.flows.batch import Buffer, encode_together
+from rocinante.flows.columnar import columns_of
+from rocinante.flows.ipv4_mapped import plain_batch
 from rocinante.flows.key import plain_key
-from rocinante.flows.mapped import plain_batch
-from rocinante.flows.packing import columns_of
 from rocinante.pb.v1 import flow_pb2 as pb
 
 
@@ -154,7 +154,7 @@ def encode_put(records: Sequence[FlowRecord], where: str = "flows") -> bytes:
 
 def checked_batch(batch: Buffer, where: str = "batch") -> Buffer:
     """Checks an encoded batch before it goes into the log. Returns it unchanged, or with IPv4 addresses if its flows
-    are between mapped addresses (`flows/mapped.py`).
+    are between mapped addresses (`flows/ipv4_mapped.py`).
 
     The check is strict: header, sizes, and every record, also those of a packed batch. Raises InvalidArgument that
     names the record and the field.

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Annotated, Any, Final, NamedTuple
 
-from rocinante.formats.alike import values_of
+from rocinante.formats.dataclass_convert import values_of
 from rocinante.identity import format_id
 from rocinante.pb.v1 import monitoring_pb2 as pb
 

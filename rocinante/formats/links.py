@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Annotated, Any, NamedTuple
 
-from rocinante.formats.alike import values_of
+from rocinante.formats.dataclass_convert import values_of
 from rocinante.formats.key_json import bytes_to_json
 
 

@@ -1,6 +1,6 @@
 """`native.compiled` works on thousands of flows or keys at once, and encodes and decodes nodes' messages.
 
-`_compiled.pyi` says what each function does. The module is in C. Where it is missing, `plain` has the same functions in
+`_compiled.pyi` says what each function does. The module is in C. Where it is missing, `fallback` has the same functions in
 Python, under the same name. Both make the same bytes and the same row numbers, so both kinds can be in one cluster. A
 module that was compiled from other sources than those beside it is not used: after `git pull` it is old until `make
 run` or `make test` compiles it again.
@@ -16,7 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from rocinante.native.sources import version_of
+from rocinante.native.source_hash import version_of
 
 __all__ = ["VARIABLE", "compiled", "crc32", "in_use", "why_not"]
 
@@ -43,6 +43,6 @@ if TYPE_CHECKING or in_use:
 elif os.environ.get(VARIABLE) == "yes":
     raise ImportError(f"rocinante.native: {why_not}")
 else:
-    from rocinante.native import plain as compiled
+    from rocinante.native import fallback as compiled
 crc32: Callable[..., int] = compiled.crc32 if compiled.can_checksum() else zlib.crc32
 """Computes the same checksum as zlib.crc32."""

@@ -1,4 +1,4 @@
-"""Functions for many flows and keys at once. `plain` has the same in Python.
+"""Functions for many flows and keys at once. `fallback` has the same in Python.
 
 Whatever arguments a function in C gets, it reads and writes nothing outside them. A call that cannot be carried out
 raises ValueError or IndexError before anything has changed, unless its docstring says otherwise.
@@ -13,7 +13,7 @@ from typing import Any, TypeAlias
 from numpy.typing import NDArray
 
 from rocinante.raft.types import Entry, EntryKind, Message, MessageType
-from rocinante.state.kv.single import SingleWrite
+from rocinante.state.kv.single_key import SingleWrite
 from rocinante.state.kv.versions import Change, Version
 
 Buffer: TypeAlias = bytes | bytearray | memoryview | NDArray[Any]
@@ -46,7 +46,7 @@ def encode_message(
     force: int,
     /,
 ) -> bytes | None:
-    """A PeerBatch with only this message, as `peers/codec.py` encodes it. Several of them joined are one PeerBatch.
+    """A PeerBatch with only this message, as `server/peers/codec.py` encodes it. Several of them joined are one PeerBatch.
     None for a long message, or one with a value that protobuf refuses. The function in Python always returns None."""
 
 def decode_batch(
@@ -60,7 +60,7 @@ def decode_batch(
 # --- batches
 
 def is_packed_right(batch: Buffer, /) -> bool:
-    """Whether this is a packed batch in exactly the form that packing makes. `flows/packing.py` can say what is wrong
+    """Whether this is a packed batch in exactly the form that packing makes. `flows/columnar.py` can say what is wrong
     with one."""
 
 def has_suspects(batch: Buffer, /) -> bool:
@@ -164,11 +164,11 @@ class Index:
     strongly universal, mixed once more by a bijection: the hashes of consecutive keys, such as the ports of one client,
     are an arithmetic progression, and with one secret in some hundreds it would fall into few pages.
 
-    The index in Python (`plain/index.py`) uses the same array in another way."""
+    The index in Python (`fallback/index.py`) uses the same array in another way."""
 
     def __new__(cls, keys: Buffer, buckets: Buffer, key_bytes: int, secrets: bytes, read_only: bool = False) -> Index:
         """`keys` are the table's keys, by row; the index writes to them. `buckets` (uint32, zeros) are the index's own,
-        and have the size `words_for` of `state/regions.py`. `secrets`: random bytes, twice as many as a key has."""
+        and have the size `words_for` of `state/mmap_array.py`. `secrets`: random bytes, twice as many as a key has."""
 
     counts: Counts
     """(level, split, left, swept next, swept, rows): another index over the same arrays continues from them. An index
@@ -209,11 +209,11 @@ class Index:
 def encode_frame(
     use: int, sequence: int, state: tuple[object, ...], meta: bytes, entries: tuple[Entry, ...], /
 ) -> bytes | None:
-    """The frame of a write, as `storage/frames.py` describes it. None for a large one. The function in Python always
+    """The frame of a write, as `storage/wal_format.py` describes it. None for a large one. The function in Python always
     returns None."""
 
 class Handover:
-    """Hands writes of the log to the thread `disk` (`node/disk.py`)."""
+    """Hands writes of the log to the thread `disk` (`server/node/persistence/wal_writer.py`)."""
 
     def ring(self) -> None:
         """Wakes the thread, or its next `wait` ends at once."""
@@ -236,7 +236,7 @@ class Handover:
 # --- writes of single keys
 
 def read_write(kind: int, request: Buffer, /) -> SingleWrite | None:
-    """Reads the body of a command (`state/kv/single.py`). None: it is no write of a single key, or a larger one than
+    """Reads the body of a command (`state/kv/single_key.py`). None: it is no write of a single key, or a larger one than
     old rules allow, or its fields are not in order. The function in Python always returns None."""
 
 def read_writes(entry: Buffer, /) -> tuple[list[tuple[int, int, int, int, list[SingleWrite]]], int]:
@@ -348,7 +348,7 @@ class Ordered:
 
 class Kept:
     """Yields all versions of keys that reads from `compacted` to `revision` can see, encoded for sections of a snapshot
-    (`state/snapshot.py`), and the number of versions in each. A section ends with the version that gives it the size
+    (`state/snapshot/encode.py`), and the number of versions in each. A section ends with the version that gives it the size
     `most`. Reads and encodes without the interpreter's lock. Raises OSError."""
 
     def __new__(cls, keys: Ordered, values: Ordered, /, *, compacted: int, revision: int, most: int) -> Kept:

@@ -1,4 +1,4 @@
-/* Encodes the writes of the log, in the form of storage/frames.py. */
+/* Encodes the writes of the log, in the form of storage/wal_format.py. */
 #include "glue.h"
 
 #include "bytes.h"

@@ -1,4 +1,4 @@
-/* Encodes and decodes Raft's messages between nodes, in the form of peers/codec.py. Both functions return None for a
+/* Encodes and decodes Raft's messages between nodes, in the form of server/peers/codec.py. Both functions return None for a
    message that is long, or has another form. protobuf then reads or writes it, and says what is wrong with it. */
 #include "glue.h"
 
@@ -187,7 +187,7 @@ static PyObject *make_message(const classes *known, const uint64_t *numbers, con
     return message;
 }
 
-/* Checks the rules of `decode_message` in peers/codec.py, which names the rule that a message breaks. */
+/* Checks the rules of `decode_message` in server/peers/codec.py, which names the rule that a message breaks. */
 static int keeps_rules(const classes *known, const uint64_t *numbers, const entry *entries, Py_ssize_t count) {
     if (!member(known->types, numbers[TYPE]) || !numbers[TO] || !numbers[SENDER]) return 0;
     if (numbers[REJECT] > 1 || numbers[FORCE] > 1) return 0;

@@ -1,5 +1,5 @@
 /* Reads and writes batches of flows, packed and of the fixed kinds, to the byte as in docs/internals/flow-format.md.
-   Does not depend on Python. `flows/packing.py` and `plain/batches.py` do the same in numpy, and also say what is wrong
+   Does not depend on Python. `flows/columnar.py` and `fallback/batches.py` do the same in numpy, and also say what is wrong
    with a batch: this code only finds that something is. It reads nothing outside the bytes of a batch, whatever they
    are. */
 #ifndef ROCINANTE_PACKED_H
@@ -12,7 +12,7 @@ enum {
     HEADER_BYTES = 12,
     COLUMNS_MAX = 28,
     RECORD_BYTES_MAX = 150,
-    RATIO_MAX = 16, /* as packing.py has it */
+    RATIO_MAX = 16, /* as columnar.py has it */
     BLOCK_RECORDS = 128, /* taken apart at a time: they stay in the processor's nearest cache */
 };
 

@@ -1,4 +1,4 @@
-/* Reads writes of single keys, alone or at the beginning of an entry (`state/command.py`, `state/kv/single.py`). */
+/* Reads writes of single keys, alone or at the beginning of an entry (`state/command.py`, `state/kv/single_key.py`). */
 #include "glue.h"
 
 #include "bytes.h"

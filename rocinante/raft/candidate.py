@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, ClassVar
 
+from .node_state import Behaviour, Server
 from .quorum import Vote, joint_vote
-from .server import Behaviour, Server
 from .types import NONE, Message, MessageType, Role
 from .voting import answer_vote, learn_commit
 

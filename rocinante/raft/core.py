@@ -19,8 +19,8 @@ from .follower import Follower, check_term_start
 from .leader import Leader
 from .log import RaftLog, Read, nowhere
 from .membership import check_config, config_after
+from .node_state import NotReady, Server
 from .options import RaftOptions
-from .server import NotReady, Server
 from .status import Status, status_of
 from .types import (
     NONE,

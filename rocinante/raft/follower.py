@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from .node_state import Behaviour, Server
 from .quorum import joint_commit
-from .server import Behaviour, Server
 from .types import NONE, Entry, FatalInconsistency, Message, MessageType, Role
 from .voting import answer_vote
 

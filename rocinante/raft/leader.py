@@ -15,12 +15,12 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from .membership import decode_config, encode_change, leave_joint, next_config
+from .node_state import Behaviour, Server
 from .progress import Progress, ProgressState
 from .quorum import joint_commit
-from .reads import Reads
+from .read_index import Reads
 from .replication import Replication
 from .rotation import Act, Rotation
-from .server import Behaviour, Server
 from .types import (
     NONE,
     Config,

@@ -17,9 +17,9 @@ from collections.abc import Sequence
 from operator import attrgetter
 
 from .log import ENTRY_OVERHEAD_BYTES
+from .node_state import Server
 from .progress import NO_NUDGE, Inflights, Progress, ProgressState
 from .quorum import Vote, joint_commit, joint_vote
-from .server import Server
 from .types import Config, Entry, Message, MessageType
 
 _APPEND = MessageType.APPEND

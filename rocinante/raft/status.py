@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from .leader import Leader
+from .node_state import Server
 from .progress import ProgressState
-from .server import Server
 from .types import Config, Role
 
 

@@ -16,7 +16,7 @@ longer log refuses the candidate. Without this rule, neither could ever be elect
 
 from __future__ import annotations
 
-from .server import Server
+from .node_state import Server
 from .types import NONE, Message, MessageType
 
 _RESPONSE = {MessageType.PRE_VOTE: MessageType.PRE_VOTE_RESPONSE, MessageType.VOTE: MessageType.VOTE_RESPONSE}

@@ -20,8 +20,8 @@ from google.protobuf.message import DecodeError, Message
 from rocinante import native
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.state import bounds, etcd_alarms, flow_order, flow_recovery, flow_update, importing, time_correction
-from rocinante.state.accounts import OLD_REVISION, Accounts, changed, read_change
+from rocinante.state import bounds, etcd_alarms, flow_order, flow_update, time_correction
+from rocinante.state.auth_store import OLD_REVISION, Accounts, changed, read_change
 from rocinante.state.command import (
     Applied,
     Command,
@@ -38,17 +38,19 @@ from rocinante.state.duplicates import Duplicates
 from rocinante.state.events import AppliedEvents, FlowChange, FlowChanges, KvChanges, KvRun
 from rocinante.state.flow_rows import FlowRows
 from rocinante.state.flows import FlowTables
-from rocinante.state.kv.single import SingleWrites
-from rocinante.state.kv.store import KvStore
+from rocinante.state.kv.mvcc import KvStore
+from rocinante.state.kv.single_key import SingleWrites
 from rocinante.state.kv.writer import KvWriter, refuse_values
 from rocinante.state.leases import Leases, read_grant, read_leases, read_uptime
-from rocinante.state.linked_keys.keys import LinkedKeys
-from rocinante.state.links import LinkPlace, read_incarnation, read_link_keys, read_link_time
-from rocinante.state.regions import Entry
-from rocinante.state.rules import FIRST, Rules, decode_rules, rules_of
+from rocinante.state.links import apply as importing
+from rocinante.state.links import recovery
+from rocinante.state.links.state import LinkPlace, read_incarnation, read_link_keys, read_link_time
+from rocinante.state.mmap_array import Entry
+from rocinante.state.replicated_keys.keys import LinkedKeys
 from rocinante.state.sessions import Sessions
-from rocinante.state.sticks.bodies import StickChange
+from rocinante.state.sticks.commands import StickChange
 from rocinante.state.sticks.tables import StickTables
+from rocinante.state.versions import FIRST, Rules, decode_rules, rules_of
 
 _OPEN: Final = int(Kind.SESSION_OPEN)
 _CLOSE: Final = int(Kind.SESSION_CLOSE)
@@ -147,9 +149,9 @@ class Applier:
             Kind.FLOW_END: (5, self._by(flow_order.end)),
             Kind.FLOW_UPDATE: (5, self._flow_update),
             Kind.ETCD_ALARM: (5, partial(etcd_alarms.change, state)),
-            Kind.LINK_EPOCH: (5, partial(flow_recovery.start_epoch, state)),
-            Kind.LINK_REWIND: (5, partial(flow_recovery.rewind, state)),
-            Kind.LINK_RECOVER: (5, self._by(flow_recovery.recover)),
+            Kind.LINK_EPOCH: (5, partial(recovery.start_epoch, state)),
+            Kind.LINK_REWIND: (5, partial(recovery.rewind, state)),
+            Kind.LINK_RECOVER: (5, self._by(recovery.recover)),
         }
         """For each kind of command, the first rules that know it, and its handler."""
         self._handlers.update(time_correction.handlers(state, self._handlers))
@@ -167,7 +169,7 @@ class Applier:
         """Applies one entry."""
         self._index, self._term, self._state.tables.rules = index, term, self._state.rules
         if term != self._state.term:
-            flow_recovery.end_epoch(self._state, index - 1)
+            recovery.end_epoch(self._state, index - 1)
         self._state.entry.begin(index, asked=self._state.tables.links.tracks_changes)
         outcomes = self._carry_out(data)
         self._settle()
@@ -219,7 +221,7 @@ class Applier:
         know them."""
         number = decode_rules(data)
         if term != self._state.term:
-            flow_recovery.end_epoch(self._state, index - 1)
+            recovery.end_epoch(self._state, index - 1)
         if number > self._state.rules.number:
             rules, before = rules_of(number), self._state.rules
             self._state.rules = self._writer.rules = rules
@@ -229,7 +231,7 @@ class Applier:
             if rules.stamps_in_steps and not before.stamps_in_steps:
                 self._state.keys.move_on()
             if rules.causal_links and not before.causal_links:
-                flow_recovery.start_history(self._state, index)
+                recovery.start_history(self._state, index)
         self._state.index, self._state.term = index, term
 
     def _command(self, command: Command) -> Made:

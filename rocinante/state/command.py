@@ -85,7 +85,7 @@ class Kind(IntEnum):
     """u64 corrections | u8 kind | body : runs the inner command, unless the time has been corrected again since"""
     LINK_INCARNATION = 48
     """Gives this cluster the number by which other datacenters know it. The LINK_* commands exist from rules 2 on;
-    links.py has their bodies."""
+    links/state.py has their bodies."""
     LINK_IMPORT = 49
     """applies changes of a linked origin, and records how far they were taken over"""
     LINK_SWEEP = 50
@@ -99,13 +99,13 @@ class Kind(IntEnum):
     LINK_TIME = 54
     """the time at which the later commands of this entry were written, for the stamps of linked keys"""
     LINK_EPOCH = 55
-    """u64 id : starts an epoch of the log (history.py). This one and the next two exist from rules 5 on."""
+    """u64 id : starts an epoch of the log (links/history.py). This one and the next two exist from rules 5 on."""
     LINK_REWIND = 56
-    """gives a cluster whose log was rewound a new incarnation; flow_recovery.py has this body and the next"""
+    """gives a cluster whose log was rewound a new incarnation; links/recovery.py has this body and the next"""
     LINK_RECOVER = 57
     """merges a part of another datacenter's copy of this cluster's flows into the own table"""
     STICK_PUT = 64
-    """Writes entries of a stick table. The STICK_* commands exist from rules 2 on; sticks/bodies.py has their
+    """Writes entries of a stick table. The STICK_* commands exist from rules 2 on; sticks/commands.py has their
     bodies."""
     STICK_CLEAR = 65
     """clears stick tables, or some keys of them"""
@@ -123,7 +123,7 @@ class Kind(IntEnum):
     """From rules 3 on: the time for which the cluster has had a leader, by the clock of that leader. Leases and
     sessions end by it."""
     AUTH = 96
-    """Changes users and roles. AUTH and AS_OF exist from rules 2 on; accounts.py has the body of AUTH."""
+    """Changes users and roles. AUTH and AS_OF exist from rules 2 on; auth_store.py has the body of AUTH."""
     AS_OF = 97
     """u64 revision of users and roles | u8 kind | body : carries out the inner command, unless users or roles have
     changed since that revision"""

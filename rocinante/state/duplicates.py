@@ -14,8 +14,8 @@ import numpy as np
 from rocinante import limits
 from rocinante.flows.batch import SLOT_BYTES
 from rocinante.state.flow_rows import are_held
-from rocinante.state.frozen import Raw
-from rocinante.state.regions import I64
+from rocinante.state.mmap_array import I64
+from rocinante.state.row_snapshot import Raw
 from rocinante.state.rows import RowStore
 
 

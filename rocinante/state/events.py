@@ -10,8 +10,8 @@ from typing import Final, NamedTuple, overload
 from rocinante.flows import unpacked
 from rocinante.flows.batch import Buffer
 from rocinante.pb.etcd import kv_pb2
-from rocinante.state.linked_keys.writes import KeyWrites
-from rocinante.state.sticks.bodies import StickChange
+from rocinante.state.replicated_keys.writes import KeyWrites
+from rocinante.state.sticks.commands import StickChange
 
 
 class FlowChange(IntEnum):
@@ -142,7 +142,7 @@ class FlowChanges(NamedTuple):
     """Set for flows of a linked origin that have ended elsewhere, or were taken over: 8 bytes for each, big endian.
     Their records from before this time are over, in all datacenters."""
     is_recovered: bool = False
-    """The change repeats one from another datacenter's copy (`flow_recovery.py`), and is no new write."""
+    """The change repeats one from another datacenter's copy (`links/recovery.py`), and is no new write."""
 
     @property
     def batch(self) -> bytes:

@@ -17,13 +17,13 @@ from rocinante import limits
 from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.flows import FlowError, check_key
 from rocinante.flows.batch import SLOT_BYTES, fixed_batch, suspect_keys, values_of, variable_batch
+from rocinante.flows.ipv4_mapped import are_mapped, narrowed, widened, with_mapped, without_mapped
 from rocinante.flows.key import FAMILY_V4, FAMILY_V6, KEY_V4_BYTES, KEY_V6_BYTES
-from rocinante.flows.mapped import are_mapped, narrowed, widened, with_mapped, without_mapped
 from rocinante.state import bounds
 from rocinante.state.flow_rows import FlowEntry, FlowTable
-from rocinante.state.frozen import OUTSIDE, OVER, Raw
-from rocinante.state.links import Links
-from rocinante.state.regions import I64
+from rocinante.state.links.state import Links
+from rocinante.state.mmap_array import I64
+from rocinante.state.row_snapshot import OUTSIDE, OVER, Raw
 from rocinante.state.rows import RowStore, deadlines_of
 
 IN_VARIABLE: Final = 0x80
@@ -100,7 +100,7 @@ class LookUp:
 
     def twins(self, tables: Sequence[FlowTable]) -> tuple[I64, Raw] | None:
         """Returns (places, keys of the other length) for flows that may be stored under another key
-        (`flows/mapped.py`). These are IPv4 flows that were not found, and flows that were requested by mapped
+        (`flows/ipv4_mapped.py`). These are IPv4 flows that were not found, and flows that were requested by mapped
         addresses. None: there are none."""
         width = KEY_V6_BYTES if self._keys.dtype.itemsize == KEY_V4_BYTES else KEY_V4_BYTES
         if not any(width in table.stores for table in tables):

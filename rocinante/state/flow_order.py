@@ -14,15 +14,15 @@ import numpy as np
 
 from rocinante.errors import InvalidArgument
 from rocinante.flows.batch import parts_of, values_of, variable_batch
-from rocinante.flows.packing import least, packed, unpacked
+from rocinante.flows.columnar import least, packed, unpacked
 from rocinante.flows.value import times_ms
-from rocinante.state.bodies import read_delete
 from rocinante.state.events import FlowChanges
+from rocinante.state.flow_commands import read_delete
 from rocinante.state.flow_rows import ReadBatch, by_width, held_rows, keys_in, later, read_batch
 from rocinante.state.flows import FlowTables
-from rocinante.state.frozen import OVER, Raw
-from rocinante.state.links import is_copy
-from rocinante.state.regions import U64
+from rocinante.state.links.state import is_copy
+from rocinante.state.mmap_array import U64
+from rocinante.state.row_snapshot import OVER, Raw
 
 _NOW_BYTES: Final = 8
 

@@ -15,12 +15,12 @@ from numpy.typing import NDArray
 from rocinante import limits, native
 from rocinante.flows import BatchInfo, FlowFilter, iter_pairs, validate_batch
 from rocinante.flows.batch import SLOT_BYTES, BatchKind, Buffer, fixed_batch, parts_of, variable_batches
-from rocinante.flows.packing import Columns, columns_of
+from rocinante.flows.columnar import Columns, columns_of
+from rocinante.flows.matching import matches, patterns_of
 from rocinante.flows.record import U64_MAX
-from rocinante.flows.selecting import matches, patterns_of
-from rocinante.state.bodies import WIDTHS
-from rocinante.state.frozen import HELD, OUTSIDE, OVER, Raw
-from rocinante.state.regions import I64, NO_ENTRY, U64, Entry, Reserve, reserve
+from rocinante.state.flow_commands import WIDTHS
+from rocinante.state.mmap_array import I64, NO_ENTRY, U64, Entry, Reserve, reserve
+from rocinante.state.row_snapshot import HELD, OUTSIDE, OVER, Raw
 from rocinante.state.rows import RowStore
 
 ROWS_MAX: Final = limits.FLOW_RECORDS_MAX + limits.FLOW_BATCH_RECORDS_MAX

@@ -45,19 +45,19 @@ from rocinante.flows.field_mask import (
     merge_value,
 )
 from rocinante.flows.filter import BackendMatch, Network, backend_of
+from rocinante.flows.ipv4_mapped import are_mapped
 from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES, plain_key, twin
-from rocinante.flows.mapped import are_mapped
+from rocinante.flows.matching import matches
 from rocinante.flows.record import HAS_BACKEND, U16_MAX, U64_MAX
-from rocinante.flows.selecting import matches
 from rocinante.flows.value import NARROW_BYTES, is_past, widened
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.state import flow_order
-from rocinante.state.bodies import read_put, read_text, write_text
 from rocinante.state.events import FlowChanges
+from rocinante.state.flow_commands import read_put, read_text, write_text
 from rocinante.state.flow_lookup import IN_VARIABLE, LookUp, PackedFlows
 from rocinante.state.flow_rows import FlowEntry, later, read_batch
 from rocinante.state.flows import FlowTables
-from rocinante.state.regions import I64
+from rocinante.state.mmap_array import I64
 from rocinante.state.rows import deadlines_of
 
 _HEADER: Final = struct.Struct(">QQQQBI")

@@ -20,11 +20,11 @@ from rocinante import limits
 from rocinante.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from rocinante.flows import FlowError, FlowFilter, TcpState, iter_pairs, payload, times_ms
 from rocinante.flows.batch import split, values_of
-from rocinante.native.plain.layout import FIXED_KINDS
+from rocinante.native.fallback.layout import FIXED_KINDS
 from rocinante.state import bounds
-from rocinante.state.bodies import WIDTHS, Rows, read_delete, read_delete_where, read_expire, read_put
 from rocinante.state.duplicates import Duplicates
 from rocinante.state.events import FlowChange, FlowChanges, PackedKeys
+from rocinante.state.flow_commands import WIDTHS, Rows, read_delete, read_delete_where, read_expire, read_put
 from rocinante.state.flow_rows import (
     FlowEntry,
     FlowRows,
@@ -40,12 +40,12 @@ from rocinante.state.flow_rows import (
     meant,
     read_batch,
 )
-from rocinante.state.frozen import OVER, Raw
-from rocinante.state.links import Links, is_copy
-from rocinante.state.regions import I64, NO_ENTRY, U64, Entry
+from rocinante.state.links.state import Links, is_copy
+from rocinante.state.mmap_array import I64, NO_ENTRY, U64, Entry
+from rocinante.state.row_snapshot import OVER, Raw
 from rocinante.state.rows import RowStore
-from rocinante.state.rules import FIRST
-from rocinante.state.traces import Traces
+from rocinante.state.tombstones import Traces
+from rocinante.state.versions import FIRST
 
 _CURSOR: Final = struct.Struct(">BBQ")
 _CURSOR_VERSION: Final = 2

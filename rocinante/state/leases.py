@@ -1,12 +1,12 @@
 """Leases, as in etcd. A lease has a time to live, and its keys are deleted when it expires.
 
 A lease has a number. It expires by the cluster's *uptime*, which is the time for which the cluster has had a leader.
-The leader counts the uptime by its monotonic clock and proposes it every second (`Kind.UPTIME`, `node/expiry.py`), with
+The leader counts the uptime by its monotonic clock and proposes it every second (`Kind.UPTIME`, `server/node/maintenance/expiry.py`), with
 the index of the last entry that it had applied when it read that clock. Leases that were made or renewed up to this
 index live from this uptime on for their whole time. So no lease ends before its time, time without a leader does not
 count, and no wall clock matters. The same command ends the leases that have expired; no lease ends without a command.
 
-By rules 2, a lease expires by the cluster's time (`node/cluster_clock.py`). The commands that grant and renew it have
+By rules 2, a lease expires by the cluster's time (`server/node/maintenance/cluster_clock.py`). The commands that grant and renew it have
 that time, and times without a leader are added (`Pause`). These rules apply until all nodes are upgraded."""
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import bounds
 from rocinante.state.kv import errors
-from rocinante.state.kv.deferred import DeferredDeletion
-from rocinante.state.kv.store import KvStore, Leased
+from rocinante.state.kv.lazy_delete import DeferredDeletion
+from rocinante.state.kv.mvcc import KvStore, Leased
 
 if TYPE_CHECKING:  # applier.py needs this module
     from rocinante.state.applier import State

@@ -18,27 +18,27 @@ from weakref import WeakSet
 from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import bounds
-from rocinante.state.accounts import Accounts
 from rocinante.state.applier import Applier, State
+from rocinante.state.auth_store import Accounts
 from rocinante.state.command import Applied
 from rocinante.state.etcd_alarms import Alarms
 from rocinante.state.events import KvChanges
-from rocinante.state.flow_digest import FlowDigest
 from rocinante.state.flow_reads import FlowReads, Position
 from rocinante.state.kv import errors
-from rocinante.state.kv.check import check_range, check_txn, txn_is_readonly
-from rocinante.state.kv.deleted import DeletedValues, Write, deletes_many
+from rocinante.state.kv.backend import IN_MEMORY, KeySource
 from rocinante.state.kv.disk import DiskKeys
-from rocinante.state.kv.keys import IN_MEMORY, KeySource
+from rocinante.state.kv.prev_kv import DeletedValues, Write, deletes_many
+from rocinante.state.kv.validation import check_range, check_txn, txn_is_readonly
 from rocinante.state.kv.versions import Version
 from rocinante.state.kv.view import LargeRange, PinnedView, View, changes_since, read_range
 from rocinante.state.kv.writer import check_chosen, choose, run
 from rocinante.state.leases import LeaseReads
-from rocinante.state.link_reads import LinkReads
-from rocinante.state.restore import restore_state
-from rocinante.state.rules import Rules
-from rocinante.state.snapshot import FrozenState
+from rocinante.state.links.digest import FlowDigest
+from rocinante.state.links.reads import LinkReads
+from rocinante.state.snapshot.encode import FrozenState
+from rocinante.state.snapshot.restore import restore_state
 from rocinante.state.sticks.reads import StickReads
+from rocinante.state.versions import Rules
 
 
 class EventPage(NamedTuple):

@@ -21,8 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from rocinante import native
-from rocinante.state.frozen import FREE, HELD, OUTSIDE, OVER, FrozenRows, Piece, Raw, States
-from rocinante.state.regions import (
+from rocinante.state.mmap_array import (
     BLOCK_ROWS,
     I64,
     NO_ENTRY,
@@ -38,6 +37,7 @@ from rocinante.state.regions import (
     populate,
     reserve,
 )
+from rocinante.state.row_snapshot import FREE, HELD, OUTSIDE, OVER, FrozenRows, Piece, Raw, States
 
 NEVER: Final = np.uint64(0xFFFFFFFFFFFFFFFF)
 """The deadline of a flow without one, and of a row without a flow."""
@@ -105,7 +105,7 @@ class RowStore:
         self.states: States = reserve(capacity, np.uint8)
         self._entry = entry
         self.changed: U32 = reserve(capacity, np.uint32)
-        """When each row changed last (`regions.py`). It is written only while datacenters are linked."""
+        """When each row changed last (`mmap_array.py`). It is written only while datacenters are linked."""
         self._free = FreeRows(capacity, reserve)
         self.used = 0
         """The rows from this number on were never used."""

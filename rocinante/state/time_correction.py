@@ -23,7 +23,7 @@ import numpy as np
 
 from rocinante.errors import FailedPrecondition, InvalidArgument
 from rocinante.state.command import Kind, Result
-from rocinante.state.regions import U64
+from rocinante.state.mmap_array import U64
 from rocinante.state.rows import NEVER, RowStore
 from rocinante.state.sticks.bounds import NOW_MS_MAX, STAMP_MAX
 from rocinante.state.sticks.rows import CLEAR_US, US

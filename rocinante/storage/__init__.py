@@ -1,7 +1,6 @@
 """A node's storage: hard state, log, snapshots and keys. An `Engine` keeps them on the disk or in memory only."""
 
 from rocinante.errors import DirectoryUnavailableError
-from rocinante.storage.base import Identity, Loaded, SnapshotFile, Write
 from rocinante.storage.directory import (
     DiskFailedError,
     check_unused,
@@ -12,6 +11,7 @@ from rocinante.storage.directory import (
     unusable,
 )
 from rocinante.storage.engine import Engine, open_disk, open_memory, whole
+from rocinante.storage.types import Identity, Loaded, SnapshotFile, Write
 
 __all__ = [
     "DirectoryUnavailableError",

@@ -42,7 +42,7 @@ table with some ten others, no values reach the disk. With tables of 8 MiB, writ
 KEYS_FILES_OPEN: Final = 4000
 """LevelDB holds the index and the filter of so many tables in memory. Others are opened anew for each look-up. Whatever
 this number is, LevelDB maps 1,000 tables at most, and then takes a fifth of the process's descriptors, which
-`wire/listen.py` leaves to it. Further tables take a descriptor only while they are read."""
+`net/listen.py` leaves to it. Further tables take a descriptor only while they are read."""
 VALUES_FILE_BYTES: Final = 8 * MIB
 """The values are hardly ever merged. Smaller tables would only be more files."""
 VALUES_FILES_OPEN: Final = 4000

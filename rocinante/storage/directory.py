@@ -2,14 +2,14 @@
 
     LOCK            held by flock for the life of the process; its content is the holder's pid, for the message
     identity.json   format, cluster (id, name, lineage), node, datacenter; `complete` once the first open has succeeded
-    log/            segments (segments.py), and how much of them was acknowledged (`files.Mark`)
+    log/            segments (wal.py), and how much of them was acknowledged (`files.Mark`)
     snapshots/      files (snapshots.py)
-    keys/           keys and their values (ordered.py)
+    keys/           keys and their values (leveldb.py)
     RESTORING       exists while a restore replaces the contents (replacement.py)
     before-*/       contents that were moved aside, if the directory is a mount point
 
 Before data format 5 the keys are in the snapshots. Before data format 4 `log/` is LevelDB, with `mark` beside
-it. `log.new/` is a log of segments that will replace it (older.py). It does so from the moment in which
+it. `log.new/` is a log of segments that will replace it (migrate_v3.py). It does so from the moment in which
 identity.json names the new format.
 
 A node claims a new directory by an `identity.json` that is not `complete`, before it makes anything else. When
@@ -32,8 +32,8 @@ from typing import Any, Final
 
 from rocinante.errors import DataDirectoryError, DirectoryUnavailableError, StorageError
 from rocinante.identity import format_id, parse_id
-from rocinante.storage.base import Identity
 from rocinante.storage.snapshots import sync_directory, write_whole
+from rocinante.storage.types import Identity
 from rocinante.version import DATA_FORMAT, DATA_FORMAT_OLDEST
 
 LOCK: Final = "LOCK"

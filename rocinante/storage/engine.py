@@ -1,4 +1,4 @@
-"""A node's storage: a log (segments.py), snapshots (snapshots.py) and keys (ordered.py) in one directory
+"""A node's storage: a log (wal.py), snapshots (snapshots.py) and keys (leveldb.py) in one directory
 (directory.py), or a log and snapshots in memory. Only the thread `disk` writes the log."""
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from pathlib import Path
 from rocinante.errors import DataDirectoryError, StorageError
 from rocinante.raft.types import Entry, SnapshotMeta
 from rocinante.storage import bounds
-from rocinante.storage.base import Identity, Loaded, Progress, SnapshotFile, Write
 from rocinante.storage.directory import KEYS_FORMAT, SEGMENTS_FORMAT, DataDirectory, check_readable, reason, unusable
-from rocinante.storage.older import move_log
-from rocinante.storage.ordered import OrderedStores
-from rocinante.storage.segments import SegmentLog, open_segments
+from rocinante.storage.leveldb import OrderedStores
+from rocinante.storage.migrate_v3 import move_log
 from rocinante.storage.snapshots import DIGEST_BYTES, FileSink, FileSnapshots
+from rocinante.storage.types import Identity, Loaded, Progress, SnapshotFile, Write
+from rocinante.storage.wal import SegmentLog, open_segments
 
 
 class MemoryLog:

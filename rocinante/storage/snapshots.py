@@ -1,7 +1,7 @@
 """Snapshots as files. Each is written under a temporary name, synced and renamed. It is checked whenever it is read.
 
     <20-digit index>-<20-digit term>.snap =
-        "ROCISNAP" | u32 version | u32 meta length | meta (records.py) | u64 content length | u32 crc of all before
+        "ROCISNAP" | u32 version | u32 meta length | meta (leveldb_log_format.py) | u64 content length | u32 crc of all before
         content
         32 bytes BLAKE2b-256 of the content      in version 2 zeros if it was not computed
         u32 CRC-32 of the content and its digest    not in version 1
@@ -32,8 +32,8 @@ from rocinante.errors import StorageError
 from rocinante.native import crc32
 from rocinante.raft.types import SnapshotMeta
 from rocinante.storage import bounds
-from rocinante.storage.base import SnapshotFile
-from rocinante.storage.records import DamagedError, decode_meta, encode_meta
+from rocinante.storage.leveldb_log_format import DamagedError, decode_meta, encode_meta
+from rocinante.storage.types import SnapshotFile
 
 VERSION: Final = 2
 VERSION_OLDEST: Final = 1

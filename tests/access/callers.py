@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from rocinante.access.keyring import AccessKeyring
-from rocinante.access.need import parse_right
-from rocinante.access.policy import Listed, hash_of
-from rocinante.security.tokens import Tokens
+from rocinante.net.tokens import Tokens
+from rocinante.server.auth.permissions import parse_right
+from rocinante.server.auth.policy import Listed, hash_of
+from rocinante.server.auth.policy_store import AccessKeyring
 from tests.support.keyrings import OLD
 
 ADMIN: Final = OLD

@@ -13,15 +13,15 @@ from typing import Any
 import httpx
 import pytest
 
-from rocinante.access.keyring import AccessKeyring
 from rocinante.errors import ConfigError
 from rocinante.flows import encode_batch
 from rocinante.formats.flow_json import record_to_json
+from rocinante.net.tokens import bearer, bearer_metadata
 from rocinante.pb.etcd import rpc_pb2 as etcd
 from rocinante.pb.v1 import admin_pb2, cluster_pb2, flow_pb2
-from rocinante.rest import RestServer
-from rocinante.security.tokens import bearer, bearer_metadata
-from rocinante.services.server import GrpcServer
+from rocinante.server.api.grpc.server import GrpcServer
+from rocinante.server.api.rest import RestServer
+from rocinante.server.auth.policy_store import AccessKeyring
 from tests.access.callers import ADMIN, TOKENS, keyring
 from tests.access.test_parts import flow, txn
 from tests.rest.conftest import NO_TLS
@@ -118,7 +118,7 @@ def test_requests_of_rest(
         ("POST /v1/admin/stop", "/v1/admin/stop", 1),
     ]
     assert {(line["by"], line["shown_by"], line["right"]) for line in written} == {("token 1", "token", "admin")}
-    logged = [record.message for record in caplog.records if record.name == "rocinante.access.audit"]
+    logged = [record.message for record in caplog.records if record.name == "rocinante.server.auth.audit"]
     assert json.loads(logged[-1]) == written[-1]
 
 

@@ -8,11 +8,11 @@ from collections.abc import Iterator
 import httpx
 import pytest
 
-from rocinante.access import bounds
-from rocinante.access.policy import hash_of
-from rocinante.access.sessions import Sessions
-from rocinante.rest import RestServer
-from rocinante.security.tokens import Tokens, bearer
+from rocinante.net.tokens import Tokens, bearer
+from rocinante.server.api.rest import RestServer
+from rocinante.server.auth import bounds
+from rocinante.server.auth.browser_sessions import Sessions
+from rocinante.server.auth.policy import hash_of
 from tests.access.callers import ADMIN, TOKENS, keyring
 from tests.rest.conftest import NO_TLS, Rest
 from tests.support.keyrings import NEW

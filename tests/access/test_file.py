@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.access.file import read_callers
-from rocinante.access.need import Kind, Right, parse_right
-from rocinante.access.policy import UNKNOWN_TOKEN, Policy, hash_of
 from rocinante.errors import ConfigError
-from rocinante.security.tokens import Tokens
+from rocinante.net.tokens import Tokens
+from rocinante.server.auth.access_file import read_callers
+from rocinante.server.auth.permissions import Kind, Right, parse_right
+from rocinante.server.auth.policy import UNKNOWN_TOKEN, Policy, hash_of
 from tests.support.keyrings import NEW, OLD
 
 HASH = hash_of(OLD)

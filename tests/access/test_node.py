@@ -13,12 +13,12 @@ from pathlib import Path
 import httpx
 import pytest
 
-from rocinante.access.policy import hash_of, make_token
 from rocinante.client import Client
 from rocinante.client.rest import RestClient
 from rocinante.errors import PermissionDenied, RocinanteError, Unauthenticated
 from rocinante.flows import FlowRecord, FlowTuple
-from rocinante.security.tokens import VARIABLE, bearer
+from rocinante.net.tokens import VARIABLE, bearer
+from rocinante.server.auth.policy import hash_of, make_token
 from tests.node.tools import FAST
 from tests.support.cluster import Cluster
 from tests.support.datacenters import Datacenters

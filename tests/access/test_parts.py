@@ -12,19 +12,19 @@ import grpc
 import httpx
 import pytest
 
-from rocinante.access.keyring import AccessKeyring
-from rocinante.access.need import parse_right
-from rocinante.access.policy import Listed, hash_of
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch, packed
 from rocinante.formats import flow_messages
 from rocinante.formats.flow_json import record_to_json
 from rocinante.formats.health import BUSIEST, GROWN
-from rocinante.monitoring.changes import Grown
+from rocinante.net.tokens import Tokens, bearer, bearer_metadata
 from rocinante.pb.etcd import rpc_pb2 as etcd
 from rocinante.pb.v1 import flow_pb2, link_pb2, monitoring_pb2
-from rocinante.rest import RestServer
-from rocinante.security.tokens import Tokens, bearer, bearer_metadata
-from rocinante.services.server import GrpcServer
+from rocinante.server.api.grpc.server import GrpcServer
+from rocinante.server.api.rest import RestServer
+from rocinante.server.auth.permissions import parse_right
+from rocinante.server.auth.policy import Listed, hash_of
+from rocinante.server.auth.policy_store import AccessKeyring
+from rocinante.server.monitoring.anomalies import Grown
 from tests.access.callers import ADMIN, TOKENS, keyring
 from tests.rest.conftest import NO_TLS
 from tests.services.watching import WatchClient

@@ -14,13 +14,13 @@ import httpx
 import pytest
 from google.protobuf.descriptor import ServiceDescriptor
 
-from rocinante.access.need import NEEDS, Need
+from rocinante.net.tokens import bearer, bearer_metadata
 from rocinante.pb.etcd import election_pb2, lock_pb2, rpc_pb2
 from rocinante.pb.v1 import admin_pb2, cluster_pb2, flow_pb2, link_pb2, stick_pb2
-from rocinante.rest import RestServer
-from rocinante.rest.routing import all_routes
-from rocinante.security.tokens import bearer, bearer_metadata
-from rocinante.services.server import SERVICES, GrpcServer
+from rocinante.server.api.grpc.server import SERVICES, GrpcServer
+from rocinante.server.api.rest import RestServer
+from rocinante.server.api.rest.routing import all_routes
+from rocinante.server.auth.permissions import NEEDS, Need
 from rocinante.state.command import Kind
 from tests.access.callers import ADMIN, RIGHTS, STRANGERS, TOKENS, keyring
 from tests.rest.conftest import NO_TLS

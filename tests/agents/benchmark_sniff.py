@@ -16,10 +16,10 @@ from pathlib import Path
 
 from rocinante.agents.sniffer.capture import LiveCapture
 from rocinante.agents.sniffer.packet import Packet, decoder
-from rocinante.agents.sniffer.pcapfile import FileCapture
+from rocinante.agents.sniffer.pcap_file import FileCapture
 from rocinante.agents.sniffer.tracker import FlowTracker
 from rocinante.cli.bounds import SNIFF_SNAPLEN_BYTES
-from rocinante.dev.launcher import may_capture
+from rocinante.tools.dev.launcher import may_capture
 from tests.agents.packets import frame, write_pcap
 from tests.support.ports import free_port
 

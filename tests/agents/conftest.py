@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from rocinante.client import Client
-from rocinante.services.server import GrpcServer
+from rocinante.server.api.grpc.server import GrpcServer
 from tests.agents.sniffing import Served
 from tests.support.local_node import LocalNode
 

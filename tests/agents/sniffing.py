@@ -14,7 +14,7 @@ from typing import IO, NamedTuple
 
 from rocinante.client import Client
 from rocinante.flows import FlowRecord
-from rocinante.services.server import GrpcServer
+from rocinante.server.api.grpc.server import GrpcServer
 from tests.support.local_node import LocalNode
 
 WAIT_S = 60.0

@@ -9,8 +9,8 @@ from io import StringIO
 import pytest
 
 from rocinante.agents.clock import HostClock, PacketClock
-from rocinante.agents.frame import Frame
-from rocinante.agents.report import Report
+from rocinante.agents.progress import Report
+from rocinante.agents.runner import Frame
 from rocinante.agents.sniffer.capture import Endpoint, Sink, Tally
 from rocinante.agents.sniffer.cluster import SnifferCluster
 from rocinante.agents.sniffer.packet import decoder

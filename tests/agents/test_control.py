@@ -10,12 +10,12 @@ import pytest
 import uvloop
 from typer.testing import CliRunner
 
-from rocinante.agents.asking import ask
-from rocinante.agents.control import Control, address_of, listening_at
+from rocinante.agents.control_client import ask
+from rocinante.agents.control_server import Control, address_of, listening_at
 from rocinante.agents.errors import AgentError
-from rocinante.cli.agent import app
+from rocinante.cli.agent.commands import app
 from rocinante.errors import EXIT_USAGE
-from rocinante.wire.http1 import HttpReply
+from rocinante.net.http1 import HttpReply
 
 LONG = "# " + "x" * (8 << 20) + "\n"
 

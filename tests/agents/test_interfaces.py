@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.demo.network import Network
+from rocinante.tools.netns.network import Network
 from tests.support.tools import requires
 
 pytestmark = [pytest.mark.root, requires("ip")]

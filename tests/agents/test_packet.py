@@ -13,7 +13,7 @@ from rocinante.agents.sniffer.capture import Once
 from rocinante.agents.sniffer.packet import LINKS, Malformed, Other, Packet, decoder
 from rocinante.agents.sniffer.sniffer import OwnEndpoints
 from rocinante.flows import format_endpoint
-from rocinante.resolver import Resolver
+from rocinante.net.resolver import Resolver
 from tests.agents.packets import frame, ip_packet, ipv6_with, vlan
 from tests.support.names import Names
 

@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.access.keyring import AccessKeyring
 from rocinante.client import Client, FlowSelection
-from rocinante.security.tokens import Tokens
-from rocinante.services.server import GrpcServer
+from rocinante.net.tokens import Tokens
+from rocinante.server.api.grpc.server import GrpcServer
+from rocinante.server.auth.policy_store import AccessKeyring
 from tests.agents.packets import frame, write_pcap
 from tests.agents.sniffing import WAIT_S, Served, Sniff, describe
 from tests.support.cluster import Cluster

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from io import StringIO
 
-from rocinante.agents.frame import Frame
-from rocinante.agents.report import Report
+from rocinante.agents.progress import Report
+from rocinante.agents.runner import Frame
 from rocinante.agents.sniffer.cluster import SnifferCluster
 from rocinante.agents.sniffer.sniffer import Options, Sniffer
 from rocinante.agents.sniffer.tracker import FlowTracker

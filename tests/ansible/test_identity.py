@@ -12,8 +12,8 @@ import pytest
 import yaml
 
 from rocinante.config import ClusterConfig, Controller
-from rocinante.node.data_directory import settle
-from rocinante.node.opening import open_node
+from rocinante.server.node.bootstrap import open_node
+from rocinante.server.node.persistence.data_directory import settle
 from rocinante.storage import found_identity
 from tests.ansible.test_collection import COLLECTION
 

@@ -15,8 +15,8 @@ from typing import Any, Final
 
 import pytest
 
-from rocinante.access.authority import make_certificate
-from rocinante.security.tls import Tls, refusal
+from rocinante.net.ca import make_certificate
+from rocinante.net.tls import Tls, refusal
 from tests.ansible.pki import OperatorPki, openssl
 from tests.ansible.tls_site import DAMAGES, GROUP, NAMES, Refused, Site, certificates, node_files, replace_with_other
 

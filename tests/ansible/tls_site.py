@@ -15,8 +15,8 @@ from typing import Any, Final
 
 import pytest
 
-from rocinante.access.authority import make_authority
-from rocinante.security.tls import Tls, TlsFiles, refusal
+from rocinante.net.ca import make_authority
+from rocinante.net.tls import Tls, TlsFiles, refusal
 from tests.support.tools import ROOT
 
 GROUP: Final = grp.getgrgid(os.getgid()).gr_name

@@ -13,8 +13,8 @@ from typing import Any, Final
 import pytest
 import yaml
 
-from rocinante.access.policy import hash_of
-from rocinante.security.tls import TlsFiles, client_context
+from rocinante.net.tls import TlsFiles, client_context
+from rocinante.server.auth.policy import hash_of
 from tests.ansible.test_collection import BIN, INTERPRETER, call
 from tests.support.authority import Authority
 from tests.support.cluster import Cluster

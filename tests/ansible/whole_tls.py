@@ -17,7 +17,7 @@ import pytest
 import yaml
 
 from rocinante.config import load_config
-from rocinante.security.tls import Tls, TlsFiles
+from rocinante.net.tls import Tls, TlsFiles
 from tests.ansible.pki import OperatorPki
 from tests.ansible.test_collection import BIN, call, render
 from tests.ansible.tls_site import DAMAGES, NAMES, Refused, Site, certificates

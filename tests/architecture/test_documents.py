@@ -77,7 +77,7 @@ def test_the_daemon_says_what_its_files_are() -> None:
     package = ROOT / "rocinante" / "node"
     named = re.findall(r"^    (\w+)  ", (package / "__init__.py").read_text(), re.M)
     there = [path.stem for path in package.glob("*.py") if path.stem != "__init__"]
-    assert sorted(named) == sorted(there), "rocinante/node/__init__.py has a line for each file of the package"
+    assert sorted(named) == sorted(there), "rocinante/server/node/__init__.py has a line for each file of the package"
 
 
 def test_the_faults_that_the_promises_name_exist() -> None:
@@ -90,7 +90,7 @@ def test_the_faults_that_the_promises_name_exist() -> None:
 
 
 def test_what_the_guided_tour_names_exists() -> None:
-    """`node/driver.py: Driver._ready`: a file below rocinante/, and what is defined in it."""
+    """`server/node/consensus/driver.py: Driver._ready`: a file below rocinante/, and what is defined in it."""
     stops = re.findall(r"`([\w/]+\.py): ([\w.]+)`", (ROOT / "ARCHITECTURE.md").read_text())
     assert stops
     sources = {

@@ -66,7 +66,10 @@ ALLOWED = {
 EXCEPTIONS: dict[tuple[str, str], str] = {
     # (module or package that imports, module that it imports from): why
     ("rocinante.cli.snapshot", "rocinante.state"): "the type of what it shows the counts of",
-    ("rocinante.peers", "rocinante.storage.base"): "the interface of a snapshot file, which peers carry; no engine",
+    (
+        "rocinante.server.peers",
+        "rocinante.storage.types",
+    ): "the interface of a snapshot file, which peers carry; no engine",
 }
 
 SELF_CONTAINED = {"raft", "flows", "sticks"}
@@ -82,8 +85,8 @@ NOT_PURE = {
 PURE_EXCEPTIONS: dict[tuple[str, str], str] = {
     ("rocinante.flows.column_input", "socket"): "its function that reads an address's text; there is no socket",
     ("rocinante.state.machine", "threading"): "the lock that lets readers in between two entries; it decides nothing",
-    ("rocinante.state.regions", "secrets"): "a hash that nobody outside can know; nothing replicated depends on it",
-    ("rocinante.state.kv.heads", "secrets"): "the same, for versions of keys",
+    ("rocinante.state.mmap_array", "secrets"): "a hash that nobody outside can know; nothing replicated depends on it",
+    ("rocinante.state.kv.version_cache", "secrets"): "the same, for versions of keys",
 }
 
 
@@ -168,13 +171,13 @@ def test_the_pure_parts_are_given_their_randomness() -> None:
 
 
 GIVEN_TIME = {"node", "federation", "peers"}
-"""Packages that run in simulated nodes, too: their clocks and chance come from `rocinante/surroundings.py`."""
+"""Packages that run in simulated nodes, too: their clocks and chance come from `rocinante/runtime_env.py`."""
 TIME_OF_THEIR_OWN: dict[str, str] = {
-    "rocinante.node.claiming": "waits for names, and asks other nodes, before there is a node here",
-    "rocinante.node.daemon": "the process",
-    "rocinante.node.systemd": "systemd's clock",
-    "rocinante.node.switch": "sleeps while the node drains, on the process's thread",
-    "rocinante.peers.channel": "the simulation has channels of its own",
+    "rocinante.server.daemon.discovery": "waits for names, and asks other nodes, before there is a node here",
+    "rocinante.server.daemon.main": "the process",
+    "rocinante.server.daemon.systemd": "systemd's clock",
+    "rocinante.server.node.consensus.drain": "sleeps while the node drains, on the process's thread",
+    "rocinante.server.peers.channel": "the simulation has channels of its own",
 }
 
 

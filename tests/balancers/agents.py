@@ -11,11 +11,11 @@ from functools import partial
 from math import inf
 from typing import Any, Final
 
-from rocinante.agents.frame import Frame
 from rocinante.agents.haproxy.agent import HaproxyAgent, Options
-from rocinante.agents.haproxy.exchange import Exchange
 from rocinante.agents.haproxy.peer import place_of
-from rocinante.agents.report import Report
+from rocinante.agents.haproxy.replicator import Exchange
+from rocinante.agents.progress import Report
+from rocinante.agents.runner import Frame
 from tests.simulation.kept import Kept
 from tests.simulation.loop import VirtualLoop
 from tests.simulation.world import Handle, World

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from rocinante.bench.bounds import BENCH_ZONE
 from rocinante.client import Client, FlowSelection
+from rocinante.tools.bench.bounds import BENCH_ZONE
 from tests.bench.running import QUICK, bench, flows_left, measured, nodes, shown
 from tests.benchmarks import goals
 from tests.support.cluster import Cluster

@@ -12,8 +12,8 @@ from typing import Any, Final
 
 import pytest
 
-from rocinante.bench.bounds import BENCH_ZONE
 from rocinante.client import Client, FlowSelection
+from rocinante.tools.bench.bounds import BENCH_ZONE
 from tests.benchmarks.goals import ROWS
 from tests.support.cluster import Cluster
 

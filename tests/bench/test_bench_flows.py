@@ -106,8 +106,8 @@ def test_nobody_there(nobody: str) -> None:
 
 
 def test_a_plot_without_matplotlib_says_what_to_install(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    from rocinante.bench.throughput import check_plot
     from rocinante.errors import FailedPrecondition
+    from rocinante.tools.bench.throughput import check_plot
 
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     monkeypatch.delitem(sys.modules, "matplotlib.figure", raising=False)

@@ -8,18 +8,18 @@ from collections import Counter
 import numpy as np
 import pytest
 
-from rocinante.bench import traffic
-from rocinante.bench.bounds import BENCH_FLOWS_MAX
-from rocinante.bench.crew import together
-from rocinante.bench.failover import Checked, read
-from rocinante.bench.figures import NodeFigures, latency_of, longest_gap_s
-from rocinante.bench.load import Calls
-from rocinante.bench.records import Encoding, FlowKind, Made, Pattern, Supply, moment, passed_s, stamp_of
 from rocinante.client import EventKind, FlowChange
 from rocinante.flows import check_records, decode_batch, unpacked, validate_batch
-from rocinante.flows.packing import is_packed
+from rocinante.flows.columnar import is_packed
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX, WRITER_PACK_RECORDS_MIN
 from rocinante.pb.v1 import flow_pb2
+from rocinante.tools.bench import traffic
+from rocinante.tools.bench.bounds import BENCH_FLOWS_MAX
+from rocinante.tools.bench.failover import Checked, read
+from rocinante.tools.bench.load import Calls
+from rocinante.tools.bench.payloads import Encoding, FlowKind, Made, Pattern, Supply, moment, passed_s, stamp_of
+from rocinante.tools.bench.stats import NodeFigures, latency_of, longest_gap_s
+from rocinante.tools.bench.worker_pool import together
 
 ZONE = 7
 NOW_MS = 1_700_000_000_000

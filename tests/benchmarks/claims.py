@@ -21,14 +21,14 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-from rocinante.bench.bounds import BENCH_TABLE_MAX
-from rocinante.bench.crew import until
-from rocinante.bench.records import Encoding
 from rocinante.client import Client
 from rocinante.client.flow_messages import FLOW_UPDATE
 from rocinante.flows import FlowRecord, FlowTuple
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import flow_pb2
+from rocinante.tools.bench.bounds import BENCH_TABLE_MAX
+from rocinante.tools.bench.payloads import Encoding
+from rocinante.tools.bench.worker_pool import until
 from tests.benchmarks.compare import (
     CANDIDATES,
     KEY,

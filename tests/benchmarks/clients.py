@@ -21,7 +21,7 @@ from typing import Any, Final
 import redis
 
 from rocinante.client import Client, aio
-from rocinante.dev.layout import ADDRESS
+from rocinante.tools.dev.layout import ADDRESS
 from tests.benchmarks.systems import Redis, Rocinante
 
 AT_ONCE: Final = 1_000

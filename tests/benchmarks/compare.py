@@ -3,7 +3,7 @@
 Three nodes of each run at the same time on this machine, on the loopback interface and the same file system: Debian's
 Redis (a primary and two replicas, appendfsync always, WAIT 1), Debian's etcd, and Rocinante with its defaults. They are
 loaded one at a time, in a closed loop, with requests that were made before the turn. All store the same 90 bytes a
-record (docs/internals/flow-format.md, IPv4), out of the mix of bench/traffic.py; to Rocinante they go packed, as its
+record (docs/internals/flow-format.md, IPv4), out of the mix of tools/bench/traffic.py; to Rocinante they go packed, as its
 client's writer sends them, or (`--encoding plain`) as they are. All keys are new: before each turn the system is
 emptied, after it every node must have as many records as were acknowledged.
 
@@ -31,15 +31,15 @@ import numpy as np
 import uvloop
 from numpy.typing import NDArray
 
-from rocinante.bench.bounds import BENCH_TABLE_MAX, BENCH_ZONE
-from rocinante.bench.crew import until
-from rocinante.bench.figures import Stretch
-from rocinante.bench.flows import PUT as FLOW_PUT
-from rocinante.bench.load import Calls, closed_loop, numbers_for, open_channels
-from rocinante.bench.records import HEADER_BYTES, Encoding, FlowKind, Pattern
 from rocinante.client import Client, FlowSelection
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import flow_pb2
+from rocinante.tools.bench.bounds import BENCH_TABLE_MAX, BENCH_ZONE
+from rocinante.tools.bench.flows import PUT as FLOW_PUT
+from rocinante.tools.bench.load import Calls, closed_loop, numbers_for, open_channels
+from rocinante.tools.bench.payloads import HEADER_BYTES, Encoding, FlowKind, Pattern
+from rocinante.tools.bench.stats import Stretch
+from rocinante.tools.bench.worker_pool import until
 from tests.benchmarks.systems import Etcd, Redis, Rocinante, processor_s
 from tests.benchmarks.turns import Turn, arguments, finish, take_turns, turn_of
 from tests.support.ports import HOST

@@ -30,10 +30,10 @@ from typing import Final
 import grpc
 from google.protobuf.message import Message
 
-from rocinante.bench.crew import share, together, until
-from rocinante.bench.keys import PUT, RANGE
-from rocinante.bench.load import Calls
 from rocinante.pb.etcd import rpc_pb2
+from rocinante.tools.bench.kv import PUT, RANGE
+from rocinante.tools.bench.load import Calls
+from rocinante.tools.bench.worker_pool import share, together, until
 from tests.benchmarks.systems import Etcd, Rocinante, System
 from tests.benchmarks.turns import Turn, arguments, finish, several, take_turns, turn_of
 from tests.support.rpc import Rpc

@@ -22,23 +22,23 @@ from typing import Final
 
 import numpy as np
 
-from rocinante.bench.bounds import BENCH_POLL_S, BENCH_ZONE
-from rocinante.bench.clusters import OwnCluster
-from rocinante.bench.crew import Crew, until
-from rocinante.bench.figures import Stretch, differences, latency_of, longest_gap_s, machine
-from rocinante.bench.flows import FlowCalls, FlowPlan
-from rocinante.bench.load import Calls
-from rocinante.bench.lookup import LookupPlan, look_up
-from rocinante.bench.records import HEADER_BYTES, FlowKind, Pattern
-from rocinante.bench.running import Bench
 from rocinante.client import Client, FlowSelection
 from rocinante.flows import format_address, packed
+from rocinante.tools.bench.bounds import BENCH_POLL_S, BENCH_ZONE
+from rocinante.tools.bench.clusters import OwnCluster
+from rocinante.tools.bench.flows import FlowCalls, FlowPlan
+from rocinante.tools.bench.harness import Bench
+from rocinante.tools.bench.load import Calls
+from rocinante.tools.bench.lookup import LookupPlan, look_up
+from rocinante.tools.bench.payloads import HEADER_BYTES, FlowKind, Pattern
+from rocinante.tools.bench.stats import Stretch, differences, latency_of, longest_gap_s, machine
+from rocinante.tools.bench.worker_pool import Crew, until
 
 BATCH: Final = 10_000
 LEAD_S: Final = 30
 """Until the flows that are written first are due: all must be there before."""
 _SERVICES_INSIDE: Final = b"\x0a\0\0"
-"""Below all clients, so it is the first end; the other services are above them (bench/traffic.py)."""
+"""Below all clients, so it is the first end; the other services are above them (tools/bench/traffic.py)."""
 
 
 def with_cluster(measure: Callable[[Bench, OwnCluster, argparse.Namespace], dict[str, float]]) -> Callable[..., object]:

@@ -27,10 +27,10 @@ from typing import Final
 
 from google.protobuf.message import Message
 
-from rocinante.bench.keys import PUT, RANGE
-from rocinante.bench.load import CallFailed, Calls, LoadChannel, closed_loop, numbers_for, open_channels
 from rocinante.errors import Unavailable
 from rocinante.pb.etcd import rpc_pb2
+from rocinante.tools.bench.kv import PUT, RANGE
+from rocinante.tools.bench.load import CallFailed, Calls, LoadChannel, closed_loop, numbers_for, open_channels
 from tests.benchmarks.systems import Etcd, Rocinante, System
 from tests.benchmarks.turns import Turn, arguments, finish, several, take_turns, turn_of
 from tests.support.rpc import Rpc

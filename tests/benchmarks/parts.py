@@ -22,12 +22,12 @@ import numpy as np
 import psutil
 
 from rocinante import native
-from rocinante.bench.figures import machine
-from rocinante.bench.records import HEADER_BYTES, FlowKind, Pattern
 from rocinante.flows import packed
 from rocinante.formats.flow_messages import checked_batch
 from rocinante.state.flow_rows import FlowRows, read_batch
-from rocinante.state.regions import Entry
+from rocinante.state.mmap_array import Entry
+from rocinante.tools.bench.payloads import HEADER_BYTES, FlowKind, Pattern
+from rocinante.tools.bench.stats import machine
 from tests.support.ways import WAYS, way
 
 LARGEST: Final = 32_768

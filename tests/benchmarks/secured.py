@@ -18,8 +18,8 @@ from typing import Final
 
 import yaml
 
-from rocinante.access.policy import hash_of
-from rocinante.security.tls import client_context
+from rocinante.net.tls import client_context
+from rocinante.server.auth.policy import hash_of
 from tests.benchmarks.systems import Rocinante
 from tests.benchmarks.turns import Turn, arguments, finish, take_turns
 from tests.support.authority import Authority

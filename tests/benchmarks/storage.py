@@ -14,9 +14,9 @@ import tempfile
 import time
 from pathlib import Path
 
-from rocinante.bench.figures import latency_of
 from rocinante.raft.types import Entry, EntryKind, HardState
 from rocinante.storage import Identity, Write, open_disk
+from rocinante.tools.bench.stats import latency_of
 
 ME = Identity(1, 1, "benchmark")
 

@@ -13,9 +13,9 @@ from typing import Any, Final
 import httpx
 import redis
 
-from rocinante.bench.clusters import check_alive, end
-from rocinante.bench.crew import Began, until
-from rocinante.dev.process import Child
+from rocinante.tools.bench.clusters import check_alive, end
+from rocinante.tools.bench.worker_pool import Began, until
+from rocinante.tools.dev.process import Child
 from tests.support.cluster import Cluster
 from tests.support.ports import HOST, free_ports
 

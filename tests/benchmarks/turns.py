@@ -27,8 +27,8 @@ from typing import Any, Final, Protocol, TypeVar
 from rich.console import Console
 from rich.table import Table
 
-from rocinante.bench.figures import machine
-from rocinante.bench.load import Calls
+from rocinante.tools.bench.load import Calls
+from rocinante.tools.bench.stats import machine
 from rocinante.version import __version__
 
 FIGURES: Final = {"per_second": ",.0f", "p50_ms": ".2f", "p99_ms": ".2f", "max_ms": ".1f", "cpu_us": ",.1f"}

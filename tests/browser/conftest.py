@@ -19,7 +19,7 @@ from selenium.webdriver.chrome.service import Service
 from selenium.webdriver.common.by import By
 from selenium.webdriver.remote.webelement import WebElement
 
-from rocinante.rest import RestServer
+from rocinante.server.api.rest import RestServer
 from tests.browser.demo import WWW, DemoNode, fill
 
 CHROMIUM = Path("/usr/bin/chromium")

@@ -13,11 +13,11 @@ from rocinante.flows import Backend, FlowFlag, FlowRecord, FlowTuple, TcpState, 
 from rocinante.formats.agents import AgentView
 from rocinante.formats.health import FIGURE_NAMES, Concern, Level
 from rocinante.identity import server_id
-from rocinante.monitoring.reports import Report, encode_report
-from rocinante.operations.sticks import put_body
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.ports import Member, NodeStatus, PeerView
-from rocinante.ratelimits import REFUSALS, Refusals, digest_of, window_at
+from rocinante.ratelimit import REFUSALS, Refusals, digest_of, window_at
+from rocinante.server.api.handlers.sticks import put_body
+from rocinante.server.interfaces import Member, NodeStatus, PeerView
+from rocinante.server.monitoring.reports import Report, encode_report
 from rocinante.state.command import Kind
 from rocinante.sticks import TYPES, Column, KeyType, Rate, StickTable, Value, encode_data, table_bytes
 from rocinante.sticks.batch import StickEntry, encode_entries

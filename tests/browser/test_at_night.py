@@ -12,9 +12,9 @@ import pytest
 from rocinante.flows import Backend
 from rocinante.formats.agents import SILENT_MS, AgentView
 from rocinante.formats.health import Concern, Level
-from rocinante.monitoring import bounds, concerns
-from rocinante.monitoring.problems import alarm_concern
-from rocinante.ports import LinkState, LinkView
+from rocinante.server.interfaces import LinkState, LinkView
+from rocinante.server.monitoring import bounds, health_checks
+from rocinante.server.monitoring.alert_catalog import alarm_concern
 from tests.browser.conftest import Page
 from tests.browser.demo import FLOWS, HOSTILE, DemoNode, flood, make_flows
 from tests.support.tools import requires
@@ -132,7 +132,7 @@ MARKED = "return [...document.querySelectorAll('.node:has(dd.late):has(.line.bad
 
 def test_the_overview_alone_answers_five_nights_on_call(page: Page, monkeypatch: pytest.MonkeyPatch) -> None:
     """What does it mean for users, since when, what happened before, and what is the next step?"""
-    monkeypatch.setattr(concerns, "STEADY_MS", {})
+    monkeypatch.setattr(health_checks, "STEADY_MS", {})
     page.node._started_s -= bounds.STARTING_MS
     page.node.pass_minutes(12)
     page.open()

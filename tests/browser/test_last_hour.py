@@ -6,7 +6,7 @@ import pytest
 from selenium import webdriver
 
 from rocinante.formats.health import Episode, Incident, Level
-from rocinante.monitoring.problems import alarm_concern
+from rocinante.server.monitoring.alert_catalog import alarm_concern
 from tests.browser.conftest import Page, serving
 from tests.browser.demo import DemoNode
 from tests.support.tools import requires

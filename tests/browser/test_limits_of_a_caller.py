@@ -3,10 +3,10 @@ tried."""
 
 from __future__ import annotations
 
-from rocinante.access.need import Kind, Right
-from rocinante.access.policy import Listed
-from rocinante.ports import LinkState, LinkView
-from rocinante.security.tokens import Tokens
+from rocinante.net.tokens import Tokens
+from rocinante.server.auth.permissions import Kind, Right
+from rocinante.server.auth.policy import Listed
+from rocinante.server.interfaces import LinkState, LinkView
 from tests.browser.conftest import Page
 from tests.browser.demo import FLOWS, make_flows, tell_of_agents
 from tests.support.tools import requires

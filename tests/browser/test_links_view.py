@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from rocinante.ports import LinkAction, LinkState, LinkView
+from rocinante.server.interfaces import LinkAction, LinkState, LinkView
 from tests.browser.conftest import Page
 from tests.browser.demo import HOSTILE
 from tests.support.tools import requires

@@ -9,8 +9,8 @@ import pytest
 
 from rocinante.formats.agents import AgentView
 from rocinante.identity import server_id
-from rocinante.ports import LinkState, LinkView, Member
-from rocinante.security.tokens import Tokens
+from rocinante.net.tokens import Tokens
+from rocinante.server.interfaces import LinkState, LinkView, Member
 from tests.browser.conftest import Page
 from tests.browser.demo import FLOWS, HOSTILE, DemoNode, flood, make_flows, refuse, tell_of_agents
 from tests.support.keyrings import NEW, OLD
@@ -21,7 +21,7 @@ pytestmark = requires("chromium", "chromedriver")
 
 def test_the_overview_shows_the_nodes_and_what_they_do(page: Page, monkeypatch: pytest.MonkeyPatch) -> None:
     """The page works without an event stream, so any number of pages can be open."""
-    monkeypatch.setattr("rocinante.rest.bounds.REST_WAITING_CONNECTIONS_MAX", 0)
+    monkeypatch.setattr("rocinante.server.api.rest.bounds.REST_WAITING_CONNECTIONS_MAX", 0)
     page.open()
     page.sees("health-text", "Healthy: node1 leads in term 2, 3 of 3 connected.")
     page.until(lambda: page.count(".node") == 3, "three nodes")

@@ -21,8 +21,8 @@ from typing import Final
 
 from google.protobuf.message import Message
 
-from rocinante.bench.keys import PUT, RANGE
 from rocinante.pb.etcd import rpc_pb2
+from rocinante.tools.bench.kv import PUT, RANGE
 from tests.benchmarks.keys import KEY, spread
 from tests.node.tools import rest
 from tests.support.cluster import Cluster

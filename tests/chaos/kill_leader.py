@@ -14,7 +14,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from rocinante.bench.figures import longest_gap_s
+from rocinante.tools.bench.stats import longest_gap_s
 from tests.node.tools import Writers
 from tests.support.cluster import Cluster
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.access.file import read_callers
-from rocinante.access.policy import hash_of
+from rocinante.server.auth.access_file import read_callers
+from rocinante.server.auth.policy import hash_of
 from tests.cli.conftest import Run
 from tests.support.keyrings import OLD
 

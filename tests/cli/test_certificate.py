@@ -12,10 +12,10 @@ import pytest
 import yaml
 from cryptography import x509
 
-from rocinante.config import load_config, named
-from rocinante.config.named import check_tls_files
+from rocinante.config import external_checks, load_config
+from rocinante.config.external_checks import check_tls_files
 from rocinante.errors import ConfigError
-from rocinante.security.tls import Tls
+from rocinante.net.tls import Tls
 from tests.cli.conftest import Run
 
 
@@ -111,7 +111,7 @@ def test_what_is_said_of_the_files(cli: Run, tmp_path: Path) -> None:
 @pytest.mark.root
 def test_root_is_told_which_files_a_node_of_the_unit_could_not_read(cli: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the node ends at its next start, with the file that root has found valid."""
-    monkeypatch.setattr(named, "NODE_USER", "nobody")
+    monkeypatch.setattr(external_checks, "NODE_USER", "nobody")
     with TemporaryDirectory() as made:  # pytest's own directories are for root alone
         directory = Path(made)
         directory.chmod(0o755)

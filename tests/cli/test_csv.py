@@ -8,7 +8,7 @@ import re
 
 import pytest
 
-from rocinante.cli.csv_text import csv_line
+from rocinante.cli.csv_format import csv_line
 from rocinante.client import Client
 from tests.cli.conftest import ROOT, Ran, Run
 from tests.client.serving import Cluster

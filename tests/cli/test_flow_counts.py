@@ -6,7 +6,7 @@ import json
 import time
 from dataclasses import replace
 
-from rocinante.cli.flow_views import FLOW_COLUMNS, flow_row
+from rocinante.cli.flow.format import FLOW_COLUMNS, flow_row
 from rocinante.client import Client, FlowEntry, FlowSelection
 from rocinante.flows import Backend, FlowRecord, FlowTuple, TcpState
 from tests.cli.conftest import Run

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from rocinante.cli.flow_input import flows_of
+from rocinante.cli.flow.input import flows_of
 from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowFlag
 from rocinante.formats.flow_json import record_from_json

@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 import pytest
 
-from rocinante.cli.flow_options import selection
-from rocinante.cli.flow_top import FlowRates
+from rocinante.cli.flow.options import selection
+from rocinante.cli.flow.top import FlowRates
 from rocinante.client import Client
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch, validate_batch
 from tests.cli.conftest import Run

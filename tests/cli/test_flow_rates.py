@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rocinante.cli.flow_top import FlowRates
+from rocinante.cli.flow.top import FlowRates
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch, validate_batch
 
 T_MS = 1_800_000_000_000

@@ -8,7 +8,7 @@ import signal
 import subprocess
 import time
 
-from rocinante.ports import LinkState, LinkView
+from rocinante.server.interfaces import LinkState, LinkView
 from tests.cli.conftest import COMMAND, Run
 from tests.client.serving import Cluster
 

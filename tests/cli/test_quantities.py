@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import typer
 
-from rocinante.cli.quantities import COUNT_MAX, Seconds, duration, endpoint, ports, whole
+from rocinante.cli.param_types import COUNT_MAX, Seconds, duration, endpoint, ports, whole
 
 
 @pytest.mark.parametrize(

@@ -21,11 +21,11 @@ from rocinante.errors import FailedPrecondition
 from rocinante.flows import FlowRecord, FlowTuple
 from rocinante.formats.snapshot_file import HEADER_BYTES, SnapshotWriter, read_content, read_header
 from rocinante.identity import cluster_id, format_id
-from rocinante.node.opening import open_node
-from rocinante.node.snapshots import snapshot_head
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.ports import SnapshotInfo
 from rocinante.raft.types import Config
+from rocinante.server.interfaces import SnapshotInfo
+from rocinante.server.node.bootstrap import open_node
+from rocinante.server.node.persistence.snapshot_stream import snapshot_head
 from rocinante.sticks import KeyType, StickEntry, StickTable
 from rocinante.storage import found_identity
 from tests.cli.conftest import Run

@@ -13,7 +13,7 @@ import pytest
 from rocinante.cli.backup_directory import open_backups
 from rocinante.client import Client
 from rocinante.formats.snapshot_file import SavedSnapshot, SnapshotWriter, read_header
-from rocinante.node.backup_metrics import backup_metrics
+from rocinante.server.node.backup_metrics import backup_metrics
 from tests.cli.conftest import Ran, Run
 from tests.support.cluster import Cluster
 

@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from rocinante.identity import server_id
-from rocinante.ports import Member
-from rocinante.rest import RestServer
-from rocinante.services.server import GrpcServer
+from rocinante.server.api.grpc.server import GrpcServer
+from rocinante.server.api.rest import RestServer
+from rocinante.server.interfaces import Member
 from tests.support.local_node import LocalNode
 from tests.support.ports import free_ports
 

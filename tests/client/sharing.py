@@ -11,8 +11,8 @@ from itertools import count
 from pathlib import Path
 from typing import Final
 
+from rocinante.client.mirror.shared.double_buffer import SharedTable
 from rocinante.client.mirror.shared.mirror import SharedFiles
-from rocinante.client.mirror.shared.sides import SharedTable
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch
 
 FLOWS: Final = [

@@ -16,10 +16,10 @@ import pytest
 
 from rocinante.client import AffinityConflict, Client, FlowAffinity, aio
 from rocinante.client.mirror.flow_mirror import FlowFollower
-from rocinante.client.waiting import result_of
+from rocinante.client.sync import result_of
 from rocinante.errors import Closed, FailedPrecondition, InvalidArgument, ResourceExhausted
 from rocinante.flows import FlowRecord, FlowTuple
-from rocinante.ports import Outcome
+from rocinante.server.interfaces import Outcome
 from rocinante.state.command import Kind
 from tests.client.serving import PATIENCE_S, Cluster
 from tests.client.test_flow_watch import until

@@ -18,11 +18,11 @@ from rocinante.client.channel import Call, Channel
 from rocinante.client.streams import Watch
 from rocinante.errors import OutcomeUnknown
 from rocinante.flows import FlowRecord, FlowTuple
+from rocinante.net.codes import Status
+from rocinante.net.connection import CallEnded
+from rocinante.net.resolver import Resolver
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import flow_pb2
-from rocinante.resolver import Resolver
-from rocinante.wire.codes import Status
-from rocinante.wire.connection import CallEnded
 from tests.client.serving import PATIENCE_S, Cluster
 from tests.support.forwarder import Network
 

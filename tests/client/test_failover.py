@@ -10,7 +10,7 @@ import pytest
 from rocinante.client import Client
 from rocinante.errors import Closed, FailedPrecondition, OutcomeUnknown, ResourceExhausted, Unavailable
 from rocinante.identity import server_id
-from rocinante.ports import SessionRef
+from rocinante.server.interfaces import SessionRef
 from rocinante.state.command import Kind
 from tests.client.serving import HOST, PATIENCE_S, WHILE_S, Cluster, serving
 from tests.support.forwarder import Network

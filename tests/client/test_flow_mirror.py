@@ -18,7 +18,7 @@ from rocinante.client.mirror.table import MirrorTable
 from rocinante.errors import Closed, FailedPrecondition, InvalidArgument, ResourceExhausted, RocinanteError, Unavailable
 from rocinante.flows import Backend, FlowColumns, FlowFilter, FlowRecord, FlowTuple, TcpState, encode_batch, encode_keys
 from rocinante.pb.v1 import flow_pb2
-from rocinante.services.bounds import FLOW_WATCH_RESPONSE_BYTES_MAX
+from rocinante.server.api.grpc.bounds import FLOW_WATCH_RESPONSE_BYTES_MAX
 from tests.client.serving import PATIENCE_S, WHILE_S, Cluster
 from tests.client.test_flow_watch import until, write
 from tests.client.test_flows import FULL, NOW_MS, tcp

@@ -11,9 +11,9 @@ import pytest
 
 from rocinante.client import Client, FlowChange, FlowSelection, FlowWatch, log_watch
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch
-from rocinante.services import bounds
-from rocinante.state.bodies import encode_put
+from rocinante.server.api.grpc import bounds
 from rocinante.state.command import Kind
+from rocinante.state.flow_commands import encode_put
 from tests.client.serving import PATIENCE_S, Cluster
 from tests.client.test_flows import tcp
 

@@ -31,7 +31,7 @@ from rocinante.flows import (
 )
 from rocinante.identity import format_id
 from rocinante.limits import WRITER_PACK_RECORDS_MIN
-from rocinante.ports import Outcome, ReadPoint, SessionRef
+from rocinante.server.interfaces import Outcome, ReadPoint, SessionRef
 from rocinante.state.command import Kind
 from rocinante.state.events import FlowChange, FlowChanges
 from tests.client.chaos import ChaosProxy, Cut

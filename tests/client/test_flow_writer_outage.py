@@ -10,7 +10,7 @@ import pytest
 from rocinante.client import BatchReport, Client
 from rocinante.errors import OutcomeUnknown, ResourceExhausted, RocinanteError
 from rocinante.flows import decode_batch
-from rocinante.ports import Outcome
+from rocinante.server.interfaces import Outcome
 from rocinante.state.command import Kind
 from tests.client.serving import PATIENCE_S, Cluster
 from tests.client.test_flow_watch import until

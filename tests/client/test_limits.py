@@ -12,14 +12,14 @@ from typing import Any
 
 import pytest
 
-from rocinante.client import Client, limits_exchange
+from rocinante.client import Client, limits_sync
 from rocinante.client import aio as asynchronous
 from rocinante.client.connection import Connection
 from rocinante.client.sticks import STICK_PUT
 from rocinante.errors import InvalidArgument, NotFound, Unavailable
 from rocinante.pb.v1 import stick_pb2
-from rocinante.ratelimits import COUNTS, REFUSALS, bounds, digest_of, window_at
-from rocinante.ratelimits.entries import encode_count, entry_key
+from rocinante.ratelimit import COUNTS, REFUSALS, bounds, digest_of, window_at
+from rocinante.ratelimit.entries import encode_count, entry_key
 from rocinante.sticks import StickEntry, table_bytes
 from rocinante.sticks.batch import encode_pairs, read_columns
 from tests.client.serving import PATIENCE_S, Cluster
@@ -261,7 +261,7 @@ def test_the_last_counts_before_a_limit_come_before_its_refusals(
         return write(connection, method, request, timeout_s)
 
     client.limits.wait()
-    monkeypatch.setattr(limits_exchange, "_ASIDE_S", PATIENCE_S)
+    monkeypatch.setattr(limits_sync, "_ASIDE_S", PATIENCE_S)
     monkeypatch.setattr(Connection, "write", slow_write)
     assert client.limits.take("login", "ann", limit=2, window_s=DAY_S)
     assert is_writing.wait(PATIENCE_S)

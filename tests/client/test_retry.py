@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from rocinante.client.bounds import CLIENT_BACKOFF_S, CLIENT_BACKOFF_S_MAX
+from rocinante.client.endpoints import Router
 from rocinante.client.retry import Attempts, Backoff, Caller, Deadline, Failed, Next, Try, check_timeout
-from rocinante.client.router import Router
 from rocinante.client.session import Sessions
 from rocinante.errors import (
     Closed,

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from rocinante.client.router import Router, parse_endpoint, parse_endpoints
+from rocinante.client.endpoints import Router, parse_endpoint, parse_endpoints
 from rocinante.errors import InvalidArgument
 
 

@@ -17,10 +17,10 @@ from pathlib import Path
 import pytest
 
 from rocinante.client import Client, FlowSelection
-from rocinante.client.mirror.shared import head as shared_head
-from rocinante.client.mirror.shared.head import FIRST_TURNS, Head
+from rocinante.client.mirror.shared import header as shared_head
+from rocinante.client.mirror.shared.double_buffer import Narrow, SharedTable, SharedView
+from rocinante.client.mirror.shared.header import FIRST_TURNS, Head
 from rocinante.client.mirror.shared.mirror import SharedFiles
-from rocinante.client.mirror.shared.sides import Narrow, SharedTable, SharedView
 from rocinante.errors import Closed, FailedPrecondition, InvalidArgument, ResourceExhausted, Unavailable
 from rocinante.flows import FlowFilter, FlowRecord, encode_batch, unpack_record
 from rocinante.state.flows import FlowTables

@@ -8,9 +8,9 @@ from rocinante.client import Client, EventKind
 from rocinante.client.sticks import StickChange
 from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound, OutOfRange
 from rocinante.pb.v1.stick_pb2 import StickBatch
-from rocinante.services import bounds
-from rocinante.services.stick import parts_of
-from rocinante.state.rules import FIRST
+from rocinante.server.api.grpc import bounds
+from rocinante.server.api.grpc.stick import parts_of
+from rocinante.state.versions import FIRST
 from rocinante.sticks import TYPES, Column, KeyType, Rate, StickTable, encode_data
 from rocinante.sticks import bounds as stick_bounds
 from rocinante.sticks.batch import StickEntry
@@ -77,7 +77,7 @@ def test_a_key_is_found_and_cleared_by_what_is_shown_and_what_people_write(clien
 
 def test_what_sticks_to_a_server_is_listed_and_cleared(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rocinante.limits.FLOW_DELETE_CALL_S", 0.0)  # so that each step is a call of its own
-    monkeypatch.setattr("rocinante.operations.sticks._STEP_ENTRIES", 300)
+    monkeypatch.setattr("rocinante.server.api.handlers.sticks._STEP_ENTRIES", 300)
     for source in ("", "lb1"):
         entries = [StickEntry(number.to_bytes(4), entry("0.0.0.0", f"s{number % 3}").data) for number in range(1200)]
         client.sticks.put(WEB, entries, source=source)

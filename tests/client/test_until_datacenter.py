@@ -11,7 +11,7 @@ import pytest
 from rocinante.client import Client, RestClient
 from rocinante.errors import InvalidArgument, NotApplied, Unavailable
 from rocinante.pb.v1 import flow_pb2
-from rocinante.ports import LinkView, ReadPoint
+from rocinante.server.interfaces import LinkView, ReadPoint
 from tests.client.serving import PATIENCE_S, Cluster
 from tests.client.test_flow_writer import counts, record
 from tests.support.local_links import LocalLinks

@@ -13,7 +13,7 @@ from typing import Final
 import pytest
 
 from rocinante.client import Client, streams
-from rocinante.services import bounds
+from rocinante.server.api.grpc import bounds
 from rocinante.sticks import TYPES, Column, KeyType, StickTable
 from rocinante.sticks.batch import StickEntry
 from tests.client.serving import WHILE_S

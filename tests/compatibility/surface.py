@@ -127,7 +127,7 @@ def _messages() -> Iterator[tuple[str, Any]]:
 
 
 def _routes() -> dict[str, dict[str, list[str]]]:
-    from rocinante.rest.openapi import build_document
+    from rocinante.server.api.rest.openapi import build_document
 
     return {
         path: {

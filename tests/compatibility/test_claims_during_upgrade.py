@@ -10,7 +10,7 @@ from rocinante.agents.sniffer.cluster import SnifferCluster
 from rocinante.client import Client, RestClient
 from rocinante.errors import FailedPrecondition, InvalidArgument
 from rocinante.flows import FlowRecord
-from rocinante.state.rules import NEWEST
+from rocinante.state.versions import NEWEST
 from tests.compatibility.released import released
 from tests.node.test_versions import use
 from tests.node.tools import FAST

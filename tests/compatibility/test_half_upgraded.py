@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from rocinante.agents.conntrack.others import Others
+from rocinante.agents.conntrack.remote_flows import Others
 from rocinante.client import Client, EventKind, FlowSelection, RestClient
 from rocinante.errors import FailedPrecondition, InvalidArgument
 from rocinante.flows import FlowRecord, FlowTuple, TcpState

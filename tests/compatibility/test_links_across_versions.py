@@ -10,7 +10,7 @@ from typing import Final
 import pytest
 
 from rocinante import __version__
-from rocinante.state.rules import NEWEST
+from rocinante.state.versions import NEWEST
 from tests.compatibility.released import released
 from tests.federation.sites import (
     TIMERS,

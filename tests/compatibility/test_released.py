@@ -15,9 +15,9 @@ import pytest
 from rocinante.client import types
 from rocinante.config import load_config
 from rocinante.formats.snapshot_file import read_content, read_header
-from rocinante.node.opening import open_node
-from rocinante.node.restoring import LeftBehind, left_behind, state_of
-from rocinante.security.tokens import read_tokens
+from rocinante.net.tokens import read_tokens
+from rocinante.server.node.bootstrap import open_node
+from rocinante.server.node.restore import LeftBehind, left_behind, state_of
 from rocinante.state.machine import StateMachine
 from tests.compatibility.record import FACTS, RELEASES, TOKENS, record_files
 from tests.compatibility.released import unpack

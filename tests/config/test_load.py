@@ -29,11 +29,11 @@ from rocinante.config import (
     load_config,
 )
 from rocinante.config.model import FlowTimeouts, GrpcOptions, LogLevel, LogOptions, RestOptions, Rotation
-from rocinante.config.values import META
+from rocinante.config.parsers import META
 from rocinante.errors import ConfigError
 from rocinante.flows.timeouts import TIMEOUT_NAMES
 from rocinante.identity import cluster_id, server_id
-from rocinante.pods.description import with_controllers
+from rocinante.kubernetes.pod_config import with_controllers
 from tests.config.tools import SECTION_9, cluster, controllers, write
 
 EXAMPLE = Path(__file__).parents[2] / "packaging" / "rocinante.example.yaml"

@@ -11,7 +11,7 @@ from typing import Final
 
 import httpx
 
-from rocinante.bench.crew import until
+from rocinante.tools.bench.worker_pool import until
 from tests.containers.network import GATEWAY, OTHER_CLIENT, run
 from tests.containers.pods import PODMAN, Pods, find, manifests
 

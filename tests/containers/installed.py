@@ -20,7 +20,7 @@ from typing import Any, Final
 
 import yaml
 
-from rocinante.bench.crew import until
+from rocinante.tools.bench.worker_pool import until
 from tests.containers.network import remove, run
 from tests.containers.pods import IMAGE, PODMAN
 from tests.support.leaks import netns_name

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 import httpx
 
-from rocinante.bench.crew import until
+from rocinante.tools.bench.worker_pool import until
 from tests.containers.network import Network, run
 from tests.kubernetes import kustomize
 from tests.pods.api import Api

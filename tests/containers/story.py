@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from rocinante.access.authority import make_authority, make_certificate
 from rocinante.client import Client, RestClient
+from rocinante.net.ca import make_authority, make_certificate
 from tests.containers.balancers import share_a_table
 from tests.containers.network import GATEWAY, Network
 from tests.containers.pods import Pods, find, manifests

@@ -9,7 +9,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from rocinante.demo.network import DemoError
+from rocinante.tools.netns.network import DemoError
 from tests.demo import balancers
 from tests.demo.acts import Act, Stage, Transfer
 from tests.demo.screen import Screen

@@ -14,10 +14,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, Self
 
-from rocinante.demo.gateway import FORWARDED_PORT, SERVER, SERVER_V6, VIRTUAL, Gateway
-from rocinante.demo.network import Host
-from rocinante.demo.story import POLL_S
-from rocinante.demo.story import Stage as Gateways
+from rocinante.tools.netns.gateway import FORWARDED_PORT, SERVER, SERVER_V6, VIRTUAL, Gateway
+from rocinante.tools.netns.network import Host
+from rocinante.tools.netns.topology import POLL_S
+from rocinante.tools.netns.topology import Stage as Gateways
 from tests.demo import transfer
 
 _SCRIPT: Final = transfer.__file__

@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Final
 
 from rocinante.client import Client
-from rocinante.demo.network import DemoError
-from rocinante.dev.layout import NodePlace, write_config
-from rocinante.dev.process import Child
 from rocinante.errors import RocinanteError
+from rocinante.tools.dev.layout import NodePlace, write_config
+from rocinante.tools.dev.process import Child
+from rocinante.tools.netns.network import DemoError
 from tests.support.ports import HOST, free_port
 
 ROOT: Final = Path(__file__).resolve().parents[2]

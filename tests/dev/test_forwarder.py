@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from rocinante.dev.forwarder import ADDRESS, WAITING_BYTES, Forwarder, Route
+from rocinante.tools.dev.forwarder import ADDRESS, WAITING_BYTES, Forwarder, Route
 from tests.support.ports import free_ports
 
 WAIT_S = 30.0

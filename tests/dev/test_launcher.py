@@ -14,9 +14,9 @@ from pathlib import Path
 import httpx
 import pytest
 
-from rocinante.bench.crew import until
 from rocinante.client import Client
 from rocinante.flows import FlowRecord, FlowTuple
+from rocinante.tools.bench.worker_pool import until
 from tests.support.ports import free_block
 
 COMMAND = (sys.executable, "-m", "rocinante.cli.main")

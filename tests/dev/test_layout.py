@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from rocinante.config import StorageEngine, load_config
-from rocinante.dev.forwarder import Route
-from rocinante.dev.layout import DevError, NodePlace, config_path, is_usual, locked, passed_over, wipe
-from rocinante.dev.layout import lay_out as lay_out_all
+from rocinante.tools.dev.forwarder import Route
+from rocinante.tools.dev.layout import DevError, NodePlace, config_path, is_usual, locked, passed_over, wipe
+from rocinante.tools.dev.layout import lay_out as lay_out_all
 from tests.support.ports import free_block
 
 DISK, MEMORY = StorageEngine.LEVELDB, StorageEngine.MEMORY

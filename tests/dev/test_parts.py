@@ -11,12 +11,12 @@ from collections.abc import Callable, Iterator, Sequence
 import pytest
 
 from rocinante.cli.dev import LiveView, PlainView
-from rocinante.dev.launcher import may_capture
-from rocinante.dev.process import Condition
-from rocinante.dev.typing_line import CommandInput
-from rocinante.dev.view import LinkRow, Row
-from rocinante.dev.watching import Health
 from rocinante.formats.links import LinkState, LinkView
+from rocinante.tools.dev.launcher import may_capture
+from rocinante.tools.dev.line_editor import CommandInput
+from rocinante.tools.dev.process import Condition
+from rocinante.tools.dev.status_poller import Health
+from rocinante.tools.dev.view import LinkRow, Row
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.bench.crew import until
-from rocinante.dev.process import Child, Condition
+from rocinante.tools.bench.worker_pool import until
+from rocinante.tools.dev.process import Child, Condition
 
 WAIT_S = 60.0
 
@@ -75,8 +75,8 @@ def test_it_is_not_started_twice(tmp_path: Path) -> None:
 
 LAUNCHER = """
 import pathlib, sys, time
-from rocinante.bench.crew import until
-from rocinante.dev.process import Child
+from rocinante.tools.bench.worker_pool import until
+from rocinante.tools.dev.process import Child
 made = Child("node1", ["-c", "import time; time.sleep(60)"], pathlib.Path(sys.argv[1]))
 made.start()
 if sys.argv[2] == "paused":
@@ -100,7 +100,7 @@ def test_it_dies_with_a_launcher_that_was_killed(condition: str, tmp_path: Path)
 
 
 def test_a_parent_that_died_before_the_start_is_noticed() -> None:
-    shim = Path(sys.modules[Child.__module__].__file__ or "").with_name("child.py")
+    shim = Path(sys.modules[Child.__module__].__file__ or "").with_name("pdeathsig.py")
     run = subprocess.run(
         [sys.executable, "-I", "-S", str(shim), str(os.getpid() + 1), "1", sys.executable, "-c", "print('started')"],
         capture_output=True,

@@ -18,7 +18,7 @@ from google.protobuf import json_format
 
 from rocinante.pb.etcd import election_pb2, lock_pb2
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.rest.gateway import METHODS
+from rocinante.server.api.rest.etcd_gateway import METHODS
 from tests.etcd_alike.place import Place, failure
 from tests.services.watching import WatchClient
 

@@ -13,7 +13,7 @@ from google.protobuf import json_format
 from google.protobuf.message import Message
 
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.rest.gateway import METHODS
+from rocinante.server.api.rest.etcd_gateway import METHODS
 from tests.etcd_alike.plain import moved, plain, plain_json
 from tests.services.wire import Wire
 

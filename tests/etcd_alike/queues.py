@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 import grpc
 
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.rest.gateway import METHODS
+from rocinante.server.api.rest.etcd_gateway import METHODS
 from tests.etcd_alike.place import Answer, Place, failure
 from tests.etcd_alike.plain import plain
 

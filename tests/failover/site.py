@@ -11,16 +11,16 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final, TypeVar
 
-from rocinante.access.holder import ANYBODY
 from rocinante.config import ClusterConfig, Controller, Datacenter, FlowOptions, LinkOptions, Timers
 from rocinante.flows import FlowRecord
 from rocinante.formats.links import LinkAction, LinkView
-from rocinante.monitoring.concerns import link_concerns
-from rocinante.node.node import Node
-from rocinante.node.restoring import fill
-from rocinante.operations import flows, sticks
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.ports import Outcome, ReadPoint
+from rocinante.server.api.handlers import flows, sticks
+from rocinante.server.auth.principal import ANYBODY
+from rocinante.server.interfaces import Outcome, ReadPoint
+from rocinante.server.monitoring.health_checks import link_concerns
+from rocinante.server.node.node import Node
+from rocinante.server.node.restore import fill
 from rocinante.state.command import Kind
 from rocinante.state.machine import StateMachine
 from rocinante.sticks import TYPES, Column, KeyType, StickEntry, StickTable, table_bytes
@@ -76,7 +76,7 @@ def _config(name: str, plan: Plan) -> ClusterConfig:
 
 
 class Request:
-    """The part of `rocinante.operations.asking.Asking` that small writes need."""
+    """The part of `rocinante.server.api.handlers.context.Asking` that small writes need."""
 
     by = ANYBODY
 

@@ -50,7 +50,7 @@ def test_scenario_that_found_a_fault_passes(seed: int) -> None:
 
 
 def test_reader_logs_that_its_source_is_recovering(caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO, "rocinante.federation.puller")
+    caplog.set_level(logging.INFO, "rocinante.server.links.puller")
     run(1931, verbose=True)  # dc1 returns with an older disk
     assert "dc1 is recovering its flows" in caplog.text
     assert "receiving the changes of dc1" not in caplog.text

@@ -24,18 +24,18 @@ from typing import Any, Final
 import uvloop
 
 from rocinante import limits
-from rocinante.access.keyring import AccessKeyring
 from rocinante.config import Claim, ClusterConfig, Controller, StorageOptions, Timers
 from rocinante.errors import EXIT_OK, RocinanteError
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch, unpack_record
 from rocinante.limits import KIB
-from rocinante.node import failure
-from rocinante.node.daemon import Daemon, setup_logging
-from rocinante.node.early import EarlyRest
-from rocinante.node.node import Node
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.state.bodies import encode_put
+from rocinante.server.auth.policy_store import AccessKeyring
+from rocinante.server.daemon.main import Daemon, setup_logging
+from rocinante.server.daemon.startup_probe import EarlyRest
+from rocinante.server.node import fatal
+from rocinante.server.node.node import Node
 from rocinante.state.command import Kind
+from rocinante.state.flow_commands import encode_put
 from rocinante.storage import bounds
 
 WAIT_S: Final = 60.0
@@ -75,7 +75,7 @@ class Run(Daemon):
         assert self._directory is not None
         node.monitor.keep_in(self._directory / "monitoring")
         node.monitor.begin()
-        failure.at_failure(node.fail)
+        fatal.at_failure(node.fail)
         node.start(loop)
         assert node.replica.admission.replayed.wait(WAIT_S)
         if self._end == "look":

@@ -257,7 +257,7 @@ class FaultyDisk:
         marks = [mark for mark in (self.root / "mark", self.root / "log" / "mark") if mark.exists()]
         if not marks or (keep if keep is not None else random.random()) >= 0.5:
             return []
-        from rocinante.storage.files import Mark
+        from rocinante.storage.wal_files import Mark
 
         marks[0].unlink()
         Mark(marks[0], create=True).close()

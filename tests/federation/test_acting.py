@@ -7,14 +7,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from rocinante.federation import acting
-from rocinante.federation.acting import act
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch
 from rocinante.formats.links import LinkAction, LinkState, LinkView
+from rocinante.server.links import admin
+from rocinante.server.links.admin import act
 from rocinante.state import bounds
 from rocinante.state.command import Kind
 from rocinante.state.events import FlowChange, FlowChanges
-from rocinante.state.links import ImportFlags, LinkPlace, encode_changes, encode_import
+from rocinante.state.links.state import ImportFlags, LinkPlace, encode_changes, encode_import
 from tests.support.local_node import LocalNode
 
 FLOWS = 300
@@ -65,7 +65,7 @@ def test_a_large_table_takes_several_steps_each_of_which_tells_how_much_is_left(
     node: LocalNode, action: LinkAction, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asyncio.run(act(node, "dc1", "dc3", LinkAction.FORGET))
-    monkeypatch.setattr(acting, "STEP_S", 0.0)
+    monkeypatch.setattr(admin, "STEP_S", 0.0)
     monkeypatch.setattr(bounds, "FLOW_EXPIRE_ROWS_MAX", 100)
     steps = [asyncio.run(act(node, "dc1", "dc2", action))]
     is_whole_needed = node.state.imports["dc2"].place == LinkPlace()

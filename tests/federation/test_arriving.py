@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from rocinante.federation.readers import Arrivals
 from rocinante.formats.links import LinkState, LinkView
+from rocinante.server.links.subscribers import Arrivals
 
 DC2 = LinkView("dc2", "dc2")
 HOLD_S = 120

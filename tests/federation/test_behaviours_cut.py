@@ -10,11 +10,11 @@ from typing import Self
 
 import pytest
 
-from rocinante.bench.flows import FlowPlan, fresh
 from rocinante.client import Client, EventKind, FlowWatch
 from rocinante.errors import NotApplied
 from rocinante.flows import FlowRecord, FlowTuple
-from rocinante.flows.packing import is_packed
+from rocinante.flows.columnar import is_packed
+from rocinante.tools.bench.flows import FlowPlan, fresh
 from tests.support.datacenters import Datacenters, table_of
 
 UPDATES = 100

@@ -6,10 +6,10 @@ import time
 
 import pytest
 
-from rocinante.federation.progress import LIVE_S, PullFigures, as_of_ms, unheard_ms
 from rocinante.formats.links import LinkState
 from rocinante.pb.v1.link_pb2 import PullResponse
-from rocinante.state.links import Imported, LinkPlace
+from rocinante.server.links.progress import LIVE_S, PullFigures, as_of_ms, unheard_ms
+from rocinante.state.links.state import Imported, LinkPlace
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import asyncio
 from dataclasses import replace
 from typing import Any
 
-from rocinante.federation import Dialer, Links
+from rocinante.server.links import Dialer, Links
 from tests.federation.test_silence import CONFIG, SOURCE
 from tests.support.local_node import LocalNode
 

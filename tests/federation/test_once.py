@@ -12,15 +12,15 @@ import pytest
 
 from rocinante.config import ClusterConfig, Controller, Datacenter
 from rocinante.errors import RocinanteError, Unavailable
-from rocinante.federation.progress import PullFigures
-from rocinante.federation.puller import PULL, Puller
-from rocinante.federation.reaching import Dialer
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch
 from rocinante.pb.v1 import link_pb2 as pb
-from rocinante.ports import Outcome
+from rocinante.server.interfaces import Outcome
+from rocinante.server.links.dialer import Dialer
+from rocinante.server.links.progress import PullFigures
+from rocinante.server.links.puller import PULL, Puller
 from rocinante.state.command import Kind
 from rocinante.state.events import FlowChange, FlowChanges
-from rocinante.state.links import (
+from rocinante.state.links.state import (
     ImportFlags,
     LinkPlace,
     LinkSet,
@@ -30,7 +30,7 @@ from rocinante.state.links import (
     encode_sticks,
     read_import,
 )
-from rocinante.state.sticks.bodies import StickChange
+from rocinante.state.sticks.commands import StickChange
 from rocinante.sticks import KeyType, StickTable, table_bytes
 from rocinante.sticks.batch import StickEntry, encode_entries, read_columns
 from tests.support.local_node import LocalNode

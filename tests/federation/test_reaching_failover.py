@@ -9,11 +9,11 @@ import pytest
 
 from rocinante.config import ClusterConfig, Controller, Datacenter
 from rocinante.errors import Unavailable
-from rocinante.federation.reaching import LEADER_KEY, Dialer, Reaching
+from rocinante.net.client import CallFailed
+from rocinante.net.codes import Status
 from rocinante.pb.v1 import link_pb2 as pb
-from rocinante.ports import LinkPoint, NodePort
-from rocinante.wire.client import CallFailed
-from rocinante.wire.codes import Status
+from rocinante.server.interfaces import LinkPoint, NodePort
+from rocinante.server.links.dialer import LEADER_KEY, Dialer, Reaching
 
 ENDPOINTS: Final = ("192.0.2.1:35001", "192.0.2.2:35001", "192.0.2.3:35001")
 POINT: Final = LinkPoint(7, 5)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import time
 
-from rocinante.federation.readers import IndexTimes, Readers
 from rocinante.formats.links import LinkState, LinkView
+from rocinante.server.links.subscribers import IndexTimes, Readers
 
 VIEW = LinkView("dc2", "dc2")
 

@@ -10,12 +10,12 @@ from typing import Any, Final
 import pytest
 
 from rocinante.config import ClusterConfig, Controller, Datacenter
-from rocinante.federation.progress import PullFigures
-from rocinante.federation.puller import Puller
-from rocinante.federation.reaching import Dialer
 from rocinante.formats.links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
-from rocinante.ports import Outcome, ReadPoint
+from rocinante.server.interfaces import Outcome, ReadPoint
+from rocinante.server.links.dialer import Dialer
+from rocinante.server.links.progress import PullFigures
+from rocinante.server.links.puller import Puller
 from tests.support.local_node import LocalNode
 
 CONFIG: Final = ClusterConfig("test", (Controller("node1", "127.0.0.1", 35001, 8001),))

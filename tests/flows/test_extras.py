@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as some
 
 from rocinante.flows import FlowRecord, FlowTuple, decode_batch, encode_batch, iter_pairs, validate_batch
-from rocinante.flows.extras import MAGIC, Extra, extras_of, pack_extras, unpack_extras
+from rocinante.flows.extensions import MAGIC, Extra, extras_of, pack_extras, unpack_extras
 
 FACTS = some.dictionaries(some.integers(0, 255), some.binary(max_size=255), max_size=4)
 

@@ -22,8 +22,8 @@ from rocinante.flows import (
     validate_batch,
 )
 from rocinante.flows.batch import payload, split
-from rocinante.flows.packing import columns_of, is_packed, least
-from rocinante.native.plain.batches import RATIO_MAX
+from rocinante.flows.columnar import columns_of, is_packed, least
+from rocinante.native.fallback.batches import RATIO_MAX
 from tests.flows import independent
 from tests.flows.strategies import records
 

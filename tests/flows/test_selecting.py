@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from rocinante.flows import FlowFilter, FlowRecord, decode_batch, encode_batch, iter_pairs, validate_batch
 from rocinante.flows.batch import fixed_batch, variable_batch
-from rocinante.flows.selecting import select_batch, select_keys
+from rocinante.flows.matching import select_batch, select_keys
 from tests.flows.strategies import records
 from tests.flows.test_filter import FILTERS
 

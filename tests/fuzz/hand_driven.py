@@ -17,17 +17,17 @@ from typing import Final, Self
 from google.protobuf.message import DecodeError
 
 from rocinante.config import ClusterConfig, Controller, StorageEngine, StorageOptions
-from rocinante.node.node import Node
-from rocinante.node.opening import Opened, make_core, open_node
-from rocinante.node.recovery import Marker
-from rocinante.node.ticker import core_options
+from rocinante.net.client import CallFailed
 from rocinante.pb.v1 import peer_pb2 as pb
-from rocinante.peers import MalformedMessage
 from rocinante.raft.core import Raft
 from rocinante.raft.types import MessageType, Role
-from rocinante.storage import records
-from rocinante.storage.base import Loaded
-from rocinante.wire.client import CallFailed
+from rocinante.server.node.bootstrap import Opened, make_core, open_node
+from rocinante.server.node.consensus.recovery import Marker
+from rocinante.server.node.consensus.ticker import core_options
+from rocinante.server.node.node import Node
+from rocinante.server.peers import MalformedMessage
+from rocinante.storage import leveldb_log_format
+from rocinante.storage.types import Loaded
 from tests.fuzz.samples import NODE, PEER, THIRD, hello, raft_message
 from tests.storage.older import encode_entry, encode_numbers
 
@@ -155,10 +155,10 @@ class HandDriven:
     def check_durable(self) -> None:
         """Checks that the persisted state can be encoded for a disk, and that a node can start from it."""
         loaded = self.node.engine.log.load()
-        assert records.decode_hard(encode_numbers(loaded.hard_state)) == loaded.hard_state
+        assert leveldb_log_format.decode_hard(encode_numbers(loaded.hard_state)) == loaded.hard_state
         for entry in loaded.entries:
-            assert records.decode_entry(encode_entry(entry)) == entry
-        meta = records.decode_meta(records.encode_meta(loaded.snapshot))
+            assert leveldb_log_format.decode_entry(encode_entry(entry)) == entry
+        meta = leveldb_log_format.decode_meta(leveldb_log_format.encode_meta(loaded.snapshot))
         assert meta == loaded.snapshot
         make_core(_reopened(self.node, loaded), NODE, core_options(CONFIG), Random(0))
 

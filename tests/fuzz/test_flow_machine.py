@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
 from rocinante.flows import Backend, FlowFilter, FlowRecord, FlowTuple, TcpState, encode_batch, unpack_record
-from rocinante.state.bodies import encode_delete, encode_expire, encode_put
 from rocinante.state.command import Kind
+from rocinante.state.flow_commands import encode_delete, encode_expire, encode_put
 from rocinante.state.machine import StateMachine
-from rocinante.state.snapshot import FrozenState
+from rocinante.state.snapshot.encode import FrozenState
 from tests.fuzz.runs import examples
 from tests.state.harness import Driver, content, copy
 

@@ -12,14 +12,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rocinante.node import bounds
-from rocinante.node.snapshots import encode_members
 from rocinante.pb.v1 import peer_pb2 as pb
-from rocinante.ports import Member
 from rocinante.raft.membership import encode_change
 from rocinante.raft.types import Change, ChangeKind, Config, ConfigChange, FatalInconsistency, MessageType
+from rocinante.server.interfaces import Member
+from rocinante.server.node import bounds
+from rocinante.server.node.persistence.snapshot_stream import encode_members
 from rocinante.state import command
-from rocinante.state.rules import NEWEST
+from rocinante.state.versions import NEWEST
 from rocinante.version import PROTOCOL_VERSION
 from tests.fuzz.hand_driven import HandDriven, Refused
 from tests.fuzz.runs import examples

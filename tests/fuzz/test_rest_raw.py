@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rocinante.rest import RestServer
+from rocinante.server.api.rest import RestServer
 from tests.fuzz.runs import examples
 from tests.fuzz.strategies import hostile
 from tests.fuzz.targets.rest import STATUS, request_seeds

@@ -11,8 +11,8 @@ from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack.entry import UNLIMITED, Status, usual_at
 from rocinante.agents.conntrack.flow import Flow
 from rocinante.agents.conntrack.gateway import Gateway
-from rocinante.agents.conntrack.memory import Memory
-from rocinante.agents.conntrack.rights import Install
+from rocinante.agents.conntrack.roles import Install
+from rocinante.agents.conntrack.saved_state import Memory
 from rocinante.agents.conntrack.scope import Scope
 from rocinante.agents.writer import ClusterWriter
 from tests.simulation.kept import Kept

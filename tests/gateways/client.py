@@ -12,7 +12,7 @@ from rocinante.client import FlowChange, FlowsFound, PutFlowsResult
 from rocinante.errors import OutcomeUnknown, Unavailable
 from rocinante.flows import BatchKind, FlowRecord
 from rocinante.pb.v1 import flow_pb2
-from rocinante.services import bounds
+from rocinante.server.api.grpc import bounds
 from tests.simulation.world import Place, World
 
 from .site import Site, batches_of, info_of
@@ -31,7 +31,7 @@ _REPEATED: Final = 0.02
 
 
 class Client:
-    """Both `rocinante.agents.writer.Cluster` and `rocinante.agents.conntrack.following.Followed`. `awake`: a change has
+    """Both `rocinante.agents.writer.Cluster` and `rocinante.agents.conntrack.watcher.Followed`. `awake`: a change has
     come. `slow_s`: the longest time that a message takes."""
 
     timeout_s = TIMEOUT_S

@@ -7,7 +7,7 @@ import random
 import re
 from typing import Final
 
-from rocinante.agents.conntrack.rights import Install
+from rocinante.agents.conntrack.roles import Install
 from tests.simulation import lives
 from tests.simulation.world import SimulationFailure
 

@@ -7,7 +7,7 @@ from math import inf
 from random import Random
 from typing import Final
 
-from rocinante.flows.extras import cut_batch
+from rocinante.flows.extensions import cut_batch
 from tests.simulation.world import World
 
 from .box import INSIDE, Box

@@ -8,9 +8,9 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from rocinante.agents.conntrack.bounds import LAST_S
-from rocinante.agents.conntrack.rights import Install
+from rocinante.agents.conntrack.roles import Install
 from rocinante.flows import TcpState
-from rocinante.flows.extras import Extra, cut_ms_of, extras_of
+from rocinante.flows.extensions import Extra, cut_ms_of, extras_of
 from tests.simulation.world import SimulationFailure, World
 
 from .box import Box

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from rocinante.agents.conntrack import installing
-from rocinante.agents.conntrack.figures import ConntrackFigures
-from rocinante.agents.conntrack.rights import Install
+from rocinante.agents.conntrack import installer
+from rocinante.agents.conntrack.metrics import ConntrackFigures
+from rocinante.agents.conntrack.roles import Install
 
 from .box import Box
 from .kernel.table import Settings
@@ -27,7 +27,7 @@ def set_max(box: Box, entries: int) -> None:
 @pytest.mark.parametrize("install", Install)
 @pytest.mark.parametrize("batch", [2, 1_024])
 def test_gateway_with_missing_flows_is_not_ready(monkeypatch: pytest.MonkeyPatch, install: Install, batch: int) -> None:
-    monkeypatch.setattr(installing, "INSTALL_BEFORE_EVENTS", batch)
+    monkeypatch.setattr(installer, "INSTALL_BEFORE_EVENTS", batch)
     world, operators, traffic = two_gateways(Settings(), replace(QUICK, install=install))
     first, second = operators.boxes
     set_max(second, 4)

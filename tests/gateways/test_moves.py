@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from rocinante.agents.conntrack.rights import Install
+from rocinante.agents.conntrack.roles import Install
 from rocinante.flows import TcpState
 from rocinante.flows.value import STATE_OFFSET
 from tests.simulation.world import World

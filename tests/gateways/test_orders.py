@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 import pytest
 
+from rocinante.agents.conntrack.ctnetlink import Dump, Installer
 from rocinante.agents.conntrack.entry import Entry, Status
-from rocinante.agents.conntrack.kernel import Dump, Installer
 from tests.gateways.box import usual_s as timeouts_of
 from tests.gateways.kernel.packet import SYN, TCP, UDP, Packet
 from tests.gateways.kernel.sockets import Netlink

@@ -33,7 +33,7 @@ import httpx
 
 from rocinante.client import Client
 from rocinante.errors import RocinanteError
-from rocinante.security.tls import AUTHORITY
+from rocinante.net.tls import AUTHORITY
 
 WRITERS: Final = 8
 VALUE: Final = "x" * 100

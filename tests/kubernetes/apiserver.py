@@ -15,9 +15,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from rocinante.bench.clusters import check_alive, end
-from rocinante.bench.crew import Began, until
-from rocinante.dev.process import Child
+from rocinante.tools.bench.clusters import check_alive, end
+from rocinante.tools.bench.worker_pool import Began, until
+from rocinante.tools.dev.process import Child
 from tests.support.ports import HOST, free_port
 
 TOKEN: Final = "kubernetes-test"

@@ -18,8 +18,8 @@ from typing import Final
 
 import httpx
 
-from rocinante.bench.crew import until
 from rocinante.errors import RocinanteError
+from rocinante.tools.bench.worker_pool import until
 from tests.benchmarks.systems import Etcd, Rocinante, System
 from tests.chaos.restarts import kill_leaders, restart_all
 from tests.kubernetes.apiserver import ApiServer, quantile_ms

@@ -16,9 +16,9 @@ from typing import Any, Final
 import psutil
 import yaml
 
-from rocinante.bench.clusters import check_alive, end
-from rocinante.bench.crew import Began, until
-from rocinante.dev.process import Child
+from rocinante.tools.bench.clusters import check_alive, end
+from rocinante.tools.bench.worker_pool import Began, until
+from rocinante.tools.dev.process import Child
 from tests.benchmarks.systems import Rocinante
 from tests.containers.network import GATEWAY, NETWORK, remove, run
 from tests.support.leaks import netns_name

@@ -14,8 +14,8 @@ from typing import Final
 
 import yaml
 
-from rocinante.bench.crew import until
 from rocinante.client import Client
+from rocinante.tools.bench.worker_pool import until
 from tests.containers.network import make_hub, remove, run
 from tests.containers.story import step
 from tests.containers.writers import Writers, judge, voters

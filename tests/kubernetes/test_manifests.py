@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from rocinante.config import load_config
-from rocinante.pods import bounds
+from rocinante.kubernetes import bounds
 from tests.kubernetes import kustomize
 from tests.kubernetes.kustomize import DIRECTORY
 

@@ -12,7 +12,9 @@ import pytest
 
 from rocinante.formats.agents import SILENT_MS, AgentView
 from rocinante.formats.health import GROWN, Concern, Headline, Level
-from rocinante.monitoring.concerns import (
+from rocinante.server.interfaces import LinkState, LinkView, Member, NodeStatus, PeerView
+from rocinante.server.monitoring.alert_catalog import PROBLEMS, alarm_concern
+from rocinante.server.monitoring.health_checks import (
     Strain,
     Tracker,
     agent_concerns,
@@ -21,9 +23,7 @@ from rocinante.monitoring.concerns import (
     own_concerns,
     together,
 )
-from rocinante.monitoring.problems import PROBLEMS, alarm_concern
-from rocinante.monitoring.reports import Report
-from rocinante.ports import LinkState, LinkView, Member, NodeStatus, PeerView
+from rocinante.server.monitoring.reports import Report
 from rocinante.version import __version__
 from tests.architecture.source import ROOT
 from tests.architecture.test_documents import anchors
@@ -211,7 +211,7 @@ def test_a_gateway_that_cannot_go_down_safely_is_named() -> None:
 
 def test_each_runbook_is_a_heading_of_the_manual() -> None:
     headings = anchors(ROOT / "docs" / "operations.md")
-    source = (ROOT / "rocinante" / "monitoring" / "concerns.py").read_text()
+    source = (ROOT / "rocinante" / "server" / "monitoring" / "health_checks.py").read_text()
     others = set(re.findall(r'"(rocinante[a-z]+|a-lost-node)"', source))
     assert len(others) > 2
     assert {each.runbook for each in PROBLEMS.values()} - {""} | others <= headings

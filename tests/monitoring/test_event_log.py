@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from rocinante.formats.health import Concern, Event, Level
-from rocinante.monitoring import bounds
-from rocinante.monitoring.event_log import EventLog, Told, told_once
-from rocinante.monitoring.reports import Report, decode_report, encode_report
+from rocinante.server.monitoring import bounds
+from rocinante.server.monitoring.event_log import EventLog, Told, told_once
+from rocinante.server.monitoring.reports import Report, decode_report, encode_report
 
 
 def event(node: int, at_ms: int, text: str = "x", kind: str = "reload") -> Event:

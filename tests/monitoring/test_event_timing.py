@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from rocinante.formats.health import GROWN
-from rocinante.monitoring import bounds
-from rocinante.monitoring.changes import Grown
-from rocinante.monitoring.concerns import link_concerns
-from rocinante.ports import LinkState, LinkView
+from rocinante.server.interfaces import LinkState, LinkView
+from rocinante.server.monitoring import bounds
+from rocinante.server.monitoring.anomalies import Grown
+from rocinante.server.monitoring.health_checks import link_concerns
 from tests.monitoring.test_monitor import HOUR_MS, NOW_MS, Host, peer
 from tests.support.local_node import LocalNode
 

@@ -9,9 +9,9 @@ import pytest
 
 from rocinante.errors import InvalidArgument
 from rocinante.formats.health import FIGURE_NAMES
-from rocinante.monitoring import bounds
-from rocinante.monitoring.event_log import write_anew
-from rocinante.monitoring.history import COARSE, FINE, History
+from rocinante.server.monitoring import bounds
+from rocinante.server.monitoring.event_log import write_anew
+from rocinante.server.monitoring.stats_history import COARSE, FINE, History
 
 BEGIN_MS = 1_800_000_000_000 // COARSE.step_ms * COARSE.step_ms
 

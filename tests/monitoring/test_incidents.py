@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from rocinante.formats.alike import message_of, view_of
+from rocinante.formats.dataclass_convert import message_of, view_of
 from rocinante.formats.health import Concern, Episode, Event, Incident, Level
-from rocinante.monitoring.incidents import Incidents
 from rocinante.pb.v1 import monitoring_pb2
+from rocinante.server.monitoring.incidents import Incidents
 
 
 def event(at_s: int, level: Level, text: str, kind: str = "alarm", subject: str = "node1") -> Event:

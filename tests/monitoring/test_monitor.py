@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from rocinante.formats.health import Event, Level
-from rocinante.monitoring import Monitor, bounds
-from rocinante.monitoring.event_log import Told
-from rocinante.monitoring.reports import Report, decode_report, encode_report
-from rocinante.node.cluster_clock import ClusterClock
-from rocinante.ports import LinkState, LinkView, Member, PeerView
-from rocinante.surroundings import Surroundings
+from rocinante.runtime_env import Surroundings
+from rocinante.server.interfaces import LinkState, LinkView, Member, PeerView
+from rocinante.server.monitoring import Monitor, bounds
+from rocinante.server.monitoring.event_log import Told
+from rocinante.server.monitoring.reports import Report, decode_report, encode_report
+from rocinante.server.node.maintenance.cluster_clock import ClusterClock
 from tests.support.local_node import LocalNode
 
 

@@ -9,10 +9,10 @@ from dataclasses import replace
 import pytest
 
 from rocinante.flows import Backend, FlowRecord, FlowTuple, TcpState
-from rocinante.monitoring import traffic
-from rocinante.monitoring.changes import Changes, Grown, Hour, growing
-from rocinante.monitoring.concerns import grown_concerns
-from rocinante.monitoring.traffic import Tally, Traffic
+from rocinante.server.monitoring import top_talkers
+from rocinante.server.monitoring.anomalies import Changes, Grown, Hour, growing
+from rocinante.server.monitoring.health_checks import grown_concerns
+from rocinante.server.monitoring.top_talkers import Tally, Traffic
 from tests.browser.demo import flood, make_flows
 from tests.support.local_node import LocalNode
 
@@ -74,8 +74,8 @@ def test_traffic_is_what_the_counters_have_grown_by() -> None:
 
 
 def test_a_large_table_is_estimated_also_where_backends_take_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(traffic, "EXACT_FLOWS", 10_000)
-    monkeypatch.setattr(traffic, "SAMPLE_FLOWS", 2_000)
+    monkeypatch.setattr(top_talkers, "EXACT_FLOWS", 10_000)
+    monkeypatch.setattr(top_talkers, "SAMPLE_FLOWS", 2_000)
     flows = [
         FlowRecord(
             FlowTuple.from_text("tcp", f"10.0.{number // 250}.{number % 250}:1000", "198.51.100.1:443"),

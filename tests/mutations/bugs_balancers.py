@@ -15,7 +15,7 @@ BALANCERS: Final = (
         "the guesses of a HAProxy that has just started replace what the cluster remembers",
         "found here: after a power cut known clients get other servers",
         (
-            "agents/haproxy/newcomers.py",
+            "agents/haproxy/resync_conflicts.py",
             "if taught_s is not None and taught_s > LATE_ANSWERS_S:",
             "if taught_s is None or taught_s > LATE_ANSWERS_S:",
         ),
@@ -40,7 +40,7 @@ BALANCERS: Final = (
         "only the first update of a lesson says its number",
         "haproxy 3.3.0: the number is swapped after each update without one",
         (
-            "agents/haproxy/teaching.py",
+            "agents/haproxy/update_sender.py",
             "            made += (head, number, time_left, key_said, said)\n",
             "            if made:\n"
             '                made += (bytes((head[0], head[1] + 1, head[2] - 4)), b"", time_left, key_said, said)\n'
@@ -69,7 +69,7 @@ BALANCERS: Final = (
         "an entry that was cleared while the agent was restarted comes back",
         "found here: HAProxy still has it, and pushes it to the new agent",
         (
-            "agents/haproxy/exchange.py",
+            "agents/haproxy/replicator.py",
             "if cleared := copy.cleared(crossed, peer):",
             "if cleared := copy.cleared((), peer):",
         ),
@@ -80,7 +80,7 @@ BALANCERS: Final = (
         "a HAProxy that was restarted without an agent is taken for one that was taught",
         "found here: the servers that it has chosen replace the remembered ones",
         (
-            "agents/haproxy/newcomers.py",
+            "agents/haproxy/resync_conflicts.py",
             "return self.goes_on or self._matches >= max(self._contradictions, 1)",
             "return True",
         ),
@@ -99,7 +99,7 @@ BALANCERS: Final = (
         "of two HAProxys of one agent that write an entry, the second one keeps the first one's",
         "found here: a client is sent to two servers",
         (
-            "agents/haproxy/writing.py",
+            "agents/haproxy/writer.py",
             "return each.part.peer, self._handle_pushed_again(each.part, at)",
             "return each.part.peer, each.part.crossed",
         ),
@@ -118,7 +118,7 @@ BALANCERS: Final = (
         "one table too many ends the connection",
         "found here: with more than 1,000 tables all of them are late",
         (
-            "agents/haproxy/frames.py",
+            "agents/haproxy/protocol.py",
             "            if self._refused.get(number) != str(error):\n",
             "            if len(self._tables) >= bounds.TABLES_HEARD_MAX:\n"
             "                raise\n"
@@ -150,7 +150,7 @@ BALANCERS: Final = (
         "a write of which an entry was left out passes for the next one of the same state",
         "found here: an update is acknowledged before it is committed",
         (
-            "agents/haproxy/writing.py",
+            "agents/haproxy/writer.py",
             "not 0 < len(keys) <= len(self.keys)",
             "len(keys) != len(self.keys)",
         ),
@@ -162,7 +162,7 @@ BALANCERS: Final = (
         "a write is acknowledged on the present connection of its HAProxy",
         "found here: after a restart in a container that one takes its own updates for safe",
         (
-            "agents/haproxy/writing.py",
+            "agents/haproxy/writer.py",
             "            part.connection.acknowledge(part.table, part.update)\n",
             "            (part.peer.connection or part.connection).acknowledge(part.table, part.update)\n",
         ),

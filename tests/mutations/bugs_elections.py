@@ -10,7 +10,7 @@ ELECTIONS: Final = (
     bug(
         "a vote is told before it is durable",
         "PySyncObj #202",
-        ("raft/server.py", "        MessageType.VOTE_RESPONSE,\n", ""),
+        ("raft/node_state.py", "        MessageType.VOTE_RESPONSE,\n", ""),
         script="vote_answers_wait_for_the_disk",
     ),
     bug(
@@ -22,7 +22,7 @@ ELECTIONS: Final = (
     bug(
         "a candidate asks for votes before its own is durable",
         "dissertation, 3.8",
-        ("raft/server.py", "        MessageType.VOTE,\n", ""),
+        ("raft/node_state.py", "        MessageType.VOTE,\n", ""),
         script="vote_requests_wait_for_the_disk",
     ),
     bug(
@@ -144,7 +144,7 @@ ELECTIONS: Final = (
         "a node that restores a snapshot campaigns",
         "etcd/raft, promotable",
         (
-            "raft/server.py",
+            "raft/node_state.py",
             "(self.id in config.voters or self.id in config.voters_outgoing) and not self.log.pending_snapshot",
             "self.id in config.voters or self.id in config.voters_outgoing",
         ),

@@ -14,7 +14,7 @@ TAKE_OVERS: Final = (
         "old entries of a gateway keep their strict TCP windows when the traffic comes back",
         "found here: a download stalls when the virtual address returns",
         (
-            "agents/conntrack/installing.py",
+            "agents/conntrack/installer.py",
             "self._installer.loosen([entry for entry in entries if entry is not None])",
             "self._installer.loosen([])",
         ),
@@ -24,14 +24,14 @@ TAKE_OVERS: Final = (
         "gateways",
         "an entry that the kernel has already is deleted and made anew",
         "found here: connections through SYNPROXY die when the agent is restarted",
-        ("agents/conntrack/installing.py", "if there[_TUPLES] == entry[_TUPLES]:", "if False:"),
+        ("agents/conntrack/installer.py", "if there[_TUPLES] == entry[_TUPLES]:", "if False:"),
         script=f"{_TESTS}test_installing.py::test_a_handshake_that_went_on_elsewhere_is_brought_up_to_date",
     ),
     agents_bug(
         "gateways",
         "the next event of a connection takes away by how much its sequence numbers are shifted",
         "found here: connections through SYNPROXY and FTP break at a take-over",
-        ("agents/conntrack/records.py", "    return with_facts_of(value, before)\n", "    return value\n"),
+        ("agents/conntrack/convert.py", "    return with_facts_of(value, before)\n", "    return value\n"),
         script=f"{_TESTS}test_records.py::test_an_event_that_does_not_repeat_the_facts_leaves_them",
     ),
     agents_bug(
@@ -39,7 +39,7 @@ TAKE_OVERS: Final = (
         "a data connection that a helper of this kernel made gets another time-out",
         "found here: a change of FTP's data connections ends in EBUSY half-way",
         (
-            "agents/conntrack/kernel.py",
+            "agents/conntrack/ctnetlink.py",
             "enumerate(entries) if entry.timeout_s <= _ENDING_S",
             "enumerate(entries) if False",
         ),
@@ -49,16 +49,16 @@ TAKE_OVERS: Final = (
         "gateways",
         "after a take-over the kernel's own time-out replaces that of a policy",
         "found here: a quiet call is lost",
-        ("agents/conntrack/keeping.py", "return left_s if left_s > entry.timeout_s else 0", "return 0"),
+        ("agents/conntrack/timeout_refresh.py", "return left_s if left_s > entry.timeout_s else 0", "return 0"),
         script=f"{_TESTS}test_keeping.py::test_a_packet_does_not_take_the_policys_time_out_away",
     ),
     agents_bug(
         "gateways",
         "a restarted agent knows the time-out of a policy only after its second survey",
         "found here: a quiet call is lost",
-        ("agents/conntrack/table.py", "if is_news and known is not None:", "if False:"),
+        ("agents/conntrack/local_flows.py", "if is_news and known is not None:", "if False:"),
         (
-            "agents/conntrack/records.py",
+            "agents/conntrack/convert.py",
             "return with_policy(said_before(value, known), known)",
             "return said_before(value, known)",
         ),
@@ -69,8 +69,12 @@ TAKE_OVERS: Final = (
         "gateways",
         "each entry says its zone, also where the kernel has none",
         "found here: a kernel without zones refuses every flow",
-        ("agents/conntrack/orders.py", "    if zone:\n        said += (zone,)\n", "    said += (zone,)\n"),
-        ("agents/conntrack/orders.py", "protocol, zone != 0, from_elsewhere", "protocol, True, from_elsewhere"),
+        ("agents/conntrack/netlink_requests.py", "    if zone:\n        said += (zone,)\n", "    said += (zone,)\n"),
+        (
+            "agents/conntrack/netlink_requests.py",
+            "protocol, zone != 0, from_elsewhere",
+            "protocol, True, from_elsewhere",
+        ),
         seed=2,
     ),
     agents_bug(
@@ -87,7 +91,7 @@ ENDS: Final = (
         "sites with the same private addresses write the same flows, though each has a group",
         "found here: the end of a connection at one site closes the other site's",
         (
-            "agents/conntrack/view.py",
+            "agents/conntrack/cluster_view.py",
             "return super().submit(zoned(flows, self._group_zone))",
             "return super().submit(flows)",
         ),
@@ -98,7 +102,7 @@ ENDS: Final = (
         "a flush on the standby ends connections of the active gateway",
         "found here: an idle connection dies 35 s after conntrack -F elsewhere",
         (
-            "agents/conntrack/table.py",
+            "agents/conntrack/local_flows.py",
             "return not self._stands_by or flow.epoch == self._epoch\n",
             "return True\n",
         ),
@@ -109,7 +113,7 @@ ENDS: Final = (
         "a connection that a program deleted counts as one whose time ran out",
         "found here: what conntrack -D cut off is alive again at the next take-over",
         (
-            "agents/conntrack/table.py",
+            "agents/conntrack/local_flows.py",
             "self._causes[_DELETED] += 1\n            self._cut_off(flow, value)",
             "self._causes[_DELETED] += 1\n            self._end(flow, value)",
         ),
@@ -119,14 +123,14 @@ ENDS: Final = (
         "gateways",
         "what ended while no agent ran is not ended in the cluster",
         "found here: 50 connections that had ended come back as ESTABLISHED",
-        ("agents/conntrack/table.py", "if times_ms(value)[0] - self.longer_ms > self.now_ms:", "if False:"),
+        ("agents/conntrack/local_flows.py", "if times_ms(value)[0] - self.longer_ms > self.now_ms:", "if False:"),
         script=f"{_TESTS}test_ends.py::test_what_ended_while_no_agent_ran_is_ended_then",
     ),
     agents_bug(
         "gateways",
         "a new connection gets the state of an earlier one with the same ports",
         "found here: after a take-over it ends within two minutes",
-        ("agents/conntrack/installing.py", "not begins_anew(value, here.value)", "True"),
+        ("agents/conntrack/installer.py", "not begins_anew(value, here.value)", "True"),
         script="tests/gateways/test_moves.py"
         "::test_a_new_connection_with_the_ports_of_one_that_has_ended_goes_on_elsewhere[on-takeover]",
     ),
@@ -134,7 +138,7 @@ ENDS: Final = (
         "gateways",
         "a new connection with the ports of one that was cut off is taken for that one",
         "found here: the cluster never gets it",
-        ("agents/conntrack/table.py", "self.doubtful.append(entry)", "pass"),
+        ("agents/conntrack/local_flows.py", "self.doubtful.append(entry)", "pass"),
         script="tests/gateways/test_moves.py"
         "::test_a_new_connection_with_the_ports_of_one_that_was_cut_off_lives_and_is_written[2]",
     ),
@@ -143,7 +147,7 @@ ENDS: Final = (
         "an event without counters sets those of its record to 0",
         "found here: the record of a connection of 5 MB falls to 0 bytes",
         (
-            "agents/conntrack/records.py",
+            "agents/conntrack/convert.py",
             "map(max, _COUNTERS.unpack_from(value, 24), _COUNTERS.unpack_from(before, 24))",
             "_COUNTERS.unpack_from(value, 24)",
         ),

@@ -10,14 +10,18 @@ DISK: Final = (
     bug(
         "term and vote are not written",
         "PySyncObj #202",
-        ("node/disk.py", "if ready.must_persist]", "if ready.entries or ready.snapshot is not None]"),
+        (
+            "server/node/persistence/wal_writer.py",
+            "if ready.must_persist]",
+            "if ready.entries or ready.snapshot is not None]",
+        ),
         seed=1,
     ),
     bug(
         "a write is acknowledged before it is synced",
         "etcd #14370",
         (
-            "node/disk.py",
+            "server/node/persistence/wal_writer.py",
             "    def put(self, ready: Ready) -> None:\n",
             "    def put(self, ready: Ready) -> None:\n        self.on_written([ready])\n",
         ),
@@ -26,14 +30,14 @@ DISK: Final = (
     bug(
         "a conflicting suffix stays in the stored log",
         "paper, figure 2",
-        ("storage/replay.py", "            del self.entries[kept:]\n", "            pass\n"),
-        ("storage/replay.py", "len(self.entries) != self._total", "len(self.entries) < self._total"),
+        ("storage/wal_replay.py", "            del self.entries[kept:]\n", "            pass\n"),
+        ("storage/wal_replay.py", "len(self.entries) != self._total", "len(self.entries) < self._total"),
         script="tests/storage/test_log.py::test_a_conflicting_suffix_is_replaced",
     ),
     bug(
         "a compaction drops entries that its snapshot does not hold",
         "paper, figure 13",
-        ("storage/segments.py", "first=max(state.first, keep_from)", "first=max(state.first, state.last + 1)"),
+        ("storage/wal.py", "first=max(state.first, keep_from)", "first=max(state.first, state.last + 1)"),
         seed=3,
     ),
 )
@@ -42,15 +46,15 @@ RECOVERY: Final = (
     bug(
         "a wiped node votes at once under its old id",
         "reference: a wiped node votes again",
-        ("node/recovery.py", "        self.active = active\n", "        self.active = False\n"),
-        ("node/recovery.py", "        if active:\n            self._check()\n", ""),
+        ("server/node/consensus/recovery.py", "        self.active = active\n", "        self.active = False\n"),
+        ("server/node/consensus/recovery.py", "        if active:\n            self._check()\n", ""),
         script="tests/node/test_recovery_rules.py::test_it_gives_no_vote_and_does_not_run",
     ),
     bug(
         "a wiped node votes before it has what it may have acknowledged",
         "reference: a wiped node votes again",
         (
-            "node/recovery.py",
+            "server/node/consensus/recovery.py",
             "            self._target = max(BOOTSTRAP_INDEX, committed, others[core.leader].last_index)\n",
             "            self._target = BOOTSTRAP_INDEX\n",
         ),
@@ -59,13 +63,13 @@ RECOVERY: Final = (
     bug(
         "a wiped node votes a second time in the term in which it catches up",
         "reference: a wiped node votes again",
-        ("node/recovery.py", "            core.adopt_vote()\n", ""),
+        ("server/node/consensus/recovery.py", "            core.adopt_vote()\n", ""),
         script="tests/node/test_recovery_rules.py::test_the_vote_of_the_term_in_which_it_catches_up_is_the_leaders",
     ),
     bug(
         "a wiped node asks too few what was committed",
         "reference: a wiped node votes again",
-        ("node/recovery.py", "len(others) >= min(majority, len(voters - {core.id}))", "bool(others)"),
+        ("server/node/consensus/recovery.py", "len(others) >= min(majority, len(voters - {core.id}))", "bool(others)"),
         script="tests/node/test_recovery_rules.py::test_it_asks_so_many_that_one_of_them_was_in_every_quorum",
     ),
 )
@@ -74,14 +78,14 @@ REQUESTS: Final = (
     bug(
         "what was tried is called certainly not done",
         "Jepsen: a time-out is not a failure",
-        ("node/proposing.py", "        if proposal.tries:\n", "        if False:\n"),
+        ("server/node/requests/proposer.py", "        if proposal.tries:\n", "        if False:\n"),
         script="tests/node/test_outcomes.py::test_what_was_tried_may_have_happened",
     ),
     bug(
         "a change of leader is called a refusal",
         "Jepsen: a time-out is not a failure",
         (
-            "node/proposing.py",
+            "server/node/requests/proposer.py",
             "        self._put_first(again)\n",
             "        for proposal in again:\n            proposal.tries = 0\n            self.give_up(proposal)\n",
         ),
@@ -90,26 +94,30 @@ REQUESTS: Final = (
     bug(
         "a command of an ended session gets a new name whatever it was",
         "a retried request is applied twice",
-        ("node/proposing.py", "        if proposal.tries != 1:\n", "        if False:\n"),
+        ("server/node/requests/proposer.py", "        if proposal.tries != 1:\n", "        if False:\n"),
         script="tests/node/test_outcomes.py"
         "::test_a_command_of_an_ended_gateway_session_gets_a_new_name_only_if_it_was_tried_once",
     ),
     bug(
         "a node answers reads from what it has",
         "Jepsen: stale reads",
-        ("node/node.py", "        if linearizable:\n", "        if False:\n"),
+        ("server/node/node.py", "        if linearizable:\n", "        if False:\n"),
         seed=1,
     ),
     bug(
         "a follower reads before it has applied the read point",
         "dissertation, 6.4",
-        ("node/reading.py", "            waits = index > self.value\n", "            waits = False\n"),
+        (
+            "server/node/requests/read_index.py",
+            "            waits = index > self.value\n",
+            "            waits = False\n",
+        ),
         script="tests/node/test_outcomes.py::test_a_read_waits_until_its_point_is_applied",
     ),
     bug(
         "what is refused counts as tried no more, though another try may be in the log",
         "Jepsen: a time-out is not a failure",
-        ("node/proposing.py", "            proposal.tries -= 1\n", "            proposal.tries = 0\n"),
+        ("server/node/requests/proposer.py", "            proposal.tries -= 1\n", "            proposal.tries = 0\n"),
         script="tests/node/test_outcomes.py::test_a_refusal_takes_back_only_the_try_that_was_refused",
     ),
 )
@@ -144,7 +152,7 @@ STATE: Final = (
         "entries are applied again after a restart: a snapshot says that it is older than it is",
         "reference: entries applied again",
         (
-            "node/snapshotter.py",
+            "server/node/persistence/snapshotter.py",
             "meta = SnapshotMeta(apply.applied, apply.applied_term, apply.config)",
             "meta = SnapshotMeta(apply.applied - 1, apply.applied_term, apply.config)",
         ),
@@ -154,7 +162,7 @@ STATE: Final = (
         "a snapshot's configuration is not that of its index",
         "dissertation, 5.1",
         (
-            "node/snapshotter.py",
+            "server/node/persistence/snapshotter.py",
             "meta = SnapshotMeta(apply.applied, apply.applied_term, apply.config)",
             "meta = SnapshotMeta(apply.applied, apply.applied_term, type(apply.config)(apply.config.voters))",
         ),

@@ -162,7 +162,7 @@ READS_AND_TRANSFER: Final = (
         "a leader reads without asking anybody",
         "etcd #20418",
         (
-            "raft/reads.py",
+            "raft/read_index.py",
             "            confirmed = joint_commit(config, self._acks)\n",
             "            confirmed = self._last\n",
         ),
@@ -172,7 +172,7 @@ READS_AND_TRANSFER: Final = (
         "an answer to an earlier round confirms a later read",
         "etcd #20418",
         (
-            "raft/reads.py",
+            "raft/read_index.py",
             "        if self._acks.get(peer, 0) < number <= self._last:\n            self._acks[peer] = number\n",
             "        self._acks[peer] = self._last\n",
         ),

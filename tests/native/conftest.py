@@ -1,4 +1,4 @@
-"""`each_way` runs a test over the module in C and over `native.plain`. `compiled` is for tests of the one in C."""
+"""`each_way` runs a test over the module in C and over `native.fallback`. `compiled` is for tests of the one in C."""
 
 from __future__ import annotations
 

@@ -11,17 +11,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rocinante import native
-from rocinante.access.holder import ANYBODY
 from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowError, FlowRecord, FlowTuple, check_records, encode_batch, packed, validate_batch
 from rocinante.flows.batch import Buffer, fixed_batch, payload, split
+from rocinante.flows.columnar import columns_of, is_packed
+from rocinante.flows.ipv4_mapped import widened, with_mapped
 from rocinante.flows.key import KEY_V4_BYTES
-from rocinante.flows.mapped import widened, with_mapped
-from rocinante.flows.packing import columns_of, is_packed
 from rocinante.flows.timeouts import TIMEOUT_NAMES, Timeouts
-from rocinante.operations.asking import Asking
-from rocinante.operations.flows import prepared
-from rocinante.state.bodies import encode_put
+from rocinante.server.api.handlers.context import Asking
+from rocinante.server.api.handlers.flows import prepared
+from rocinante.server.auth.principal import ANYBODY
+from rocinante.state.flow_commands import encode_put
 from tests.flows.strategies import records
 from tests.flows.test_packing import batch_of
 from tests.support.ways import both

@@ -18,8 +18,8 @@ from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowTuple
 from rocinante.flows.key import single_key
 from rocinante.raft.types import Entry, EntryKind, HardState, SnapshotMeta
-from rocinante.storage import frames
-from rocinante.storage.frames import State
+from rocinante.storage import wal_format
+from rocinante.storage.wal_format import State
 from tests.support.ways import both, way
 
 pytestmark = pytest.mark.usefixtures("each_way")
@@ -159,11 +159,11 @@ states = st.builds(
 def test_a_frame_has_the_same_bytes(
     use: int, sequence: int, state: State, meta: bytes, written: tuple[Entry, ...]
 ) -> None:
-    made = frames.encode_frame(use, sequence, state, meta, written)
-    with way("plain"):
-        expected = frames.encode_frame(use, sequence, state, meta, written)
+    made = wal_format.encode_frame(use, sequence, state, meta, written)
+    with way("fallback"):
+        expected = wal_format.encode_frame(use, sequence, state, meta, written)
     assert b"".join(made) == b"".join(expected)
-    assert len(made[0]) == frames.frame_bytes(meta, written)
+    assert len(made[0]) == wal_format.frame_bytes(meta, written)
 
 
 def test_a_large_frame_is_left_to_python() -> None:

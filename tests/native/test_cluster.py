@@ -7,9 +7,9 @@ import time
 from pathlib import Path
 
 from rocinante import native
-from rocinante.bench.records import FlowKind, Pattern
 from rocinante.client import Client
 from rocinante.flows import FlowTuple, packed, unpack_key
+from rocinante.tools.bench.payloads import FlowKind, Pattern
 from tests.node.tools import FAST
 from tests.support.cluster import Cluster
 

@@ -11,9 +11,9 @@ from threading import Thread
 import pytest
 
 from rocinante.errors import StorageError
-from rocinante.node.disk import Handover
-from rocinante.storage.files import File, Mark
-from rocinante.storage.segments import Placed
+from rocinante.server.node.persistence.wal_writer import Handover
+from rocinante.storage.wal import Placed
+from rocinante.storage.wal_files import File, Mark
 from tests.client.test_flow_watch import until
 
 pytestmark = pytest.mark.usefixtures("compiled")

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from rocinante import native
-from rocinante.state.kv.keys import Keys
+from rocinante.state.kv.backend import Keys
 from rocinante.state.kv.versions import Change, Version
 
 

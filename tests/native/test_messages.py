@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 
 from rocinante import native
 from rocinante.pb.v1 import peer_pb2 as pb
-from rocinante.peers import MalformedMessage, decode_message, encode_message
-from rocinante.peers.codec import batch_of, decode_batch, encode_forward, encode_frame
 from rocinante.raft.membership import encode_change
 from rocinante.raft.types import Change, ChangeKind, ConfigChange, Entry, EntryKind, Message, MessageType
+from rocinante.server.peers import MalformedMessage, decode_message, encode_message
+from rocinante.server.peers.codec import batch_of, decode_batch, encode_forward, encode_frame
 from tests.support.ways import both, way
 
 NUMBERS = st.one_of(st.integers(0, 300), st.sampled_from([0, 1, 127, 128, 2**32, 2**63, 2**64 - 1]))
@@ -96,7 +96,7 @@ def test_what_is_left_to_protobuf() -> None:
     info = b"".join(batch_of([encode_frame(pb.PeerMessage(read=pb.ReadRequest(context=5)))]))
     assert decode_batch(info) is None
     assert decode_batch(pb.PeerBatch(hello=pb.Hello(sender=1)).SerializeToString()) is None
-    with way("plain"):
+    with way("fallback"):
         assert decode_batch(bytes_of(Message(MessageType.HEARTBEAT, 1, 2, 3))) is None
 
 

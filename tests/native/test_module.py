@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from rocinante import native
-from rocinante.native import plain
+from rocinante.native import fallback
 from tests.support.tools import ROOT
 
 SHOW = "from rocinante import native; print(native.in_use, native.why_not)"
@@ -52,7 +52,7 @@ def test_a_module_of_other_sources_is_not_used(clone: Path) -> None:
 def test_python_has_every_function() -> None:
     """Types that only the compiled module has are asked for by callers that know whether it is there."""
     functions = {name for name, each in vars(native.compiled).items() if isbuiltin(each)}
-    assert functions <= set(plain.__all__)
+    assert functions <= set(fallback.__all__)
 
 
 def test_it_can_be_left_out(clone: Path) -> None:

@@ -8,8 +8,8 @@ import pytest
 
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch
 from rocinante.state import bounds
-from rocinante.state.bodies import encode_put
 from rocinante.state.command import Kind
+from rocinante.state.flow_commands import encode_put
 from rocinante.state.machine import StateMachine
 from tests.state.harness import Driver
 from tests.support.ways import both

@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 
 from rocinante.flows.batch import SLOT_BYTES, fixed_batch, payload, split
-from rocinante.flows.packing import columns_of, packed
+from rocinante.flows.columnar import columns_of, packed
 from rocinante.state.flow_rows import FlowRows
-from rocinante.state.frozen import FrozenRows
-from rocinante.state.regions import Entry
+from rocinante.state.mmap_array import Entry
+from rocinante.state.row_snapshot import FrozenRows
 from tests.support.ways import WAYS, way
 
 CAPACITY = 60_000

@@ -1,4 +1,4 @@
-"""When an answer may go out that promises that something is on this node's disk (node/answers.py)."""
+"""When an answer may go out that promises that something is on this node's disk (server/node/consensus/pending_acks.py)."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from itertools import product
 
 import pytest
 
-from rocinante.node.answers import Answers, Send
 from rocinante.raft.types import Message, MessageType, Ready
+from rocinante.server.node.consensus.pending_acks import Answers, Send
 
 ANSWER = Message(MessageType.APPEND_RESPONSE, to=2, sender=1, term=1)
 

@@ -10,7 +10,7 @@ import pytest
 
 from rocinante.config import StorageOptions
 from rocinante.errors import DataDirectoryError
-from rocinante.node.opening import open_node
+from rocinante.server.node.bootstrap import open_node
 from tests.node.test_data_directory import cluster, start
 
 

@@ -12,10 +12,11 @@ from dataclasses import replace
 import httpx
 import pytest
 
-from rocinante.config import ClaimError, ClusterConfig, Controller, claim
-from rocinante.node import bounds, claiming, early
-from rocinante.node.claiming import Told, claim_patiently, lineage_of_the_others
-from rocinante.resolver import RESOLVER
+from rocinante.config import ClaimError, ClusterConfig, Controller, node_lock
+from rocinante.net.resolver import RESOLVER
+from rocinante.server.daemon import discovery, startup_probe
+from rocinante.server.daemon.discovery import Told, claim_patiently, lineage_of_the_others
+from rocinante.server.node import bounds
 from tests.config.tools import local
 from tests.support import names
 from tests.support.names import Names
@@ -40,8 +41,8 @@ class Steps:
 def test_it_waits_for_its_name_and_says_why(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     records = names.use(monkeypatch, node2="192.0.2.1")
     steps = Steps(records, {}, {"node1": ("203.0.113.77",)}, {"node1": ("127.0.0.1",)})
-    monkeypatch.setattr(claiming, "time", steps)
-    caplog.set_level(logging.INFO, logger=claiming.__name__)
+    monkeypatch.setattr(discovery, "time", steps)
+    caplog.set_level(logging.INFO, logger=discovery.__name__)
     with claim_patiently(named("node1", "node2"), "node1") as mine:
         assert mine.listen == ("127.0.0.1",)
     assert [record.getMessage() for record in caplog.records] == [
@@ -56,7 +57,7 @@ def test_probes_get_an_answer_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None
     config = named("node1", "node2")
     port = config.controllers[0].rest
     records, said = names.use(monkeypatch), {}
-    monkeypatch.setattr(early, "main_addresses", lambda: ["127.0.0.1"])
+    monkeypatch.setattr(startup_probe, "main_addresses", lambda: ["127.0.0.1"])
 
     class Probes(Steps):
         def sleep(self, _seconds: float) -> None:
@@ -65,7 +66,7 @@ def test_probes_get_an_answer_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None
                 said[path] = answer.status_code, answer.text
             super().sleep(0)
 
-    monkeypatch.setattr(claiming, "time", Probes(records, {"node1": ("127.0.0.1",)}))
+    monkeypatch.setattr(discovery, "time", Probes(records, {"node1": ("127.0.0.1",)}))
     why = "not ready: cannot be node1: node1 has no address yet: Name or service not known"
     with claim_patiently(config, "node1"):
         assert said["livez"] == (200, "ok\n")
@@ -87,11 +88,11 @@ def test_while_it_waits_it_leaves_the_main_address_to_another_node_that_has_it(m
                 reached.append(not asking.connect_ex(("127.0.0.1", first.rest)))
             super().sleep(0)
 
-    monkeypatch.setattr(early, "main_addresses", lambda: ["127.0.0.1"])
+    monkeypatch.setattr(startup_probe, "main_addresses", lambda: ["127.0.0.1"])
     monkeypatch.setattr(bounds, "ADDRESS_WAIT_S", 60.0)
     records = names.use(monkeypatch)
     steps = Look(records, {"node2": ("127.0.0.1",)}, {"node1": ("127.0.0.1",), "node2": ("127.0.0.2",)})
-    monkeypatch.setattr(claiming, "time", steps)
+    monkeypatch.setattr(discovery, "time", steps)
     with claim_patiently(config, "node1"):
         assert reached == [True, False]
 
@@ -108,7 +109,7 @@ def test_while_it_waits_it_answers_only_where_it_will_listen(monkeypatch: pytest
                     reached[host] = not asking.connect_ex((host, port))
             super().sleep(0)
 
-    monkeypatch.setattr(claiming, "time", Look(names.use(monkeypatch), {"node1": ("127.0.0.1",)}))
+    monkeypatch.setattr(discovery, "time", Look(names.use(monkeypatch), {"node1": ("127.0.0.1",)}))
     with claim_patiently(config, None, ("127.0.0.2",)):
         assert reached == {"127.0.0.1": False, "127.0.0.2": True}
 
@@ -122,12 +123,12 @@ def test_while_it_waits_others_on_its_host_can_begin(monkeypatch: pytest.MonkeyP
 
     class Other(Steps):
         def sleep(self, _seconds: float) -> None:
-            with claim(config, "node2") as other:
+            with node_lock(config, "node2") as other:
                 listened.append(other.listen)
             super().sleep(0)
 
     records = names.use(monkeypatch, node2="127.0.0.2")
-    monkeypatch.setattr(claiming, "time", Other(records, {}, {"node1": ("127.0.0.1",)}))
+    monkeypatch.setattr(discovery, "time", Other(records, {}, {"node1": ("127.0.0.1",)}))
     with claim_patiently(config, "node1") as mine:
         assert (mine.listen, listened) == (("127.0.0.1",), [("127.0.0.2",)] * 2)
 
@@ -144,7 +145,7 @@ def test_it_follows_its_name_while_it_runs(monkeypatch: pytest.MonkeyPatch, capl
         rest.append(address)
 
     with claim_patiently(named("node1"), "node1") as mine:
-        own = claiming.OwnName(mine, grpc.append, late)
+        own = discovery.OwnName(mine, grpc.append, late)
         own.look()
         assert (grpc, rest) == ([], [])
         records["node1"] = ("203.0.113.77", "127.0.0.2")
@@ -159,7 +160,7 @@ def test_it_follows_its_name_while_it_runs(monkeypatch: pytest.MonkeyPatch, capl
         own.look()
     with claim_patiently(named("node1"), "node1", ("127.0.0.1",)) as mine:
         records["node1"] = ("127.0.0.2",)
-        claiming.OwnName(mine, grpc.append).look()
+        discovery.OwnName(mine, grpc.append).look()
         assert grpc == ["127.0.0.2"], "`listen` says where it listens"
 
 
@@ -177,7 +178,7 @@ def config(monkeypatch: pytest.MonkeyPatch) -> ClusterConfig:
     def answer(_config: ClusterConfig, other: Controller, *_more: object) -> Told:
         return Told(other.name, "2026-11-23")
 
-    monkeypatch.setattr(claiming, "_ask", answer)
+    monkeypatch.setattr(discovery, "_ask", answer)
     config = local(2)
     own, other = config.controllers
     return replace(config, controllers=(own, replace(other, address="other")))
@@ -185,7 +186,7 @@ def config(monkeypatch: pytest.MonkeyPatch) -> ClusterConfig:
 
 def test_a_name_that_does_not_exist_is_not_waited_for(config: ClusterConfig, monkeypatch: pytest.MonkeyPatch) -> None:
     names.use(monkeypatch)
-    monkeypatch.setattr(claiming, "sleep", pytest.fail)
+    monkeypatch.setattr(discovery, "sleep", pytest.fail)
     assert lineage_of_the_others(config, config.controllers[0], "") == ""
 
 
@@ -198,5 +199,5 @@ def test_a_resolver_that_is_not_ready_is_waited_for(config: ClusterConfig, monke
         return records(host)
 
     monkeypatch.setattr(RESOLVER, "_look_up", look_up)
-    monkeypatch.setattr(claiming, "sleep", lambda _seconds: ready.set())
+    monkeypatch.setattr(discovery, "sleep", lambda _seconds: ready.set())
     assert lineage_of_the_others(config, config.controllers[0], "") == "2026-11-23"

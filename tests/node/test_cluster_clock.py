@@ -6,8 +6,8 @@ import logging
 
 import pytest
 
-from rocinante.node import bounds
-from rocinante.node.cluster_clock import ClusterClock
+from rocinante.server.node import bounds
+from rocinante.server.node.maintenance.cluster_clock import ClusterClock
 
 EPOCH_MS = 1_800_000_000_000
 HOUR_MS = 3_600_000

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from rocinante.config import StorageOptions
-from rocinante.node import bounds
-from rocinante.node.compaction import Compaction
-from rocinante.node.requests import Admission
 from rocinante.raft.leader import Leader
+from rocinante.server.node import bounds
+from rocinante.server.node.persistence.compaction import Compaction
+from rocinante.server.node.requests.admission import Admission
 from tests.fuzz.hand_driven import CONFIG
 from tests.raft.harness import Cluster, Node
 

@@ -11,9 +11,9 @@ import pytest
 from rocinante.config import ClusterConfig, Controller, StorageOptions
 from rocinante.errors import DataDirectoryError
 from rocinante.identity import format_id
-from rocinante.node import data_directory
-from rocinante.node.data_directory import settle
-from rocinante.node.opening import open_node
+from rocinante.server.node.bootstrap import open_node
+from rocinante.server.node.persistence import data_directory
+from rocinante.server.node.persistence.data_directory import settle
 from rocinante.storage import found_identity
 from tests.support.cluster import Cluster
 

@@ -9,13 +9,13 @@ import pytest
 
 from rocinante import native
 from rocinante.errors import Unavailable
-from rocinante.node import driver
-from rocinante.node.apply import Committed
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import peer_pb2 as pb
-from rocinante.peers.codec import Encoded
-from rocinante.ports import SessionRef
 from rocinante.raft.types import Entry, EntryKind, Message, MessageType, Role
+from rocinante.server.interfaces import SessionRef
+from rocinante.server.node.consensus import driver
+from rocinante.server.node.persistence.apply import Committed
+from rocinante.server.peers.codec import Encoded
 from rocinante.state import command
 from rocinante.state.command import Kind, pack
 from tests.fuzz.hand_driven import HandDriven

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from rocinante.node.early import EarlyRest, main_addresses
-from rocinante.rest import RestServer
+from rocinante.server.api.rest import RestServer
+from rocinante.server.daemon.startup_probe import EarlyRest, main_addresses
 from tests.support.local_node import LocalNode
 from tests.support.ports import free_ports
 
@@ -77,10 +77,10 @@ def test_a_hosts_main_address_is_the_first_of_the_interface_with_the_default_rou
         found["eth0"].append(SimpleNamespace(family=socket.AF_PACKET, address="02:00:00:00:00:01"))
         monkeypatch.setattr(psutil, "net_if_addrs", lambda: found)
 
-    monkeypatch.setattr("rocinante.node.early.default_interface", lambda: "eth1")
+    monkeypatch.setattr("rocinante.server.daemon.startup_probe.default_interface", lambda: "eth1")
     has(lo="127.0.0.1 ::1 198.51.100.9", eth0="10.1.0.7 fd00::7", eth1="fe80::1%eth1 10.2.0.7 10.2.0.8")
     assert main_addresses() == ["10.2.0.7", "fd00::7"]
-    monkeypatch.setattr("rocinante.node.early.default_interface", lambda: "")
+    monkeypatch.setattr("rocinante.server.daemon.startup_probe.default_interface", lambda: "")
     assert main_addresses() == ["10.1.0.7", "fd00::7"]
     has(lo="127.0.0.1 198.51.100.9", eth0="fe80::1%eth0")
     assert main_addresses() == ["198.51.100.9"]

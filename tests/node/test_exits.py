@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from rocinante.errors import EXIT_DATA, EXIT_FAILED, EXIT_STORAGE, EXIT_TEMPORARY, EXIT_USAGE
-from rocinante.storage.frames import HEADER_BYTES
+from rocinante.storage.wal_format import HEADER_BYTES
 from tests.node.test_monitoring import ask, texts
 from tests.node.tools import FAST, Writers, lead, log_since, log_size, others, put_entries, rest
 from tests.support.cluster import ADDRESS, Cluster

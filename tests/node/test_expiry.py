@@ -12,13 +12,13 @@ import pytest
 
 from rocinante import limits
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch
-from rocinante.node.cluster_clock import ClusterClock
-from rocinante.node.expiry import UptimeCounter
-from rocinante.node.housekeeping import Housekeeping
-from rocinante.ports import Outcome
+from rocinante.server.interfaces import Outcome
+from rocinante.server.node.maintenance.cluster_clock import ClusterClock
+from rocinante.server.node.maintenance.expiry import UptimeCounter
+from rocinante.server.node.maintenance.housekeeping import Housekeeping
 from rocinante.state import command
-from rocinante.state.bodies import encode_put
 from rocinante.state.command import Kind
+from rocinante.state.flow_commands import encode_put
 from rocinante.state.leases import Uptime, read_uptime
 from rocinante.state.machine import StateMachine
 from tests.state.harness import copy

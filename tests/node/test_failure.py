@@ -9,8 +9,8 @@ import threading
 import pytest
 
 from rocinante.errors import EXIT_STORAGE, StorageError
-from rocinante.node import bounds, failure
-from rocinante.node.failure import die
+from rocinante.server.node import bounds, fatal
+from rocinante.server.node.fatal import die
 
 
 class Ended(BaseException):
@@ -24,12 +24,12 @@ def stays(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(os, "_exit", end)
     monkeypatch.setattr(logging, "shutdown", lambda: None)
-    monkeypatch.setattr(failure, "_speakers", [])
+    monkeypatch.setattr(fatal, "_speakers", [])
 
 
 def test_the_peers_are_told_why() -> None:
     said: list[str] = []
-    failure.at_failure(lambda error: said.append(str(error)))
+    fatal.at_failure(lambda error: said.append(str(error)))
     with pytest.raises(Ended, match=str(EXIT_STORAGE)):
         die(StorageError("the disk is gone"))
     assert said == ["the disk is gone"]
@@ -42,7 +42,7 @@ def test_a_hanging_disk_does_not_hold_the_end_up(monkeypatch: pytest.MonkeyPatch
     def wait(_error: Exception) -> None:
         hangs.wait()
 
-    failure.at_failure(wait)
+    fatal.at_failure(wait)
     with pytest.raises(Ended, match=str(EXIT_STORAGE)):
         die(StorageError("the disk hangs"))
     hangs.set()
@@ -52,7 +52,7 @@ def test_the_node_ends_also_where_the_system_gives_no_more_threads(monkeypatch: 
     def refuse(_thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
-    failure.at_failure(lambda _error: None)
+    fatal.at_failure(lambda _error: None)
     monkeypatch.setattr(threading.Thread, "start", refuse)
     with pytest.raises(Ended, match=str(EXIT_STORAGE)):
         die(StorageError("the disk is gone"))

@@ -14,14 +14,14 @@ import httpx
 import pytest
 from grpc_health.v1 import health_pb2
 
-from rocinante.monitoring.reports import decode_report
-from rocinante.node.apply import Act
-from rocinante.node.health import Activity, Scope, StallDetector
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.ports import NodeStatus
 from rocinante.raft.types import MessageType, Role
-from rocinante.rest.health import _checks
-from rocinante.rest.server import RestServer
+from rocinante.server.api.rest.health import _checks
+from rocinante.server.api.rest.server import RestServer
+from rocinante.server.interfaces import NodeStatus
+from rocinante.server.monitoring.reports import decode_report
+from rocinante.server.node.health import Activity, Scope, StallDetector
+from rocinante.server.node.persistence.apply import Act
 from rocinante.state.command import Kind
 from tests.faults.preload import FaultyDisk, Operation
 from tests.fuzz.hand_driven import HandDriven

@@ -17,20 +17,20 @@ from rocinante.client.txn import put
 from rocinante.config import ClusterConfig, Controller, StorageOptions
 from rocinante.errors import Unavailable
 from rocinante.limits import MIB
-from rocinante.node import key_writer
-from rocinante.node.key_writer import DiskSource, KeyWriter
-from rocinante.node.opening import REAL_PARTS, open_node
-from rocinante.node.restoring import left_behind, make_directories, state_of
-from rocinante.node.snapshots import FullSnapshots, snapshot_head
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.raft.types import Config, SnapshotMeta
-from rocinante.state.kv.keys import KeySource
+from rocinante.runtime_env import Surroundings
+from rocinante.server.node.bootstrap import REAL_PARTS, open_node
+from rocinante.server.node.persistence import key_writer
+from rocinante.server.node.persistence.key_writer import DiskSource, KeyWriter
+from rocinante.server.node.persistence.snapshot_stream import FullSnapshots, snapshot_head
+from rocinante.server.node.restore import left_behind, make_directories, state_of
+from rocinante.state.kv.backend import KeySource
 from rocinante.state.machine import StateMachine
-from rocinante.state.rules import NEWEST, encode_rules
+from rocinante.state.versions import NEWEST, encode_rules
 from rocinante.storage import Identity, open_disk
 from rocinante.storage import bounds as storage_bounds
 from rocinante.storage.directory import KEYS_FORMAT, SEGMENTS_FORMAT
-from rocinante.surroundings import Surroundings
 from tests.compatibility.released import released
 from tests.node.test_versions import use
 from tests.node.tools import FAST
@@ -102,7 +102,7 @@ def test_version_0_3_0_and_this_one_go_on_with_each_others_keys(tmp_path: Path) 
     """0.3.0 does not mark how far the values go, and leaves the marks of this version as they are. This version
     keeps the old rules here, as it does while another member runs 0.3.0."""
     (tmp_path / "sitecustomize.py").write_text(
-        "from rocinante.node.rules_upgrade import RulesUpgrade\nRulesUpgrade._known_by_all = lambda *_: 0\n"
+        "from rocinante.server.node.consensus.cluster_version import RulesUpgrade\nRulesUpgrade._known_by_all = lambda *_: 0\n"
     )
     with Cluster(tmp_path / "cluster", nodes=1, timers=FAST, storage={"keepEntries": 0}) as cluster:
         for turn, version in enumerate((released("0.3.0"), None, released("0.3.0"), None)):

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from rocinante.node import bounds
-from rocinante.node.driver import Driver
-from rocinante.node.leadership import Succession
 from rocinante.raft.types import NONE, Message, MessageType, Role
+from rocinante.server.node import bounds
+from rocinante.server.node.consensus.driver import Driver
+from rocinante.server.node.consensus.leadership import Succession
 
 LAST = 7
 ELECTION_TICKS = 50

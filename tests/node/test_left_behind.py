@@ -12,10 +12,10 @@ import pytest
 
 from rocinante.errors import DataDirectoryError, DirectoryUnavailableError
 from rocinante.limits import MIB
-from rocinante.node.key_writer import DiskSource
-from rocinante.node.restoring import left_behind
-from rocinante.node.snapshots import snapshot_head
 from rocinante.raft.types import Config, Entry, EntryKind, HardState, SnapshotMeta
+from rocinante.server.node.persistence.key_writer import DiskSource
+from rocinante.server.node.persistence.snapshot_stream import snapshot_head
+from rocinante.server.node.restore import left_behind
 from rocinante.state.machine import StateMachine
 from rocinante.storage import Identity, Write, open_disk
 from tests.state.harness import Driver, content

@@ -17,10 +17,10 @@ import pytest
 from logging_journald import JournaldTransport
 
 from rocinante import log_queue
-from rocinante.cli.agent_running import Link
+from rocinante.cli.agent.run import Link
 from rocinante.errors import EXIT_STORAGE
 from rocinante.log_queue import dropped_lines, queued_output
-from rocinante.node.systemd import JournalHandler
+from rocinante.server.daemon.systemd import JournalHandler
 from tests.node.tools import metrics, rest, wait_log
 from tests.support.cluster import ADDRESS, AGREE_S, Cluster
 from tests.support.log_pipe import LogPipe
@@ -91,7 +91,7 @@ import logging, sys
 from pathlib import Path
 from rocinante import log_queue
 from rocinante.errors import StorageError
-from rocinante.node.failure import die
+from rocinante.server.node.fatal import die
 log_queue.DRAIN_S = float(sys.argv[2])
 with log_queue.queued_output("stderr"):
     logging.basicConfig(stream=sys.stderr)

@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch
-from rocinante.node import bounds
-from rocinante.node.logview import Tail, describe
 from rocinante.raft.types import Entry, EntryKind
+from rocinante.server.node import bounds
+from rocinante.server.node.consensus.log_view import Tail, describe
 from rocinante.state import command
-from rocinante.state.bodies import Rows, encode_delete, encode_delete_where, encode_expire, encode_put
 from rocinante.state.command import Kind
-from rocinante.state.links import (
+from rocinante.state.flow_commands import Rows, encode_delete, encode_delete_where, encode_expire, encode_put
+from rocinante.state.links.state import (
     ImportFlags,
     LinkPlace,
     LinkSet,

@@ -6,14 +6,14 @@ from pathlib import Path
 from typing import Final
 
 from rocinante import limits
-from rocinante.node.restoring import left_behind
+from rocinante.server.node.restore import left_behind
 from tests.node.test_snapshots import number
 from tests.node.tools import FAST, put_entries
 from tests.support.cluster import Cluster
 
 HELD_BYTES: Final = limits.MIB
 """The nodes of this test keep so much in memory; others keep 64 MiB, which take minutes to write."""
-LESS_MEMORY: Final = f"from rocinante.storage.segments import SegmentLog\nSegmentLog.held_bytes = {HELD_BYTES}\n"
+LESS_MEMORY: Final = f"from rocinante.storage.wal import SegmentLog\nSegmentLog.held_bytes = {HELD_BYTES}\n"
 VALUE: Final = b"x" * 16 * limits.KIB
 PUTS: Final = 3 * HELD_BYTES // len(VALUE)
 

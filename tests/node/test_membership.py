@@ -10,9 +10,9 @@ import pytest
 
 from rocinante.client import Client
 from rocinante.errors import AlreadyExists, FailedPrecondition, NotFound, OutcomeUnknown, RocinanteError, Unavailable
-from rocinante.node.membership import Membership
-from rocinante.ports import Member
 from rocinante.raft.types import Config, ConfigChange, ProposalDropped, Role
+from rocinante.server.interfaces import Member
+from rocinante.server.node.consensus.membership import Membership
 from tests.node.tools import FAST, RAN, Writers, log_since, log_size, others, put_entries, rest, wait_log
 from tests.support.cluster import ADDRESS, Cluster
 

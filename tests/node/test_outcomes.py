@@ -1,4 +1,4 @@
-"""The outcome that a client gets for a command whose way is not certain (node/proposing.py)."""
+"""The outcome that a client gets for a command whose way is not certain (server/node/requests/proposer.py)."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ import pytest
 
 from rocinante.config.model import IngressLimits, Timers
 from rocinante.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, SessionExpired, Unavailable
-from rocinante.node import bounds
-from rocinante.node.proposing import Proposer
-from rocinante.node.quotas import Quotas
-from rocinante.node.reading import AppliedIndex
-from rocinante.node.requests import Admission, Proposal
 from rocinante.pb.v1 import peer_pb2 as pb
-from rocinante.peers.codec import Encoded
-from rocinante.ports import SessionRef
 from rocinante.raft.core import Raft
 from rocinante.raft.types import ProposalDropped
+from rocinante.server.interfaces import SessionRef
+from rocinante.server.node import bounds
+from rocinante.server.node.requests.admission import Admission, Proposal
+from rocinante.server.node.requests.proposer import Proposer
+from rocinante.server.node.requests.quotas import Quotas
+from rocinante.server.node.requests.read_index import AppliedIndex
+from rocinante.server.peers.codec import Encoded
 from rocinante.state import command
 from rocinante.state.command import Kind, Made, unframed
 from tests.fuzz.hand_driven import CONFIG

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from rocinante.node.patience import Patience
 from rocinante.raft.types import Role
+from rocinante.server.node.consensus.slow_follower import Patience
 
 TICK_S = 0.05
 EQUAL_S = 1.0

@@ -14,8 +14,8 @@ from rocinante import limits
 from rocinante.identity import cluster_id
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.types import MessageType
-from rocinante.state.rules import NEWEST
-from rocinante.state.sections import VERSION, frame
+from rocinante.state.snapshot.format import VERSION, frame
+from rocinante.state.versions import NEWEST
 from rocinante.version import PROTOCOL_VERSION
 from tests.node.tools import metrics, others, settle
 from tests.support.cluster import Cluster

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from rocinante.client import Client
 from rocinante.errors import EXIT_TEMPORARY
-from rocinante.wire.bounds import DESCRIPTORS_MIN
+from rocinante.net.bounds import DESCRIPTORS_MIN
 from tests.node.tools import FAST, rest
 from tests.support.cluster import ADDRESS, Cluster
 

@@ -9,21 +9,21 @@ from typing import Any
 import pytest
 
 from rocinante import limits
-from rocinante.bench.records import FlowKind, Pattern
 from rocinante.config import ClusterConfig, Controller, FlowOptions
 from rocinante.config.model import IngressLimits
 from rocinante.errors import ResourceExhausted
 from rocinante.flows import packed
-from rocinante.node import bounds as node_bounds
-from rocinante.node.quotas import Quotas
-from rocinante.node.requests import Admission
 from rocinante.pb.etcd import rpc_pb2 as pb
+from rocinante.server.node import bounds as node_bounds
+from rocinante.server.node.requests.admission import Admission
+from rocinante.server.node.requests.quotas import Quotas
 from rocinante.state import command
-from rocinante.state.bodies import encode_put
 from rocinante.state.command import Kind
+from rocinante.state.flow_commands import encode_put
 from rocinante.state.machine import StateMachine
 from rocinante.storage import Engine
 from rocinante.storage.engine import MemoryLog, MemorySnapshots
+from rocinante.tools.bench.payloads import FlowKind, Pattern
 
 CONFIG = ClusterConfig("test", (Controller("node1", "127.0.0.1", 35001, 8001),))
 RESERVE_BYTES = CONFIG.storage.disk_reserve_bytes

@@ -1,4 +1,4 @@
-"""Retries of ReadIndex requests at a follower (node/reading.py)."""
+"""Retries of ReadIndex requests at a follower (server/node/requests/read_index.py)."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ import pytest
 
 from rocinante.config.model import Timers
 from rocinante.errors import Unavailable
-from rocinante.node.reading import AppliedIndex, Reader
-from rocinante.node.requests import Admission
 from rocinante.pb.v1 import peer_pb2 as pb
-from rocinante.peers.codec import Encoded
-from rocinante.ports import ReadPoint
+from rocinante.server.interfaces import ReadPoint
+from rocinante.server.node.requests.admission import Admission
+from rocinante.server.node.requests.read_index import AppliedIndex, Reader
+from rocinante.server.peers.codec import Encoded
 from tests.fuzz.hand_driven import CONFIG
 from tests.raft.harness import Cluster
 

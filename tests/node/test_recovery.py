@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from rocinante.client import Client
-from rocinante.node import bounds
+from rocinante.server.node import bounds
 from tests.node.test_membership import change, identity, wait_members
 from tests.node.tools import FAST, Writers, log_since, log_size, metrics, others, put_entries, rest, wait_log
 from tests.support.cluster import ADDRESS, Cluster

@@ -1,4 +1,4 @@
-"""The rules by which a node that lost its data may vote again (node/recovery.py): a real core, and peers' answers."""
+"""The rules by which a node that lost its data may vote again (server/node/consensus/recovery.py): a real core, and peers' answers."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.node.recovery import Marker, Recovery
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.types import NONE, Message, MessageType, Role
+from rocinante.server.node.consensus.recovery import Marker, Recovery
 from tests.raft.harness import Cluster, Disk, Node
 
 

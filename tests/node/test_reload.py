@@ -22,9 +22,9 @@ from rocinante.config import (
     Timers,
 )
 from rocinante.config.model import IngressLimits, LogLevel, LogOptions, RestOptions, Rotation
-from rocinante.config.values import META
-from rocinante.node.reloading import NEEDS_RESTART, plan
-from rocinante.node.ticker import core_options
+from rocinante.config.parsers import META
+from rocinante.server.daemon.reload import NEEDS_RESTART, plan
+from rocinante.server.node.consensus.ticker import core_options
 from tests.node.tools import FAST, log_size, wait_log
 from tests.support.cluster import Cluster
 

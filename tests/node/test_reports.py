@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 from rocinante.formats.agents import AgentState, AgentView
-from rocinante.node import bounds
-from rocinante.node.reports import Agents, _peers, peer_views
 from rocinante.pb.v1 import peer_pb2 as pb
-from rocinante.peers.transport import ReportTimer
-from rocinante.ports import Member
-from rocinante.rest.metrics import parse_sample
+from rocinante.server.api.rest.metrics import parse_sample
+from rocinante.server.interfaces import Member
+from rocinante.server.node import bounds
+from rocinante.server.node.status import Agents, _peers, peer_views
+from rocinante.server.peers.transport import ReportTimer
 
 GONE = Member(2, "node2", "127.0.0.1", 35002, 8002)
 LAST = 9_000

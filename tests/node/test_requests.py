@@ -11,9 +11,9 @@ import grpc
 import pytest
 
 from rocinante.errors import ResourceExhausted, Unavailable
-from rocinante.node import bounds
-from rocinante.node.reading import AppliedIndex
-from rocinante.node.requests import Promise
+from rocinante.server.node import bounds
+from rocinante.server.node.requests.admission import Promise
+from rocinante.server.node.requests.read_index import AppliedIndex
 from tests.node.tools import FAST, metrics, others, rest, wait_drained
 from tests.support.cluster import Cluster
 

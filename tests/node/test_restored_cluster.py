@@ -21,11 +21,11 @@ from rocinante.client import Client
 from rocinante.errors import OutOfRange
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch
 from rocinante.formats.snapshot_file import SnapshotWriter
-from rocinante.node.snapshots import snapshot_head
 from rocinante.pb.v1 import flow_pb2
 from rocinante.raft.types import Config
-from rocinante.state.bodies import encode_put
+from rocinante.server.node.persistence.snapshot_stream import snapshot_head
 from rocinante.state.command import Kind
+from rocinante.state.flow_commands import encode_put
 from tests.node.tools import rest, rocinante
 from tests.state.harness import Driver
 from tests.support.cluster import Cluster

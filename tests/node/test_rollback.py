@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from rocinante.errors import EXIT_STORAGE
-from rocinante.node.restoring import left_behind
+from rocinante.server.node.restore import left_behind
 from tests.node.tools import FAST, rest
 from tests.support.cluster import Cluster
 

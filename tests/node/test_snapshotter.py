@@ -1,4 +1,4 @@
-"""A snapshot stands for the entries that were applied when the state was frozen (node/snapshotter.py)."""
+"""A snapshot stands for the entries that were applied when the state was frozen (server/node/persistence/snapshotter.py)."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ import pytest
 from rocinante.config import Controller, StorageOptions
 from rocinante.errors import Unavailable
 from rocinante.limits import MIB
-from rocinante.node import bounds
-from rocinante.node.apply import Act
-from rocinante.node.key_writer import DiskSource
-from rocinante.node.opening import own_member
-from rocinante.node.requests import Admission
-from rocinante.node.snapshots import split_snapshot
-from rocinante.node.snapshotter import Snapshotter
-from rocinante.ports import Member
 from rocinante.raft.types import Config, SnapshotMeta
+from rocinante.runtime_env import Surroundings
+from rocinante.server.interfaces import Member
+from rocinante.server.node import bounds
+from rocinante.server.node.bootstrap import own_member
+from rocinante.server.node.persistence.apply import Act
+from rocinante.server.node.persistence.key_writer import DiskSource
+from rocinante.server.node.persistence.snapshot_stream import split_snapshot
+from rocinante.server.node.persistence.snapshotter import Snapshotter
+from rocinante.server.node.requests.admission import Admission
 from rocinante.state.machine import StateMachine
-from rocinante.state.snapshot import FrozenState
+from rocinante.state.snapshot.encode import FrozenState
 from rocinante.storage import Engine, open_disk
-from rocinante.storage.base import SnapshotFile
 from rocinante.storage.engine import SnapshotSink
-from rocinante.surroundings import Surroundings
+from rocinante.storage.types import SnapshotFile
 from tests.fuzz.hand_driven import CONFIG
 from tests.state.harness import Driver
 from tests.state.two_stores import begun

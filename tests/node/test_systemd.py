@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from logging_journald import JournaldTransport
 
-from rocinante.node.systemd import JournalHandler, Notifier, journal_handler
+from rocinante.server.daemon.systemd import JournalHandler, Notifier, journal_handler
 from tests.node.tools import FAST, log_size, wait_log
 from tests.support.cluster import Cluster
 

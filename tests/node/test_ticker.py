@@ -7,9 +7,9 @@ from collections.abc import Callable
 from itertools import pairwise
 from typing import Any
 
-from rocinante.node.driver import Beat
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.types import Entry, EntryKind, Message, MessageType, Role
+from rocinante.server.node.consensus.driver import Beat
 from tests.fuzz.hand_driven import CONFIG, ELECTION_TICKS, HandDriven
 from tests.fuzz.samples import PEER, hello, raft_message
 

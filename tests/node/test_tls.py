@@ -13,7 +13,7 @@ import pytest
 from rocinante.client import Client
 from rocinante.client.rest import RestClient
 from rocinante.errors import RocinanteError, Unauthenticated, Unavailable
-from rocinante.security.tls import client_context
+from rocinante.net.tls import client_context
 from tests.node.test_tokens import are_connected, reload
 from tests.node.tools import FAST
 from tests.support.authority import Authority

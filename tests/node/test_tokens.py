@@ -19,7 +19,7 @@ from rocinante.client import Client
 from rocinante.client.rest import RestClient
 from rocinante.errors import EXIT_TEMPORARY, ConfigError, RocinanteError, Unauthenticated
 from rocinante.flows import FlowRecord, FlowTuple
-from rocinante.security.tokens import VARIABLE, bearer, read_tokens
+from rocinante.net.tokens import VARIABLE, bearer, read_tokens
 from tests.node.tools import FAST, rocinante
 from tests.support.cluster import Cluster, Status
 from tests.support.keyrings import NEW, OLD

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from rocinante.errors import EXIT_DATA
-from rocinante.state.rules import NEWEST
+from rocinante.state.versions import NEWEST
 from rocinante.version import DATA_FORMAT, PROTOCOL_VERSION, __version__
 from tests.node.tools import FAST, Writers, wait_log
 from tests.support.cluster import Cluster
@@ -64,7 +64,7 @@ def test_a_cluster_rolls_to_the_next_version_and_back_under_writes(tmp_path: Pat
 
 def with_new_rules(place: Path) -> None:
     """Adds new rules to the software at `place`: its data has another format from the entry on that brings them."""
-    path = place / "rocinante" / "state" / "rules.py"
+    path = place / "rocinante" / "state" / "versions.py"
     text, last = path.read_text(), "\n)\nNEWEST: Final"
     assert text.count(last) == 1
     path.write_text(text.replace(last, f"\n    Rules({NEWEST.number + 1}, *{tuple(NEWEST[1:])}),{last}"))

@@ -7,8 +7,8 @@ from itertools import pairwise
 import pytest
 
 from rocinante.errors import OutOfRange, ResourceExhausted, Unavailable
-from rocinante.node import bounds
-from rocinante.node.watch import FORGOTTEN_TOGETHER, WatchHub
+from rocinante.server.node import bounds
+from rocinante.server.node.persistence.watch import FORGOTTEN_TOGETHER, WatchHub
 from rocinante.state.events import AppliedEvents
 
 

@@ -16,10 +16,10 @@ from pathlib import Path
 from random import Random
 from typing import Final, Self
 
-from rocinante.agents.asking import ask
+from rocinante.agents.control_client import ask
 from rocinante.agents.errors import AgentError
 from rocinante.client import Client
-from rocinante.state.rules import NEWEST
+from rocinante.state.versions import NEWEST
 from tests.agents.haproxy.haproxys import ADDRESS, STICKY, LoadBalancer, servers
 from tests.support.cluster import Cluster
 from tests.support.ports import free_port

@@ -12,8 +12,8 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final, Self
 
-from rocinante.demo.gateway import SERVER, Gateway
-from rocinante.demo.story import is_ready
+from rocinante.tools.netns.gateway import SERVER, Gateway
+from rocinante.tools.netns.topology import is_ready
 from tests.demo.acts import Stage
 
 from . import talking

@@ -23,7 +23,7 @@ EVERY_MODULE = """
 import importlib, pkgutil, rocinante
 modules = [found.name for found in pkgutil.walk_packages(rocinante.__path__, "rocinante.")]
 for name in modules:  # but those of the servers
-    if not name.startswith(("rocinante.client.rest", "rocinante.__main__", "rocinante.testing", "rocinante.wire")):
+    if not name.startswith(("rocinante.client.rest", "rocinante.__main__", "rocinante.testing", "rocinante.net")):
         importlib.import_module(name)
 print(len(modules))
 """
@@ -31,7 +31,7 @@ FIRST_IMPORT = """
 import sys, rocinante.client
 from rocinante.client import Client
 later = {"numpy", "httpx", "sortedcontainers", "greenlet", "rocinante.flows", "rocinante.state"}
-later |= {"rocinante.security.tls"}
+later |= {"rocinante.net.tls"}
 own = {name for name in sys.modules if name.startswith(("rocinante.client.", "rocinante.pb.v1."))}
 parts = {"admin", "cluster", "flows", "links", "sticks", "txn", "types"}
 print(*sorted(later & set(sys.modules)), *sorted(own & {f"rocinante.client.{part}" for part in parts}))

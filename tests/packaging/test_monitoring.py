@@ -16,9 +16,9 @@ from typing import Any, Final
 import pytest
 import yaml
 
-from rocinante.bench.crew import until
 from rocinante.client import Client
 from rocinante.flows import FlowRecord, FlowTuple
+from rocinante.tools.bench.worker_pool import until
 from tests.support.cluster import Cluster
 from tests.support.ports import free_ports
 from tests.support.tools import ROOT, requires

@@ -124,7 +124,11 @@ def test_the_wheel_has_every_module(wheel: Path) -> None:
 
 def test_an_installed_rocinante_finds_its_page(installed: Path) -> None:
     found = run(
-        installed, "python", "-I", "-c", "from rocinante.rest.static import find_wwwroot; print(find_wwwroot(None))"
+        installed,
+        "python",
+        "-I",
+        "-c",
+        "from rocinante.server.api.rest.static import find_wwwroot; print(find_wwwroot(None))",
     )
     root = Path(found.strip())
     assert root.is_relative_to(installed.resolve())

@@ -13,13 +13,13 @@ import pytest
 
 from rocinante import limits
 from rocinante.identity import server_id
+from rocinante.net.client import CallFailed
+from rocinante.net.codes import Status
 from rocinante.pb.v1 import peer_pb2 as pb
-from rocinante.peers import bounds
-from rocinante.peers.channel import EXCHANGE, Channel, Outbox
-from rocinante.peers.codec import Encoded
-from rocinante.ports import Member
-from rocinante.wire.client import CallFailed
-from rocinante.wire.codes import Status
+from rocinante.server.interfaces import Member
+from rocinante.server.peers import bounds
+from rocinante.server.peers.channel import EXCHANGE, Channel, Outbox
+from rocinante.server.peers.codec import Encoded
 from tests.node.tools import FAST
 from tests.support import names
 from tests.support.cluster import Cluster
@@ -81,7 +81,7 @@ async def scenario(peer: Peer, problems: list[str], connected: list[str], caplog
 
 
 def test_reasons_that_take_turns_are_told_once_each_until_the_peer_is_back(caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO, logger="rocinante.peers.channel")
+    caplog.set_level(logging.INFO, logger="rocinante.server.peers.channel")
     problems: list[str] = []
     connected: list[str] = []
     asyncio.run(scenario(Peer("not ready: starting", "not ready: gRPC is off"), problems, connected, caplog))
@@ -125,7 +125,7 @@ async def moved(records: Names, caplog: pytest.LogCaptureFixture) -> list[str]:
 def test_a_peer_that_comes_back_elsewhere_is_followed(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level(logging.INFO, logger="rocinante.peers.channel")
+    caplog.set_level(logging.INFO, logger="rocinante.server.peers.channel")
     assert asyncio.run(moved(names.use(monkeypatch), caplog)) == ["node2 has moved from 127.0.0.2 to 127.0.0.3"]
 
 

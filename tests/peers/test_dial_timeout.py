@@ -7,9 +7,9 @@ from typing import Any, NoReturn
 
 import pytest
 
-from rocinante.peers import bounds
-from rocinante.peers.transport import Transport
-from rocinante.ports import Member
+from rocinante.server.interfaces import Member
+from rocinante.server.peers import bounds
+from rocinante.server.peers.transport import Transport
 
 
 @pytest.mark.parametrize(("election_ms", "completes"), [(0, False), (600_000, True)])

@@ -15,13 +15,13 @@ import pytest
 
 from rocinante.errors import StorageError
 from rocinante.identity import server_id
-from rocinante.node.receiving import Receiver
 from rocinante.pb.v1 import peer_pb2 as pb
-from rocinante.peers.transport import SnapshotTransfer
-from rocinante.ports import Member
 from rocinante.raft.types import Config, SnapshotMeta
-from rocinante.storage.base import SnapshotFile
+from rocinante.server.interfaces import Member
+from rocinante.server.node.consensus.peer_service import Receiver
+from rocinante.server.peers.transport import SnapshotTransfer
 from rocinante.storage.engine import MemorySnapshots
+from rocinante.storage.types import SnapshotFile
 
 HOST = "127.0.0.1"
 WAIT_S = 60.0

@@ -24,13 +24,13 @@ from rocinante import native
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch
 from rocinante.flows.batch import payload, split
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.peers.codec import _CLASSES
 from rocinante.raft.types import Entry, EntryKind, MessageType
+from rocinante.server.peers.codec import _CLASSES
 from rocinante.state.command import Kind, framed
 from rocinante.state.kv.versions import UNREAD, Change, Version
-from rocinante.state.regions import words_for
-from rocinante.storage.frames import State
-from rocinante.storage.ordered import _address_of
+from rocinante.state.mmap_array import words_for
+from rocinante.storage.leveldb import _address_of
+from rocinante.storage.wal_format import State
 
 ROUNDS: Final = 20
 ROWS: Final = 64

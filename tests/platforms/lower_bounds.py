@@ -33,7 +33,7 @@ TESTS: Final = {
 }
 """Arguments of pytest, by the libraries that those tests exercise."""
 EXTRAS_TEST: Final = """
-from rocinante.bench.mirror import _redis_get_us
+from rocinante.tools.bench.mirror import _redis_get_us
 
 def test_plugin(rocinante_client):
     rocinante_client.kv.put("a", "1")

@@ -70,7 +70,7 @@ def test_free_threaded_build_omits_compiled_module(tmp_path: Path) -> None:
     wheel = build(tmp_path, FREE_THREADED)
     assert wheel.name.endswith("-py3-none-any.whl")
     with zipfile.ZipFile(wheel) as archive:
-        assert "rocinante/native/plain/__init__.py" in archive.namelist()
+        assert "rocinante/native/fallback/__init__.py" in archive.namelist()
         assert not [name for name in archive.namelist() if name.endswith(".so")]
 
 

@@ -4,7 +4,7 @@ import sys
 from pathlib import Path
 
 from rocinante.cli.main import main
-from rocinante.pods import stateful_set
+from rocinante.kubernetes import stateful_set
 
 if __name__ == "__main__":
     stateful_set.ACCOUNT = Path(sys.argv.pop(1))  # type: ignore[misc]

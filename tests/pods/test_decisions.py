@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from rocinante.errors import EXIT_STORAGE
-from rocinante.pods import Pod, bounds
-from rocinante.pods.seat import Standing
+from rocinante.kubernetes import Pod, bounds
+from rocinante.kubernetes.membership import Standing
 
 
 class Others:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from rocinante.config import load_config
-from rocinante.pods import further_pods, with_controllers
+from rocinante.kubernetes import further_pods, with_controllers
 
 HEAD = """\
 # a comment, as people write them: {with: braces}

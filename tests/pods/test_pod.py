@@ -19,12 +19,12 @@ from typing import Final
 import pytest
 import yaml
 
-from rocinante.bench.crew import until
 from rocinante.client import Client
 from rocinante.config import load_config
 from rocinante.errors import RocinanteError
 from rocinante.identity import format_id, server_id
-from rocinante.pods import Asking, Seat, StatefulSet
+from rocinante.kubernetes import Asking, Seat, StatefulSet
+from rocinante.tools.bench.worker_pool import until
 from tests.pods.api import Api
 from tests.support.ports import free_ports
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from rocinante.errors import InvalidArgument, Unavailable
-from rocinante.pods.stateful_set import Replicas, StatefulSet, ordinal_of
+from rocinante.kubernetes.stateful_set import Replicas, StatefulSet, ordinal_of
 from tests.pods.api import Api
 
 

@@ -8,8 +8,8 @@ import random
 
 import pytest
 
-from rocinante.ratelimits import Refusals, WindowClock, bounds, digest_of, limited_of, merged, window_at
-from rocinante.ratelimits.bounds import AHEAD_PERIOD_MS
+from rocinante.ratelimit import Refusals, WindowClock, bounds, digest_of, limited_of, merged, window_at
+from rocinante.ratelimit.bounds import AHEAD_PERIOD_MS
 
 BEGAN_MS = 1_800_000_000_000
 

@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rocinante.ratelimits import LimitCounts, bounds, digest_of, digests_of_text, ends_ms, window_at
-from rocinante.ratelimits.counts import Changed, EncodedCounts
-from rocinante.ratelimits.entries import NOBODY, digest_of_entries, encode_count, entry_key, split_key, text_of_entries
+from rocinante.ratelimit import LimitCounts, bounds, digest_of, digests_of_text, ends_ms, window_at
+from rocinante.ratelimit.counters import Changed, EncodedCounts
+from rocinante.ratelimit.entries import NOBODY, digest_of_entries, encode_count, entry_key, split_key, text_of_entries
 
 NOW_MS = 1_800_000_000_000
 WINDOW = window_at(60, NOW_MS)

@@ -10,7 +10,7 @@ from typing import Any
 import httpx
 import pytest
 
-from rocinante.rest import RestServer
+from rocinante.server.api.rest import RestServer
 from tests.support.local_node import LocalNode
 
 NO_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

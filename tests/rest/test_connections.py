@@ -16,8 +16,8 @@ import psutil
 import pytest
 
 from rocinante import limits
-from rocinante.rest import RestServer, bounds
-from rocinante.wire.listen import Descriptors
+from rocinante.net.listen import Descriptors
+from rocinante.server.api.rest import RestServer, bounds
 from tests.rest.conftest import NO_TLS, Rest, serving, wait_until
 from tests.support.local_node import LocalNode
 

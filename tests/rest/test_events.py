@@ -10,11 +10,11 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from rocinante.access.holder import ANYBODY
-from rocinante.rest import bounds
-from rocinante.rest.context import Ask, RestContext
-from rocinante.rest.events import EventStream, Wanted
-from rocinante.security.tokens import bearer
+from rocinante.net.tokens import bearer
+from rocinante.server.api.rest import bounds
+from rocinante.server.api.rest.context import Ask, RestContext
+from rocinante.server.api.rest.events import EventStream, Wanted
+from rocinante.server.auth.principal import ANYBODY
 from tests.rest.conftest import Rest, serving
 from tests.rest.test_flows import flow
 from tests.support.keyrings import OLD, ChangesInBetween

@@ -9,7 +9,7 @@ import pytest
 from rocinante import limits
 from rocinante.client.rest import RestClient
 from rocinante.errors import Unavailable
-from rocinante.operations import flows
+from rocinante.server.api.handlers import flows
 from rocinante.state import bounds
 from rocinante.state.command import Kind
 from tests.rest.conftest import Rest

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from rocinante.rest import bounds
-from rocinante.rest.context import RestContext
-from rocinante.rest.flows import _list_in
+from rocinante.server.api.rest import bounds
+from rocinante.server.api.rest.context import RestContext
+from rocinante.server.api.rest.flows import _list_in
 from tests.rest.conftest import Rest
 
 

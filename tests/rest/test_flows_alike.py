@@ -17,7 +17,7 @@ from rocinante.flows import FlowRecord, FlowTuple, TcpState, encode_batch, packe
 from rocinante.formats.flow_json import count_to_json, record_to_json
 from rocinante.formats.flow_messages import record_from_message
 from rocinante.pb.v1 import flow_pb2 as pb
-from rocinante.services.server import GrpcServer
+from rocinante.server.api.grpc.server import GrpcServer
 from tests.rest.conftest import Rest
 from tests.rest.test_flows import flow
 from tests.services.wire import Wire, failure

@@ -16,9 +16,9 @@ import psutil
 import pytest
 
 from rocinante import limits
-from rocinante.rest import bounds
-from rocinante.rest.app import RestApp
-from rocinante.rest.login import NAMES
+from rocinante.server.api.rest import bounds
+from rocinante.server.api.rest.app import RestApp
+from rocinante.server.api.rest.login import NAMES
 from tests.rest.conftest import NO_TLS, Rest, serving, wait_until
 
 LAST = b"GET /livez HTTP/1.1\r\nConnection: close\r\n\r\n"

@@ -16,8 +16,8 @@ import httpx
 import pytest
 
 from rocinante import limits
-from rocinante.rest import bounds
-from rocinante.services.server import GrpcServer
+from rocinante.server.api.grpc.server import GrpcServer
+from rocinante.server.api.rest import bounds
 from tests.rest.conftest import NO_TLS, serving, wait_until
 from tests.support.local_node import LocalNode
 

@@ -17,17 +17,17 @@ from pathlib import Path
 import httpx
 import pytest
 
-from rocinante.access.keyring import AccessKeyring
-from rocinante.access.need import Kind, Right
-from rocinante.access.policy import Listed
 from rocinante.client import Client
 from rocinante.limits import VALUE_BYTES_MAX
-from rocinante.rest import RestServer
-from rocinante.rest.security import OwnNames
-from rocinante.security.tls import Tls, client_context
-from rocinante.security.tokens import Tokens
-from rocinante.services.server import GrpcServer
-from rocinante.wire import bounds
+from rocinante.net import bounds
+from rocinante.net.tls import Tls, client_context
+from rocinante.net.tokens import Tokens
+from rocinante.server.api.grpc.server import GrpcServer
+from rocinante.server.api.rest import RestServer
+from rocinante.server.api.rest.security import OwnNames
+from rocinante.server.auth.permissions import Kind, Right
+from rocinante.server.auth.policy import Listed
+from rocinante.server.auth.policy_store import AccessKeyring
 from tests.rest.conftest import wait_until
 from tests.support.authority import Authority
 from tests.support.local_node import LocalNode
@@ -218,7 +218,7 @@ def test_a_node_answers_to_the_name_that_is_its_address() -> None:
 
 @pytest.mark.parametrize("which", ["number", "rest_number"], ids=["gRPC port", "REST port"])
 def test_half_close_keeps_pipelined_requests(port: Port, which: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rocinante.rest.bounds.REST_SILENCE_S", 60)
+    monkeypatch.setattr("rocinante.server.api.rest.bounds.REST_SILENCE_S", 60)
     requests = [(b"PUT /v1/kv/%d" % number, b"v") for number in range(3)]
     requests += [(b"POST /v3/lease/grant", b'{"ID": 7, "TTL": 60}'), (b"POST /v3/lease/keepalive", b'{"ID": 7}')]
     form = b"%s HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s"

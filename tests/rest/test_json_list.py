@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rocinante.errors import InvalidArgument
-from rocinante.rest.http import read_list
+from rocinante.server.api.rest.http import read_list
 
 VALUES = st.recursive(
     st.none()

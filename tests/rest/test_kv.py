@@ -14,9 +14,9 @@ import pytest
 from rocinante import limits
 from rocinante.errors import StorageError
 from rocinante.formats.snapshot_file import HEADER_BYTES, read_content, read_header
-from rocinante.ports import SnapshotInfo
+from rocinante.server.interfaces import SnapshotInfo
 from rocinante.state.machine import StateMachine
-from rocinante.state.rules import FIRST, NEWEST
+from rocinante.state.versions import FIRST, NEWEST
 from tests.rest.conftest import NO_TLS, Rest
 
 KEYS = [
@@ -64,7 +64,7 @@ def test_a_value_comes_back_as_it_was(rest: Rest, value: bytes) -> None:
 def test_a_new_cluster_takes_a_large_value(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its nodes have yet to say that all of them do."""
     state = rest.node.state._state
-    monkeypatch.setattr("rocinante.rest.context.sleep", lambda _: setattr(state, "rules", NEWEST))
+    monkeypatch.setattr("rocinante.server.api.rest.context.sleep", lambda _: setattr(state, "rules", NEWEST))
     for headers in ({}, {"If-None-Match": "*"}):
         state.rules = FIRST
         rest.json("PUT", f"/v1/kv/k{len(headers)}", content=bytes(limits.VALUE_BYTES_MAX), headers=headers)

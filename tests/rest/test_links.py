@@ -9,9 +9,9 @@ from typing import NoReturn
 import pytest
 
 from rocinante.errors import FailedPrecondition, ResourceExhausted, Unavailable
-from rocinante.ports import LinkAction, LinkState, LinkView
-from rocinante.rest.context import RestContext
-from rocinante.rest.openapi.schemas import LINK
+from rocinante.server.api.rest.context import RestContext
+from rocinante.server.api.rest.openapi.schemas import LINK
+from rocinante.server.interfaces import LinkAction, LinkState, LinkView
 from tests.rest.conftest import Rest
 from tests.rest.test_flows import flow
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from rocinante.access.keyring import AccessKeyring
-from rocinante.rest.routing import all_routes
-from rocinante.security.tokens import Tokens
+from rocinante.net.tokens import Tokens
+from rocinante.server.api.rest.routing import all_routes
+from rocinante.server.auth.policy_store import AccessKeyring
 from tests.rest.conftest import Rest, serving
 
 TOKEN = "a-token-of-enough-letters"

@@ -9,8 +9,8 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 from prometheus_client.parser import text_string_to_metric_families
 
 from rocinante.identity import server_id
-from rocinante.ports import LinkState, LinkView, Member
-from rocinante.rest.metrics import parse_sample
+from rocinante.server.api.rest.metrics import parse_sample
+from rocinante.server.interfaces import LinkState, LinkView, Member
 from tests.rest.conftest import Rest, serving
 from tests.support.local_node import LocalNode
 from tests.support.tools import requires

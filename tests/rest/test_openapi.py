@@ -8,12 +8,12 @@ from typing import Any
 import jsonschema
 from openapi_spec_validator import OpenAPIV31SpecValidator
 
-from rocinante.access.need import EVERYBODY
 from rocinante.formats.agents import AgentView
 from rocinante.formats.links import KeyConflict, KeyConflicts, KeyWrite
-from rocinante.ports import LinkState, LinkView
-from rocinante.rest.openapi import build_document
-from rocinante.rest.routing import all_routes
+from rocinante.server.api.rest.openapi import build_document
+from rocinante.server.api.rest.routing import all_routes
+from rocinante.server.auth.permissions import EVERYBODY
+from rocinante.server.interfaces import LinkState, LinkView
 from rocinante.sticks import Rate
 from rocinante.sticks.batch import StickEntry
 from tests.rest.conftest import Rest

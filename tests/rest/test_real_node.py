@@ -12,7 +12,7 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 from prometheus_client.parser import text_string_to_metric_families
 
 from rocinante.client import Client
-from rocinante.rest.metrics import HELP
+from rocinante.server.api.rest.metrics import HELP
 from tests.rest.conftest import NO_TLS
 from tests.rest.test_events import parse_events
 from tests.rest.test_flows import flow

@@ -17,9 +17,9 @@ import pytest
 
 from rocinante.errors import ResourceExhausted
 from rocinante.identity import format_id, server_id
-from rocinante.ports import Member, NodeStatus, PeerView
-from rocinante.rest import RestServer, bounds
-from rocinante.rest.server import consensus_slots
+from rocinante.server.api.rest import RestServer, bounds
+from rocinante.server.api.rest.server import consensus_slots
+from rocinante.server.interfaces import Member, NodeStatus, PeerView
 from tests.rest.conftest import NO_TLS, Rest, serving, wait_until
 from tests.support.local_node import LocalNode
 

@@ -7,7 +7,7 @@ from urllib.parse import quote
 
 import pytest
 
-from rocinante.operations.sticks import clear_bodies, put_body
+from rocinante.server.api.handlers.sticks import clear_bodies, put_body
 from rocinante.state.command import Kind
 from rocinante.sticks import TYPES, Column, KeyType, Rate, StickTable, Value, encode_data, table_bytes
 from rocinante.sticks.batch import StickEntry, encode_entries
@@ -84,7 +84,7 @@ def test_pages_filters_and_sums(rest: Rest) -> None:
 
 def test_what_sticks_to_a_server_is_cleared(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rocinante.limits.FLOW_DELETE_CALL_S", 0.0)
-    monkeypatch.setattr("rocinante.operations.sticks._STEP_ENTRIES", 2)
+    monkeypatch.setattr("rocinante.server.api.handlers.sticks._STEP_ENTRIES", 2)
     names = ("s1", "s\udcff1", "s1", "s\udcff1", "s1", "s1")
     put(rest, WEB, *[entry(f"192.0.2.{n}", server_key=name) for n, name in enumerate(names)])
     (found, _) = rest.json("GET", f"{PATH}?server=s%5Cxff1")["entries"]
@@ -97,7 +97,7 @@ def test_what_sticks_to_a_server_is_cleared(rest: Rest, monkeypatch: pytest.Monk
 
 
 def test_a_clearing_that_is_interrupted_says_how_far_it_came(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rocinante.operations.sticks._STEP_ENTRIES", 2)
+    monkeypatch.setattr("rocinante.server.api.handlers.sticks._STEP_ENTRIES", 2)
     put(rest, WEB, *[entry(f"192.0.2.{n}", server_key="s1") for n in range(5)])
     interrupt(rest, monkeypatch, Kind.STICK_CLEAR)
     first = rest.json("DELETE", f"{PATH}?server=s1")

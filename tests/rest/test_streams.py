@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.rest import bounds
-from rocinante.services.server import GrpcServer
+from rocinante.server.api.grpc.server import GrpcServer
+from rocinante.server.api.rest import bounds
 from tests.rest.conftest import Rest, serving, wait_until
 from tests.support.ports import free_ports
 from tests.support.tools import requires

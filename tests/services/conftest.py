@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.services.server import GrpcServer
+from rocinante.server.api.grpc.server import GrpcServer
 from tests.services.transports import FALLBACK
 from tests.services.wire import Wire
 from tests.support.etcd import EtcdProcess

@@ -7,11 +7,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from types import SimpleNamespace
 from typing import Any
 
-from rocinante.access.holder import ANYBODY
 from rocinante.pb.v1 import link_pb2 as pb
-from rocinante.ports import ReadPoint
-from rocinante.services.bridge import FutureBridge
-from rocinante.services.link import VERSION, LinkService
+from rocinante.server.api.grpc.futures import FutureBridge
+from rocinante.server.api.grpc.link import VERSION, LinkService
+from rocinante.server.auth.principal import ANYBODY
+from rocinante.server.interfaces import ReadPoint
 from tests.support.local_node import LocalNode
 
 ANSWER_S = 30

@@ -14,7 +14,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from rocinante.services.server import GrpcServer
+from rocinante.server.api.grpc.server import GrpcServer
 from tests.services.subcommands import ELSEWHERE, OF_FILES, STEPS, run_all, subcommands
 from tests.services.watching import WatchClient
 from tests.services.wire import Wire

@@ -9,7 +9,7 @@ import tempfile
 import threading
 from typing import Final
 
-from rocinante.services.server import GrpcServer
+from rocinante.server.api.grpc.server import GrpcServer
 from tests.support.local_node import LocalNode
 
 WAIT_S: Final = 60.0
@@ -100,7 +100,7 @@ def subcommands(program: str) -> set[str]:
 
 def run_all(program: str, node: LocalNode, server: GrpcServer, mirror: LocalNode, other: GrpcServer) -> None:
     with tempfile.TemporaryDirectory() as directory:
-        # With the scheme, etcdctl 3.4 names the server so in its requests, too (`wire/http2_ngh2.py`).
+        # With the scheme, etcdctl 3.4 names the server so in its requests, too (`net/http2_ngh2.py`).
         known = {"endpoint": f"http://127.0.0.1:{server.port}", "other": f"127.0.0.1:{other.port}"}
         _run_steps(program, known | {"own": f"{node.member.id:x}", "file": f"{directory}/etcd.db"}, mirror)
 

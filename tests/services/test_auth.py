@@ -14,8 +14,15 @@ from typing import Any
 import grpc
 import pytest
 
-from rocinante.access.keyring import AccessKeyring
-from rocinante.access.need import (
+from rocinante.errors import InvalidArgument
+from rocinante.net.tokens import Tokens
+from rocinante.pb.etcd import auth_pb2
+from rocinante.pb.etcd import rpc_pb2 as pb
+from rocinante.raft.types import Entry, EntryKind
+from rocinante.server.api.grpc.etcd.auth import token_for
+from rocinante.server.api.grpc.server import GrpcServer
+from rocinante.server.api.handlers import context
+from rocinante.server.auth.permissions import (
     ADMIN,
     INSPECT,
     KNOWN,
@@ -27,19 +34,12 @@ from rocinante.access.need import (
     WRITE_STICKS,
     parse_right,
 )
-from rocinante.access.policy import Listed, hash_of
-from rocinante.errors import InvalidArgument
-from rocinante.node.logview import describe
-from rocinante.operations import asking
-from rocinante.pb.etcd import auth_pb2
-from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.raft.types import Entry, EntryKind
-from rocinante.security.tokens import Tokens
-from rocinante.services.etcd.auth import token_for
-from rocinante.services.server import GrpcServer
-from rocinante.state.accounts import encode_change
+from rocinante.server.auth.policy import Listed, hash_of
+from rocinante.server.auth.policy_store import AccessKeyring
+from rocinante.server.node.consensus.log_view import describe
+from rocinante.state.auth_store import encode_change
 from rocinante.state.command import Kind, as_of
-from rocinante.state.rules import FIRST
+from rocinante.state.versions import FIRST
 from tests.services.watching import WatchClient
 from tests.services.wire import Wire, failure
 from tests.support.local_node import LocalNode
@@ -370,7 +370,7 @@ def test_passwords_stand_nowhere(node: LocalNode, serve: Serve, tmp_path: Path) 
 
 
 def test_a_half_upgraded_cluster_has_none_yet(node: LocalNode, serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(asking, "_NEW_CLUSTER_S", 0.0)
+    monkeypatch.setattr(context, "_NEW_CLUSTER_S", 0.0)
     node.state._state.rules = FIRST
     client = Client(Wire(f"127.0.0.1:{serve(node).port}"))
     code, text = client.auth("UserAdd", name="a", password="x")

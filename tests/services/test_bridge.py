@@ -9,7 +9,7 @@ from concurrent.futures import Future
 
 import pytest
 
-from rocinante.services.bridge import FutureBridge, Wake
+from rocinante.server.api.grpc.futures import FutureBridge, Wake
 from tests.services.wire import WAIT_S
 
 

@@ -10,8 +10,8 @@ import pytest
 from rocinante.identity import server_id
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import admin_pb2, cluster_pb2
-from rocinante.services import bounds
-from rocinante.services.server import GrpcServer
+from rocinante.server.api.grpc import bounds
+from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.state.machine import StateMachine
 from tests.services.wire import WAIT_S, Wire
 from tests.support.local_node import LocalNode

@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from rocinante.node.key_writer import DiskSource
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.pb.v1 import cluster_pb2
+from rocinante.server.node.persistence.key_writer import DiskSource
 from rocinante.state import bounds
 from rocinante.state.command import Applied
-from rocinante.state.kv.deleted import DeletedValues
+from rocinante.state.kv.prev_kv import DeletedValues
 from rocinante.state.machine import StateMachine
-from rocinante.state.rules import rules_of
+from rocinante.state.versions import rules_of
 from tests.services.test_kv import COMPACT, DELETE, TXN, get, put, put_op
 from tests.services.wire import Failure, Metadata, Wire
 from tests.support.local_node import LocalNode

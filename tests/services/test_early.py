@@ -9,16 +9,16 @@ from typing import Any
 
 import pytest
 
-from rocinante import services
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch
 from rocinante.formats import flow_messages
 from rocinante.pb.v1 import flow_pb2, stick_pb2
-from rocinante.ratelimits import COUNTS
-from rocinante.services import bounds
-from rocinante.services.log_watch import EarlyChanges
-from rocinante.services.stick import _StickWatch
+from rocinante.ratelimit import COUNTS
+from rocinante.server.api import grpc
+from rocinante.server.api.grpc import bounds
+from rocinante.server.api.grpc.log_watch import EarlyChanges
+from rocinante.server.api.grpc.stick import _StickWatch
 from rocinante.state.events import AppliedEvents
-from rocinante.state.sticks.bodies import StickChange
+from rocinante.state.sticks.commands import StickChange
 from tests.services.test_flow import PUT, put_batch, record
 from tests.services.test_flow_watch import FlowWatch
 from tests.services.wire import WAIT_S, Wire
@@ -93,7 +93,7 @@ def test_a_watch_that_rests_sends_a_change_at_once_unless_its_client_has_no_room
 ) -> None:
     """The writer gives way to the client only after something was sent."""
     gave_way: list[bool] = []
-    monkeypatch.setattr(services.log_watch, "give_way", lambda: gave_way.append(True))
+    monkeypatch.setattr(grpc.log_watch, "give_way", lambda: gave_way.append(True))
 
     async def main() -> None:
         reader, entries = Reader(), EarlyChanges[stick_pb2.StickBatch]()

@@ -12,8 +12,8 @@ from google.protobuf.message import Message
 from rocinante import limits
 from rocinante.client.transport import classify
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.services.etcd.service import LEADER_FAILED, NO_LEADER, TIMED_OUT
-from rocinante.services.server import GrpcServer
+from rocinante.server.api.grpc.etcd.service import LEADER_FAILED, NO_LEADER, TIMED_OUT
+from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.state.command import Kind
 from tests.services.subcommands import run
 from tests.services.watching import WatchClient, compact, delete, put
@@ -36,8 +36,8 @@ each_write = pytest.mark.parametrize(("method", "request_"), WRITES, ids=[name f
 
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rocinante.services.bounds.LEADERLESS_S", 0.2)
-    monkeypatch.setattr("rocinante.services.bounds.STREAMS_LOOK_S", 0.05)
+    monkeypatch.setattr("rocinante.server.api.grpc.bounds.LEADERLESS_S", 0.2)
+    monkeypatch.setattr("rocinante.server.api.grpc.bounds.STREAMS_LOOK_S", 0.05)
 
 
 @each_write
@@ -142,7 +142,7 @@ def test_a_watch_that_wants_a_leader_ends_without_one(wire: Wire, node: LocalNod
 def test_a_watch_that_wants_a_leader_outlives_an_election(
     wire: Wire, node: LocalNode, demanding: WatchClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rocinante.services.bounds.LEADERLESS_S", 60.0)
+    monkeypatch.setattr("rocinante.server.api.grpc.bounds.LEADERLESS_S", 60.0)
     demanding.create(key=b"k")
     leader, node.leader = node.leader, 0
     back = threading.Timer(0.3, setattr, (node, "leader", leader))

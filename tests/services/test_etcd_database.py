@@ -12,11 +12,11 @@ from threading import Event
 import pytest
 
 from rocinante import native
-from rocinante.node.key_writer import DiskSource
-from rocinante.services.etcd.database import SnapshotAnswers, hash_of_keys
+from rocinante.server.api.grpc.etcd.snapshot_db import SnapshotAnswers, hash_of_keys
+from rocinante.server.node.persistence.key_writer import DiskSource
 from rocinante.state.kv.disk import DiskKeys
 from rocinante.state.machine import StateMachine
-from rocinante.storage.ordered import OrderedStores
+from rocinante.storage.leveldb import OrderedStores
 from tests.state.harness import Driver, content
 
 

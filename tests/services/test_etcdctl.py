@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.access.keyring import AccessKeyring
-from rocinante.security.tokens import REFUSAL, Tokens
-from rocinante.services.server import GrpcServer
+from rocinante.net.tokens import REFUSAL, Tokens
+from rocinante.server.api.grpc.server import GrpcServer
+from rocinante.server.auth.policy_store import AccessKeyring
 from tests.services import subcommands
 from tests.services.subcommands import ELSEWHERE, OF_FILES, STEPS, VERSION_SPECIFIC, run_all
 from tests.support.etcd import EtcdProcess

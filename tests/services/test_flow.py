@@ -11,13 +11,13 @@ import pytest
 from rocinante import limits
 from rocinante.flows import FlowRecord, FlowTuple, TcpState, encode_batch, packed
 from rocinante.formats import flow_messages
-from rocinante.operations.flows import INLINE_RECORDS_MAX
 from rocinante.pb.v1 import cluster_pb2
 from rocinante.pb.v1 import flow_pb2 as pb
-from rocinante.services.call import Calls
+from rocinante.server.api.grpc.call import Calls
+from rocinante.server.api.handlers.flows import INLINE_RECORDS_MAX
 from rocinante.state import bounds
-from rocinante.state.bodies import encode_put
 from rocinante.state.command import Kind
+from rocinante.state.flow_commands import encode_put
 from tests.services.wire import Wire
 from tests.support.local_node import LocalNode
 

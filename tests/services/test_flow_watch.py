@@ -10,10 +10,10 @@ import pytest
 from rocinante.flows import FlowRecord, decode_batch, encode_batch, packed
 from rocinante.formats import flow_messages
 from rocinante.pb.v1 import flow_pb2 as pb
-from rocinante.services import bounds
-from rocinante.services.server import GrpcServer
-from rocinante.state.bodies import Rows, encode_expire
+from rocinante.server.api.grpc import bounds
+from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.state.command import Kind
+from rocinante.state.flow_commands import Rows, encode_expire
 from tests.services.test_flow import DELETE, PUT, put_batch, put_objects, record, record_v6
 from tests.services.wire import WAIT_S, Wire
 from tests.support.local_node import LocalNode

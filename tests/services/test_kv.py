@@ -10,9 +10,9 @@ import pytest
 from rocinante import limits
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.pb.v1 import cluster_pb2
-from rocinante.services.call import Call
-from rocinante.services.etcd.service import TIMED_OUT
-from rocinante.state.rules import FIRST, NEWEST
+from rocinante.server.api.grpc.call import Call
+from rocinante.server.api.grpc.etcd.service import TIMED_OUT
+from rocinante.state.versions import FIRST, NEWEST
 from tests.services.transports import either_transport
 from tests.services.wire import Wire
 from tests.support.local_node import TERM, LocalNode

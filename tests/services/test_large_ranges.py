@@ -12,7 +12,7 @@ import pytest
 
 from rocinante.client import Client
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.services.server import GrpcServer
+from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.state import bounds
 from tests.rest.conftest import serving
 from tests.services.test_kv import RANGE, get, put

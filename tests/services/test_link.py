@@ -12,20 +12,19 @@ from typing import Any
 import pytest
 
 from rocinante import limits
-from rocinante.access.holder import ANYBODY
 from rocinante.errors import Unavailable
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch
 from rocinante.flows.batch import decode_batch
-from rocinante.flows.packing import unpacked
+from rocinante.flows.columnar import unpacked
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import link_pb2 as pb
-from rocinante.services.link import LinkService
+from rocinante.server.api.grpc.link import LinkService
+from rocinante.server.auth.principal import ANYBODY
 from rocinante.state import bounds
-from rocinante.state.bodies import encode_put
 from rocinante.state.command import Kind
 from rocinante.state.events import FlowChange, FlowChanges
-from rocinante.state.linked_keys.writes import Told, read_frame
-from rocinante.state.links import (
+from rocinante.state.flow_commands import encode_put
+from rocinante.state.links.state import (
     KEYS_KIND,
     STICKS_KIND,
     ImportFlags,
@@ -39,9 +38,10 @@ from rocinante.state.links import (
     encode_sticks,
     read_changes,
 )
-from rocinante.state.sticks.bodies import StickChange
-from rocinante.state.sticks.bodies import encode_put as encode_stick_put
-from rocinante.state.sticks.travel import read_change
+from rocinante.state.replicated_keys.writes import Told, read_frame
+from rocinante.state.sticks.commands import StickChange
+from rocinante.state.sticks.commands import encode_put as encode_stick_put
+from rocinante.state.sticks.link_codec import read_change
 from rocinante.sticks import KeyType, StickTable, table_bytes
 from rocinante.sticks.batch import StickEntry, encode_entries, read_columns
 from tests.services.pulling import answers, first_answer

@@ -15,7 +15,7 @@ from google.protobuf import descriptor_pool
 
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.pool import POOL
-from rocinante.services.server import GrpcServer
+from rocinante.server.api.grpc.server import GrpcServer
 
 aetcd: Any = pytest.importorskip("aetcd", reason="aetcd is a development dependency (pip install aetcd)")
 WAIT_S = 60.0

@@ -16,9 +16,9 @@ from google.protobuf.message import Message
 from rocinante.errors import Unavailable
 from rocinante.pb.etcd import election_pb2, lock_pb2
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.ports import ReadPoint
-from rocinante.services.etcd.locks import KeyChanges
-from rocinante.services.server import GrpcServer
+from rocinante.server.api.grpc.etcd.locks import KeyChanges
+from rocinante.server.api.grpc.server import GrpcServer
+from rocinante.server.interfaces import ReadPoint
 from rocinante.state.command import Kind
 from tests.services.wire import Wire, failure
 from tests.support.local_node import LocalNode

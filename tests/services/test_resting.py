@@ -9,9 +9,9 @@ import pytest
 
 from rocinante.errors import Unavailable
 from rocinante.pb.v1 import flow_pb2, stick_pb2
-from rocinante.services import bounds
-from rocinante.services.bridge import Wake
-from rocinante.services.streams import MOVES, LeaderLoss
+from rocinante.server.api.grpc import bounds
+from rocinante.server.api.grpc.futures import Wake
+from rocinante.server.api.grpc.streams import MOVES, LeaderLoss
 from tests.services.watching import WatchClient, put
 from tests.services.wire import Wire, failure
 from tests.support.local_node import LocalNode

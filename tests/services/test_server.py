@@ -20,15 +20,15 @@ from grpc_reflection.v1alpha import reflection_pb2
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
 from rocinante import limits
-from rocinante.operations import asking
+from rocinante.net import bounds
+from rocinante.net.tokens import bearer
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.security.tokens import bearer
-from rocinante.services.call import Call
-from rocinante.services.request import entries_checked
-from rocinante.services.server import SERVICES, GrpcServer
-from rocinante.services.transports import GRPC_LOGGER
-from rocinante.state.rules import FIRST, NEWEST
-from rocinante.wire import bounds
+from rocinante.server.api.grpc.call import Call
+from rocinante.server.api.grpc.request import entries_checked
+from rocinante.server.api.grpc.server import SERVICES, GrpcServer
+from rocinante.server.api.grpc.transports import GRPC_LOGGER
+from rocinante.server.api.handlers import context
+from rocinante.state.versions import FIRST, NEWEST
 from tests.services.transports import either_transport
 from tests.services.wire import WAIT_S, Wire, failure
 from tests.support.keyrings import OLD, ChangesInBetween
@@ -381,7 +381,7 @@ def test_a_new_clusters_first_moments_are_waited_out(node: LocalNode) -> None:
     state.rules = FIRST
 
     async def scenario() -> None:
-        waiting = asyncio.create_task(asking.until_known(asked(node), 2, "leases"))
+        waiting = asyncio.create_task(context.until_known(asked(node), 2, "leases"))
         await asyncio.sleep(0)
         assert not waiting.done()
         state.rules = NEWEST

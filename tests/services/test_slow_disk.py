@@ -9,10 +9,10 @@ from typing import Final
 
 import pytest
 
-from rocinante.node.key_writer import DiskSource
 from rocinante.pb.etcd import election_pb2
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.services.server import GrpcServer
+from rocinante.server.api.grpc.server import GrpcServer
+from rocinante.server.node.persistence.key_writer import DiskSource
 from tests.services.test_kv import TXN, get, put, range_op
 from tests.services.watching import WatchClient
 from tests.services.wire import WAIT_S, Wire

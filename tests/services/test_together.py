@@ -17,14 +17,14 @@ from google.protobuf.message import Message
 
 from rocinante import native
 from rocinante.errors import InvalidArgument, ResourceExhausted
+from rocinante.net.codes import Status
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.ports import Outcome, ReadPoint
-from rocinante.services.etcd import kv
-from rocinante.services.etcd.kv import KeyGets, SingleKeyWrites
-from rocinante.services.etcd.service import Headers
-from rocinante.services.server import GrpcServer
+from rocinante.server.api.grpc.etcd import kv
+from rocinante.server.api.grpc.etcd.kv import KeyGets, SingleKeyWrites
+from rocinante.server.api.grpc.etcd.service import Headers
+from rocinante.server.api.grpc.server import GrpcServer
+from rocinante.server.interfaces import Outcome, ReadPoint
 from rocinante.state.command import Kind
-from rocinante.wire.codes import Status
 from tests.services.test_kv import RANGE, get, put
 from tests.services.transports import FALLBACK
 from tests.services.wire import WAIT_S, Wire

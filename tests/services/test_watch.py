@@ -9,13 +9,13 @@ import pytest
 
 from rocinante import limits
 from rocinante.errors import StorageError
-from rocinante.node import bounds as node_bounds
 from rocinante.pb.etcd import kv_pb2
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.services import bounds
-from rocinante.services.etcd.watch import COMPACTED
-from rocinante.services.etcd.watcher import Interest
-from rocinante.services.server import GrpcServer
+from rocinante.server.api.grpc import bounds
+from rocinante.server.api.grpc.etcd.watch import COMPACTED
+from rocinante.server.api.grpc.etcd.watcher import Interest
+from rocinante.server.api.grpc.server import GrpcServer
+from rocinante.server.node import bounds as node_bounds
 from rocinante.state.events import KvChanges
 from tests.services.transports import either_transport
 from tests.services.watching import Create, WatchClient, compact, put
@@ -30,7 +30,7 @@ def watching(wire: Wire, request: pytest.FixtureRequest, monkeypatch: pytest.Mon
     """The node of these tests applies entries on a thread of its own. A real one mostly does so on the event loop's
     thread, where a resting stream passes over the changes that it does not want."""
     if request.param == "changes are passed over":
-        monkeypatch.setattr("rocinante.services.etcd.watch.get_ident", lambda: 0)
+        monkeypatch.setattr("rocinante.server.api.grpc.etcd.watch.get_ident", lambda: 0)
     if request.param == "streams are parked":
         monkeypatch.setattr(bounds, "WATCH_PARKING_STREAMS_MIN", 1)
     client = WatchClient(wire)
@@ -202,7 +202,7 @@ QUIET = [("compaction", 3, True), ("many revisions", 10, False)]
 def test_a_watch_without_events_is_told_how_far_it_is_before_it_could_not_go_on(
     wire: Wire, watching: WatchClient, monkeypatch: pytest.MonkeyPatch, others: int, compacted: bool
 ) -> None:
-    monkeypatch.setattr("rocinante.services.bounds.WATCH_SILENT_REVISIONS_MAX", 10)
+    monkeypatch.setattr("rocinante.server.api.grpc.bounds.WATCH_SILENT_REVISIONS_MAX", 10)
     watching.create(key=b"k", progress_notify=True)
     last = [put(wire, b"other") for _ in range(others)][-1]
     if compacted:
@@ -229,8 +229,8 @@ def test_no_answer_says_that_more_is_told_than_was(
 ) -> None:
     """Some clients continue after the header's revision, so it must not be ahead of the events."""
     monkeypatch.setattr(bounds, "WATCH_RESPONSE_BYTES_MAX", 1000)
-    monkeypatch.setattr("rocinante.services.etcd.watch._INLINE_BYTES_MAX", inline)
-    monkeypatch.setattr("rocinante.services.etcd.watch._PAGE_BYTES_MAX", 2000)
+    monkeypatch.setattr("rocinante.server.api.grpc.etcd.watch._INLINE_BYTES_MAX", inline)
+    monkeypatch.setattr("rocinante.server.api.grpc.etcd.watch._PAGE_BYTES_MAX", 2000)
     watching.create(key=b"k") if live else None
     for _ in range(20):
         last = put(wire, b"k", bytes(400))

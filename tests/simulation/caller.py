@@ -12,7 +12,7 @@ from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, Final
 
 from rocinante.errors import ResourceExhausted, RocinanteError, SessionExpired, Unavailable
-from rocinante.ports import Outcome, ReadPoint, SessionRef
+from rocinante.server.interfaces import Outcome, ReadPoint, SessionRef
 from rocinante.state.command import Kind
 from tests.simulation.world import SimulationFailure, World
 

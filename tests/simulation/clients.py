@@ -9,15 +9,15 @@ from concurrent.futures import Future
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 
-from rocinante.access.holder import ANYBODY
-from rocinante.access.keyring import AccessKeyring
 from rocinante.errors import RocinanteError
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.ports import Outcome, SessionRef
 from rocinante.raft.types import NONE
-from rocinante.services.etcd import watch as service
-from rocinante.services.etcd.parking import Parking
-from rocinante.services.streams import MOVES, LeaderLoss
+from rocinante.server.api.grpc.etcd import watch as service
+from rocinante.server.api.grpc.etcd.idle_watches import Parking
+from rocinante.server.api.grpc.streams import MOVES, LeaderLoss
+from rocinante.server.auth.policy_store import AccessKeyring
+from rocinante.server.auth.principal import ANYBODY
+from rocinante.server.interfaces import Outcome, SessionRef
 from rocinante.state.command import Kind
 from tests.linearizability.checker import Call, Operation
 from tests.simulation.caller import TRY_TIMEOUT_S, Attempt, Caller, Tally, read_then
@@ -202,7 +202,7 @@ class _Stream:
 
 
 class KeyWatcher:
-    """Watches all keys by the real `services/etcd/watch.py`, on its host's loop: every event once, in order.
+    """Watches all keys by the real `server/api/grpc/etcd/watch.py`, on its host's loop: every event once, in order.
 
     A watcher goes on at another node, from the revision behind its last event, when its node is gone; where the history
     is compacted it must be told so, and goes on behind it. Some watchers are slow to read.

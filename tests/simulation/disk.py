@@ -13,18 +13,18 @@ from hashlib import blake2b
 from typing import Any, Final
 
 from rocinante.errors import StorageError
-from rocinante.node.disk import Disk, Handover
 from rocinante.raft.types import Entry, HardState, Ready, SnapshotMeta
-from rocinante.storage import frames
-from rocinante.storage.base import Identity, Write
+from rocinante.runtime_env import Surroundings
+from rocinante.server.node.persistence.wal_writer import Disk, Handover
+from rocinante.storage import wal_format
 from rocinante.storage.directory import unusable
 from rocinante.storage.engine import Engine, LogStore, MemorySnapshots, SnapshotStore
-from rocinante.storage.frames import HEADER_BYTES, State
-from rocinante.storage.ordered import OrderedStores
-from rocinante.storage.records import DamagedError
-from rocinante.storage.replay import Replayed, replay
-from rocinante.storage.segments import Placed, SegmentLog
-from rocinante.surroundings import Surroundings
+from rocinante.storage.leveldb import OrderedStores
+from rocinante.storage.leveldb_log_format import DamagedError
+from rocinante.storage.types import Identity, Write
+from rocinante.storage.wal import Placed, SegmentLog
+from rocinante.storage.wal_format import HEADER_BYTES, State
+from rocinante.storage.wal_replay import Replayed, replay
 from tests.simulation.world import Place, World, current_host
 from tests.storage.power import MemoryFolder, MemoryMark, PowerCut
 from tests.support.ordered import MemoryStores
@@ -120,7 +120,7 @@ class Files(MemoryFolder):
             content = self.read(segment.name)
             at, sequence = HEADER_BYTES, segment.header.sequence
             while sequence <= acknowledged:
-                frame = frames.frame_at(content, at, segment.header.use, sequence)
+                frame = wal_format.frame_at(content, at, segment.header.use, sequence)
                 if frame is None:
                     break
                 places.append((segment.name, at, frame.end))

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from rocinante.errors import DataDirectoryError, ResourceExhausted
 from rocinante.formats.links import LinkAction
-from rocinante.node.driver import Driver
+from rocinante.server.node.consensus.driver import Driver
 from tests.simulation.restoring import save
 from tests.simulation.world import World
 

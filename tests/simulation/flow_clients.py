@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch
 from rocinante.flows.field_mask import FieldMask
 from rocinante.flows.filter import BackendMatch
-from rocinante.ports import Outcome
-from rocinante.state.bodies import encode_delete, encode_put
+from rocinante.server.interfaces import Outcome
 from rocinante.state.command import Kind
+from rocinante.state.flow_commands import encode_delete, encode_put
 from rocinante.state.flow_rows import FlowEntry
 from rocinante.state.flow_update import Existence, FlowUpdate, encode_update
 from rocinante.state.machine import StateMachine

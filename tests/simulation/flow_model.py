@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from rocinante.flows.value import widened
-from rocinante.operations.flow_updates import live_entries
+from rocinante.server.api.handlers.flow_updates import live_entries
 from rocinante.state.command import Kind
 from rocinante.state.flow_update import Existence, read_update
 

@@ -9,11 +9,11 @@ from typing import Final
 
 from rocinante.config import ClusterConfig, Controller
 from rocinante.errors import DataDirectoryError, RocinanteError, StorageError
-from rocinante.node.node import Node
-from rocinante.node.opening import open_node
-from rocinante.peers import bounds as peers_bounds
 from rocinante.raft.core import Raft
 from rocinante.raft.types import Config, Role
+from rocinante.server.node.bootstrap import open_node
+from rocinante.server.node.node import Node
+from rocinante.server.peers import bounds as peers_bounds
 from rocinante.storage import whole
 from tests.simulation.disk import Storage
 from tests.simulation.draw import Weather

@@ -12,10 +12,10 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
 
 from rocinante.flows import iter_pairs, times_ms, unpacked, validate_batch
-from rocinante.state.bodies import read_expire
 from rocinante.state.command import Kind
 from rocinante.state.events import AppliedEvents, FlowChange
-from rocinante.state.links import (
+from rocinante.state.flow_commands import read_expire
+from rocinante.state.links.state import (
     ImportCommand,
     Imported,
     ImportFlags,

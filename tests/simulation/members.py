@@ -13,10 +13,10 @@ from concurrent.futures import Future
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from rocinante.node.opening import own_member
-from rocinante.node.snapshots import encode_members
-from rocinante.ports import Member
 from rocinante.raft.types import Change, ChangeKind, Config, ConfigChange, RaftError, Transition
+from rocinante.server.interfaces import Member
+from rocinante.server.node.bootstrap import own_member
+from rocinante.server.node.persistence.snapshot_stream import encode_members
 
 if TYPE_CHECKING:
     from tests.simulation.cluster import Cluster

@@ -16,12 +16,12 @@ from rocinante import limits
 from rocinante.config import ClusterConfig, Controller
 from rocinante.errors import StorageError
 from rocinante.pb.v1 import peer_pb2 as pb
-from rocinante.peers import Transport
-from rocinante.peers import bounds as peers_bounds
-from rocinante.peers.codec import Encoded, MalformedMessage, decode_batch
-from rocinante.ports import Member
 from rocinante.raft.types import Message
-from rocinante.storage.base import SnapshotFile, SnapshotReader
+from rocinante.server.interfaces import Member
+from rocinante.server.peers import Transport
+from rocinante.server.peers import bounds as peers_bounds
+from rocinante.server.peers.codec import Encoded, MalformedMessage, decode_batch
+from rocinante.storage.types import SnapshotFile, SnapshotReader
 from tests.simulation.world import World, current_host
 
 if TYPE_CHECKING:
@@ -242,7 +242,7 @@ class SimTransport(Transport):
 
 
 class Transfer:
-    """A snapshot on its way, chunk by chunk: what `peers/transport.py` and `node/receiving.py` do with streams."""
+    """A snapshot on its way, chunk by chunk: what `server/peers/transport.py` and `server/node/consensus/peer_service.py` do with streams."""
 
     def __init__(
         self,

@@ -10,20 +10,20 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from rocinante.config import ClusterConfig
 from rocinante.errors import RocinanteError
-from rocinante.node.apply import Act, Apply, Committed, Restore
-from rocinante.node.housekeeping import Housekeeping
-from rocinante.node.key_writer import DiskSource, KeyWriter
-from rocinante.node.opening import Parts
-from rocinante.node.snapshotter import Snapshotter
-from rocinante.node.ticker import core_options
 from rocinante.raft.options import RaftOptions
+from rocinante.runtime_env import Surroundings
+from rocinante.server.node.bootstrap import Parts
+from rocinante.server.node.consensus.ticker import core_options
+from rocinante.server.node.maintenance.housekeeping import Housekeeping
+from rocinante.server.node.persistence.apply import Act, Apply, Committed, Restore
+from rocinante.server.node.persistence.key_writer import DiskSource, KeyWriter
+from rocinante.server.node.persistence.snapshotter import Snapshotter
 from rocinante.state.command import Applied, Command, CommandError, decoded, unpack
 from rocinante.state.flow_reads import Position
+from rocinante.state.kv.backend import KeySource
 from rocinante.state.kv.disk import DiskKeys
-from rocinante.state.kv.keys import KeySource
 from rocinante.state.machine import StateMachine
-from rocinante.storage.base import Identity
-from rocinante.surroundings import Surroundings
+from rocinante.storage.types import Identity
 from tests.simulation.disk import SimDisk, SimMarker, Storage
 from tests.simulation.network import SimTransport
 from tests.simulation.states import Carried

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from rocinante.node.restoring import fill
+from rocinante.server.node.restore import fill
 from rocinante.state.machine import StateMachine
 
 if TYPE_CHECKING:

@@ -37,7 +37,7 @@ HUNG_DISKS_REMAINDERS: Final = (8,)
 """Seeds after STICKS_FROM with these last digits also have disks that hang."""
 IN_STEPS: Final = {"KV_DELETE_AT_ONCE_KEYS": 0, "KV_DELETE_STEP_KEYS": 1, "LINK_BULK_KEYS": 0, "LINK_TOLD_KEYS": 1}
 """In every second life with links, each deletion of a range of keys is a large one."""
-_LINKS: Final = logging.getLogger("rocinante.federation")
+_LINKS: Final = logging.getLogger("rocinante.server.links")
 _NOBODY: Final = logging.NullHandler()
 """Without a handler, Python would print the lines."""
 

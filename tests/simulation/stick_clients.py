@@ -9,7 +9,7 @@ from typing import Final
 
 from rocinante.state.command import Kind
 from rocinante.state.machine import StateMachine
-from rocinante.state.sticks.bodies import StickClear, encode_clear, encode_put
+from rocinante.state.sticks.commands import StickClear, encode_clear, encode_put
 from rocinante.sticks import TYPES, Column, KeyType, StickEntry, StickTable, table_bytes
 from rocinante.sticks.batch import encode_entries, read_columns
 from tests.simulation.flow_clients import TableClient

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from rocinante.state.command import Kind
-from rocinante.state.sticks.bodies import read_clear, read_expire, read_put, table_of
+from rocinante.state.sticks.commands import read_clear, read_expire, read_put, table_of
 from rocinante.sticks.batch import read_columns
 
 _NEVER: Final = 1 << 62

@@ -6,8 +6,8 @@ from concurrent.futures import Future
 from typing import TYPE_CHECKING, Final
 
 from rocinante.flows import iter_pairs, validate_batch
-from rocinante.ports import ReadPoint
-from rocinante.state.bodies import read_origin
+from rocinante.server.interfaces import ReadPoint
+from rocinante.state.flow_commands import read_origin
 from tests.simulation.link_rules import BATCH_MAX, LinkRules
 from tests.simulation.world import SimulationFailure
 

@@ -1,7 +1,7 @@
 """The lines between datacenters, and gRPC's streams over them: slow, lossy, cut.
 
 A stream is in order and loses nothing: what a line loses comes later. It breaks when the process at one of its ends has
-gone, or when the line was cut for long. What one asks is answered by the real `services/link.py`, without gRPC around
+gone, or when the line was cut for long. What one asks is answered by the real `server/api/grpc/link.py`, without gRPC around
 it.
 """
 
@@ -17,14 +17,14 @@ import grpc
 from google.protobuf.message import Message
 
 from rocinante import limits
-from rocinante.access.holder import ANYBODY
 from rocinante.errors import RocinanteError
+from rocinante.net import codes
+from rocinante.net.dial import CallFailed
 from rocinante.pb.v1 import link_pb2 as pb
-from rocinante.ports import ReadPoint
-from rocinante.services.bridge import FutureBridge
-from rocinante.services.link import LinkService
-from rocinante.wire import codes
-from rocinante.wire.dialing import CallFailed
+from rocinante.server.api.grpc.futures import FutureBridge
+from rocinante.server.api.grpc.link import LinkService
+from rocinante.server.auth.principal import ANYBODY
+from rocinante.server.interfaces import ReadPoint
 from tests.simulation.world import World, current_host
 
 if TYPE_CHECKING:
@@ -220,7 +220,7 @@ class Stream:
 
 
 class Channel:
-    """In place of `rocinante.wire.dialing.Channel`: a connection to the process that answered."""
+    """In place of `rocinante.net.dial.Channel`: a connection to the process that answered."""
 
     def __init__(self, client: Host, server: Host) -> None:
         self._client, self._server = client, server
@@ -251,7 +251,7 @@ class Channel:
 
 
 async def dial(endpoint: str, **_options: object) -> Channel:
-    """In place of `rocinante.wire.dialing.dial`, on the host that dials. While the line is cut nothing is heard."""
+    """In place of `rocinante.net.dial.dial`, on the host that dials. While the line is cut nothing is heard."""
     client = current_host()
     wan = client.wan
     await asyncio.sleep(wan.delay() + wan.delay())

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from rocinante.state import bounds
-from rocinante.state.kv import index, store
+from rocinante.state.kv import index, mvcc
 
 settings.register_profile(
     "state", max_examples=25, deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True
@@ -25,6 +25,6 @@ def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bounds, "KV_TOGETHER_BYTES", 600)
     monkeypatch.setattr(bounds, "KV_DELETE_STEP_KEYS", 2)
     monkeypatch.setattr(bounds, "KV_DELETE_AT_ONCE_KEYS", 1)
-    monkeypatch.setattr(store, "_LITTLE", 1)
+    monkeypatch.setattr(mvcc, "_LITTLE", 1)
     monkeypatch.setattr(index, "_RUN_CHANGES", 5)
     monkeypatch.setattr(index, "_TOGETHER", 2)

@@ -6,12 +6,12 @@ import sys
 from collections.abc import Iterable, Iterator
 
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch
-from rocinante.state.bodies import encode_delete, encode_put
 from rocinante.state.command import Applied, Kind
-from rocinante.state.deletion import Deletion
+from rocinante.state.delete_by_filter import Deletion
 from rocinante.state.events import AppliedEvents, FlowChange, FlowChanges, PackedKeys
-from rocinante.state.link_reads import merged
-from rocinante.state.links import (
+from rocinante.state.flow_commands import encode_delete, encode_put
+from rocinante.state.links.reads import merged
+from rocinante.state.links.state import (
     CHANGES_PART,
     ExportPiece,
     Imported,
@@ -23,7 +23,7 @@ from rocinante.state.links import (
     encode_sweep,
 )
 from rocinante.state.machine import StateMachine
-from rocinante.state.rules import NEWEST, encode_rules
+from rocinante.state.versions import NEWEST, encode_rules
 from tests.state.harness import Driver
 
 

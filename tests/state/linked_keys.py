@@ -1,5 +1,5 @@
-"""Datacenters as state machines, and links of keys between them that go on step by step, as `services/link_export.py`
-and `federation/puller.py` do it."""
+"""Datacenters as state machines, and links of keys between them that go on step by step, as `server/api/grpc/link_export.py`
+and `server/links/puller.py` do it."""
 
 from __future__ import annotations
 
@@ -8,9 +8,7 @@ from random import Random
 
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state.command import Kind
-from rocinante.state.linked_keys.export import Rest, Seen, frames_of, merge_seen
-from rocinante.state.linked_keys.writes import Frame, KeyWrites
-from rocinante.state.links import (
+from rocinante.state.links.state import (
     ImportFlags,
     LinkPlace,
     encode_import,
@@ -20,7 +18,9 @@ from rocinante.state.links import (
     encode_link_time,
 )
 from rocinante.state.machine import StateMachine
-from rocinante.state.rules import NEWEST, encode_rules
+from rocinante.state.replicated_keys.export import Rest, Seen, frames_of, merge_seen
+from rocinante.state.replicated_keys.writes import Frame, KeyWrites
+from rocinante.state.versions import NEWEST, encode_rules
 from tests.state.harness import content
 from tests.state.linked import Cluster, place
 

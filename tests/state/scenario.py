@@ -9,15 +9,15 @@ from functools import cache
 from google.protobuf.message import Message
 
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch
-from rocinante.formats.fields import varint
+from rocinante.formats.protobuf_wire import varint
 from rocinante.pb.etcd import auth_pb2, rpc_pb2
 from rocinante.state import command
-from rocinante.state.accounts import encode_change
-from rocinante.state.bodies import Rows, encode_delete, encode_delete_where, encode_expire, encode_put
+from rocinante.state.auth_store import encode_change
 from rocinante.state.command import Kind, as_of
 from rocinante.state.events import FlowChange, FlowChanges, PackedKeys
+from rocinante.state.flow_commands import Rows, encode_delete, encode_delete_where, encode_expire, encode_put
 from rocinante.state.leases import Uptime, encode_lease, encode_leases, encode_uptime
-from rocinante.state.links import (
+from rocinante.state.links.state import (
     Imported,
     ImportFlags,
     LinkPlace,

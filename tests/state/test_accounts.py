@@ -8,7 +8,7 @@ from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.pb.etcd import auth_pb2
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.state import bounds
-from rocinante.state.accounts import Accounts, Grant, User, encode_change
+from rocinante.state.auth_store import Accounts, Grant, User, encode_change
 from rocinante.state.command import Kind, as_of
 from tests.state.harness import Driver, copy, digest
 from tests.state.test_rules import moved_on

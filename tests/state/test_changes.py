@@ -11,10 +11,10 @@ from rocinante import limits
 from rocinante.errors import OutOfRange
 from rocinante.flows import times_ms
 from rocinante.state import bounds
-from rocinante.state.bodies import Rows, encode_expire
 from rocinante.state.command import Kind
+from rocinante.state.flow_commands import Rows, encode_expire
 from rocinante.state.machine import StateMachine
-from rocinante.state.regions import changed_since
+from rocinante.state.mmap_array import changed_since
 from tests.state.harness import content, copy, digest
 from tests.state.linked import Cluster, Link, delete, driver, flow, linked, place, put, table
 

@@ -9,7 +9,7 @@ from itertools import count
 import pytest
 
 from rocinante.state import bounds
-from rocinante.state.kv.store import KvStore
+from rocinante.state.kv.mvcc import KvStore
 from rocinante.state.kv.versions import NO_LOCK, Change, Span
 from rocinante.state.machine import StateMachine
 from tests.state.harness import Between, Driver

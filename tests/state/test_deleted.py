@@ -9,12 +9,12 @@ from random import Random
 import pytest
 
 from rocinante.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, RocinanteError
-from rocinante.node.key_writer import DiskSource
 from rocinante.pb.etcd import rpc_pb2
+from rocinante.server.node.persistence.key_writer import DiskSource
 from rocinante.state import bounds
-from rocinante.state.kv import store
-from rocinante.state.kv.deleted import Answer, Write, lacks_values, with_values, without_values
-from rocinante.state.kv.keys import Keys
+from rocinante.state.kv import mvcc
+from rocinante.state.kv.backend import Keys
+from rocinante.state.kv.prev_kv import Answer, Write, lacks_values, with_values, without_values
 from rocinante.state.machine import StateMachine
 from tests.state.harness import Driver, copy, digest
 from tests.state.requests import KINDS, Requests
@@ -33,7 +33,7 @@ def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(bounds, name, value)
     monkeypatch.setattr(bounds, "KV_VALUES_AT_ONCE_KEYS", 2)
     monkeypatch.setattr(bounds, "KV_DELETE_AT_ONCE_KEYS", 4)
-    monkeypatch.setattr(store, "_LITTLE", 5)
+    monkeypatch.setattr(mvcc, "_LITTLE", 5)
 
 
 def machine_with(near: int | None) -> StateMachine:

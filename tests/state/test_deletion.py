@@ -9,10 +9,10 @@ import pytest
 from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple
 from rocinante.state import bounds
-from rocinante.state.bodies import Rows, encode_delete_where
 from rocinante.state.command import Kind
-from rocinante.state.deletion import Deletion
+from rocinante.state.delete_by_filter import Deletion
 from rocinante.state.events import FlowChange
+from rocinante.state.flow_commands import Rows, encode_delete_where
 from rocinante.state.machine import StateMachine
 from tests.state.harness import Driver, copy, digest
 from tests.state.linked import delete_where, put

@@ -11,8 +11,8 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import bounds
 from rocinante.state.command import encode_outcome
 from rocinante.state.machine import StateMachine
-from rocinante.state.rules import NEWEST, encode_rules
-from rocinante.state.snapshot import FrozenState
+from rocinante.state.snapshot.encode import FrozenState
+from rocinante.state.versions import NEWEST, encode_rules
 from tests.state.harness import copy, digest
 from tests.state.scenario import History
 from tests.support.bounds import module_of
@@ -54,7 +54,7 @@ def events(machine: StateMachine) -> object:
 def test_replicas_stay_equal_whatever_else_they_do(seed: int, rules: int) -> None:
     some, history = random.Random(seed), History(seed)
     plain, busy = StateMachine(), StateMachine()
-    with way("plain"):  # so replicas of both kinds are compared, where there is a compiled module
+    with way("fallback"):  # so replicas of both kinds are compared, where there is a compiled module
         restored = StateMachine()
     for machine in (plain, restored, busy):
         machine.move_on(1, 1, encode_rules(rules))
@@ -63,13 +63,13 @@ def test_replicas_stay_equal_whatever_else_they_do(seed: int, rules: int) -> Non
     for index, data in enumerate(history.entries(500), 2):
         expected = outcomes(plain, index, data)
         where = f"seed {seed}, entry {index}"
-        with way("plain"):
+        with way("fallback"):
             assert outcomes(restored, index, data) == expected, where
         assert outcomes(busy, index, data) == expected, where
         errors += sum(outcome[2][0] >= 64 for outcome in expected)
         history.saw(plain)
         if some.random() < 0.05:
-            with way("plain"):
+            with way("fallback"):
                 restored = copy(restored)
         if some.random() < 0.1 and len(held) < bounds.STATE_FREEZES_MAX - 1:
             held.append((busy.freeze(), digest(plain)))

@@ -16,8 +16,8 @@ import pytest
 
 from rocinante import native
 from rocinante.native.records import inverse
-from rocinante.node.key_writer import DiskSource, KeyWriter
 from rocinante.pb.etcd import rpc_pb2
+from rocinante.server.node.persistence.key_writer import DiskSource, KeyWriter
 from rocinante.state import bounds
 from rocinante.state.command import Kind
 from rocinante.state.kv import index, records
@@ -27,11 +27,11 @@ from rocinante.state.kv.records import Records
 from rocinante.state.kv.versions import NO_LOCK, Change, Span, Version, versions_between
 from rocinante.state.kv.view import PinnedView
 from rocinante.state.leases import encode_lease
-from rocinante.state.links import encode_link_keys
+from rocinante.state.links.state import encode_link_keys
 from rocinante.state.machine import StateMachine
-from rocinante.state.rules import encode_rules
-from rocinante.state.snapshot import whole_content
-from rocinante.storage.ordered import OrderedStores
+from rocinante.state.snapshot.encode import whole_content
+from rocinante.state.versions import encode_rules
+from rocinante.storage.leveldb import OrderedStores
 from tests.state.harness import Between, Driver, digest
 from tests.state.two_stores import KEYS, Pair, begun
 from tests.support.ordered import MemoryStores
@@ -350,9 +350,9 @@ def test_a_replaced_store_is_removed_when_its_last_reader_ends(tmp_path: Path) -
 ENDS: Final = """
 import sys
 from pathlib import Path
-from rocinante.node.key_writer import DiskSource
-from rocinante.node.key_writer import KeyWriter
-from rocinante.storage.ordered import OrderedStores
+from rocinante.server.node.persistence.key_writer import DiskSource
+from rocinante.server.node.persistence.key_writer import KeyWriter
+from rocinante.storage.leveldb import OrderedStores
 from tests.state.harness import Driver, content
 from tests.state.two_stores import begun
 

@@ -19,8 +19,8 @@ from google.protobuf.message import Message
 
 from rocinante.errors import RocinanteError
 from rocinante.pb.etcd import kv_pb2, rpc_pb2
-from rocinante.services.etcd.database import SnapshotAnswers, hash_of_keys
-from rocinante.state.kv.check import txn_is_readonly
+from rocinante.server.api.grpc.etcd.snapshot_db import SnapshotAnswers, hash_of_keys
+from rocinante.state.kv.validation import txn_is_readonly
 from tests.state.harness import Driver
 from tests.state.requests import KINDS, Request, Requests
 from tests.support.etcd import EtcdProcess

@@ -8,8 +8,8 @@ import pytest
 from rocinante.errors import ResourceExhausted
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch
 from rocinante.state import bounds
-from rocinante.state.bodies import encode_delete, encode_put
 from rocinante.state.command import Kind
+from rocinante.state.flow_commands import encode_delete, encode_put
 from tests.state.harness import Driver, copy
 from tests.state.linked import delete_where, put
 

@@ -8,12 +8,12 @@ from dataclasses import replace
 import pytest
 
 from rocinante.flows import encode_batch, packed, times_ms
-from rocinante.state.bodies import encode_end, encode_put
 from rocinante.state.command import Kind
 from rocinante.state.events import FlowChanges
-from rocinante.state.links import encode_incarnation
+from rocinante.state.flow_commands import encode_end, encode_put
+from rocinante.state.links.state import encode_incarnation
 from rocinante.state.machine import StateMachine
-from rocinante.state.rules import encode_rules
+from rocinante.state.versions import encode_rules
 from tests.state.harness import content, digest
 from tests.state.linked import Cluster, delete, flow, gone, imports, linked, put, puts, table
 

@@ -10,9 +10,9 @@ from rocinante import limits
 from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, decode_batch, encode_batch, packed, unpack_record
 from rocinante.state import bounds
-from rocinante.state.bodies import Rows, encode_delete, encode_expire, encode_put
 from rocinante.state.command import Kind
 from rocinante.state.events import FlowChange, FlowChanges, PackedKeys
+from rocinante.state.flow_commands import Rows, encode_delete, encode_expire, encode_put
 from rocinante.state.flow_reads import DuePage
 from rocinante.state.machine import StateMachine
 from tests.state.harness import Driver, copy

@@ -12,13 +12,13 @@ from rocinante.flows import FlowFlag, FlowRecord, FlowTuple, TcpState, encode_ba
 from rocinante.flows.batch import encode_together, fixed_batch, parts_of
 from rocinante.flows.field_mask import FIELD_NAMES, parse_fields
 from rocinante.flows.filter import BackendMatch
-from rocinante.flows.mapped import widened, with_mapped
-from rocinante.operations.flow_updates import live_entries
+from rocinante.flows.ipv4_mapped import widened, with_mapped
+from rocinante.server.api.handlers.flow_updates import live_entries
 from rocinante.state import flow_update
-from rocinante.state.bodies import encode_put
 from rocinante.state.command import Kind
+from rocinante.state.flow_commands import encode_put
 from rocinante.state.flow_update import Existence, FlowUpdate, encode_update
-from rocinante.state.rules import encode_rules
+from rocinante.state.versions import encode_rules
 from tests.state.harness import digest
 from tests.state.linked import Cluster, driver, flow, imports, linked, put, puts
 

@@ -8,13 +8,12 @@ from hypothesis import strategies as st
 
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.flows import FlowFilter, encode_batch
-from rocinante.formats.fields import varint
+from rocinante.formats.protobuf_wire import varint
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import command
-from rocinante.state.bodies import Rows, encode_delete, encode_expire, encode_put
 from rocinante.state.command import Kind, decode_outcome, encode_outcome
-from rocinante.state.linked_keys.writes import Frame, KeyEntry, Stamp, Told
-from rocinante.state.links import (
+from rocinante.state.flow_commands import Rows, encode_delete, encode_expire, encode_put
+from rocinante.state.links.state import (
     ImportFlags,
     LinkPlace,
     LinkSet,
@@ -31,9 +30,10 @@ from rocinante.state.links import (
     encode_take,
 )
 from rocinante.state.machine import StateMachine
-from rocinante.state.sticks.bodies import StickChange, StickClear, StickExpire, encode_clear
-from rocinante.state.sticks.bodies import encode_expire as encode_stick_expire
-from rocinante.state.sticks.bodies import encode_put as encode_stick_put
+from rocinante.state.replicated_keys.writes import Frame, KeyEntry, Stamp, Told
+from rocinante.state.sticks.commands import StickChange, StickClear, StickExpire, encode_clear
+from rocinante.state.sticks.commands import encode_expire as encode_stick_expire
+from rocinante.state.sticks.commands import encode_put as encode_stick_put
 from rocinante.sticks import table_bytes
 from rocinante.sticks.batch import StickEntry, encode_entries
 from tests.state.harness import Driver, content, digest

@@ -9,8 +9,8 @@ from typing import Any, cast
 import pytest
 
 from rocinante import native
-from rocinante.native.ordered import KeyStore
-from rocinante.state.kv.heads import Heads
+from rocinante.native.ordered_store import KeyStore
+from rocinante.state.kv.version_cache import Heads
 from rocinante.state.kv.versions import UNREAD, Version
 from tests.support.ways import WAYS, need_compiled, way
 

@@ -9,12 +9,12 @@ import pytest
 
 from rocinante import native
 from rocinante.errors import StorageError
-from rocinante.state import snapshot
-from rocinante.state.kv.keys import all_whole
+from rocinante.state.kv.backend import all_whole
 from rocinante.state.kv.records import encoded
 from rocinante.state.kv.versions import NO_LOCK, Change, Version
-from rocinante.state.sections import Tag
-from rocinante.storage.ordered import OrderedStores
+from rocinante.state.snapshot import encode
+from rocinante.state.snapshot.format import Tag
+from rocinante.storage.leveldb import OrderedStores
 from tests.state.two_stores import Pair
 
 pytestmark = pytest.mark.skipif(not native.in_use, reason="the module is not compiled")
@@ -26,7 +26,7 @@ def test_it_encodes_what_python_does(
     seed: int, section_bytes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The keys were written, deleted and compacted at random. The revision may be an older one."""
-    monkeypatch.setattr(snapshot, "_SECTION_BYTES", section_bytes)
+    monkeypatch.setattr(encode, "_SECTION_BYTES", section_bytes)
     pair, random = Pair(OrderedStores(tmp_path / "keys"), 0, Random(seed)), Random(seed)
     counts = []
     for number in range(300):
@@ -40,7 +40,7 @@ def test_it_encodes_what_python_does(
             walks = keys.walks(revision)
             assert walks is not None
             sections = [((Tag.VERSIONS, each), n) for each, n in walks.sections(compacted, revision, section_bytes)]
-            assert sections == list(snapshot._version_sections(all_whole(keys, compacted, revision, NO_LOCK)))
+            assert sections == list(encode._version_sections(all_whole(keys, compacted, revision, NO_LOCK)))
             counts.append(sum(count for _, count in sections))
     assert max(counts) > 40
 

@@ -13,10 +13,10 @@ from rocinante import limits
 from rocinante.errors import InvalidArgument, OutOfRange, ResourceExhausted
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import bounds
-from rocinante.state.kv.check import check_put, check_range, check_txn, txn_is_readonly
 from rocinante.state.kv.overlay import History
+from rocinante.state.kv.validation import check_put, check_range, check_txn, txn_is_readonly
 from rocinante.state.kv.versions import Change, Version, add_all
-from rocinante.state.rules import NEWEST
+from rocinante.state.versions import NEWEST
 from tests.state.harness import Driver, copy, digest
 from tests.support.ways import both, need_compiled
 

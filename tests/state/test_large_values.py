@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from rocinante.errors import ResourceExhausted
-from rocinante.node.key_writer import DiskSource
 from rocinante.pb.etcd import rpc_pb2
+from rocinante.server.node.persistence.key_writer import DiskSource
 from rocinante.state import bounds
 from rocinante.state.kv.disk import DiskKeys
 from rocinante.state.kv.versions import FROM_KEY, NO_LOCK, Span

@@ -14,8 +14,8 @@ from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.state.command import Kind
 from rocinante.state.leases import Uptime, encode_lease, encode_leases, encode_uptime
 from rocinante.state.machine import StateMachine
-from rocinante.state.rules import NEWEST, encode_rules
-from rocinante.state.sections import SnapshotError
+from rocinante.state.snapshot.format import SnapshotError
+from rocinante.state.versions import NEWEST, encode_rules
 from tests.state.harness import Driver, content, copy, digest
 
 TERM = 1

@@ -16,10 +16,10 @@ import pytest
 from rocinante import limits
 from rocinante.errors import FailedPrecondition, InvalidArgument, ResourceExhausted, RocinanteError
 from rocinante.flows import FlowFilter, encode_batch, packed, times_ms
-from rocinante.state.bodies import Rows, encode_expire, encode_put
 from rocinante.state.command import Kind
 from rocinante.state.events import FlowChange, FlowChanges
-from rocinante.state.links import (
+from rocinante.state.flow_commands import Rows, encode_expire, encode_put
+from rocinante.state.links.state import (
     CHANGES_PART,
     Imported,
     ImportFlags,
@@ -152,7 +152,7 @@ def test_the_first_rules_do_not_know_links(kind: Kind) -> None:
 
 def test_a_table_is_exported_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "FLOW_BATCH_ROWS", 16)
-    monkeypatch.setattr("rocinante.state.link_reads.EXPORT_OUTSIDE_BYTES", 400)
+    monkeypatch.setattr("rocinante.state.links.reads.EXPORT_OUTSIDE_BYTES", 400)
     source, here = driver(), driver()
     put(source, "dc1", *(flow(number) for number in range(100)))
     put(source, "dc1", *(flow(number, backend_name="x" * 50) for number in range(30, 50)))

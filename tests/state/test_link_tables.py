@@ -12,9 +12,9 @@ from rocinante import limits
 from rocinante.errors import FailedPrecondition, InvalidArgument
 from rocinante.flows import FlowFilter, FlowRecord, unpack_record
 from rocinante.flows.record import U64_MAX
-from rocinante.state.bodies import Rows, encode_delete, encode_expire
 from rocinante.state.command import Kind
-from rocinante.state.links import (
+from rocinante.state.flow_commands import Rows, encode_delete, encode_expire
+from rocinante.state.links.state import (
     ImportFlags,
     LinkPlace,
     LinkSet,
@@ -24,8 +24,8 @@ from rocinante.state.links import (
     encode_take,
 )
 from rocinante.state.machine import StateMachine
-from rocinante.state.sections import SnapshotError
-from rocinante.state.snapshot import FrozenState
+from rocinante.state.snapshot.encode import FrozenState
+from rocinante.state.snapshot.format import SnapshotError
 from tests.state.harness import content, copy, digest
 from tests.state.linked import Cluster, Link, delete, delete_where, driver, flow, imports, place, put, puts, table
 

@@ -10,12 +10,12 @@ from rocinante.errors import OutOfRange
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import bounds
 from rocinante.state.command import Applied, Kind
-from rocinante.state.kv import store
+from rocinante.state.kv import mvcc
 from rocinante.state.leases import encode_lease
-from rocinante.state.linked_keys.keys import DELETED
-from rocinante.state.links import encode_incarnation, encode_link_keys
+from rocinante.state.links.state import encode_incarnation, encode_link_keys
 from rocinante.state.machine import StateMachine
-from rocinante.state.rules import encode_rules
+from rocinante.state.replicated_keys.keys import DELETED
+from rocinante.state.versions import encode_rules
 from tests.state.harness import Driver, content, copy, digest
 from tests.state.linked_keys import PREFIX, Datacenter, KeyLink, hub, live, mesh, settle, told
 
@@ -28,7 +28,7 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bounds, "LINK_TOLD_KEYS", 2)
     monkeypatch.setattr(bounds, "KV_DELETE_AT_ONCE_KEYS", 0)
     monkeypatch.setattr(bounds, "KV_DELETE_STEP_KEYS", 1)
-    monkeypatch.setattr(store, "_LITTLE", 1)
+    monkeypatch.setattr(mvcc, "_LITTLE", 1)
 
 
 class Twins(Datacenter):

@@ -12,11 +12,11 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import bounds
 from rocinante.state.command import Kind
 from rocinante.state.leases import Uptime, encode_lease, encode_uptime
-from rocinante.state.linked_keys.keys import Side
-from rocinante.state.linked_keys.writes import Frame, KeyEntry, Stamp, Told, encode_frame
-from rocinante.state.links import KEYS_KIND, encode_keys, encode_link_keys
+from rocinante.state.links.state import KEYS_KIND, encode_keys, encode_link_keys
 from rocinante.state.machine import StateMachine
-from rocinante.state.rules import NEWEST, encode_rules
+from rocinante.state.replicated_keys.keys import Side
+from rocinante.state.replicated_keys.writes import Frame, KeyEntry, Stamp, Told, encode_frame
+from rocinante.state.versions import NEWEST, encode_rules
 from tests.state.harness import Driver, content, copy, digest
 from tests.state.linked import flow, imports, put
 from tests.state.linked_keys import PREFIX, Datacenter, KeyLink, hub, live, mesh, settle

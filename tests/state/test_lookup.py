@@ -22,10 +22,10 @@ from rocinante.flows import (
     validate_batch,
 )
 from rocinante.flows.batch import fixed_batch, payload, split
+from rocinante.flows.ipv4_mapped import plain_batch, widened, with_mapped
 from rocinante.flows.key import twin
-from rocinante.flows.mapped import plain_batch, widened, with_mapped
-from rocinante.state.bodies import encode_delete, encode_put
 from rocinante.state.command import Kind
+from rocinante.state.flow_commands import encode_delete, encode_put
 from rocinante.state.flow_lookup import IN_VARIABLE, PackedFlows
 from tests.state.harness import Driver
 from tests.state.linked import delete_where, put

@@ -8,15 +8,15 @@ from collections.abc import Sequence
 import numpy as np
 import pytest
 
-from rocinante.bench.flows import FlowPlan, fresh
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch, packed, times_ms
 from rocinante.flows.batch import KEY_FIELDS, fixed_batch
+from rocinante.flows.columnar import is_packed
 from rocinante.flows.key import KEY_V6_BYTES
-from rocinante.flows.packing import is_packed
 from rocinante.flows.value import WIDE_BYTES
 from rocinante.state.events import FlowChange, FlowChanges, PackedKeys
 from rocinante.state.flow_rows import read_batch
-from rocinante.state.link_reads import merged
+from rocinante.state.links.reads import merged
+from rocinante.tools.bench.flows import FlowPlan, fresh
 from tests.state.linked import driver, flow, gone, imports, put, puts, table
 
 

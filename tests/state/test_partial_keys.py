@@ -15,15 +15,15 @@ from random import Random
 import pytest
 
 from rocinante.errors import DataDirectoryError, StorageError
-from rocinante.node.key_writer import DiskSource
 from rocinante.pb.etcd import rpc_pb2
+from rocinante.server.node.persistence.key_writer import DiskSource
 from rocinante.state.kv import records
 from rocinante.state.kv.records import Records
 from rocinante.state.kv.versions import UNREAD, Change, Version
 from rocinante.state.machine import StateMachine
 from rocinante.storage import is_passing
-from rocinante.storage.base import KeysError
-from rocinante.storage.ordered import OrderedStores
+from rocinante.storage.leveldb import OrderedStores
+from rocinante.storage.types import KeysError
 from tests.state.dictionary import Row, Written, rows_of
 from tests.state.harness import content
 from tests.state.test_power_cuts import Writer, saved

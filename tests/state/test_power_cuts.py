@@ -11,8 +11,8 @@ from random import Random
 
 import pytest
 
-from rocinante.node.key_writer import DiskSource, KeyWriter
 from rocinante.pb.etcd import rpc_pb2
+from rocinante.server.node.persistence.key_writer import DiskSource, KeyWriter
 from rocinante.state.kv.disk import DiskKeys
 from rocinante.state.machine import StateMachine
 from tests.state.dictionary import Written, rows_of

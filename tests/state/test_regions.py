@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from rocinante.state import regions
+from rocinante.state import mmap_array
 
 
 def test_reserve_uses_no_linux_constants_on_macos(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -26,7 +26,7 @@ def test_reserve_uses_no_linux_constants_on_macos(monkeypatch: pytest.MonkeyPatc
 
     with monkeypatch.context() as patch:
         patch.setattr(sys, "platform", "darwin")
-        module = runpy.run_path(regions.__file__)
+        module = runpy.run_path(mmap_array.__file__)
     monkeypatch.setattr(mmap, "mmap", Recording)
     array = module["reserve"](10_000, np.uint64)
     module["populate"](array, 0, array.nbytes)

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rocinante.state.frozen import FREE, FrozenRows
-from rocinante.state.regions import FreeRows, reserve
+from rocinante.state.mmap_array import FreeRows, reserve
+from rocinante.state.row_snapshot import FREE, FrozenRows
 from rocinante.state.rows import NEVER, RowStore, deadlines_of
 from tests.support.ways import WAYS, way
 

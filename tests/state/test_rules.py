@@ -8,8 +8,8 @@ from rocinante import limits
 from rocinante.errors import InvalidArgument
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state.machine import StateMachine
-from rocinante.state.rules import FIRST, NEWEST, encode_rules
-from rocinante.state.sections import SnapshotError
+from rocinante.state.snapshot.format import SnapshotError
+from rocinante.state.versions import FIRST, NEWEST, encode_rules
 from rocinante.version import DATA_FORMAT, PROTOCOL_VERSION_NEWEST
 from tests.state.harness import Driver, content, copy, digest
 
@@ -36,7 +36,7 @@ def test_a_larger_value_is_taken_only_behind_the_entry_that_allows_it() -> None:
 
 
 def test_new_rules_come_with_a_protocol_and_a_data_format_of_their_own() -> None:
-    """By which older versions refuse the cluster and its data (`node/rules_upgrade.py`)."""
+    """By which older versions refuse the cluster and its data (`server/node/consensus/cluster_version.py`)."""
     assert (NEWEST.number + 1, NEWEST.number + 2) == (PROTOCOL_VERSION_NEWEST, DATA_FORMAT)
 
 

@@ -12,15 +12,15 @@ import pytest
 
 from rocinante import limits, native
 from rocinante.errors import RocinanteError
-from rocinante.node.key_writer import DiskSource
 from rocinante.pb.etcd import rpc_pb2 as pb
+from rocinante.server.node.persistence.key_writer import DiskSource
 from rocinante.state import command
 from rocinante.state.command import Kind, decode_outcome, encode_outcome
 from rocinante.state.kv.versions import NO_LOCK
 from rocinante.state.leases import encode_lease
-from rocinante.state.links import encode_incarnation, encode_link_keys, encode_link_time
+from rocinante.state.links.state import encode_incarnation, encode_link_keys, encode_link_time
 from rocinante.state.machine import StateMachine
-from rocinante.state.rules import FIRST, NEWEST, encode_rules
+from rocinante.state.versions import FIRST, NEWEST, encode_rules
 from tests.state.harness import Driver, digest
 from tests.state.linked_keys import told
 from tests.state.requests import KINDS
@@ -50,7 +50,7 @@ class Replica(Driver):
 
 
 def replicas(rules: int) -> list[Replica]:
-    made = [Replica(StateMachine(), how, rules) for how in (general, nullcontext, partial(way, "plain"))]
+    made = [Replica(StateMachine(), how, rules) for how in (general, nullcontext, partial(way, "fallback"))]
     return [*made, Replica(begun(DiskSource(MemoryStores(), 0)), nullcontext, rules)]
 
 

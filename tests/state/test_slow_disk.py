@@ -7,15 +7,15 @@ from typing import Final
 
 import pytest
 
-from rocinante.node.key_writer import DiskSource
 from rocinante.pb.etcd import rpc_pb2
+from rocinante.server.node.persistence.key_writer import DiskSource
 from rocinante.state import bounds
 from rocinante.state.command import Kind
-from rocinante.state.kv import store
+from rocinante.state.kv import mvcc
 from rocinante.state.leases import encode_lease
-from rocinante.state.links import encode_link_keys
+from rocinante.state.links.state import encode_link_keys
 from rocinante.state.machine import StateMachine
-from rocinante.state.rules import encode_rules
+from rocinante.state.versions import encode_rules
 from tests.state.harness import Driver
 from tests.state.two_stores import begun
 from tests.support.ordered import MemoryOrdered, MemoryStores
@@ -110,7 +110,7 @@ def deleted(machine: StateMachine, monkeypatch: pytest.MonkeyPatch) -> Driver:
     """Most keys are being deleted, as a million would be. Comes before `places`: the deletion itself counts them."""
     monkeypatch.setattr(bounds, "KV_DELETE_AT_ONCE_KEYS", 1)
     monkeypatch.setattr(bounds, "LINK_BULK_KEYS", 1)
-    monkeypatch.setattr(store, "_LITTLE", 1)
+    monkeypatch.setattr(mvcc, "_LITTLE", 1)
     driver = Driver(machine)
     driver.put(b"z")
     driver.delete(KEYS[1], b"l")

@@ -15,11 +15,11 @@ from rocinante.errors import ResourceExhausted
 from rocinante.flows import FlowFilter
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import bounds
-from rocinante.state.bodies import encode_delete
 from rocinante.state.command import Kind
+from rocinante.state.flow_commands import encode_delete
 from rocinante.state.flow_reads import FlowPage, Position
 from rocinante.state.machine import StateMachine
-from rocinante.state.sections import VERSION_OLDEST, SnapshotError, frame
+from rocinante.state.snapshot.format import VERSION_OLDEST, SnapshotError, frame
 from tests.state.harness import Driver, content, copy, digest
 from tests.state.linked import flow, put
 from tests.state.scenario import History

@@ -7,10 +7,10 @@ from typing import NamedTuple
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from rocinante.state.links import LinkPlace, encode_sticks, read_changes
+from rocinante.state.links.state import LinkPlace, encode_sticks, read_changes
 from rocinante.state.sticks import bounds
-from rocinante.state.sticks.bodies import StickChange
-from rocinante.state.sticks.travel import read_change
+from rocinante.state.sticks.commands import StickChange
+from rocinante.state.sticks.link_codec import read_change
 from rocinante.sticks.batch import StickEntry, read_columns
 from tests.state.harness import Driver, copy, digest
 from tests.state.linked import imports, place

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.state.command import Kind
 from rocinante.state.machine import StateMachine
-from rocinante.state.rules import encode_rules
 from rocinante.state.sticks import bounds
-from rocinante.state.sticks.bodies import StickClear, StickExpire, encode_clear, encode_expire, encode_put
+from rocinante.state.sticks.commands import StickClear, StickExpire, encode_clear, encode_expire, encode_put
+from rocinante.state.versions import encode_rules
 from rocinante.sticks import TYPES, Column, KeyType, StickTable, table_bytes
 from rocinante.sticks.batch import StickEntry, encode_entries, read_columns
 from tests.state.harness import Driver, copy, digest

@@ -15,11 +15,12 @@ from threading import Event, Semaphore
 import pytest
 
 from rocinante.errors import OutOfRange
-from rocinante.node import failure, key_writer
-from rocinante.node.key_writer import DiskSource, KeyWriter
 from rocinante.pb.etcd import rpc_pb2
+from rocinante.server.node import fatal
+from rocinante.server.node.persistence import key_writer
+from rocinante.server.node.persistence.key_writer import DiskSource, KeyWriter
 from rocinante.state.machine import StateMachine
-from rocinante.storage.ordered import OrderedStores
+from rocinante.storage.leveldb import OrderedStores
 from tests.state.dictionary import KEYS, Written, rows_of
 from tests.state.harness import content
 
@@ -73,7 +74,7 @@ class Others:
 @pytest.mark.parametrize("near", [0, 8000])
 def test_each_answer_is_that_of_one_revision(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, near: int) -> None:
     failures: list[Exception] = []
-    for module in (failure, key_writer):
+    for module in (fatal, key_writer):
         monkeypatch.setattr(module, "die", failures.append)
     source = DiskSource(OrderedStores(tmp_path / "keys"), near)
     machine = StateMachine(source)

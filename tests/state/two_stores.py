@@ -8,15 +8,15 @@ from typing import Any
 from unittest.mock import patch
 
 from rocinante.errors import RocinanteError
-from rocinante.node.key_writer import DiskSource
 from rocinante.pb.etcd import rpc_pb2
+from rocinante.server.node.persistence.key_writer import DiskSource
 from rocinante.state import bounds
 from rocinante.state.command import Kind
 from rocinante.state.kv.disk import DiskKeys
 from rocinante.state.kv.versions import Version
 from rocinante.state.leases import encode_lease
 from rocinante.state.machine import StateMachine
-from rocinante.state.rules import encode_rules
+from rocinante.state.versions import encode_rules
 from tests.state.harness import Driver, content, digest
 from tests.state.linked_keys import told
 from tests.state.requests import KINDS, Request, Requests

@@ -13,25 +13,25 @@ import plyvel
 
 from rocinante.identity import format_id
 from rocinante.raft.types import Entry, HardState, SnapshotMeta
-from rocinante.storage import records
-from rocinante.storage.files import Mark
-from rocinante.storage.records import Bounds
+from rocinante.storage import leveldb_log_format
+from rocinante.storage.leveldb_log_format import Bounds
 from rocinante.storage.snapshots import FileSnapshots
+from rocinante.storage.wal_files import Mark
 from tests.storage.tools import ME
 
 FORMAT: Final = 2
 
 
 def encode_entry(entry: Entry) -> bytes:
-    return records.seal(struct.pack(">QQB", entry.index, entry.term, entry.kind) + entry.data)
+    return leveldb_log_format.seal(struct.pack(">QQB", entry.index, entry.term, entry.kind) + entry.data)
 
 
 def encode_format(number: int) -> bytes:
-    return records.seal(struct.pack(">I", number))
+    return leveldb_log_format.seal(struct.pack(">I", number))
 
 
 def encode_numbers(numbers: HardState | Bounds) -> bytes:
-    return records.seal(struct.pack(">QQQ", *numbers))
+    return leveldb_log_format.seal(struct.pack(">QQQ", *numbers))
 
 
 def make_older(
@@ -51,11 +51,14 @@ def make_older(
     with closing(
         plyvel.DB(str(path / "log"), create_if_missing=True, compression=None, write_buffer_size=1 << 16)
     ) as db:
-        db.put(records.KEY_FORMAT, encode_format(FORMAT))
-        db.put(records.KEY_IDENTITY, records.encode_identity(ME))
-        db.put(records.KEY_SNAPSHOT, records.seal(records.encode_meta(snapshot or SnapshotMeta())))
-        db.put(records.KEY_HARD, encode_numbers(hard or HardState()))
-        db.put(records.KEY_BOUNDS, encode_numbers(extent))
+        db.put(leveldb_log_format.KEY_FORMAT, encode_format(FORMAT))
+        db.put(leveldb_log_format.KEY_IDENTITY, leveldb_log_format.encode_identity(ME))
+        db.put(
+            leveldb_log_format.KEY_SNAPSHOT,
+            leveldb_log_format.seal(leveldb_log_format.encode_meta(snapshot or SnapshotMeta())),
+        )
+        db.put(leveldb_log_format.KEY_HARD, encode_numbers(hard or HardState()))
+        db.put(leveldb_log_format.KEY_BOUNDS, encode_numbers(extent))
         for at in range(0, len(entries), 20):
             if at + 20 >= len(entries):
                 # Otherwise closing may interrupt a compaction and leave an unused table. The default range is empty.
@@ -64,8 +67,8 @@ def make_older(
             extent = Bounds(first, some[-1].index, extent.sequence + 1)
             with db.write_batch(transaction=True, sync=True) as batch:
                 for entry in some:
-                    batch.put(records.entry_key(entry.index), encode_entry(entry))
-                batch.put(records.KEY_BOUNDS, encode_numbers(extent))
+                    batch.put(leveldb_log_format.entry_key(entry.index), encode_entry(entry))
+                batch.put(leveldb_log_format.KEY_BOUNDS, encode_numbers(extent))
     mark = Mark(path / "mark", create=True)
     if extent.sequence:
         mark.advance(extent.sequence)

@@ -12,7 +12,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from rocinante.storage.files import File, Folder, Mark
+from rocinante.storage.wal_files import File, Folder, Mark
 
 SECTOR_BYTES: Final = 512
 PAGE_BYTES: Final = 4096

@@ -14,10 +14,10 @@ import pytest
 
 from rocinante.errors import DataDirectoryError
 from rocinante.raft.types import Entry, EntryKind
-from rocinante.storage import DirectoryUnavailableError, Identity, Write, directory, open_disk, records
+from rocinante.storage import DirectoryUnavailableError, Identity, Write, directory, leveldb_log_format, open_disk
 from rocinante.storage.directory import DataDirectory
-from rocinante.storage.files import Mark
-from rocinante.storage.segments import SegmentLog
+from rocinante.storage.wal import SegmentLog
+from rocinante.storage.wal_files import Mark
 from tests.storage.older import encode_format, make_older
 from tests.storage.tools import ME, append, opened, reloaded, span
 
@@ -93,7 +93,7 @@ def test_rules_in_the_log_keep_the_versions_out_that_do_not_know_them(
 def test_a_newer_format_in_an_older_log_is_refused(tmp_path: Path) -> None:
     used = make_older(tmp_path / "data")
     with plyvel.DB(str(used / "log")) as db:
-        db.put(records.KEY_FORMAT, encode_format(8))
+        db.put(leveldb_log_format.KEY_FORMAT, encode_format(8))
     with pytest.raises(DataDirectoryError, match="is of data format 8"):
         open_disk(used, ME)
 

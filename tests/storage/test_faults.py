@@ -17,8 +17,8 @@ from rocinante import limits
 from rocinante.errors import DataDirectoryError, StorageError
 from rocinante.raft.types import Entry, HardState
 from rocinante.storage import DirectoryUnavailableError, Engine, Loaded, Write
-from rocinante.storage.frames import HEADER_BYTES
-from rocinante.storage.segments import SegmentLog
+from rocinante.storage.wal import SegmentLog
+from rocinante.storage.wal_format import HEADER_BYTES
 from tests.storage.older import make_older
 from tests.storage.tools import ME, append, data, entry, meta, opened, reloaded, snapshot, span
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.storage import mapped
-from rocinante.storage.mapped import MappedFiles
+from rocinante.storage import mmap_prefetch
+from rocinante.storage.mmap_prefetch import MappedFiles
 
 SMAPS = Path("/proc/self/smaps")
 SIZE = 3 * (1 << 20) + 4096
@@ -45,9 +45,9 @@ def test_the_newest_files_are_read_as_far_as_there_is_room_and_others_page_by_pa
     keys: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     room = 2 * SIZE - 4096
-    monkeypatch.setattr(mapped, "available_bytes", lambda: room / mapped._ROOM_SHARE)
+    monkeypatch.setattr(mmap_prefetch, "available_bytes", lambda: room / mmap_prefetch._ROOM_SHARE)
     now_s = 100.0
-    monkeypatch.setattr(mapped, "monotonic", lambda: now_s)
+    monkeypatch.setattr(mmap_prefetch, "monotonic", lambda: now_s)
     files = MappedFiles(keys)
     files.care()
     assert (state(keys / "10.ldb"), state(keys / "values/9.ldb")) == ((SIZE, False), (0, True))
@@ -67,4 +67,4 @@ def test_a_thread_cares_for_them_once_a_look_up_had_to_wait(keys: Path) -> None:
 
 
 def test_the_memory_for_files_is_known() -> None:
-    assert mapped.available_bytes() > 1 << 20
+    assert mmap_prefetch.available_bytes() > 1 << 20

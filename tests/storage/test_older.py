@@ -14,7 +14,7 @@ from rocinante.errors import DirectoryUnavailableError
 from rocinante.raft.types import Entry, EntryKind, HardState
 from rocinante.storage import Loaded, bounds, open_disk
 from rocinante.storage.directory import SEGMENTS_FORMAT, DataDirectory
-from rocinante.storage.older import move_log
+from rocinante.storage.migrate_v3 import move_log
 from tests.storage.older import FORMAT, make_older
 from tests.storage.power import PowerCut
 from tests.storage.tools import ME, append, entries, entry, meta, opened, reloaded, snapshot, span

@@ -14,8 +14,8 @@ import pytest
 
 from rocinante import native
 from rocinante.errors import DataDirectoryError, StorageError
-from rocinante.storage import ordered
-from rocinante.storage.ordered import OrderedStores
+from rocinante.storage import leveldb
+from rocinante.storage.leveldb import OrderedStores
 
 _NOBODY: Final = 65534
 
@@ -232,7 +232,7 @@ def test_the_disk_counts_as_quick_while_reads_do_not_wait_for_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, looked_s: float, waited_s: float, is_quick: bool
 ) -> None:
     store = OrderedStores(tmp_path / "keys").make()
-    monkeypatch.setattr(ordered, "monotonic", lambda: 100.0)
+    monkeypatch.setattr(leveldb, "monotonic", lambda: 100.0)
     store._db = SimpleNamespace(pace=lambda: (looked_s, waited_s))  # type: ignore[assignment]
     assert store.is_quick is is_quick
 

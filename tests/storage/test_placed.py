@@ -8,9 +8,9 @@ import pytest
 
 from rocinante.errors import StorageError
 from rocinante.raft.types import Entry, EntryKind, HardState
-from rocinante.state.rules import encode_rules
+from rocinante.state.versions import encode_rules
 from rocinante.storage import Engine, Write, bounds
-from rocinante.storage.segments import Placed
+from rocinante.storage.wal import Placed
 
 from .tools import append, entries, meta, opened, reloaded, span
 

@@ -13,8 +13,8 @@ import pytest
 from rocinante.errors import DataDirectoryError, StorageError
 from rocinante.raft.types import Entry, HardState, SnapshotMeta
 from rocinante.storage import SnapshotFile, Write, bounds, whole
-from rocinante.storage.frames import HEADER_BYTES
-from rocinante.storage.segments import SegmentLog
+from rocinante.storage.wal import SegmentLog
+from rocinante.storage.wal_format import HEADER_BYTES
 from tests.storage.power import MemoryFolder, MemoryMark, PowerCut
 from tests.storage.tools import ME, entry, meta
 

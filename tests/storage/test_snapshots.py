@@ -15,7 +15,7 @@ import pytest
 
 from rocinante.errors import DataDirectoryError, StorageError
 from rocinante.storage import Engine, bounds, open_disk, open_memory
-from rocinante.storage.records import encode_meta
+from rocinante.storage.leveldb_log_format import encode_meta
 from rocinante.storage.snapshots import FileSink, FileSnapshots, file_name
 from tests.storage.tools import ME, append, meta, opened, reloaded, snapshot, span
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from rocinante.access.authority import make_authority, make_certificate
-from rocinante.security.tls import Tls, TlsFiles
+from rocinante.net.ca import make_authority, make_certificate
+from rocinante.net.tls import Tls, TlsFiles
 
 
 class Authority:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from types import ModuleType
 
 from rocinante import limits
-from rocinante.node import bounds as node
-from rocinante.peers import bounds as peers
-from rocinante.services import bounds as services
+from rocinante.server.api.grpc import bounds as services
+from rocinante.server.node import bounds as node
+from rocinante.server.peers import bounds as peers
 from rocinante.state import bounds as state
 from rocinante.storage import bounds as storage
 

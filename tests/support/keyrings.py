@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from rocinante.access.keyring import AccessKeyring
-from rocinante.access.policy import Policy
-from rocinante.security.tokens import Tokens
+from rocinante.net.tokens import Tokens
+from rocinante.server.auth.policy import Policy
+from rocinante.server.auth.policy_store import AccessKeyring
 
 OLD, NEW = "old-" + "a1" * 16, "new-" + "b2" * 16
 

@@ -6,7 +6,7 @@ from concurrent.futures import Future
 from typing import TypeVar
 
 from rocinante.errors import NotFound, RocinanteError
-from rocinante.ports import KeyConflicts, LinkAction, LinkDone, LinkPoint, LinkView, ReadPoint
+from rocinante.server.interfaces import KeyConflicts, LinkAction, LinkDone, LinkPoint, LinkView, ReadPoint
 
 T = TypeVar("T")
 

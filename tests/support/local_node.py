@@ -34,13 +34,7 @@ from rocinante.errors import (
 )
 from rocinante.flows.batch import Buffer
 from rocinante.flows.timeouts import Timeouts
-from rocinante.monitoring import Monitor
-from rocinante.monitoring.figures import Counts
-from rocinante.node import bounds as node_bounds
-from rocinante.node.reading import AppliedIndex
-from rocinante.node.reports import Agents
-from rocinante.node.watch import Watcher
-from rocinante.ports import (
+from rocinante.server.interfaces import (
     LogLine,
     Member,
     NodeStatus,
@@ -50,11 +44,17 @@ from rocinante.ports import (
     SessionRef,
     SnapshotInfo,
 )
+from rocinante.server.monitoring import Monitor
+from rocinante.server.monitoring.stats import Counts
+from rocinante.server.node import bounds as node_bounds
+from rocinante.server.node.persistence.watch import Watcher
+from rocinante.server.node.requests.read_index import AppliedIndex
+from rocinante.server.node.status import Agents
 from rocinante.state import command
 from rocinante.state.command import Kind, Result, encoded_answer
 from rocinante.state.machine import StateMachine
-from rocinante.state.rules import NEWEST
 from rocinante.state.time_correction import TimeCorrection
+from rocinante.state.versions import NEWEST
 from tests.support.local_links import LocalLinks
 from tests.support.local_watch import LocalHub
 

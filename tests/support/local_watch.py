@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from rocinante.node.watch import Watcher, WatchHub
+from rocinante.server.node.persistence.watch import Watcher, WatchHub
 
 
 class LocalHub(WatchHub):

@@ -7,11 +7,11 @@ from collections import Counter
 
 import pytest
 
-from rocinante.resolver import RESOLVER, Addresses
+from rocinante.net.resolver import RESOLVER, Addresses
 
 
 class Names(dict[str, tuple[str, ...]]):
-    """Records that a test may change at any time: name → addresses. It is a `rocinante.resolver.LookUp`."""
+    """Records that a test may change at any time: name → addresses. It is a `rocinante.net.resolver.LookUp`."""
 
     def __init__(self, **records: str) -> None:
         super().__init__({name: tuple(addresses.split()) for name, addresses in records.items()})

@@ -1,4 +1,4 @@
-"""An ordered store in memory that behaves as the real one (`storage/ordered.py`), power cuts included.
+"""An ordered store in memory that behaves as the real one (`storage/leveldb.py`), power cuts included.
 
 The same tests run over both (tests/state/test_disk_keys.py), and the simulator's nodes have their keys in this one.
 """
@@ -12,13 +12,13 @@ from random import Random
 from sortedcontainers import SortedDict
 
 from rocinante.errors import DataDirectoryError, StorageError
-from rocinante.storage.ordered import OrderedStores
+from rocinante.storage.leveldb import OrderedStores
 
 Item = tuple[bytes, bytes]
 
 
 class MemoryOrdered:
-    """Implements `rocinante.native.ordered.KeyStore`."""
+    """Implements `rocinante.native.ordered_store.KeyStore`."""
 
     def __init__(self, name: str = "1") -> None:
         self.name = name

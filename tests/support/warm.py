@@ -35,19 +35,7 @@ BUG: Final = "TEST_BUG"
 """The environment variable with the name of a bug that a node has (tests/mutations)."""
 _PREFIXES: Final = ("ROCINANTE_COMPILED", "LD_", "PYTHON", "MALLOC", "GLIBC", "GRPC", "OPENBLAS", "OMP", "COVERAGE")
 """Variables that are read when a process or a library begins: a node with others of its own is started as usual."""
-_PACKAGES: Final = (
-    "config",
-    "federation",
-    "flows",
-    "node",
-    "peers",
-    "raft",
-    "rest",
-    "services",
-    "state",
-    "storage",
-    "wire",
-)
+_PACKAGES: Final = ("config", "net", "raft", "server", "state", "storage")
 
 enabled = False
 _lock = threading.Lock()

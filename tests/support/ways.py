@@ -1,4 +1,4 @@
-"""The two modules behind `native.compiled`: the one in C, and `native.plain`."""
+"""The two modules behind `native.compiled`: the one in C, and `native.fallback`."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ from typing import Any, Final
 import pytest
 
 from rocinante import native
-from rocinante.native import plain
+from rocinante.native import fallback
 from tests.support import tools
 
 COMPILED: Final = native.compiled
-WAYS: Final = ("compiled", "plain")
+WAYS: Final = ("compiled", "fallback")
 
 
 @contextmanager
 def way(name: str) -> Iterator[None]:
     before, native.in_use = native.in_use, name == "compiled"
-    native.compiled = COMPILED if native.in_use else plain
+    native.compiled = COMPILED if native.in_use else fallback
     try:
         yield
     finally:
         native.in_use = before
-        native.compiled = COMPILED if before else plain
+        native.compiled = COMPILED if before else fallback
 
 
 def need_compiled() -> None:

@@ -8,8 +8,8 @@ import pytest
 
 from rocinante.cli.common import hint
 from rocinante.errors import InvalidArgument, Unauthenticated
-from rocinante.security.tls import AUTHORITY, CERTIFICATE, KEY, TlsFiles, own_files
-from rocinante.wire.server import PLAIN_REFUSED
+from rocinante.net.server import PLAIN_REFUSED
+from rocinante.net.tls import AUTHORITY, CERTIFICATE, KEY, TlsFiles, own_files
 
 CASES = {
     "nothing": ((None, None, None), ("a", "c", "k")),

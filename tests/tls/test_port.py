@@ -13,11 +13,11 @@ import pytest
 
 from rocinante.client import Client, EventKind
 from rocinante.flows import FlowRecord, FlowTuple
+from rocinante.net.codes import Status
+from rocinante.net.dial import CallFailed, dial, why
+from rocinante.net.tls import Tls, TlsFiles
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.security.tls import Tls, TlsFiles
-from rocinante.services.server import GrpcServer
-from rocinante.wire.codes import Status
-from rocinante.wire.dialing import CallFailed, dial, why
+from rocinante.server.api.grpc.server import GrpcServer
 from tests.support.authority import Authority
 from tests.support.local_node import LocalNode
 

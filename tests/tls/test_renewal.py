@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.cli.agent_running import Link
+from rocinante.cli.agent.run import Link
 from rocinante.cli.common import Settings
 from rocinante.client import Client
 from rocinante.client.rest import RestClient
 from rocinante.errors import Unavailable
-from rocinante.rest import RestServer
-from rocinante.security.tls import AUTHORITY, Tls
-from rocinante.services.server import GrpcServer
+from rocinante.net.tls import AUTHORITY, Tls
+from rocinante.server.api.grpc.server import GrpcServer
+from rocinante.server.api.rest import RestServer
 from tests.support.authority import Authority
 from tests.support.local_node import LocalNode
 

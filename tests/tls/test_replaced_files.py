@@ -11,11 +11,11 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 
-from rocinante.access import authority as issuing
-from rocinante.access.authority import Pair, read_authority
 from rocinante.client.transport import context_of
 from rocinante.errors import ConfigError
-from rocinante.security.tls import Tls, TlsFiles
+from rocinante.net import ca as issuing
+from rocinante.net.ca import Pair, read_authority
+from rocinante.net.tls import Tls, TlsFiles
 from tests.support.authority import Authority
 
 ADDRESS = "127.0.0.1"

@@ -9,13 +9,13 @@ from collections.abc import Iterator
 import httpx
 import pytest
 
-from rocinante.access.keyring import AccessKeyring
-from rocinante.access.need import Kind, Right
-from rocinante.access.policy import Listed
 from rocinante.limits import MIB, VALUE_BYTES_MAX
-from rocinante.rest import RestServer, bounds
-from rocinante.security.tls import Tls, client_context
-from rocinante.security.tokens import Tokens
+from rocinante.net.tls import Tls, client_context
+from rocinante.net.tokens import Tokens
+from rocinante.server.api.rest import RestServer, bounds
+from rocinante.server.auth.permissions import Kind, Right
+from rocinante.server.auth.policy import Listed
+from rocinante.server.auth.policy_store import AccessKeyring
 from tests.support.authority import Authority
 from tests.support.local_node import LocalNode
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.rest import RestServer
-from rocinante.services.server import GrpcServer
+from rocinante.server.api.grpc.server import GrpcServer
+from rocinante.server.api.rest import RestServer
 from tests.support.authority import Authority
 from tests.support.local_node import LocalNode
 from tests.support.tools import requires

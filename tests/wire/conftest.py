@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rocinante.wire import http2
+from rocinante.net import http2
 
 
 @pytest.fixture(autouse=True, params=[http2.QUICK, http2.PLAIN])

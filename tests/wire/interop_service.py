@@ -11,8 +11,8 @@ from typing import Any, Final
 import grpc
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
-from rocinante.wire.codes import Status
-from rocinante.wire.incoming import IncomingCall, Requests
+from rocinante.net.codes import Status
+from rocinante.net.server_call import IncomingCall, Requests
 
 SERVICE: Final = "grpc.testing.TestService"
 ECHO_INITIAL: Final = "x-grpc-test-echo-initial"

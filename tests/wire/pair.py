@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from rocinante.wire.answering import ServerConnection
-from rocinante.wire.calling import ClientConnection
-from rocinante.wire.connection import Event
+from rocinante.net.client_connection import ClientConnection
+from rocinante.net.connection import Event
+from rocinante.net.server_connection import ServerConnection
 
 Cut = Callable[[bytes], list[bytes]]
 

@@ -1,4 +1,4 @@
-"""The client of gRPC's own library with the interface of `rocinante.wire.client`, for cases that both have to pass."""
+"""The client of gRPC's own library with the interface of `rocinante.net.client`, for cases that both have to pass."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import Any, Final
 
 import grpc
 
-from rocinante.wire.client import CallFailed
-from rocinante.wire.codes import Status
+from rocinante.net.client import CallFailed
+from rocinante.net.codes import Status
 
 _ENDED: Final = (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.InvalidStateError)
 """Errors of a write on a call that has ended. Only the call knows the reason."""

@@ -7,11 +7,11 @@ from contextlib import suppress
 
 import pytest
 
-from rocinante.wire.answering import ServerConnection
-from rocinante.wire.calling import ClientConnection
-from rocinante.wire.connection import CallBegan
-from rocinante.wire.frames import PREFACE, Broken
-from rocinante.wire.http2_ngh2 import _decoded
+from rocinante.net.client_connection import ClientConnection
+from rocinante.net.connection import CallBegan
+from rocinante.net.direct_frames import PREFACE, Broken
+from rocinante.net.http2_ngh2 import _decoded
+from rocinante.net.server_connection import ServerConnection
 
 ODD = ("http://127.0.0.1:35001", "#initially=[http://127.0.0.1:35001;http://127.0.0.1:35002]", "a b/" * 50)
 

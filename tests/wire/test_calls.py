@@ -12,11 +12,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rocinante import limits
-from rocinante.wire import bounds
-from rocinante.wire.answering import ServerConnection
-from rocinante.wire.calling import ClientConnection
-from rocinante.wire.codes import Status
-from rocinante.wire.connection import (
+from rocinante.net import bounds
+from rocinante.net.client_connection import ClientConnection
+from rocinante.net.codes import Status
+from rocinante.net.connection import (
     AnswerBegan,
     CallBegan,
     CallEnded,
@@ -26,8 +25,9 @@ from rocinante.wire.connection import (
     MessagesEnded,
     Stream,
 )
-from rocinante.wire.http2 import Broken, StreamGone
-from rocinante.wire.messages import framed
+from rocinante.net.http2 import Broken, StreamGone
+from rocinante.net.messages import framed
+from rocinante.net.server_connection import ServerConnection
 from tests.wire.pair import Pair
 
 PATH = "/a.B/C"

@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 
 from rocinante import limits
-from rocinante.wire import bounds
-from rocinante.wire.calling import ClientConnection
-from rocinante.wire.client import CallFailed, ClientCarrier
-from rocinante.wire.dialing import dial, leave_port_to_servers
-from rocinante.wire.listen import bound_socket
-from rocinante.wire.pulse import Keepalive
+from rocinante.net import bounds
+from rocinante.net.client import CallFailed, ClientCarrier
+from rocinante.net.client_connection import ClientConnection
+from rocinante.net.dial import dial, leave_port_to_servers
+from rocinante.net.keepalive import Keepalive
+from rocinante.net.listen import bound_socket
 from tests.support.authority import Authority
 from tests.support.ports import free_ports
 from tests.wire.test_server import WAIT_S, eventually, run, serving
@@ -87,7 +87,7 @@ def test_a_server_that_closes_ends_every_call_and_who_waits_for_room() -> None:
 
 
 def test_a_silent_server_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rocinante.wire.client._LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr("rocinante.net.client._LOOK_EVERY_S", 0.01)
 
     async def script() -> None:
         async with asyncio.timeout(WAIT_S):

@@ -12,12 +12,12 @@ import grpc
 import pytest
 
 from rocinante.limits import GRPC_METADATA_BYTES_MAX
-from rocinante.wire import bounds
-from rocinante.wire.client import ClientCarrier
-from rocinante.wire.dialing import dial
-from rocinante.wire.http2 import Broken
-from rocinante.wire.opening import Door, is_of_rocinante
-from rocinante.wire.server import Server
+from rocinante.net import bounds
+from rocinante.net.client import ClientCarrier
+from rocinante.net.dial import dial
+from rocinante.net.http2 import Broken
+from rocinante.net.protocol_detect import Door, is_of_rocinante
+from rocinante.net.server import Server
 from tests.support.authority import Authority
 from tests.wire.test_server import WAIT_S, eventually, run, serving
 

@@ -17,17 +17,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rocinante.security.tls import Tls
-from rocinante.wire import frames
-from rocinante.wire.answering import ServerConnection
-from rocinante.wire.calling import ClientConnection
-from rocinante.wire.client import CallFailed, ClientCarrier, OutgoingCall, line_of
-from rocinante.wire.codes import Status
-from rocinante.wire.dialing import dial
-from rocinante.wire.frames import LONG_BYTES_MAX, MESSAGE_BYTES_MAX, TYPE, Cutter, framed, message_of, settings_of
-from rocinante.wire.http2 import Broken
-from rocinante.wire.incoming import IncomingCall, Requests
-from rocinante.wire.server import Server
+from rocinante.net import direct_frames
+from rocinante.net.client import CallFailed, ClientCarrier, OutgoingCall, line_of
+from rocinante.net.client_connection import ClientConnection
+from rocinante.net.codes import Status
+from rocinante.net.dial import dial
+from rocinante.net.direct_frames import LONG_BYTES_MAX, MESSAGE_BYTES_MAX, TYPE, Cutter, framed, message_of, settings_of
+from rocinante.net.http2 import Broken
+from rocinante.net.server import Server
+from rocinante.net.server_call import IncomingCall, Requests
+from rocinante.net.server_connection import ServerConnection
+from rocinante.net.tls import Tls
 from tests.support.authority import Authority
 from tests.wire.test_server import WAIT_S, eventually, run
 
@@ -87,8 +87,8 @@ def test_a_frame_that_is_too_long_goes_to_the_library_which_refuses_it() -> None
 
 
 def test_a_server_of_0_3_0_gets_no_long_frames() -> None:
-    assert frames.allowed_bytes((frames.ALLOWED,)) == MESSAGE_BYTES_MAX
-    assert frames.allowed_bytes(()) == 0
+    assert direct_frames.allowed_bytes((direct_frames.ALLOWED,)) == MESSAGE_BYTES_MAX
+    assert direct_frames.allowed_bytes(()) == 0
 
 
 def test_only_those_who_announce_them_send_any() -> None:
@@ -96,8 +96,8 @@ def test_only_those_who_announce_them_send_any() -> None:
         begun = ClientConnection(0, "x", has_direct_frames=has_frames).take()
         settings = settings_of(begun)
         assert settings is not None
-        assert settings[frames.SETTING] == has_frames
-        size = len(PREFACE) + frames.HEADER_BYTES + 6 * len(settings)
+        assert settings[direct_frames.SETTING] == has_frames
+        size = len(PREFACE) + direct_frames.HEADER_BYTES + 6 * len(settings)
         assert settings_of(begun[:size]) == settings
         assert [settings_of(begun[:part]) for part in range(size)] == [None] * size
     assert settings_of(b"SSH-2.0") == settings_of(PREFACE + PING) == {}

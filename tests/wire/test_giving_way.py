@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from rocinante.wire.turn import _GivingWay
+from rocinante.net.scheduler import _GivingWay
 
 
 def test_nobody_gives_way_for_a_second_after_that_took_long(monkeypatch: pytest.MonkeyPatch) -> None:

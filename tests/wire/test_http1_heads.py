@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from rocinante.rest.requests import read_head
-from rocinante.wire.http1 import HttpRequest, Refused, Requests
+from rocinante.net.http1 import HttpRequest, Refused, Requests
+from rocinante.server.api.rest.requests import read_head
 
 Parser = Callable[[bytes], HttpRequest | None]
 GET = b"GET / HTTP/1.1\r\n"

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from rocinante.wire.carrier import Inbox
-from rocinante.wire.connection import MessageCame
+from rocinante.net.connection import MessageCame
+from rocinante.net.transport import Inbox
 
 
 def message(text: bytes, *, held: int = 1, last: bool = False) -> MessageCame:

@@ -11,10 +11,10 @@ from typing import Any, Final
 import grpc
 import pytest
 
-from rocinante.wire.client import CallFailed, ClientCarrier
-from rocinante.wire.codes import Status
-from rocinante.wire.dialing import dial
-from rocinante.wire.server import Server
+from rocinante.net.client import CallFailed, ClientCarrier
+from rocinante.net.codes import Status
+from rocinante.net.dial import dial
+from rocinante.net.server import Server
 from tests.wire.interop_service import ECHO_INITIAL, ECHO_TRAILING, MESSAGES, SERVICE, TestService, taking
 from tests.wire.stock import StockCall, StockChannel
 from tests.wire.test_server import WAIT_S, eventually, run

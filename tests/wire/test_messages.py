@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rocinante.wire.codes import Status
-from rocinante.wire.messages import CallFault, MessageReader, framed
+from rocinante.net.codes import Status
+from rocinante.net.messages import CallFault, MessageReader, framed
 
 MESSAGES = st.lists(st.one_of(st.binary(max_size=3), st.binary(min_size=4, max_size=300)), max_size=8)
 

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rocinante.wire.codes import Status, status_of_http, status_of_number, status_of_reset
-from rocinante.wire.messages import CallFault
-from rocinante.wire.metadata import headers_of, message_header, message_of, metadata_of, seconds_of, timeout_of
+from rocinante.net.codes import Status, status_of_http, status_of_number, status_of_reset
+from rocinante.net.messages import CallFault
+from rocinante.net.metadata import headers_of, message_header, message_of, metadata_of, seconds_of, timeout_of
 
 PLAIN = st.tuples(
     st.from_regex(r"[a-z][a-z0-9_.-]{0,10}x", fullmatch=True).filter(lambda key: not key.startswith("grpc-")),

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.resolver import Addresses, Resolver
-from rocinante.wire import dialing
-from rocinante.wire.dialing import Race, address_of, dial, why
+from rocinante.net import dial as dialing
+from rocinante.net.dial import Race, address_of, dial, why
+from rocinante.net.resolver import Addresses, Resolver
 from tests.support.authority import Authority
 from tests.support.names import Names
 from tests.wire.test_server import WAIT_S, run, serving

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from rocinante.wire.answering import QuickConnection
-from rocinante.wire.bounds import STREAM_WINDOW_BYTES
-from rocinante.wire.calling import ClientConnection
-from rocinante.wire.codes import Status
-from rocinante.wire.connection import CallBegan, CallEnded, MessageCame, MessagesEnded
+from rocinante.net.bounds import STREAM_WINDOW_BYTES
+from rocinante.net.client_connection import ClientConnection
+from rocinante.net.codes import Status
+from rocinante.net.connection import CallBegan, CallEnded, MessageCame, MessagesEnded
+from rocinante.net.server_connection import QuickConnection
 
 METHOD = "/shop.Limits/Ask"
 

@@ -12,12 +12,12 @@ import pytest
 import uvloop
 
 from rocinante import limits
-from rocinante.wire import bounds
-from rocinante.wire.calling import ClientConnection
-from rocinante.wire.codes import Status
-from rocinante.wire.connection import CallEnded, Event, MessageCame
-from rocinante.wire.incoming import IncomingCall, Requests
-from rocinante.wire.server import Server
+from rocinante.net import bounds
+from rocinante.net.client_connection import ClientConnection
+from rocinante.net.codes import Status
+from rocinante.net.connection import CallEnded, Event, MessageCame
+from rocinante.net.server import Server
+from rocinante.net.server_call import IncomingCall, Requests
 
 WAIT_S = 30.0
 Script = Callable[[], Awaitable[None]]

@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 import pytest
 
-from rocinante.wire import turn
-from rocinante.wire.turn import Turn, turn_of
+from rocinante.net import scheduler
+from rocinante.net.scheduler import Turn, turn_of
 
 
 class Loop:
@@ -80,7 +80,7 @@ def test_who_fails_is_told_of_and_keeps_nobody_from_his_turn() -> None:
 
 
 def test_who_never_ends_does_not_keep_the_sockets_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(turn, "ACTS_MAX", 10)
+    monkeypatch.setattr(scheduler, "ACTS_MAX", 10)
     loop, made, done = begun()
 
     def again() -> None:

@@ -2,7 +2,7 @@
 
 Its turn waits for events, addresses, a dump, and the changes of other gateways. It never waits for the cluster, and
 traffic never waits for the agent. The client's threads write, and the thread `conntrack-watch` follows the
-cluster (`following.py`). `gateway.py` makes all decisions.
+cluster (`watcher.py`). `gateway.py` makes all decisions.
 """
 
 from __future__ import annotations
@@ -15,20 +15,20 @@ from pathlib import Path
 
 from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack.addresses import Addresses
-from rocinante.agents.conntrack.figures import ConntrackFigures
 from rocinante.agents.conntrack.flow import Flow
-from rocinante.agents.conntrack.following import Following
 from rocinante.agents.conntrack.gateway import Gateway
-from rocinante.agents.conntrack.holding import Queue
-from rocinante.agents.conntrack.memory import Memory, name_of_table
-from rocinante.agents.conntrack.rights import Install
+from rocinante.agents.conntrack.metrics import ConntrackFigures
+from rocinante.agents.conntrack.packet_hold import Queue
+from rocinante.agents.conntrack.roles import Install
+from rocinante.agents.conntrack.saved_state import Memory, name_of_table
 from rocinante.agents.conntrack.scope import Scope
-from rocinante.agents.conntrack.settings import free_entries, usual_timeouts
-from rocinante.agents.control import Answer
-from rocinante.agents.frame import Agent
-from rocinante.agents.notes import NotesFile
+from rocinante.agents.conntrack.sysctl import free_entries, usual_timeouts
+from rocinante.agents.conntrack.watcher import Following
+from rocinante.agents.control_server import Answer
+from rocinante.agents.runner import Agent
+from rocinante.agents.state_file import NotesFile
 from rocinante.agents.writer import ClientCluster, ClusterWriter
-from rocinante.wire.http1 import JSON, HttpReply
+from rocinante.net.http1 import JSON, HttpReply
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,13 +17,13 @@ from typing import Final
 
 from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack.bounds import AUDIT_FLOWS, AUDIT_SETTLED_S, PULSE_S, SILENT_S
+from rocinante.agents.conntrack.convert import ENDED, begins_anew, same_way
 from rocinante.agents.conntrack.flow import Flow
-from rocinante.agents.conntrack.records import ENDED, begins_anew, same_way
-from rocinante.agents.conntrack.table import Table
+from rocinante.agents.conntrack.local_flows import Table
 from rocinante.client import FlowsFound
 from rocinante.errors import OutcomeUnknown, RocinanteError, Unavailable
 from rocinante.flows import FlowTuple, iter_pairs, validate_batch
-from rocinante.flows.extras import cut_ms_of
+from rocinante.flows.extensions import cut_ms_of
 from rocinante.flows.value import STATE_OFFSET, times_ms
 from rocinante.limits import FLOW_LOOKUP_KEYS_MAX, GRPC_MESSAGE_BYTES_MAX
 

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from rocinante.agents.conntrack import netlink
 from rocinante.agents.conntrack.netlink import ATTRIBUTE, TEXT, Layout, Tree, places_of
 from rocinante.flows import TcpState
-from rocinante.flows.extras import Extra, pack_extras
+from rocinante.flows.extensions import Extra, pack_extras
 
 NEW: Final = 0x100
 DELETED: Final = 0x102
@@ -63,7 +63,7 @@ class Entry(NamedTuple):
     one_way_zone: int = 0
     """The conntrack zone of an entry whose zone applies to only one direction."""
     extras: bytes = b""
-    """Facts that few entries have, encoded (flows/extras.py)."""
+    """Facts that few entries have, encoded (flows/extensions.py)."""
 
 
 _NUMBER: Final = {name: number for number, name in enumerate(Entry._fields)}

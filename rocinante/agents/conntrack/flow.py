@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from rocinante.agents.conntrack.records import again
+from rocinante.agents.conntrack.convert import again
 from rocinante.flows.value import times_ms
 
 NEVER: Final = -(1 << 62)

@@ -13,20 +13,20 @@ from math import inf
 from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack import bounds
 from rocinante.agents.conntrack.audit import Audit, Pulse
+from rocinante.agents.conntrack.ctnetlink import Dump, Events, Installer, Open, opened
 from rocinante.agents.conntrack.entry import UNLIMITED
-from rocinante.agents.conntrack.figures import RAISE_MAX, TABLE_FULL, ConntrackFigures
 from rocinante.agents.conntrack.flow import Flow
-from rocinante.agents.conntrack.following import Followed, Source
-from rocinante.agents.conntrack.holding import Holding, Queue
-from rocinante.agents.conntrack.installing import Installing
-from rocinante.agents.conntrack.keeping import Keeper
-from rocinante.agents.conntrack.kernel import Dump, Events, Installer, Open, opened
-from rocinante.agents.conntrack.memory import Memory, Past, cuts_of, recent_of
-from rocinante.agents.conntrack.others import Others
-from rocinante.agents.conntrack.rights import Install, Role
+from rocinante.agents.conntrack.installer import Installing
+from rocinante.agents.conntrack.local_flows import Table
+from rocinante.agents.conntrack.metrics import RAISE_MAX, TABLE_FULL, ConntrackFigures
+from rocinante.agents.conntrack.packet_hold import Holding, Queue
+from rocinante.agents.conntrack.remote_flows import Others
+from rocinante.agents.conntrack.roles import Install, Role
+from rocinante.agents.conntrack.saved_state import Memory, Past, cuts_of, recent_of
 from rocinante.agents.conntrack.scope import HostAddresses, Moving, Scope
-from rocinante.agents.conntrack.settings import Timeouts, Troubles
-from rocinante.agents.conntrack.table import Table
+from rocinante.agents.conntrack.sysctl import Timeouts, Troubles
+from rocinante.agents.conntrack.timeout_refresh import Keeper
+from rocinante.agents.conntrack.watcher import Followed, Source
 from rocinante.agents.writer import ClusterWriter
 from rocinante.client import EventKind, FlowChange
 

@@ -1,4 +1,4 @@
-"""The HAProxy agent as a process (`agents/frame.py`): one event loop serves the HAProxys and the control sockets."""
+"""The HAProxy agent as a process (`agents/runner.py`): one event loop serves the HAProxys and the control sockets."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from rocinante.agents.control import address_of
+from rocinante.agents.control_server import address_of
 from rocinante.agents.errors import AgentError
-from rocinante.agents.frame import Agent
 from rocinante.agents.haproxy import bounds
 from rocinante.agents.haproxy.cluster import Cluster
-from rocinante.agents.haproxy.exchange import Exchange
-from rocinante.agents.haproxy.figures import HaproxyFigures
+from rocinante.agents.haproxy.metrics import HaproxyFigures
 from rocinante.agents.haproxy.peer import this_host
+from rocinante.agents.haproxy.replicator import Exchange
 from rocinante.agents.haproxy.session import Session
-from rocinante.agents.notes import Notes, NotesFile
-from rocinante.wire.listen import enable_keepalive
+from rocinante.agents.runner import Agent
+from rocinante.agents.state_file import Notes, NotesFile
+from rocinante.net.listen import enable_keepalive
 
 
 @dataclass(frozen=True, slots=True)

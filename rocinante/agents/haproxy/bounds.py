@@ -14,7 +14,7 @@ HELLO_S: Final = 5.0
 SERVERS_TOLD_MAX: Final = 128
 """The names of servers that HAProxy caches for each connection."""
 KNOWN_DATA_MAX: Final = 16_384
-"""Cached translations of data for each table of a connection (layout.py)."""
+"""Cached translations of data for each table of a connection (entry_codec.py)."""
 TABLES_MAX: Final = 1_000
 """Tables that the agent keeps."""
 TABLES_HEARD_MAX: Final = 10_000

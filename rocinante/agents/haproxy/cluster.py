@@ -17,9 +17,9 @@ from rocinante.client import Client, EventKind
 from rocinante.client.sticks import StickChange, StickWatch
 from rocinante.errors import RocinanteError
 from rocinante.limits import CLIENT_TIMEOUT_S
+from rocinante.net.scheduler import give_way
 from rocinante.sticks import StickTable
 from rocinante.sticks.batch import AS_TABLE, encode_pairs
-from rocinante.wire.turn import give_way
 
 
 @dataclass(slots=True)

@@ -102,7 +102,7 @@ class Peer:
     is_taught: bool = False
     """Whether it has received all of its shared tables since it was started."""
     gets_stuck: bool = False
-    """Whether it needs the workaround for too many tables (`many_tables.py`)."""
+    """Whether it needs the workaround for too many tables (`table_limit_workaround.py`)."""
     asked: int = 0
     """The number of full resyncs that it has requested. It repeats the request if the last one was too long, or after a
     restart."""

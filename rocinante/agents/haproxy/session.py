@@ -12,8 +12,9 @@ from math import inf
 from typing import TYPE_CHECKING, Final, cast
 
 from rocinante.agents.haproxy import bounds
-from rocinante.agents.haproxy.figures import printable
-from rocinante.agents.haproxy.frames import (
+from rocinante.agents.haproxy.metrics import printable
+from rocinante.agents.haproxy.peer import Peer, Start
+from rocinante.agents.haproxy.protocol import (
     CONFIRM,
     FINISHED,
     HEARTBEAT,
@@ -27,15 +28,14 @@ from rocinante.agents.haproxy.frames import (
     Receiver,
     ack,
 )
-from rocinante.agents.haproxy.many_tables import AGAIN_S, TABLES_AT_ONCE, ManyTables
-from rocinante.agents.haproxy.newcomers import Meeting
-from rocinante.agents.haproxy.peer import Peer, Start
+from rocinante.agents.haproxy.resync_conflicts import Meeting
+from rocinante.agents.haproxy.table_limit_workaround import AGAIN_S, TABLES_AT_ONCE, ManyTables
 from rocinante.agents.haproxy.tables import Entry, TableCopy
-from rocinante.agents.haproxy.teaching import Teacher
+from rocinante.agents.haproxy.update_sender import Teacher
 from rocinante.sticks import StickError
 
 if TYPE_CHECKING:
-    from rocinante.agents.haproxy.exchange import Exchange
+    from rocinante.agents.haproxy.replicator import Exchange
 
 log = logging.getLogger(__name__)
 _BEGINS: Final = b"HAProxyS "
@@ -365,7 +365,7 @@ class Session(asyncio.Protocol):
 
     def _work_around_many_tables(self, now_s: float) -> None:
         """Runs the workaround for a HAProxy that has stopped pushing because it has too many tables
-        (`many_tables.py`)."""
+        (`table_limit_workaround.py`)."""
         many_tables, peer = self._many_tables, self._known
         has_many = max(self._receiver.tables, default=0) > TABLES_AT_ONCE
         is_unconfirmed = self.taught.is_unconfirmed

@@ -19,7 +19,7 @@ from itertools import chain, repeat
 from typing import Final
 
 from rocinante.agents.haproxy import bounds
-from rocinante.agents.haproxy.layout import layout_of
+from rocinante.agents.haproxy.entry_codec import layout_of
 from rocinante.agents.haproxy.peer import Peer
 from rocinante.sticks import (
     TYPES,
@@ -69,7 +69,7 @@ class TableCopy:
         """Key that was cleared, but not with the whole table → the stamp of that clear, the time of its arrival, and
         the number of that change."""
         self.early: dict[bytes, int] = {}
-        """Key that was sent to HAProxys before its commit (following.py) → the time of sending. The next change of the
+        """Key that was sent to HAProxys before its commit (watcher.py) → the time of sending. The next change of the
         key removes it."""
         self._coming: set[bytes] | None = None
         """The keys that have arrived while the table is read again; None at other times."""

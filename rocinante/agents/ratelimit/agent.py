@@ -1,4 +1,4 @@
-"""The agent for rate limits as a process (`agents/frame.py`): one event loop for its port and its control sockets. The
+"""The agent for rate limits as a process (`agents/runner.py`): one event loop for its port and its control sockets. The
 counts are exchanged by threads of `client.limits`."""
 
 from __future__ import annotations
@@ -10,20 +10,20 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from rocinante.agents.control import address_of
+from rocinante.agents.control_server import address_of
 from rocinante.agents.errors import AgentError
-from rocinante.agents.frame import Agent
 from rocinante.agents.ratelimit import bounds
-from rocinante.agents.ratelimit.deciding import Decider
-from rocinante.agents.ratelimit.figures import RatelimitFigures, RatelimitTally, limits_text
-from rocinante.agents.ratelimit.file import load_rules, stamps_of
-from rocinante.agents.ratelimit.port import Answers, Port
+from rocinante.agents.ratelimit.config import load_rules, stamps_of
+from rocinante.agents.ratelimit.config_reload import in_pieces, load_rules_aside
+from rocinante.agents.ratelimit.metrics import RatelimitFigures, RatelimitTally, limits_text
 from rocinante.agents.ratelimit.priority import come_first
-from rocinante.agents.ratelimit.reading import in_pieces, load_rules_aside
+from rocinante.agents.ratelimit.server import Answers, Port
+from rocinante.agents.ratelimit.service import Decider
+from rocinante.agents.runner import Agent
 from rocinante.client import Client
 from rocinante.client.limits import Limits
 from rocinante.errors import ConfigError, RocinanteError
-from rocinante.security.tls import Tls, TlsFiles
+from rocinante.net.tls import Tls, TlsFiles
 
 log = logging.getLogger(__name__)
 _SWITCH_S = 0.0002

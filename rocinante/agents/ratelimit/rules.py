@@ -14,8 +14,8 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 from rocinante.agents.ratelimit import bounds
-from rocinante.ratelimits import digest_of
-from rocinante.ratelimits.redaction import is_secret, placeholder
+from rocinante.ratelimit import digest_of
+from rocinante.ratelimit.redaction import is_secret, placeholder
 
 Entry = tuple[bytes, bytes]
 """An entry of a request's descriptor: a key and its value."""

@@ -1,4 +1,4 @@
-"""`rocinante agent sniff`: packets of an interface or a file (`capture.py`, `pcapfile.py`) are converted into flows
+"""`rocinante agent sniff`: packets of an interface or a file (`capture.py`, `pcap_file.py`) are converted into flows
 (`packet.py`, `tracker.py`), which are written to the cluster (`sniffer.py`).
 """
 

@@ -1,4 +1,4 @@
-"""The sources of packets: live interfaces (in this module, through libpcap) and capture files (`pcapfile.py`).
+"""The sources of packets: live interfaces (in this module, through libpcap) and capture files (`pcap_file.py`).
 
 The package cypcap contains libpcap. It offers packet sockets with a ring that the kernel fills, and BPF filters in the
 kernel. On Linux it ignores the second copy of each packet on the loopback interface. It runs in immediate mode
@@ -27,7 +27,7 @@ from rocinante.agents.clock import HostClock
 from rocinante.agents.errors import AgentError
 from rocinante.agents.sniffer import bounds
 from rocinante.agents.sniffer.packet import Decoder, Malformed, Other, Packet, decoder
-from rocinante.agents.sniffer.pcapformat import Frame
+from rocinante.agents.sniffer.pcap_parser import Frame
 from rocinante.errors import EXIT_USAGE
 from rocinante.flows import format_address
 

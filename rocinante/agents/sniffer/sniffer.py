@@ -1,4 +1,4 @@
-"""The sniffer: capture → tracker → writer, in turns of one loop (agents/frame.py).
+"""The sniffer: capture → tracker → writer, in turns of one loop (agents/runner.py).
 
 One thread reads packets, keeps the flows and decides when to flush. The client's threads wait for the cluster. So a
 slow cluster never stops the capture, and only the hand-over of a batch needs a lock.
@@ -17,9 +17,9 @@ from typing import ClassVar, Final
 from rocinante.agents.bounds import AGENT_RETRY_PAUSE_S
 from rocinante.agents.clock import HostClock
 from rocinante.agents.errors import AgentError
-from rocinante.agents.figures import Figures
-from rocinante.agents.frame import Agent
 from rocinante.agents.health import Health
+from rocinante.agents.metrics import Figures
+from rocinante.agents.runner import Agent
 from rocinante.agents.sniffer import bounds
 from rocinante.agents.sniffer.capture import Endpoint, Source
 from rocinante.agents.sniffer.flow import Flow
@@ -29,7 +29,7 @@ from rocinante.errors import EXIT_USAGE
 from rocinante.flows import parse_address
 from rocinante.flows.key import plain_address
 from rocinante.identity import is_ip
-from rocinante.resolver import RESOLVER, Addresses, Resolver
+from rocinante.net.resolver import RESOLVER, Addresses, Resolver
 
 _EXPIRE_INTERVAL_S = 0.5
 _ANSWER_INTERVAL_S = 0.02

@@ -20,7 +20,7 @@ from functools import lru_cache
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-from rocinante.client import bounds, forks
+from rocinante.client import atfork, bounds
 from rocinante.client.affinity.assignment import AffinityConflict, AffinityStats, Assignment
 from rocinante.client.affinity.table import AssignmentTable
 from rocinante.client.affinity.view import AffinityMirror
@@ -29,7 +29,7 @@ from rocinante.client.connection import Closing, Connection
 from rocinante.client.flow_messages import FlowSelection, key_of
 from rocinante.client.key_types import Ttl, exact_seconds_of
 from rocinante.client.retry import CLOSED, check_timeout
-from rocinante.client.waiting import aside, result_of
+from rocinante.client.sync import aside, result_of
 from rocinante.errors import Closed, InvalidArgument, RocinanteError
 from rocinante.flows import Backend, FlowError, FlowTuple
 from rocinante.flows.key import ADDRESS_BYTES, parse_endpoint, plain_address, single_key
@@ -73,7 +73,7 @@ class FlowAffinity(Closing):
         self._is_closed = False
         self.after_fork()
         self._start()
-        forks.keep(self)
+        atfork.keep(self)
         connection.writers.add(self)
 
     def after_fork(self) -> None:

@@ -23,7 +23,7 @@ from rocinante.client import bounds
 from rocinante.client.affinity.assignment import AffinityConflict, AffinityStats, Assignment, Phase, Release
 from rocinante.client.flow_updates import FlowOutcome
 from rocinante.client.mirror.table import MirroredFlow
-from rocinante.client.waiting import Changed
+from rocinante.client.sync import Changed
 from rocinante.flows import Backend, FlowTuple
 
 T = TypeVar("T")

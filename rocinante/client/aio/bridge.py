@@ -1,7 +1,7 @@
 """Runs the client's code in a task of asyncio. Where that code would block a thread, the task waits instead, and the
 event loop goes on.
 
-The code runs in a greenlet. When it has to wait (client/waiting.py) it passes the awaitable to the task. An exception
+The code runs in a greenlet. When it has to wait (client/sync.py) it passes the awaitable to the task. An exception
 there, such as a cancellation, is raised in the code where it waits. So threads and tasks share one client with the same
 promises.
 """
@@ -18,7 +18,7 @@ from weakref import WeakKeyDictionary
 
 from greenlet import getcurrent, greenlet
 
-from rocinante.client import kv, log_watch, sticks, waiting
+from rocinante.client import kv, log_watch, sticks, sync
 from rocinante.client.key_types import KvEvent
 from rocinante.client.types import FlowChange
 
@@ -97,7 +97,7 @@ def _current() -> Code | None:
     return code if isinstance(code, Code) else None
 
 
-waiting.present_task = _current
+sync.present_task = _current
 
 
 async def run(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:

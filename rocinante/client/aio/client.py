@@ -34,8 +34,8 @@ from rocinante.client.flow_messages import Flow
 from rocinante.client.key_types import DeleteResult, PutResult, TxnResult
 from rocinante.client.mirror import flow_mirror, key_mirror
 from rocinante.client.mirror.shared import mirror
+from rocinante.client.sync import result_of
 from rocinante.client.types import DeleteFlowsResult, PutFlowsResult
-from rocinante.client.waiting import result_of
 from rocinante.client.writer import writer
 from rocinante.client.writer.pending import Given, WriterCounters
 from rocinante.flows import Backend, FlowColumns, FlowTuple

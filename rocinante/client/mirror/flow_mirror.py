@@ -28,7 +28,7 @@ from typing import Any, Final, Protocol, Unpack
 from numpy import intp
 from numpy.typing import NDArray
 
-from rocinante.client import forks
+from rocinante.client import atfork
 from rocinante.client.bounds import CLIENT_LIST_PAGE_RECORDS, TOGETHER_BYTES_MAX
 from rocinante.client.connection import Connection
 from rocinante.client.flow_lookup import FlowsFound, pack_keys
@@ -43,7 +43,7 @@ from rocinante.client.flow_messages import (
     selection_to_pb,
 )
 from rocinante.client.key_types import EventKind
-from rocinante.client.mirror.follower import Absent, Follower, Mirror, position_of
+from rocinante.client.mirror.base import Absent, Follower, Mirror, position_of
 from rocinante.client.mirror.table import MirroredFlow, MirrorTable, Singles, WrittenBatch, check_columns
 from rocinante.client.streams import MOVES, Resumable
 from rocinante.client.types import DeleteFlowsResult, FlowChange, FlowCount, FlowCounts, FlowEntry, PutFlowsResult
@@ -54,8 +54,8 @@ from rocinante.flows.key import single_key, twin
 from rocinante.formats.flow_messages import filter_from_message
 from rocinante.limits import FLOW_LIST_RECORDS_MAX
 from rocinante.pb.v1 import flow_pb2
+from rocinante.state.aggregation import grouped
 from rocinante.state.events import PackedKeys
-from rocinante.state.tally import grouped
 
 _STATE: Final = flow_pb2.WatchFlowsResponse.State
 _NO_FLOW: Final = flow_pb2.GetFlowsRequest(packed_keys=FlowTuple(0, 0, bytes(4), 0, bytes(4), 0).key())
@@ -198,7 +198,7 @@ class FlowFollower(Follower):
         whole = sum(event.index <= answer.index for event in events)
         events, self._parts = events[:whole], events[whole:]
         changes: Changes = []
-        with forks.busy, table.lock:
+        with atfork.busy, table.lock:
             self._is_changing = True
             # With conditions on values each batch is applied alone, to find the flows that no longer match.
             for some in [[event] for event in events] if table.looks_at_values else together(events):

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 from sortedcontainers import SortedDict
 
-from rocinante.client import forks
+from rocinante.client import atfork
 from rocinante.client.bounds import KEY_BYTES
 from rocinante.client.connection import Connection
 from rocinante.client.key_types import (
@@ -35,7 +35,7 @@ from rocinante.client.key_types import (
     to_bytes,
 )
 from rocinante.client.kv import KvWatch
-from rocinante.client.mirror.follower import Follower, position_of
+from rocinante.client.mirror.base import Follower, position_of
 from rocinante.errors import InvalidArgument, OutOfRange
 from rocinante.pb.etcd import rpc_pb2
 
@@ -189,7 +189,7 @@ class KeyMirror(Follower):
                 self._tell(event)
 
     def _take(self, keys: _Keys, events: list[KvEvent], revision: int) -> None:
-        with forks.busy, keys.lock:
+        with atfork.busy, keys.lock:
             self._is_changing = True
             for event in events:
                 keys.take(event)

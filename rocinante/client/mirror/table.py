@@ -37,8 +37,8 @@ from rocinante.flows import (
 from rocinante.flows.batch import BatchInfo, BatchKind, split, values_of
 from rocinante.flows.filter import backend_of
 from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES, plain_address
+from rocinante.flows.matching import matches, select_batch
 from rocinante.flows.record import FlowFlag
-from rocinante.flows.selecting import matches, select_batch
 from rocinante.flows.value import BACKEND_OFFSET, FLAGS_OFFSET, NARROW_BYTES, times_ms
 from rocinante.limits import FLOW_BATCH_RECORDS_MAX, FLOW_LOOKUP_KEYS_MAX, GRPC_MESSAGE_BYTES_MAX
 from rocinante.state.applier import State

@@ -14,9 +14,9 @@ batch ends with an unknown outcome, later updates of its flows wait until the cl
 state/sessions.py).
 
 Memory is bounded: `put` waits for room, or raises ResourceExhausted. Records are kept for as long as the cluster is
-unavailable (sending.py), unless `when_unavailable` is "fail". A batch that a busy cluster refuses is retried until its
+unavailable (sender.py), unless `when_unavailable` is "fail". A batch that a busy cluster refuses is retried until its
 timeout. The error goes to `on_batch`, to callers that wait for the records, or to the next `barrier`, `flush` or
-`close`. An open writer is closed with its client, or at the end of the process (ending.py).
+`close`. An open writer is closed with its client, or at the end of the process (shutdown.py).
 
 Updates through different writers, or through a writer and `Flows.put` or `.delete`, have no order: call `flush` in
 between.
@@ -33,12 +33,12 @@ from concurrent.futures import Future
 from concurrent.futures import TimeoutError as FutureTimeoutError
 from typing import Final
 
-from rocinante.client import bounds, ending, forks
+from rocinante.client import atfork, bounds, shutdown
 from rocinante.client.connection import Closing, Connection
 from rocinante.client.flow_barrier import check_place, wait_applied
 from rocinante.client.retry import Deadline
+from rocinante.client.sync import Changed, aside, result_of
 from rocinante.client.types import PutFlowsResult
-from rocinante.client.waiting import Changed, aside, result_of
 from rocinante.client.writer.options import WriterOptions, partial_update
 from rocinante.client.writer.pending import (
     RECORD_BYTES_MAX,
@@ -51,7 +51,7 @@ from rocinante.client.writer.pending import (
     pair_of,
     pairs_of,
 )
-from rocinante.client.writer.sending import Flight, Sender
+from rocinante.client.writer.sender import Flight, Sender
 from rocinante.errors import OutcomeUnknown, ResourceExhausted, RocinanteError, Unavailable
 from rocinante.flows import FlowRecord
 from rocinante.limits import FLOW_UPDATE_RECORDS_MAX
@@ -91,8 +91,8 @@ class FlowWriter(Closing):
         self._on_batch = on_batch
         self._origin, self._early = origin, early
         self._begin()
-        forks.keep(self)
-        ending.keep(self)
+        atfork.keep(self)
+        shutdown.keep(self)
         connection.writers.add(self)
 
     def _begin(self) -> None:

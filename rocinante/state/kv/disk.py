@@ -1,8 +1,8 @@
 """The store for keys on the disk. It also keeps recent keys in memory, or all keys while the table is small.
 
-Each change goes into memory first, and the backlog (`backlog.py`) brings it to the disk later. While all keys fit into
+Each change goes into memory first, and the backlog (`write_behind.py`) brings it to the disk later. While all keys fit into
 memory, no read needs the disk. After that, memory has the changes that are not written yet and the most recent ones.
-Other keys are read from the disk, for which `heads.py` remembers where they are. If all keys fit into memory again,
+Other keys are read from the disk, for which `version_cache.py` remembers where they are. If all keys fit into memory again,
 also after a start, `refill_some` reads them back.
 
 Threads: the thread that applies entries changes the store, and holds the machine's lock. One other thread at a time
@@ -19,16 +19,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from rocinante.limits import MIB
-from rocinante.native.ordered import KeyStore, Walks
+from rocinante.native.ordered_store import KeyStore, Walks
 from rocinante.state import bounds
-from rocinante.state.kv.backlog import Backlog, Sweeper
-from rocinante.state.kv.heads import Heads, Recall, Recalled, Refill
-from rocinante.state.kv.in_order import InOrder, Located, Places, order_of
+from rocinante.state.kv.backend import NOTHING, Keys, Recoverable
 from rocinante.state.kv.index import Fences, RecentIndex
-from rocinante.state.kv.keys import NOTHING, Keys, Recoverable
 from rocinante.state.kv.overlay import Overlay
 from rocinante.state.kv.records import BYTES_BESIDE, size_on_disk
+from rocinante.state.kv.revision_scan import InOrder, Located, Places, order_of
+from rocinante.state.kv.version_cache import Heads, Recall, Recalled, Refill
 from rocinante.state.kv.versions import Change, Lock, Pair, Version, all_heads, version_at
+from rocinante.state.kv.write_behind import Backlog, Sweeper
 
 _REFILL_SHARE: Final = 2
 """All keys are read back into memory when they take no more than the room for them there, divided by this."""

@@ -23,7 +23,7 @@ from itertools import islice, pairwise
 from typing import Any, Final
 
 from rocinante import native
-from rocinante.native.ordered import Item, KeyStore
+from rocinante.native.ordered_store import Item, KeyStore
 from rocinante.native.records import HEAD, PLACE, RECORD, REPLACED, fields_of, inverse, key_of, name_of
 from rocinante.state import bounds
 from rocinante.state.kv.versions import FROM_KEY, UNREAD, Change, Pair, Span, Version, retained
@@ -92,7 +92,7 @@ class Records:
     def __init__(self, stored: KeyStore) -> None:
         self.stored = stored
         self.compacted = 0
-        """Versions that only reads before this revision can see may be missing. `backlog.py` sets it."""
+        """Versions that only reads before this revision can see may be missing. `write_behind.py` sets it."""
 
     # --- single keys
 

@@ -19,7 +19,7 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import bounds
 from rocinante.state.events import KvChanges
 from rocinante.state.kv import errors
-from rocinante.state.kv.store import KvStore, events_of
+from rocinante.state.kv.mvcc import KvStore, events_of
 from rocinante.state.kv.versions import NO_LOCK, Change, Pair, Span, Version, add_all, encoded
 
 _KEY_VALUE_OVERHEAD_BYTES: Final = 32

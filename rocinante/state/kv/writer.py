@@ -14,12 +14,12 @@ from typing import Final, NamedTuple, NoReturn
 
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state.events import KvChanges
-from rocinante.state.kv import check, errors
-from rocinante.state.kv.check import DELETE, PUT, RANGE, TXN, Operation
-from rocinante.state.kv.store import KvStore, Put
+from rocinante.state.kv import errors, validation
+from rocinante.state.kv.mvcc import KvStore, Put
+from rocinante.state.kv.validation import DELETE, PUT, RANGE, TXN, Operation
 from rocinante.state.kv.versions import ABSENT, HOLDS, NO_LOCK, Version, add_all, fill
 from rocinante.state.kv.view import View, read_range
-from rocinante.state.rules import Rules
+from rocinante.state.versions import Rules
 
 _COMPARED: Final = {
     rpc_pb2.Compare.VERSION: ("version", "version"),
@@ -168,7 +168,7 @@ class KvWriter:
 
     def put(self, request: rpc_pb2.PutRequest) -> tuple[rpc_pb2.PutResponse, KvChanges | None]:
         """Raises InvalidArgument, and NotFound if the lease or the previous version does not exist."""
-        check.check_put(request, self.rules)
+        validation.check_put(request, self.rules)
         if request.lease:
             self._check_lease(request.lease)
         response = rpc_pb2.PutResponse()
@@ -177,13 +177,13 @@ class KvWriter:
 
     def delete(self, request: rpc_pb2.DeleteRangeRequest) -> tuple[rpc_pb2.DeleteRangeResponse, KvChanges | None]:
         """Raises InvalidArgument, and ResourceExhausted if the previous values are too large for an answer."""
-        check.check_delete(request)
+        validation.check_delete(request)
         response = self._delete(View(self._store), request, is_single=True)
         return response, self._store.commit()
 
     def txn(self, request: rpc_pb2.TxnRequest) -> tuple[rpc_pb2.TxnResponse, KvChanges | None]:
         """Raises InvalidArgument, NotFound if a lease does not exist, OutOfRange, ResourceExhausted."""
-        check.check_txn(request, self.rules)
+        validation.check_txn(request, self.rules)
         view = View(self._store)
         chosen = choose(view, request)
         check_chosen(view, chosen, self._check_lease)
@@ -200,7 +200,7 @@ class KvWriter:
 
     def compact(self, request: rpc_pb2.CompactionRequest) -> rpc_pb2.CompactionResponse:
         """Raises OutOfRange if the revision was compacted already, or is in the future."""
-        check.check_compact(request)
+        validation.check_compact(request)
         self._store.compact(request.revision)
         return rpc_pb2.CompactionResponse(header=rpc_pb2.ResponseHeader(revision=self._store.revision))
 

@@ -16,10 +16,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from rocinante.errors import InvalidArgument
-from rocinante.state.frozen import OUTSIDE, OVER
-from rocinante.state.regions import I64
+from rocinante.state.mmap_array import I64
+from rocinante.state.row_snapshot import OUTSIDE, OVER
 from rocinante.state.sticks import bounds
-from rocinante.state.sticks.bodies import StickChange
+from rocinante.state.sticks.commands import StickChange
 from rocinante.state.sticks.rows import HEAD_BYTES, StickRows, ahead_from, clears_of, remembered_ms
 from rocinante.state.sticks.tables import StickDue, StickStore
 from rocinante.sticks import StickError, StickTable

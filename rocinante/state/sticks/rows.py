@@ -24,8 +24,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from rocinante.errors import InvalidArgument
-from rocinante.state.frozen import HELD, OUTSIDE, OVER, Raw
-from rocinante.state.regions import I64, NO_ENTRY, U64, Entry
+from rocinante.state.mmap_array import I64, NO_ENTRY, U64, Entry
+from rocinante.state.row_snapshot import HELD, OUTSIDE, OVER, Raw
 from rocinante.state.rows import NEVER, RowStore, last_of
 from rocinante.state.sticks import bounds
 from rocinante.sticks import KeyType, Shape, StickTable

@@ -13,12 +13,11 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from rocinante.errors import InvalidArgument, ResourceExhausted
-from rocinante.state.frozen import OVER, FrozenRows, Raw
-from rocinante.state.regions import I64, NO_ENTRY, U64, Entry
+from rocinante.state.mmap_array import I64, NO_ENTRY, U64, Entry
+from rocinante.state.row_snapshot import OVER, FrozenRows, Raw
 from rocinante.state.rows import RowStore
-from rocinante.state.rules import NEWEST, Rules
 from rocinante.state.sticks import bounds
-from rocinante.state.sticks.bodies import StickChange, StickPut, read_clear, read_expire, read_put, table_of
+from rocinante.state.sticks.commands import StickChange, StickPut, read_clear, read_expire, read_put, table_of
 from rocinante.state.sticks.rows import (
     HEAD_BYTES,
     ROWS_MAX,
@@ -33,6 +32,7 @@ from rocinante.state.sticks.rows import (
     padded_keys,
     remembered_ms,
 )
+from rocinante.state.versions import NEWEST, Rules
 from rocinante.sticks import StickError, StickTable
 from rocinante.sticks.batch import AS_TABLE, GONE, Buffer, Columns, read_columns, write_columns
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.demo.gateway import Gateway
-from rocinante.demo.story import is_ready
+from rocinante.tools.netns.gateway import Gateway
+from rocinante.tools.netns.topology import is_ready
 from tests.demo.acts import Act, Stage
 from tests.support.tools import requires
 

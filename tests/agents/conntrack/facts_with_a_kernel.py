@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
+from rocinante.agents.conntrack.convert import record_of
+from rocinante.agents.conntrack.ctnetlink import Dump, Installer
 from rocinante.agents.conntrack.entry import UNLIMITED, Entry, usual_at
 from rocinante.agents.conntrack.flow import Flow
-from rocinante.agents.conntrack.keeping import Keeper
-from rocinante.agents.conntrack.kernel import Dump, Installer
-from rocinante.agents.conntrack.orders import creating
-from rocinante.agents.conntrack.records import record_of
-from rocinante.agents.conntrack.settings import shortcomings, usual_timeouts
-from rocinante.flows.extras import Extra, pack_extras, unpack_extras
+from rocinante.agents.conntrack.netlink_requests import creating
+from rocinante.agents.conntrack.sysctl import shortcomings, usual_timeouts
+from rocinante.agents.conntrack.timeout_refresh import Keeper
+from rocinante.flows.extensions import Extra, pack_extras, unpack_extras
 from tests.agents.conntrack.test_table import entry
 
 UDP = {"protocol": 17, "tcp_state": 0xFF}

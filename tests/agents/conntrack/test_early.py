@@ -10,14 +10,14 @@ import pytest
 
 from rocinante.agents.conntrack.audit import Audit
 from rocinante.agents.conntrack.bounds import LAST_S
+from rocinante.agents.conntrack.convert import batch_of, kind_of, record_of
+from rocinante.agents.conntrack.ctnetlink import Installer
 from rocinante.agents.conntrack.entry import Entry
-from rocinante.agents.conntrack.installing import Installing
-from rocinante.agents.conntrack.kernel import Installer
-from rocinante.agents.conntrack.records import batch_of, kind_of, record_of
+from rocinante.agents.conntrack.installer import Installing
 from rocinante.agents.conntrack.scope import Scope
 from rocinante.client import FlowsFound
 from rocinante.flows import BatchKind
-from rocinante.flows.extras import CUT_BY_KERNEL_MS, cut_batch, cut_off
+from rocinante.flows.extensions import CUT_BY_KERNEL_MS, cut_batch, cut_off
 from rocinante.pb.v1 import flow_pb2
 from tests.agents.conntrack.test_installing import Kernel
 from tests.agents.conntrack.test_table import NOW, Gateway, entry

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from rocinante.agents.conntrack.convert import record_of
 from rocinante.agents.conntrack.entry import NO_STATE, Entry
-from rocinante.agents.conntrack.records import record_of
-from rocinante.agents.conntrack.rights import Role
+from rocinante.agents.conntrack.local_flows import Table
+from rocinante.agents.conntrack.roles import Role
 from rocinante.agents.conntrack.scope import Scope
-from rocinante.agents.conntrack.table import Table
 from rocinante.flows import FlowFlag, TcpState, unpack_record
-from rocinante.flows.extras import CUT_BY_KERNEL_MS, cut_ms_of, cut_off
+from rocinante.flows.extensions import CUT_BY_KERNEL_MS, cut_ms_of, cut_off
 from tests.agents.conntrack.test_table import NOW, Gateway, entry
 
 SOMEBODY = 4711

@@ -7,7 +7,7 @@ import struct
 import pytest
 
 from rocinante.agents.conntrack.entry import Entry
-from rocinante.agents.conntrack.holding import answer_of
+from rocinante.agents.conntrack.packet_hold import answer_of
 
 V4 = bytes((198, 51, 100, 7)), bytes((192, 0, 2, 1))
 V6 = bytes(15) + b"\1", bytes(15) + b"\2"

@@ -9,12 +9,12 @@ from typing import cast
 
 import pytest
 
-from rocinante.agents.conntrack import installing
+from rocinante.agents.conntrack import installer
+from rocinante.agents.conntrack.convert import record_of
+from rocinante.agents.conntrack.ctnetlink import Installer
 from rocinante.agents.conntrack.entry import NO_STATE, Entry
-from rocinante.agents.conntrack.installing import Installing
-from rocinante.agents.conntrack.kernel import Installer
-from rocinante.agents.conntrack.records import record_of
-from rocinante.agents.conntrack.rights import Role
+from rocinante.agents.conntrack.installer import Installing
+from rocinante.agents.conntrack.roles import Role
 from rocinante.agents.conntrack.scope import Scope
 from rocinante.flows import unpack_record
 from tests.agents.conntrack.test_table import NOW, Gateway, entry
@@ -40,7 +40,7 @@ class Full:
 
 
 def test_a_full_table(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(installing, "INSTALL_BEFORE_EVENTS", 4)
+    monkeypatch.setattr(installer, "INSTALL_BEFORE_EVENTS", 4)
     dead, heir, kernel = Gateway(), Gateway(), Full(room=6)
     for host in range(1, 21):
         dead.table.seen(entry(f"192.0.2.{host}:1 > 203.0.113.9:443"))

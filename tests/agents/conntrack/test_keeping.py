@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import cast
 
+from rocinante.agents.conntrack.ctnetlink import Installer
 from rocinante.agents.conntrack.entry import NO_STATE, UNLIMITED, Entry, Status, usual_at
-from rocinante.agents.conntrack.keeping import Keeper
-from rocinante.agents.conntrack.kernel import Installer
-from rocinante.flows.extras import Extra, pack_extras
+from rocinante.agents.conntrack.timeout_refresh import Keeper
+from rocinante.flows.extensions import Extra, pack_extras
 from tests.agents.conntrack.test_table import entry
 
 UDP, USUAL_S, POLICY_S = 17, 30, 600

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.demo.gateway import server, user
-from rocinante.demo.network import Network
+from rocinante.tools.netns.gateway import server, user
+from rocinante.tools.netns.network import Network
 from tests.support.tools import requires
 
 pytestmark = [pytest.mark.root, requires("ip", "nft")]

@@ -11,10 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rocinante.agents.conntrack import addresses, netlink
+from rocinante.agents.conntrack.ctnetlink import Dump
 from rocinante.agents.conntrack.entry import ICMP, NEW, PORTS, Entry, Reader
-from rocinante.agents.conntrack.kernel import Dump
 from rocinante.agents.conntrack.netlink import MalformedMessage
-from rocinante.agents.conntrack.orders import DELETE, FIND, LOOSEN, changing, creating
+from rocinante.agents.conntrack.netlink_requests import DELETE, FIND, LOOSEN, changing, creating
 from rocinante.flows import parse_address
 
 CREATED = bytes.fromhex(

@@ -6,9 +6,7 @@ from typing import Any
 
 import pytest
 
-from rocinante.agents.conntrack.entry import Entry
-from rocinante.agents.conntrack.flow import Flow
-from rocinante.agents.conntrack.records import (
+from rocinante.agents.conntrack.convert import (
     batch_of,
     batches_of,
     counted_on,
@@ -23,8 +21,10 @@ from rocinante.agents.conntrack.records import (
     with_extras,
     with_facts_of,
 )
+from rocinante.agents.conntrack.entry import Entry
+from rocinante.agents.conntrack.flow import Flow
 from rocinante.flows import BatchKind, FlowRecord, FlowTuple, decode_batch, encode_batch, parse_address
-from rocinante.flows.extras import Extra, extras_of, pack_extras, unpack_extras
+from rocinante.flows.extensions import Extra, extras_of, pack_extras, unpack_extras
 from rocinante.flows.value import times_ms
 from tests.agents.conntrack.test_table import NOW, entry
 

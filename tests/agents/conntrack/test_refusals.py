@@ -8,10 +8,10 @@ import struct
 import pytest
 
 from rocinante.agents.conntrack import netlink
+from rocinante.agents.conntrack.ctnetlink import Installer
 from rocinante.agents.conntrack.entry import Entry
-from rocinante.agents.conntrack.kernel import Installer
 from rocinante.agents.conntrack.netlink import ATTRIBUTE, padded
-from rocinante.agents.conntrack.orders import (
+from rocinante.agents.conntrack.netlink_requests import (
     DELETE,
     DELETE_BY_ANSWER,
     FIND,
@@ -20,8 +20,8 @@ from rocinante.agents.conntrack.orders import (
     changing,
     creating,
 )
-from rocinante.agents.conntrack.settings import Troubles
-from rocinante.flows.extras import Extra, pack_extras
+from rocinante.agents.conntrack.sysctl import Troubles
+from rocinante.flows.extensions import Extra, pack_extras
 from tests.agents.conntrack.test_table import entry
 
 TUPLE, ZONE, HELP, NAT_SRC = 1, 18, 5, 6

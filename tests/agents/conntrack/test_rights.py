@@ -10,9 +10,9 @@ import pytest
 from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack.audit import Pulse
 from rocinante.agents.conntrack.bounds import PULSE_S, SILENT_S
+from rocinante.agents.conntrack.ctnetlink import Installer
 from rocinante.agents.conntrack.entry import NO_STATE, Entry
-from rocinante.agents.conntrack.installing import Installing
-from rocinante.agents.conntrack.kernel import Installer
+from rocinante.agents.conntrack.installer import Installing
 from rocinante.agents.conntrack.scope import Moving, Scope
 from rocinante.client import FlowsFound
 from rocinante.errors import Unavailable

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 from hypothesis import given
 
+from rocinante.agents.conntrack.convert import entry_of, is_carried, record_of
 from rocinante.agents.conntrack.entry import NO_STATE, Entry
-from rocinante.agents.conntrack.others import Others
-from rocinante.agents.conntrack.records import entry_of, is_carried, record_of
-from rocinante.agents.conntrack.rights import Role
+from rocinante.agents.conntrack.local_flows import Table
+from rocinante.agents.conntrack.remote_flows import Others
+from rocinante.agents.conntrack.roles import Role
 from rocinante.agents.conntrack.scope import Scope
-from rocinante.agents.conntrack.table import Table
 from rocinante.flows import (
     FlowFilter,
     FlowFlag,
@@ -25,7 +25,7 @@ from rocinante.flows import (
     parse_address,
     unpack_record,
 )
-from rocinante.flows.extras import Extra, pack_extras, unpack_extras
+from rocinante.flows.extensions import Extra, pack_extras, unpack_extras
 from tests.agents.conntrack.test_messages import entries
 
 NOW = 1_700_000_000_000

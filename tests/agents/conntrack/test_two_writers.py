@@ -5,11 +5,11 @@ from __future__ import annotations
 
 import pytest
 
+from rocinante.agents.conntrack.convert import is_behind, record_of, shifts_later
 from rocinante.agents.conntrack.entry import NO_STATE, Entry
-from rocinante.agents.conntrack.records import is_behind, record_of, shifts_later
-from rocinante.agents.conntrack.rights import Role
+from rocinante.agents.conntrack.roles import Role
 from rocinante.flows import TcpState, unpack_record
-from rocinante.flows.extras import Extra, extras_of, pack_extras, unpack_extras
+from rocinante.flows.extensions import Extra, extras_of, pack_extras, unpack_extras
 from tests.agents.conntrack.test_installing import Kernel, taken_over
 from tests.agents.conntrack.test_table import NOW, Gateway, entry
 

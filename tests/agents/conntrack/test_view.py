@@ -13,24 +13,24 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as some
 
-from rocinante.access.keyring import AccessKeyring
-from rocinante.access.need import parse_right
-from rocinante.access.policy import Listed, hash_of
+from rocinante.agents.conntrack.cluster_view import GroupView, OutsideGroups, zoned
+from rocinante.agents.conntrack.convert import batch_of, kind_of, record_of
 from rocinante.agents.conntrack.entry import Entry
-from rocinante.agents.conntrack.records import batch_of, kind_of, record_of
-from rocinante.agents.conntrack.view import GroupView, OutsideGroups, zoned
 from rocinante.agents.errors import AgentError
 from rocinante.agents.writer import ClientCluster
-from rocinante.cli import agent_gateway
-from rocinante.cli.agent_gateway import scope_of
+from rocinante.cli.agent import conntrack_run
+from rocinante.cli.agent.conntrack_run import scope_of
 from rocinante.cli.common import Settings
 from rocinante.client import AgentView, Client, EventKind, FlowSelection
 from rocinante.errors import EXIT_USAGE, InvalidArgument, PermissionDenied
 from rocinante.flows import BatchKind, FlowError, decode_batch, iter_pairs, validate_batch
-from rocinante.flows.extras import Extra, pack_extras
+from rocinante.flows.extensions import Extra, pack_extras
 from rocinante.flows.key import zone_of
-from rocinante.security.tokens import Tokens
-from rocinante.services.server import GrpcServer
+from rocinante.net.tokens import Tokens
+from rocinante.server.api.grpc.server import GrpcServer
+from rocinante.server.auth.permissions import parse_right
+from rocinante.server.auth.policy import Listed, hash_of
+from rocinante.server.auth.policy_store import AccessKeyring
 from tests.agents.conntrack.test_messages import entries
 from tests.agents.conntrack.test_records import V6
 from tests.agents.conntrack.test_table import NOW, entry
@@ -159,7 +159,7 @@ def test_two_names_that_stand_for_one_zone_are_noticed(served: Served) -> None:
     for place in (f"group {other}, /run/control", "group site-a", ""):
         view = AgentView("conntrack", "gateway1", place, instance=len(place) + 1)
         served.client.cluster.tell_agent(view, ends=False, timeout_s=WAIT_S)
-    look = agent_gateway._look_for_others
+    look = conntrack_run._look_for_others
     look(chosen, other)
     look(chosen, "site-b")
     with pytest.raises(

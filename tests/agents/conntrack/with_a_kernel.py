@@ -22,25 +22,23 @@ import pytest
 
 from rocinante import limits
 from rocinante.agents import writer
-from rocinante.agents.asking import ask
 from rocinante.agents.clock import HostClock
-from rocinante.agents.conntrack import audit, bounds, holding, kernel
+from rocinante.agents.conntrack import audit, bounds, ctnetlink, packet_hold
 from rocinante.agents.conntrack.agent import ConntrackAgent, Options
+from rocinante.agents.conntrack.convert import record_of
+from rocinante.agents.conntrack.ctnetlink import Dump, Events, Installer
 from rocinante.agents.conntrack.entry import Entry
-from rocinante.agents.conntrack.holding import Queue
-from rocinante.agents.conntrack.kernel import Dump, Events, Installer
-from rocinante.agents.conntrack.records import record_of
-from rocinante.agents.conntrack.rights import Install
+from rocinante.agents.conntrack.local_flows import Table
+from rocinante.agents.conntrack.packet_hold import Queue
+from rocinante.agents.conntrack.roles import Install
 from rocinante.agents.conntrack.scope import Scope
-from rocinante.agents.conntrack.settings import shortcomings
-from rocinante.agents.conntrack.table import Table
+from rocinante.agents.conntrack.sysctl import shortcomings
+from rocinante.agents.control_client import ask
 from rocinante.agents.errors import AgentError
-from rocinante.agents.frame import Frame
-from rocinante.agents.report import Report
+from rocinante.agents.progress import Report
+from rocinante.agents.runner import Frame
 from rocinante.agents.writer import ClientCluster
 from rocinante.client import Client
-from rocinante.demo.gateway import SERVER, SERVER_V6
-from rocinante.demo.network import Host
 from rocinante.flows import (
     FlowRecord,
     TcpState,
@@ -50,8 +48,10 @@ from rocinante.flows import (
     unpack_record,
     validate_batch,
 )
-from rocinante.flows.extras import cut_off as cut_record
-from rocinante.services.server import GrpcServer
+from rocinante.flows.extensions import cut_off as cut_record
+from rocinante.server.api.grpc.server import GrpcServer
+from rocinante.tools.netns.gateway import SERVER, SERVER_V6
+from rocinante.tools.netns.network import Host
 from tests.agents.conntrack.test_table import entry
 from tests.agents.sniffing import Served
 from tests.demo import transfer
@@ -287,7 +287,7 @@ def test_the_figure_says_when_the_cluster_lacks_flows(
 def test_events_that_were_lost_are_made_up_for(
     served: Served, other: Installer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(kernel, "EVENTS_BUFFER_BYTES", 4_096)
+    monkeypatch.setattr(ctnetlink, "EVENTS_BUFFER_BYTES", 4_096)
     with running(served, tmp_path) as agent:
         monkeypatch.setattr(bounds, "SURVEY_S", 1000.0)
         wait("the long pause", lambda: agent.gateway._survey_at > time.monotonic() + 500)
@@ -427,7 +427,7 @@ while socket.socket(socket.AF_INET6 if ":" in sys.argv[1] else socket.AF_INET).c
 def test_the_first_answer_waits_until_the_cluster_has_the_flow(
     served: Served, other: Installer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(holding, "HELD_S", WAIT_S)
+    monkeypatch.setattr(packet_hold, "HELD_S", WAIT_S)
     user, server = (Host(name, os.environ[f"ROCINANTE_TEST_{name.upper()}"]) for name in ("user", "server"))
     log = tmp_path / "log"
 

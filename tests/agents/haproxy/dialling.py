@@ -6,7 +6,7 @@ import socket
 from types import TracebackType
 from typing import Final, Self
 
-from rocinante.agents.haproxy.frames import (
+from rocinante.agents.haproxy.protocol import (
     CONFIRM,
     FINISHED,
     HEARTBEAT,

@@ -15,13 +15,13 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
-from rocinante.agents.frame import Frame
 from rocinante.agents.haproxy.agent import HaproxyAgent, Options
 from rocinante.agents.haproxy.cluster import Cluster
-from rocinante.agents.haproxy.figures import HaproxyFigures
+from rocinante.agents.haproxy.metrics import HaproxyFigures
 from rocinante.agents.haproxy.peer import this_host
 from rocinante.agents.health import Health
-from rocinante.agents.report import Report
+from rocinante.agents.progress import Report
+from rocinante.agents.runner import Frame
 from tests.support.ports import free_ports
 
 ADDRESS: Final = "127.0.0.1"

@@ -7,7 +7,7 @@ import socket
 import pytest
 
 from rocinante.agents.haproxy import bounds
-from rocinante.agents.haproxy.frames import HEARTBEAT, Stick, define, frame
+from rocinante.agents.haproxy.protocol import HEARTBEAT, Stick, define, frame
 from rocinante.sticks import TYPES, Column, KeyType, StickTable, table_bytes, varint
 from tests.agents.haproxy.dialling import COUNTERS, Dialler, connected
 from tests.agents.haproxy.haproxys import Agent, wait_until

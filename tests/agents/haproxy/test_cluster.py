@@ -16,7 +16,7 @@ import pytest
 
 from rocinante.agents.haproxy.cluster import ClientCluster
 from rocinante.client import Client
-from rocinante.state.rules import NEWEST
+from rocinante.state.versions import NEWEST
 from tests.agents.haproxy.dialling import COUNTERS, Dialler
 from tests.agents.haproxy.haproxys import ADDRESS, STICKY, Agent, LoadBalancer, servers, wait_until
 from tests.support.cluster import Cluster

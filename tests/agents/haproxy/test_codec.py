@@ -17,7 +17,9 @@ from hypothesis import strategies as st
 
 from rocinante.agents.haproxy.bounds import ENDLESS_MS
 from rocinante.agents.haproxy.cluster import Change, ClientCluster
-from rocinante.agents.haproxy.frames import (
+from rocinante.agents.haproxy.entry_codec import Heard, Told, layout_of
+from rocinante.agents.haproxy.peer import Peer
+from rocinante.agents.haproxy.protocol import (
     Ack,
     Announced,
     Event,
@@ -29,14 +31,12 @@ from rocinante.agents.haproxy.frames import (
     define,
     frame,
 )
-from rocinante.agents.haproxy.layout import Heard, Told, layout_of
-from rocinante.agents.haproxy.peer import Peer
 from rocinante.agents.haproxy.tables import TableCopy
-from rocinante.agents.haproxy.teaching import Teacher
+from rocinante.agents.haproxy.update_sender import Teacher
 from rocinante.client import Client, EventKind
 from rocinante.client.sticks import StickChange, changes_from
 from rocinante.pb.v1 import stick_pb2
-from rocinante.ratelimits import COUNTS
+from rocinante.ratelimit import COUNTS
 from rocinante.sticks import (
     TYPES,
     Column,

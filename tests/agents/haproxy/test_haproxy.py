@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.agents.asking import ask
+from rocinante.agents.control_client import ask
 from rocinante.agents.haproxy import bounds
 from tests.agents.haproxy.haproxys import LIMITED, Agent, LoadBalancer, Process, wait_until
 from tests.agents.haproxy.memory import MemoryCluster

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.agents.haproxy import bounds, many_tables
-from rocinante.agents.haproxy.frames import CONFIRM, FINISHED, RESYNC, Ack, Control, Event, Stick, ack, define, frame
-from rocinante.agents.haproxy.many_tables import AGAIN_S, TABLES_AT_ONCE, ManyTables
+from rocinante.agents.haproxy import bounds, table_limit_workaround
+from rocinante.agents.haproxy.protocol import CONFIRM, FINISHED, RESYNC, Ack, Control, Event, Stick, ack, define, frame
+from rocinante.agents.haproxy.table_limit_workaround import AGAIN_S, TABLES_AT_ONCE, ManyTables
 from rocinante.sticks import table_bytes
 from tests.agents.haproxy.dialling import COUNTERS, Dialler
 from tests.agents.haproxy.haproxys import Agent, LoadBalancer, wait_until
@@ -44,7 +44,7 @@ def test_a_change_in_any_of_many_tables_is_pushed(tmp_path: Path) -> None:
 
 
 def test_it_is_helped_on_while_it_owes_an_answer_and_only_then(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(many_tables, "_SILENT_S", 1.0)
+    monkeypatch.setattr(table_limit_workaround, "_SILENT_S", 1.0)
     tables = ManyTables()
     assert not tables.note(10.0, owes=True, said_s=0.0)
     assert not tables.note(11.4, owes=True, said_s=10.5)
@@ -69,7 +69,7 @@ def update(number: int, table: int = 100) -> bytes:
 def test_what_is_pushed_again_is_not_written_and_one_that_confirms_late_is_left_in_peace(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(many_tables, "_SILENT_S", 0.1)
+    monkeypatch.setattr(table_limit_workaround, "_SILENT_S", 0.1)
     with Agent(MemoryCluster()) as agent, Dialler(agent.port) as one:
         assert one.welcomed()
 
@@ -93,7 +93,7 @@ def test_what_is_pushed_again_is_not_written_and_one_that_confirms_late_is_left_
 
 def test_the_first_update_of_a_new_process_is_none_that_is_pushed_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """In a container it has the name and number of the last one, which had pushed one update."""
-    monkeypatch.setattr(many_tables, "_SILENT_S", 0.1)
+    monkeypatch.setattr(table_limit_workaround, "_SILENT_S", 0.1)
     monkeypatch.setattr(bounds, "HANDS_OVER_S", float("-inf"))
     table = TABLES_AT_ONCE + 1
     with Agent(MemoryCluster()) as agent:

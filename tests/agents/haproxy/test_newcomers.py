@@ -9,9 +9,10 @@ import pytest
 
 from rocinante.agents.haproxy import bounds
 from rocinante.agents.haproxy.bounds import HANDS_OVER_S
-from rocinante.agents.haproxy.frames import HeardTable, Pushed
-from rocinante.agents.haproxy.layout import layout_of
-from rocinante.agents.haproxy.newcomers import (
+from rocinante.agents.haproxy.entry_codec import layout_of
+from rocinante.agents.haproxy.peer import Peer, Peers, Start
+from rocinante.agents.haproxy.protocol import HeardTable, Pushed
+from rocinante.agents.haproxy.resync_conflicts import (
     ANSWERS_S,
     CHOICES_CERTAIN,
     CHOICES_RELOADED,
@@ -19,7 +20,6 @@ from rocinante.agents.haproxy.newcomers import (
     Meeting,
     remembered,
 )
-from rocinante.agents.haproxy.peer import Peer, Peers, Start
 from rocinante.agents.haproxy.tables import TableCopy
 from rocinante.sticks import TYPES, Column, KeyType, StickTable, encode_data
 from tests.agents.haproxy.dialling import COUNTERS, Dialler

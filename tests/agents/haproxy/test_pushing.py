@@ -9,7 +9,7 @@ import pytest
 
 from rocinante.agents.haproxy import bounds
 from rocinante.agents.haproxy.cluster import Batch
-from rocinante.agents.haproxy.frames import RESYNC, Stick, define, frame
+from rocinante.agents.haproxy.protocol import RESYNC, Stick, define, frame
 from rocinante.errors import InvalidArgument, OutcomeUnknown, PermissionDenied, ResourceExhausted, Unavailable
 from rocinante.sticks import table_bytes
 from tests.agents.haproxy.dialling import COUNTERS, connected

@@ -6,7 +6,7 @@ from __future__ import annotations
 import pytest
 
 from rocinante.agents.haproxy import bounds
-from rocinante.agents.haproxy.frames import (
+from rocinante.agents.haproxy.protocol import (
     CONFIRM,
     FINISHED,
     PARTIAL,

@@ -14,12 +14,12 @@ import pytest
 from typer.testing import CliRunner
 
 from rocinante.agents.errors import AgentError
-from rocinante.agents.frame import Frame
 from rocinante.agents.haproxy import bounds
 from rocinante.agents.haproxy.agent import HaproxyAgent, Options
 from rocinante.agents.haproxy.cluster import ClientCluster
-from rocinante.agents.report import Report
-from rocinante.cli.agent_haproxy import app
+from rocinante.agents.progress import Report
+from rocinante.agents.runner import Frame
+from rocinante.cli.agent.haproxy import app
 from rocinante.client import Client
 from tests.agents.haproxy.dialling import COUNTERS, Dialler, connected
 from tests.agents.haproxy.haproxys import STICKY, WAIT_S, Agent, LoadBalancer, servers, wait_until

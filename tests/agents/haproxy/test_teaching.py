@@ -10,10 +10,10 @@ import pytest
 from rocinante.agents.haproxy import bounds
 from rocinante.agents.haproxy.bounds import EARLY_ENTRIES_MAX, RESYNC_MS
 from rocinante.agents.haproxy.cluster import Change
-from rocinante.agents.haproxy.frames import FINISHED, Pushed, Receiver, Stick, ack, define, frame
 from rocinante.agents.haproxy.peer import Peer
+from rocinante.agents.haproxy.protocol import FINISHED, Pushed, Receiver, Stick, ack, define, frame
 from rocinante.agents.haproxy.tables import TableCopy
-from rocinante.agents.haproxy.teaching import Teacher
+from rocinante.agents.haproxy.update_sender import Teacher
 from rocinante.client import EventKind
 from rocinante.sticks import table_bytes
 from tests.agents.haproxy.dialling import COUNTERS, Dialler, connected

@@ -8,9 +8,9 @@ from concurrent.futures import Future
 from functools import wraps
 
 from rocinante.agents.haproxy.cluster import Batch, Listener
-from rocinante.agents.haproxy.figures import Notices
+from rocinante.agents.haproxy.metrics import Notices
 from rocinante.agents.haproxy.peer import Peer, without_agent
-from rocinante.agents.haproxy.writing import Part, TableWriter, Writers
+from rocinante.agents.haproxy.writer import Part, TableWriter, Writers
 from rocinante.state.sticks.rows import clear_stamp
 from tests.agents.haproxy.dialling import COUNTERS
 

@@ -21,13 +21,13 @@ import pytest
 import yaml
 
 from rocinante.agents.errors import AgentError
-from rocinante.agents.frame import Frame
+from rocinante.agents.progress import Report
 from rocinante.agents.ratelimit.agent import Options, RatelimitAgent
-from rocinante.agents.report import Report
-from rocinante.bench.limit_envoy import envoy_program
+from rocinante.agents.runner import Frame
 from rocinante.client import Client
-from rocinante.dev.process import Child
 from rocinante.errors import EXIT_FAILED, ConfigError
+from rocinante.tools.bench.ratelimit_envoy import envoy_program
+from rocinante.tools.dev.process import Child
 from tests.client.serving import PATIENCE_S, Cluster, serving
 from tests.client.test_flow_watch import until
 from tests.support.ports import free_ports

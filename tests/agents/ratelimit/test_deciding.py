@@ -16,16 +16,16 @@ import grpc
 import pytest
 
 from rocinante.agents.ratelimit import bounds
-from rocinante.agents.ratelimit.deciding import Decider, DescriptorStatus, Verdict, encoded_limit
-from rocinante.agents.ratelimit.figures import RatelimitTally
-from rocinante.agents.ratelimit.file import load_rules
-from rocinante.agents.ratelimit.port import DECIDE, HEALTH, Answers, Port
+from rocinante.agents.ratelimit.config import load_rules
+from rocinante.agents.ratelimit.metrics import RatelimitTally
 from rocinante.agents.ratelimit.rules import Limit, Unit
+from rocinante.agents.ratelimit.server import DECIDE, HEALTH, Answers, Port
+from rocinante.agents.ratelimit.service import Decider, DescriptorStatus, Verdict, encoded_limit
 from rocinante.client.limits import Limits
+from rocinante.net.http1 import HttpReply, HttpRequest
+from rocinante.net.tls import Tls
 from rocinante.pb.envoy import ratelimit_pb2 as pb
-from rocinante.ratelimits import LimitCounts
-from rocinante.security.tls import Tls
-from rocinante.wire.http1 import HttpReply, HttpRequest
+from rocinante.ratelimit import LimitCounts
 from tests.support.authority import Authority
 
 FILE = """

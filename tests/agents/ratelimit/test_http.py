@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from rocinante.agents.ratelimit.deciding import Verdict
-from rocinante.agents.ratelimit.figures import RatelimitTally
-from rocinante.agents.ratelimit.port import Answers
+from rocinante.agents.ratelimit.metrics import RatelimitTally
+from rocinante.agents.ratelimit.server import Answers
+from rocinante.agents.ratelimit.service import Verdict
+from rocinante.net.http1 import HttpServer, HttpSession
 from rocinante.pb.envoy import ratelimit_pb2 as pb
-from rocinante.wire.http1 import HttpServer, HttpSession
 
 
 class Narrow:

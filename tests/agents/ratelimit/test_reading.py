@@ -13,12 +13,12 @@ from typing import Any, cast
 import pytest
 
 from rocinante.agents.errors import AgentError
-from rocinante.agents.ratelimit import bounds, reading
-from rocinante.agents.ratelimit.deciding import Decider
-from rocinante.agents.ratelimit.figures import RatelimitTally
-from rocinante.agents.ratelimit.file import load_rules
-from rocinante.agents.ratelimit.reading import in_pieces, load_rules_aside
+from rocinante.agents.ratelimit import bounds, config_reload
+from rocinante.agents.ratelimit.config import load_rules
+from rocinante.agents.ratelimit.config_reload import in_pieces, load_rules_aside
+from rocinante.agents.ratelimit.metrics import RatelimitTally
 from rocinante.agents.ratelimit.rules import LimitRules
+from rocinante.agents.ratelimit.service import Decider
 from rocinante.errors import ConfigError
 from tests.agents.ratelimit.test_rules import SHOP
 
@@ -48,7 +48,7 @@ def test_mistakes_arrive_too(path: Path) -> None:
 
 
 def test_a_process_that_fails_is_no_mistake_in_the_files(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reading, "_PROGRAM", "raise SystemExit(1)")
+    monkeypatch.setattr(config_reload, "_PROGRAM", "raise SystemExit(1)")
     with pytest.raises(AgentError, match="too early"):
         asyncio.run(load_rules_aside([path]))
 

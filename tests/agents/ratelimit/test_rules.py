@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rocinante.agents.ratelimit.file import load_rules, stamps_of
+from rocinante.agents.ratelimit.config import load_rules, stamps_of
 from rocinante.agents.ratelimit.rules import Limit, LimitRules, Match, RuleNode, Unit, ValuePattern
 from rocinante.errors import ConfigError
 

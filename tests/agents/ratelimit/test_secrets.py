@@ -12,9 +12,9 @@ import pytest
 
 from rocinante.client import Client
 from rocinante.errors import NotFound
-from rocinante.ratelimits import REFUSALS, Refusals, digests_of_text, limited_of, refusals, window_at
-from rocinante.ratelimits.entries import digest_of_entries, text_of_entries
-from rocinante.ratelimits.redaction import is_secret
+from rocinante.ratelimit import REFUSALS, Refusals, digests_of_text, limited_of, rejections, window_at
+from rocinante.ratelimit.entries import digest_of_entries, text_of_entries
+from rocinante.ratelimit.redaction import is_secret
 from tests.agents.ratelimit.test_agent import asked, running
 from tests.client.serving import PATIENCE_S, serving
 from tests.client.test_flow_watch import until
@@ -119,7 +119,7 @@ def test_clear_text_of_older_agent_is_hidden_by_reader(monkeypatch: pytest.Monke
     entries = [(b"route", b"/cart"), (b"user", value.encode())]
     digest, now_ms = digest_of_entries(b"shop", entries), 1_800_000_000_000
     with monkeypatch.context() as older:
-        older.setattr(refusals, "redact", lambda name, key, _digest: (name, key))
+        older.setattr(rejections, "redact", lambda name, key, _digest: (name, key))
         writer = Refusals(b"12345678", "lb1")
         writer.note(window_at(60, now_ms), digest, f"shop.route.user_{value}", text_of_entries(entries), 3, 1)
         (key,), (data,) = writer.entries(now_ms, 1.0)

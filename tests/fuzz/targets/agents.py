@@ -6,7 +6,7 @@ import struct
 from typing import Final
 
 from rocinante.agents.sniffer.packet import LINKS, Malformed, Other, decoder
-from rocinante.agents.sniffer.pcapformat import CaptureReader, FormatError, Frame
+from rocinante.agents.sniffer.pcap_parser import CaptureReader, FormatError, Frame
 from rocinante.agents.sniffer.tracker import FlowTracker
 from rocinante.flows import encode_batch
 from tests.agents import packets

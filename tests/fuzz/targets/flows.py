@@ -26,11 +26,11 @@ from rocinante.flows import (
 )
 from rocinante.formats.flow_json import record_from_json, record_to_json
 from rocinante.formats.flow_messages import filter_from_message, records_from_messages
-from rocinante.node.logview import describe
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import flow_pb2
 from rocinante.raft.types import Entry, EntryKind
-from rocinante.rest.http import decode_cursor, encode_cursor
+from rocinante.server.api.rest.http import decode_cursor, encode_cursor
+from rocinante.server.node.consensus.log_view import describe
 from rocinante.state import command
 from rocinante.state.command import decode_outcome, encode_outcome
 from rocinante.state.machine import StateMachine

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from rocinante import native
 from rocinante.flows import FlowError, check_records, validate_batch
-from rocinante.flows.packing import columns_of
+from rocinante.flows.columnar import columns_of
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.state.command import Kind, framed
 from tests.fuzz.samples import batches, packed_batches

@@ -13,13 +13,13 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from rocinante.formats.fields import varint
-from rocinante.node.snapshots import snapshot_head
+from rocinante.formats.protobuf_wire import varint
 from rocinante.pb.v1 import peer_pb2 as pb
-from rocinante.peers import MalformedMessage
-from rocinante.peers.codec import batch_of, decode_batch, decode_message, encode_config, encode_message
 from rocinante.raft.types import Config, FatalInconsistency
-from rocinante.state.sections import SnapshotError
+from rocinante.server.node.persistence.snapshot_stream import snapshot_head
+from rocinante.server.peers import MalformedMessage
+from rocinante.server.peers.codec import batch_of, decode_batch, decode_message, encode_config, encode_message
+from rocinante.state.snapshot.format import SnapshotError
 from tests.fuzz.hand_driven import HandDriven, Refused
 from tests.fuzz.samples import NODE, PEER, THIRD, hello, peer_messages, sample_machine
 from tests.fuzz.targets import Target

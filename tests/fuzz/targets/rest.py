@@ -8,9 +8,9 @@ from io import BytesIO, StringIO
 from typing import Any, Final
 
 from rocinante.errors import HTTP_STATUS, Code, InvalidArgument
-from rocinante.rest.app import RestApp
-from rocinante.rest.context import RestContext
-from rocinante.services.call import session_of
+from rocinante.server.api.grpc.call import session_of
+from rocinante.server.api.rest.app import RestApp
+from rocinante.server.api.rest.context import RestContext
 from tests.fuzz.targets import Target
 from tests.support.local_node import LocalNode
 

@@ -11,8 +11,6 @@ from tempfile import TemporaryDirectory
 from typing import Any, Final
 
 from rocinante.errors import StorageError
-from rocinante.node.snapshots import encode_members, split_snapshot
-from rocinante.ports import Member
 from rocinante.raft.membership import decode_change, decode_config, encode_change
 from rocinante.raft.types import (
     Change,
@@ -26,13 +24,15 @@ from rocinante.raft.types import (
     SnapshotMeta,
     Transition,
 )
+from rocinante.server.interfaces import Member
+from rocinante.server.node.persistence.snapshot_stream import encode_members, split_snapshot
 from rocinante.state.machine import StateMachine
-from rocinante.state.sections import MAGIC, SnapshotError, frame, unframe
-from rocinante.state.sections import VERSION as STATE_VERSION
-from rocinante.storage import frames, records
-from rocinante.storage.base import Identity
-from rocinante.storage.records import DamagedError
+from rocinante.state.snapshot.format import MAGIC, SnapshotError, frame, unframe
+from rocinante.state.snapshot.format import VERSION as STATE_VERSION
+from rocinante.storage import leveldb_log_format, wal_format
+from rocinante.storage.leveldb_log_format import DamagedError
 from rocinante.storage.snapshots import DIGEST_BYTES, FileSnapshots, file_name
+from rocinante.storage.types import Identity
 from tests.fuzz.samples import sample_machine
 from tests.fuzz.targets import Target
 from tests.storage.older import encode_entry, encode_format, encode_numbers
@@ -42,12 +42,15 @@ JOINT: Final = Config(frozenset({1, 2}), frozenset({2, 3}), frozenset({9}), froz
 
 Codec = tuple[Callable[[bytes], Any], Callable[[Any], bytes]]
 CODECS: Final[list[Codec]] = [
-    (records.decode_entry, encode_entry),
-    (records.decode_format, encode_format),
-    (records.decode_identity, records.encode_identity),
-    (records.decode_bounds, encode_numbers),
-    (records.decode_hard, encode_numbers),
-    (lambda value: records.decode_meta(records.unseal(value)), lambda meta: records.seal(records.encode_meta(meta))),
+    (leveldb_log_format.decode_entry, encode_entry),
+    (leveldb_log_format.decode_format, encode_format),
+    (leveldb_log_format.decode_identity, leveldb_log_format.encode_identity),
+    (leveldb_log_format.decode_bounds, encode_numbers),
+    (leveldb_log_format.decode_hard, encode_numbers),
+    (
+        lambda value: leveldb_log_format.decode_meta(leveldb_log_format.unseal(value)),
+        lambda meta: leveldb_log_format.seal(leveldb_log_format.encode_meta(meta)),
+    ),
 ]
 
 
@@ -56,7 +59,7 @@ def one_record(data: bytes) -> None:
     if not data:
         return
     decode, encode = CODECS[data[0] % len(CODECS)]
-    value = data[1:] if data[0] & 0x80 else records.seal(data[1:])
+    value = data[1:] if data[0] & 0x80 else leveldb_log_format.seal(data[1:])
     try:
         found = decode(value)
     except DamagedError:
@@ -72,11 +75,11 @@ def record_seeds() -> list[bytes]:
         (0, encode_entry(Entry(7, 3, EntryKind.NORMAL, b"data"))),
         (0, encode_entry(Entry(8, 3, EntryKind.CONFIG, b""))),
         (1, encode_format(1)),
-        (2, records.encode_identity(Identity(1, 2, "dc1"))),
-        (3, encode_numbers(records.Bounds(1, 9, 4))),
+        (2, leveldb_log_format.encode_identity(Identity(1, 2, "dc1"))),
+        (3, encode_numbers(leveldb_log_format.Bounds(1, 9, 4))),
         (4, encode_numbers(HardState(3, 2, 9))),
-        (5, records.seal(records.encode_meta(SnapshotMeta(9, 3, CONFIG)))),
-        (5, records.seal(records.encode_meta(SnapshotMeta(9, 3, JOINT)))),
+        (5, leveldb_log_format.seal(leveldb_log_format.encode_meta(SnapshotMeta(9, 3, CONFIG)))),
+        (5, leveldb_log_format.seal(leveldb_log_format.encode_meta(SnapshotMeta(9, 3, JOINT)))),
     ]
     return [bytes((kind,)) + value[4:] for kind, value in values] + [
         bytes((0x80 + (kind - 0x80) % len(CODECS),)) + value for kind, value in values
@@ -101,25 +104,27 @@ def one_frame(data: bytes) -> None:
     """The body of a write in the log, whose checksums are right."""
     head = FRAME.pack(b"FRAM", USE, 1, len(data), zlib.crc32(data))
     try:
-        frame = frames.frame_at(records.seal(head) + data, 0, USE, 1)
+        frame = wal_format.frame_at(leveldb_log_format.seal(head) + data, 0, USE, 1)
         assert frame is not None
-        entries = list(frames.entries_of(records.seal(head) + data, frame))
+        entries = list(wal_format.entries_of(leveldb_log_format.seal(head) + data, frame))
     except DamagedError:
         return
     assert len(entries) == frame.entry_count
     again = b"".join(
-        frames.encode_frame(USE, 1, frame.state, records.encode_meta(frame.state.snapshot), tuple(entries))
+        wal_format.encode_frame(
+            USE, 1, frame.state, leveldb_log_format.encode_meta(frame.state.snapshot), tuple(entries)
+        )
     )
-    found = frames.frame_at(again, 0, USE, 1)
+    found = wal_format.frame_at(again, 0, USE, 1)
     assert found is not None
-    assert (found.state, list(frames.entries_of(again, found))) == (frame.state, entries)
+    assert (found.state, list(wal_format.entries_of(again, found))) == (frame.state, entries)
 
 
 def frame_seeds() -> list[bytes]:
     entries = Entry(8, 3, EntryKind.NORMAL, b"data"), Entry(9, 3, EntryKind.CONFIG, b"")
-    state = frames.State(4, 1, 5, 9, HardState(3, 2, 8), SnapshotMeta(7, 3, JOINT))
-    meta = records.encode_meta(state.snapshot)
-    return [b"".join(frames.encode_frame(USE, 1, state, meta, some))[36:] for some in (entries, entries[1:], ())]
+    state = wal_format.State(4, 1, 5, 9, HardState(3, 2, 8), SnapshotMeta(7, 3, JOINT))
+    meta = leveldb_log_format.encode_meta(state.snapshot)
+    return [b"".join(wal_format.encode_frame(USE, 1, state, meta, some))[36:] for some in (entries, entries[1:], ())]
 
 
 def change_seeds() -> list[bytes]:
@@ -194,7 +199,7 @@ def _repair(content: bytes) -> bytes:
 def snapshot_file_seeds() -> list[bytes]:
     seeds = []
     for version, content in ((1, b""), (1, b"content " * 20), (2, b""), (2, b"content " * 20)):
-        meta = records.encode_meta(META)
+        meta = leveldb_log_format.encode_meta(META)
         body = _PREFIX.pack(b"ROCISNAP", version, len(meta)) + meta + bytes(12) + content + bytes(DIGEST_BYTES + 4)
         seeds += [b"\x01" + body, b"\x00" + _repair(body)]
     return seeds

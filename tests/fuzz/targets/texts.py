@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from rocinante.client.router import parse_endpoint, parse_endpoints
+from rocinante.client.endpoints import parse_endpoint, parse_endpoints
 from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowError, FlowFilter, FlowTuple, format_endpoint, parse_protocol
 from rocinante.flows import parse_endpoint as parse_flow_endpoint
 from rocinante.identity import format_id, parse_id
-from rocinante.rest.http import Query
-from rocinante.rest.security import is_host_allowed
+from rocinante.server.api.rest.http import Query
+from rocinante.server.api.rest.security import is_host_allowed
 from tests.fuzz.targets import Target
 
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from rocinante.wire.answering import QuickConnection, ServerConnection
-from rocinante.wire.calling import ClientConnection
-from rocinante.wire.codes import Status
-from rocinante.wire.connection import CallBegan, CallEnded, CallGone, MessageCame, MessagesEnded
-from rocinante.wire.http2 import Broken, StreamGone
+from rocinante.net.client_connection import ClientConnection
+from rocinante.net.codes import Status
+from rocinante.net.connection import CallBegan, CallEnded, CallGone, MessageCame, MessagesEnded
+from rocinante.net.http2 import Broken, StreamGone
+from rocinante.net.server_connection import QuickConnection, ServerConnection
 from tests.fuzz.targets import Target
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"

@@ -22,8 +22,8 @@ import socket
 from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
+from rocinante.agents.conntrack.ctnetlink import Installer, Socket
 from rocinante.agents.conntrack.entry import Entry
-from rocinante.agents.conntrack.kernel import Installer, Socket
 from rocinante.flows import TcpState
 
 from . import messages

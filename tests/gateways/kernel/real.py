@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-from rocinante.agents.conntrack.kernel import Socket, opened
+from rocinante.agents.conntrack.ctnetlink import Socket, opened
 
 from . import messages
 from .messages import Header

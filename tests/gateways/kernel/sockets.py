@@ -1,4 +1,4 @@
-"""Netlink sockets of a simulated kernel, as the agent opens them (`rocinante.agents.conntrack.kernel.Open`)."""
+"""Netlink sockets of a simulated kernel, as the agent opens them (`rocinante.agents.conntrack.ctnetlink.Open`)."""
 
 from __future__ import annotations
 

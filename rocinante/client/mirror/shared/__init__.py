@@ -13,9 +13,9 @@ shown side intact, and its successor needs no more than that.
 
 The price is twice the memory of a copy, once for each host, and one process that applies each change twice.
 
-    head.py      a page with the shown table's version, its age, and its problem; sleeps until that page changes
-    arrays.py    the file of a table, and the rows of the state machine's tables in arrays of it
-    sides.py     the two sides, for the process that changes them and for all readers
+    header.py      a page with the shown table's version, its age, and its problem; sleeps until that page changes
+    layout.py    the file of a table, and the rows of the state machine's tables in arrays of it
+    double_buffer.py     the two sides, for the process that changes them and for all readers
     mirror.py    the application's interface (`SharedFlowMirror`), the processes that use a table, and the one of them
                  that follows the cluster
 """

@@ -3,7 +3,7 @@ process that follows the cluster for all of them (`Keeper`).
 
     DIRECTORY/rocinante-UID/        only this user's
         NAME.users                  locked by each process that uses the mirror
-        NAME.head                   the page of head.py; locked by the process that follows the cluster
+        NAME.head                   the page of header.py; locked by the process that follows the cluster
         NAME.1                      the table; a new one gets the next number
 
 Both are locks of the kernel (flock), which end with their process however it dies. The last process removes the files.
@@ -28,18 +28,18 @@ from hashlib import sha256
 from pathlib import Path
 from typing import IO, Any, Final
 
-from rocinante.client import ending, forks
+from rocinante.client import atfork, shutdown
 from rocinante.client.bounds import MIRROR_HEIR_INTERVAL_S
 from rocinante.client.connection import Connection
 from rocinante.client.flow_messages import Flow, FlowSelection, key_of, selection_to_pb
+from rocinante.client.mirror.base import PASSING, Absent, Asleep, check_room, too_late
 from rocinante.client.mirror.flow_mirror import FlowFollower, FlowMirror, Table
-from rocinante.client.mirror.follower import PASSING, Absent, Asleep, check_room, too_late
-from rocinante.client.mirror.shared.arrays import NoRoom, TableFile
-from rocinante.client.mirror.shared.head import FIRST_TURNS, Head
-from rocinante.client.mirror.shared.sides import SharedTable, SharedView
+from rocinante.client.mirror.shared.double_buffer import SharedTable, SharedView
+from rocinante.client.mirror.shared.header import FIRST_TURNS, Head
+from rocinante.client.mirror.shared.layout import NoRoom, TableFile
 from rocinante.client.mirror.table import MirroredFlow
 from rocinante.client.retry import Deadline
-from rocinante.client.waiting import aside
+from rocinante.client.sync import aside
 from rocinante.errors import FailedPrecondition, InvalidArgument, RocinanteError
 from rocinante.flows.key import single_key
 from rocinante.version import __version__
@@ -241,7 +241,7 @@ class Keeper(FlowFollower):
         """Called in a forked child: the keeper belongs to the parent."""
         super().after_fork()
         self._ended.set()
-        forks.abandon(self._table)
+        atfork.abandon(self._table)
         self._table, self._next = Absent(self._why_not), None
 
 
@@ -277,8 +277,8 @@ class SharedFlowMirror(FlowMirror):
         self._bytes_max = check_room(bytes_max)
         self._lock = threading.RLock()
         self._begin()
-        forks.keep(self)
-        ending.keep(self)
+        atfork.keep(self)
+        shutdown.keep(self)
         connection.mirrors.add(self)
         self._wait_first(timeout_s)
 

@@ -1,0 +1,3 @@
+"""`rocinante agent` and its subcommands."""
+
+__all__: list[str] = []

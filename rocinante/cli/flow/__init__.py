@@ -1,0 +1,3 @@
+"""`rocinante flow` and its subcommands."""
+
+__all__: list[str] = []

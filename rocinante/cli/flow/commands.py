@@ -1,0 +1,411 @@
+"""`rocinante flow`: the flow table."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from enum import StrEnum
+from itertools import islice
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from rocinante.cli.bounds import CLI_TOP_ROWS_MAX
+from rocinante.cli.common import (
+    ClusterGroup,
+    StaleOption,
+    YesOption,
+    answer,
+    limit_option,
+    make_sure,
+    settings,
+    show_changes,
+    verb,
+)
+from rocinante.cli.flow import format as views
+from rocinante.cli.flow import options, update
+from rocinante.cli.flow.delete import delete_named, delete_selected, report_cut
+from rocinante.cli.flow.input import record_of, write_file, write_one
+from rocinante.cli.help import argument, option
+from rocinante.cli.output import Table, say_json
+from rocinante.cli.param_types import duration, endpoint, whole
+from rocinante.errors import NotFound
+
+if TYPE_CHECKING:
+    from rocinante.client import FlowEntry
+
+
+app = typer.Typer(
+    cls=ClusterGroup, help="Put, get, list, watch, rank and delete flows, cut connections off.", no_args_is_help=True
+)
+
+_TOP_ROWS: Final = 20
+"""Rows that `flow top` shows without a terminal and without --limit."""
+
+
+class Sort(StrEnum):
+    """The figure by which the busiest flows are chosen."""
+
+    BYTES = "bytes"
+    PACKETS = "packets"
+
+
+class Grouping(StrEnum):
+    BACKEND = "backend"
+    SOURCE = "source"
+    DESTINATION = "destination"
+
+
+class Order(StrEnum):
+    BYTES = "bytes"
+    PACKETS = "packets"
+    UPDATED = "updated"
+    EXPIRES = "expires"
+
+
+@verb(
+    app,
+    "put",
+    "rocinante flow put tcp 192.0.2.1:41234 198.51.100.7:443 --backend 10.0.0.5:8443",
+    "rocinante flow put --protocol tcp --source 192.0.2.1:41234 --destination 198.51.100.7:443 --state ESTABLISHED",
+    "rocinante flow put tcp 192.0.2.1:41234 198.51.100.7:443 --backend 10.0.0.5:8443 --if-absent",
+    "rocinante flow put tcp 192.0.2.1:41234 198.51.100.7:443 --backend 10.0.0.6:8443 --if-backend 10.0.0.5:8443",
+    "rocinante flow put --backend 10.0.0.5:8443 --ttl 1h - < flows.jsonl",
+    "rocinante flow put --until applied:node2 flows.jsonl",
+    "rocinante flow put --until applied:dc2 flows.jsonl",
+    "rocinante -c 127.0.0.1:35001 flow list -o json --lines | rocinante -c 127.0.0.1:36001 flow put -",
+    "conntrack -L | rocinante flow put -",
+)
+def put(
+    ctx: typer.Context,
+    file: Annotated[
+        list[str] | None,
+        argument(
+            "FILE | PROTOCOL SOURCE DESTINATION",
+            "A file with flows, as JSON or the table of conntrack -L (- is standard input); or one flow.",
+        ),
+    ] = None,
+    protocol: options.Protocol = None,
+    source: options.Source = None,
+    destination: options.Destination = None,
+    zone: options.Zone = None,
+    state: options.StateName = None,
+    flag: options.Flag = None,
+    backend: options.SentTo = None,
+    backend_name: options.SentToName = None,
+    reply_source: options.ReplySource = None,
+    reply_destination: options.ReplyDestination = None,
+    mark: options.Mark = None,
+    ttl: options.Ttl = None,
+    forever: options.Forever = False,
+    if_absent: Annotated[bool, option("--if-absent", "Claim the flow: write only if it has no live record.")] = False,
+    if_backend: options.IfBackend = None,
+    origin: options.Origin = "",
+    until: options.Until = "committed",
+) -> None:
+    """Write one flow, which the options describe, or the flows of a file.
+
+    FILE has flows as JSON, as `flow list -o json` prints them, or the table of `conntrack -L`. Each flow needs
+    protocol, source and destination; the options give defaults for the other fields. One flow may also be a text
+    in quotes: 'tcp 192.0.2.1:41234 > 198.51.100.7:443'.
+
+    Flows are written in batches, while the file is read. A wrong flow ends the command; the flows before it are
+    written. If a flow occurs more than once, the last record counts.
+
+    Deadlines in the file are kept; flows whose deadline has passed get --ttl or --forever. Ids and origins in the
+    file are ignored: use --origin.
+
+    With --if-absent or --if-backend (with both, either suffices), the command prints the record that won. The exit
+    status is 4 if that is not the given one.
+    """
+    now_ms = int(time.time() * 1000)
+    file = [word for text in file or () for word in (text.split() if " > " in text else [text]) if word != ">"]
+    if len(file) == 3:
+        protocol, source, destination = file[0], endpoint(file[1]), endpoint(file[2])
+    elif len(file) > 1:
+        raise typer.BadParameter("give one FILE, or PROTOCOL SOURCE DESTINATION")
+    fields = {"protocol": protocol, "source": source, "destination": destination, "zone": zone, "mark": mark}
+    fields |= {"tcp_state": state, "backend": backend, "backend_name": backend_name}
+    given = options.record_fields(now_ms, ttl, forever, (reply_source, reply_destination), flags=flag or None, **fields)
+    if if_absent or if_backend is not None:
+        conditions = {"if_absent": if_absent, "if_backend": if_backend, "origin": origin, "until": until}
+        update.put_conditionally(ctx, file[0] if len(file) == 1 else None, given, ttl, **conditions)
+    elif len(file) == 1:
+        write_file(ctx, file[0], given, origin, until, now_ms)
+    else:
+        write_one(ctx, record_of(given, now_ms), origin, until)
+
+
+verb(
+    app,
+    "update",
+    "rocinante flow update tcp 192.0.2.1:41234 198.51.100.7:443 --state ESTABLISHED --mark 7",
+    "rocinante flow update 00000406c0000201c6336407a11201bb --backend 10.0.0.6:8443 --if-backend 10.0.0.5:8443",
+)(update.update)
+verb(app, "renew", "rocinante flow renew tcp 192.0.2.1:41234 198.51.100.7:443 --ttl 1h")(update.renew)
+
+
+@verb(
+    app,
+    "get",
+    "rocinante flow get --protocol tcp --source 192.0.2.1:41234 --destination 198.51.100.7:443",
+    "rocinante flow get 00000406c0000201c6336407a11201bb -o json",
+)
+def get(
+    ctx: typer.Context,
+    ids: options.Ids = None,
+    protocol: options.Protocol = None,
+    source: options.Source = None,
+    destination: options.Destination = None,
+    zone: options.Zone = None,
+    stale: StaleOption = False,
+) -> None:
+    """Show flows by their ids, or one flow by its protocol and ends, in either direction.
+
+    The exit status is 1 if one does not exist.
+    """
+    named = options.named_flows(ids, protocol, source, destination, zone)
+    with settings(ctx).client() as client:
+        found = client.flows.get(named, stale=stale)
+    there = [entry for entry in found if entry is not None]
+    if there:
+        _show(ctx, iter(there))
+    missing = [str(name) for name, entry in zip(named, found, strict=True) if entry is None]
+    if missing:
+        raise NotFound(f"there is no flow {', '.join(missing)}")
+
+
+@verb(
+    app,
+    "list",
+    "rocinante flow list 192.0.2.7",
+    "rocinante flow list --state ESTABLISHED --port 443",
+    "rocinante flow list --source 192.0.2.0/24 --destination 198.51.100.7:443 -o csv",
+    "rocinante flow list --address 192.0.2.0/24 --ids -n 20",
+    "rocinante flow list -o json --lines > flows.jsonl",
+    "rocinante flow list --sort bytes -n 10",
+    "rocinante flow list --count --backend 10.0.0.0/24",
+    cls=options.SelectingCommand,
+)
+def list_(
+    ctx: typer.Context,
+    limit: Annotated[int, limit_option("Show at most this many (0: all).")] = 0,
+    ids: Annotated[bool, option("--ids", "Show the ids in the table.")] = False,
+    lines: Annotated[bool, option("--lines", "Print a line of JSON for each flow, as `flow put` reads them.")] = False,
+    sort: Annotated[
+        Order | None,
+        option(
+            "--sort ORDER", "The order: bytes or packets (most first), updated (latest first) or expires (next first)."
+        ),
+    ] = None,
+    count: Annotated[bool, option("--count", "Show only the number of flows (see `flow count`).")] = False,
+    stale: StaleOption = False,
+) -> None:
+    """List flows.
+
+    A flow must meet all given options; of an option that is repeated, one value is enough. --sort shows at most
+    10,000 flows.
+    """
+    query = options.selected(ctx)
+    with settings(ctx).client() as client:
+        if count:
+            flows = query.total(client, stale=stale)
+            answer(ctx, {"flows": flows}, str(flows))
+        elif sort is not None:
+            _show(ctx, iter(query.first(client, sort.value, limit, stale=stale)), ids=ids, lines=lines)
+        else:
+            listed = query.entries(client, stale=stale)
+            _show(ctx, islice(listed, limit) if limit else listed, ids=ids, lines=lines)
+
+
+@verb(
+    app,
+    "count",
+    "rocinante flow count",
+    "rocinante flow count --by source -n 10",
+    "rocinante flow count --port https --protocol tcp",
+    "rocinante flow count --backend 10.0.0.0/24 -o json",
+    cls=options.SelectingCommand,
+)
+def count(
+    ctx: typer.Context,
+    by: Annotated[
+        Grouping, option("--by", "A row for each backend, client address, or destination with its port.")
+    ] = Grouping.BACKEND,
+    limit: Annotated[int, limit_option("Show at most this many rows (0: all).")] = 0,
+    stale: StaleOption = False,
+) -> None:
+    """Count flows by backend, source or destination, and by TCP state, beginning with the largest count.
+
+    --by source and --by destination read all selected flows, which takes longer on a large table.
+    """
+    query = options.selected(ctx)
+    with settings(ctx).client() as client:
+        if by is Grouping.BACKEND:
+            document, table = views.backend_counts(query.counts(client, stale=stale), limit)
+        else:
+            document, table = views.endpoint_counts(query.entries(client, stale=stale), by.value, limit)
+    answer(ctx, document, table)
+
+
+@verb(
+    app,
+    "watch",
+    "rocinante flow watch --port 443",
+    "rocinante flow watch --snapshot -o json",
+    "rocinante flow watch --from-index 1200 -n 10",
+    cls=options.SelectingCommand,
+)
+def watch(
+    ctx: typer.Context,
+    from_index: Annotated[int, option("--from-index N", "Begin after this log index.", parser=whole())] = 0,
+    snapshot: Annotated[bool, option("--snapshot", "Show the present table first.")] = False,
+    count: Annotated[int, limit_option("End after this many events.", "--count")] = 0,
+) -> None:
+    """Show changes as they happen, until Ctrl-C.
+
+    If the node dies, the command continues with another one, and no change is lost. With -o json it prints a line
+    for each event.
+    """
+    query = options.selected(ctx)
+    with (
+        settings(ctx).client() as client,
+        client.flows.watch(
+            query.selection, from_index=from_index, snapshot=snapshot, timeout_s=settings(ctx).patience_s
+        ) as changes,
+    ):
+        show_changes(ctx, query.changes(changes), views.change_json, views.change_lines, count)
+
+
+@verb(
+    app,
+    "top",
+    "rocinante flow top",
+    "rocinante flow top --sort packets --port 443",
+    "rocinante flow top -o json -n 5 --interval 10",
+    cls=options.SelectingCommand,
+)
+def top(
+    ctx: typer.Context,
+    sort: Annotated[Sort, option("--sort", "The order: by bytes or by packets per second.")] = Sort.BYTES,
+    count: Annotated[
+        int | None,
+        limit_option("Show at most this many (default: as many as fit).", "--count", 1, CLI_TOP_ROWS_MAX),
+    ] = None,
+    interval: Annotated[
+        float, option("--interval DURATION", "Time between two updates.", parser=duration(least_s=0.1, most_s=3600))
+    ] = 2.0,
+) -> None:
+    """Show the busiest flows, live, until Ctrl-C, with their bytes and packets per second in both directions
+    together.
+
+    The rates are computed from two updates of a flow, so a flow appears with its second one. With -o json, or if
+    the output is not a terminal, the command watches for one interval and prints once.
+    """
+    from rocinante.cli.flow.top import Top, show_live, show_once
+
+    query = options.selected(ctx)
+    with settings(ctx).client() as client:
+        rates = Top(client, query, by_packets=sort is Sort.PACKETS, timeout_s=settings(ctx).patience_s)
+        if not settings(ctx).is_live:
+            show_once(rates, count or _TOP_ROWS, interval, json=settings(ctx).json)
+        else:
+            show_live(rates, count, interval)
+
+
+@verb(
+    app,
+    "del",
+    "rocinante flow del --protocol tcp --source 192.0.2.1:41234 --destination 198.51.100.7:443",
+    "rocinante flow del 00000406c0000201c6336407a11201bb",
+    "rocinante flow del --address 192.0.2.0/24 --state TIME_WAIT",
+    "rocinante flow del --backend 10.0.0.5 --origin '*'",
+    "rocinante flow del --backend 10.0.0.5 --origin dc2",
+    "rocinante flow del --all",
+    cls=options.NamingCommand,
+)
+def delete(
+    ctx: typer.Context,
+    everything: Annotated[bool, option("--all", "Delete all flows of the origin.")] = False,
+    origin: Annotated[
+        str, option("--origin DC", "The datacenter that owns the flows (default: the cluster's own; *: all).")
+    ] = "",
+    yes: YesOption = False,
+) -> None:
+    """Delete flows by their ids, one flow by its protocol and ends, or all flows that meet the conditions
+    (--address, --port, --protocol, --state, --backend, --zone, --origin, --all).
+
+    A flow that is named by its id or its ends is deleted in all linked datacenters, whichever of them wrote it.
+    Conditions match only this datacenter's flows, unless --origin names a linked one.
+
+    The command prints the number of deleted flows; a missing flow is no error. The exit status is 1 if matching
+    flows of another origin were skipped, except with --all. With conditions the table is searched in steps, so flows
+    that are written at the same time may remain.
+    """
+    flows = options.named_or_selected(ctx, everything=everything, suffices=origin)
+    with settings(ctx).client() as client:
+        if isinstance(flows, list):
+            delete_named(ctx, client, flows, origin)
+            return
+        if everything:
+            make_sure(f"this deletes all flows of {origin or 'this datacenter'}", yes=yes)
+        delete_selected(ctx, client, flows, origin, everything=everything)
+
+
+@verb(
+    app,
+    "cut",
+    "rocinante flow cut --address 192.0.2.7",
+    "rocinante flow cut --port 443 --backend 10.0.0.5",
+    "rocinante flow cut --protocol tcp --source 192.0.2.1:41234 --destination 198.51.100.7:443",
+    "rocinante flow cut --zone 7 --yes",
+    cls=options.NamingCommand,
+)
+def cut(
+    ctx: typer.Context,
+    origin: options.Owner = "",
+    everything: Annotated[bool, option("--all", "Cut off all connections.")] = False,
+    yes: YesOption = False,
+) -> None:
+    """Cut connections off on all gateways: those named by id or by tuple, or all that meet the conditions.
+
+    The gateways' agents delete them from their kernels, and no gateway restores them. A gateway that is unreachable
+    deletes them when it reconnects within a day. New connections are not blocked: add a firewall rule first.
+
+    The exit status is 1 if no gateway is connected: the records are marked, but nothing closes the connections.
+    """
+    flows = options.named_or_selected(ctx, everything=everything, origin=origin)
+    with settings(ctx).client() as client:
+        if isinstance(flows, list):
+            done = client.flows.cut(flows)
+        else:
+            query = flows
+            which = "all connections" if everything else "the connections that meet the conditions"
+            make_sure(
+                f"this cuts off {which}, on all gateways",
+                yes=yes,
+                how_much=lambda: f"there are {query.total(client):,}",
+            )
+            done = client.flows.cut(query.entries(client) if query.is_local else query.selection, everything=everything)
+    report_cut(ctx, done)
+
+
+verb(
+    app, "delete", "rocinante flow delete 00000406c0000201c6336407a11201bb", cls=options.NamingCommand, hidden=True,
+    help="Delete flows: the same as `rocinante flow del`.",
+)(delete)  # fmt: skip
+
+
+def _show(ctx: typer.Context, flows: Iterator[FlowEntry], *, ids: bool = False, lines: bool = False) -> None:
+    from rocinante.client.flow_messages import entry_to_json
+
+    if lines:
+        for entry in flows:
+            say_json(entry_to_json(entry), line=True)
+        return
+    now_ms = int(time.time() * 1000)
+    columns = [*views.FLOW_COLUMNS, *(["ID"] if ids else [])]
+    rows = (views.flow_row(entry, now_ms, ids=ids) for entry in flows)
+    export = Table(views.CSV_COLUMNS, map(views.csv_row, flows))
+    table = Table(columns, rows, right=views.FLOW_NUMBERS, spare=views.FLOW_SPARE, export=export)
+    answer(ctx, map(entry_to_json, flows), table)

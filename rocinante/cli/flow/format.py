@@ -1,0 +1,167 @@
+"""Tables, lines and JSON of flows, their changes and their counts."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from rocinante.cli.output import Table, duration, shown
+from rocinante.client.flow_messages import entry_to_json
+from rocinante.client.key_types import EventKind
+from rocinante.client.types import FlowEntry
+from rocinante.flows import FlowError, TcpState, format_address, format_endpoint, unpack_key
+from rocinante.flows.extensions import is_cut_off
+from rocinante.flows.key import PROTOCOL_NAMES, plain_key
+from rocinante.flows.timeouts import NO_DEADLINE
+from rocinante.formats.flow_json import COUNTERS, count_to_json
+
+if TYPE_CHECKING:
+    from rocinante.client import FlowChange, FlowCounts, FlowEntry
+    from rocinante.client.types import FlowCount
+    from rocinante.flows import FlowRecord
+
+
+FLOW_COLUMNS: Final = (
+    "PROTO SOURCE DESTINATION STATE BACKEND PACKETS BYTES UPDATED EXPIRES ORIGIN".split()  # noqa: SIM905 - as it looks
+)
+_KNOWN_FROM_MS: Final = 86_400_000
+"""A record without a time has 0, and each takeover of it by another datacenter adds a millisecond."""
+FLOW_NUMBERS: Final = ("PACKETS", "BYTES")
+FLOW_SPARE: Final = ("ORIGIN", "PACKETS", "UPDATED", "EXPIRES", "BYTES", "BACKEND", "STATE")
+"""Columns that a narrow terminal leaves out."""
+
+_CSV_NUMBERS: Final = (*COUNTERS, "updated_ms", "deadline_ms")
+CSV_COLUMNS: Final = (
+    "protocol", "source", "destination", "tcp_state", "backend", "backend_name", *_CSV_NUMBERS, "origin", "id"
+)  # fmt: skip
+"""The same as in the web page's export."""
+
+
+def csv_row(entry: FlowEntry) -> list[Any]:
+    record, original = entry.record, entry.record.original
+    return [
+        PROTOCOL_NAMES.get(original.protocol, original.protocol),
+        format_endpoint(original.source, original.source_port),
+        format_endpoint(original.destination, original.destination_port),
+        record.tcp_state.name,
+        record.backend and format_endpoint(*record.backend),
+        record.backend_name,
+        *(getattr(record, name) for name in _CSV_NUMBERS),
+        entry.origin,
+        entry.id,
+    ]
+
+
+def flow_row(entry: FlowEntry, now_ms: int, *, ids: bool = False) -> list[Any]:
+    record, original = entry.record, entry.record.original
+    cells = [
+        PROTOCOL_NAMES.get(original.protocol, str(original.protocol)),
+        format_endpoint(original.source, original.source_port),
+        format_endpoint(original.destination, original.destination_port),
+        "cut off" if is_cut_off(record) else record.tcp_state.name,
+        _backend(entry.record),
+        f"{record.packets_original}/{record.packets_reply}",
+        f"{record.bytes_original}/{record.bytes_reply}",
+        _ago(record.updated_ms, now_ms),
+        _in(record.deadline_ms, now_ms),
+        entry.origin,
+    ]
+    return [*cells, entry.id] if ids else cells
+
+
+def _backend(of: FlowRecord | FlowCount) -> str:
+    address = "" if of.backend is None else format_endpoint(*of.backend)
+    return " ".join(part for part in (shown(of.backend_name), address) if part) or "-"
+
+
+def _ago(moment_ms: int, now_ms: int) -> str:
+    return f"{duration(max(0, now_ms - moment_ms))} ago" if moment_ms >= _KNOWN_FROM_MS else "-"
+
+
+def _in(moment_ms: int, now_ms: int) -> str:
+    if moment_ms in (0, NO_DEADLINE):
+        return "never"
+    return f"in {duration(moment_ms - now_ms)}" if moment_ms > now_ms else "now"
+
+
+def change_json(change: FlowChange) -> dict[str, Any]:
+    """One event of a watch: {"type": PUT, DELETE, EXPIRE, RESET or SYNCED, "index", …}; flows as in `flow list`, keys
+    in hex."""
+    value: dict[str, Any] = {"type": change.kind.name, "index": change.index}
+    if change.kind is EventKind.PUT:
+        value |= {"origin": change.origin, "flows": [entry_to_json(entry) for entry in change.flows]}
+    elif change.kind in (EventKind.DELETE, EventKind.EXPIRE):
+        value |= {"origin": change.origin, "ids": [plain_key(key).hex() for key in change.keys]}
+    return value
+
+
+def change_lines(change: FlowChange) -> list[str]:
+    head = f"{change.index}  {change.kind.name:<6}"
+    if change.kind is EventKind.PUT:
+        return [f"{head}  {_line(entry)}" for entry in change.flows]
+    if change.kind in (EventKind.DELETE, EventKind.EXPIRE):
+        return [f"{head}  {_key_text(key)}" for key in change.keys]
+    return [f"{head}  {'the whole table follows' if change.kind is EventKind.RESET else 'changes follow'}"]
+
+
+def _line(entry: FlowEntry) -> str:
+    backend = _backend(entry.record)
+    state = "cut off" if is_cut_off(entry.record) else entry.record.tcp_state.name
+    return f"{entry.record.original} {state}" + (f" via {backend}" if backend != "-" else "")
+
+
+def _key_text(key: bytes) -> str:
+    try:
+        return str(unpack_key(key)).replace(" > ", " - ")
+    except FlowError:
+        return key.hex()
+
+
+def backend_counts(found: FlowCounts, limit: int) -> tuple[dict[str, Any], Table]:
+    """Format counts by backend as JSON, as in the REST API, and as a table. `limit`: the most backends (0: all)."""
+    groups: defaultdict[str, Counter[TcpState]] = defaultdict(Counter)
+    for one in found.counts:
+        groups[_backend(one)][one.tcp_state or TcpState.NONE] += one.flows
+    names = _largest(groups, limit)
+    listed = set(names)
+    counts = [
+        count_to_json(one.flows, one.tcp_state, one.backend, one.backend_name)
+        for one in found.counts
+        if _backend(one) in listed
+    ]
+    return {"flows": found.flows, "counts": counts}, _counts_table("BACKEND", groups, names)
+
+
+def endpoint_counts(entries: Iterable[FlowEntry], end: str, limit: int) -> tuple[dict[str, Any], Table]:
+    """Count flows by the address of their `source`, or by the address and port of their `destination`."""
+    groups: defaultdict[str, Counter[TcpState]] = defaultdict(Counter)
+    for entry in entries:
+        flow = entry.record.original
+        if end == "source":
+            name = format_address(flow.source)
+        else:
+            name = format_endpoint(flow.destination, flow.destination_port)
+        groups[name][entry.record.tcp_state] += 1
+    names = _largest(groups, limit)
+    counts = [{end: name, "flows": groups[name].total()} for name in names]
+    total = sum(states.total() for states in groups.values())
+    return {"flows": total, "counts": counts}, _counts_table(end.upper(), groups, names)
+
+
+def _largest(groups: Mapping[str, Counter[TcpState]], limit: int) -> list[str]:
+    return sorted(groups, key=lambda name: (-groups[name].total(), name))[: limit or None]
+
+
+def _counts_table(title: str, groups: Mapping[str, Counter[TcpState]], names: Sequence[str]) -> Table:
+    """Make a row for each of `names`. The last row has the sums of all groups."""
+    sums: Counter[TcpState] = Counter()
+    for counts in groups.values():
+        sums.update(counts)
+    states = sorted(sums)
+    columns = [title, "FLOWS", *(state.name for state in states)]
+    rows = [*((name, groups[name]) for name in names), ("total", sums)]
+    cells: list[list[Any]] = [[name, counts.total(), *(counts[state] for state in states)] for name, counts in rows]
+    # A spreadsheet that sorts or adds up the rows must not get the sums as one of them.
+    exported = [[None if name == "-" else name, *numbers] for name, *numbers in cells[:-1]]
+    return Table(columns, cells, export=Table([column.lower() for column in columns], exported))

@@ -1,0 +1,167 @@
+"""Finds the rows of many keys at a time. `native/index.c` does the same with another layout of the same array.
+
+It is a hash table with open addressing. An entry has the number of a row, and its place is the hash of the row's key.
+If another row is there, places further on are tried, at growing distances. The entry of a removed row is marked as
+*left*, so that the rows behind it are still found. When three quarters of the table are used, all rows are entered
+again, into a larger one if necessary.
+
+Each process draws its own secrets for the hash, so an attacker who chooses addresses and ports cannot make keys meet in
+one place. The upper half of the product is mixed in, because keys that follow on each other, such as the ports of one
+client, would otherwise meet with some secrets. Replicated data never depends on the secrets."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from typing import Any, Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from rocinante.native.fallback.layout import I64, U32, U64
+
+_FREE, _LEFT, _FIRST = 0, 1, 2
+"""Row 0 has the entry _FIRST."""
+_SIZE_MIN: Final = 1024
+_PAGE_ENTRIES: Final = 2048
+_MIX: Final = 0x9E3779B97F4A7C15
+_BITS: Final = 64
+_MASK: Final = (1 << _BITS) - 1
+
+
+class Index:
+    def __init__(
+        self,
+        keys: NDArray[Any],
+        buckets: U32,
+        key_bytes: int,
+        secrets: bytes,
+        read_only: bool = False,  # noqa: ARG002  (the arrays refuse to be written)
+    ) -> None:
+        self._keys: U64 = keys.reshape(-1).view(np.uint64).reshape(-1, key_bytes // 8)
+        self._entries = buckets
+        self._factors = np.frombuffer(secrets, np.uint64)
+        self._factor_list: list[int] = self._factors.tolist()
+        self._halves = struct.Struct(f"={key_bytes // 4}I")
+        self._size = _SIZE_MIN
+        """The entries that are in use: a power of 2."""
+        self._left = 0
+        self._count = 0
+
+    @property
+    def counts(self) -> tuple[int, ...]:
+        return self._size.bit_length() - 1, 0, self._left, 0, 0, self._count
+
+    @counts.setter
+    def counts(self, counts: Sequence[int]) -> None:
+        level, _, self._left, _, _, self._count = counts
+        self._size = 1 << level
+
+    @property
+    def pages(self) -> int:
+        return -(-self._size // _PAGE_ENTRIES)
+
+    # --- look up
+
+    def find_one(self, key: bytes) -> int:
+        total = sum([half * factor for half, factor in zip(self._halves.unpack(key), self._factor_list, strict=True)])
+        total &= _MASK
+        place = ((total ^ total >> 32) * _MIX & _MASK) >> (_BITS + 1 - self._size.bit_length())
+        for step in range(1, self._size):
+            entry = int(self._entries[place])
+            if entry == _FREE:
+                break
+            if entry != _LEFT and self._keys[entry - _FIRST].tobytes() == key:
+                return entry - _FIRST
+            place = (place + step) & (self._size - 1)
+        return -1
+
+    def find(self, keys: NDArray[Any] | bytes, rows: I64) -> int:
+        places = self._look(self._words(keys))
+        there = places >= 0
+        rows[:] = np.where(there, self._entries.take(places).astype(np.int64) - _FIRST, -1)
+        return int(np.count_nonzero(there))
+
+    def _words(self, keys: NDArray[Any] | bytes) -> U64:
+        """Packed keys as numbers, with a line for each key."""
+        numbers = np.frombuffer(keys, np.uint64) if isinstance(keys, bytes) else np.ascontiguousarray(keys)
+        return numbers.view(np.uint64).reshape(-1, self._keys.shape[1])
+
+    def _homes(self, words: U64) -> I64:
+        """The place at which the look-up of each key begins."""
+        mixed: U64 = (words.view(np.uint32) * self._factors).sum(axis=1)
+        mixed ^= mixed >> np.uint64(32)
+        mixed *= np.uint64(_MIX)
+        return (mixed >> np.uint64(_BITS + 1 - self._size.bit_length())).astype(np.int64)
+
+    def _look(self, words: U64) -> I64:
+        """The place of each key; -1: it is not in the index."""
+        found = np.full(len(words), -1, np.int64)
+        numbers, places = np.arange(len(words)), self._homes(words)
+        for step in range(1, self._size):
+            entries = self._entries.take(places)
+            stored = self._keys.take(np.maximum(entries, _FIRST) - _FIRST, axis=0)
+            same = (entries >= _FIRST) & (stored == words.take(numbers, axis=0)).all(axis=1)
+            found[numbers[same]] = places[same]
+            others = np.flatnonzero(~same & (entries != _FREE))
+            if not others.size:
+                break
+            numbers, places = numbers.take(others), (places.take(others) + step) & (self._size - 1)
+        return found
+
+    # --- change
+
+    def take(
+        self, keys: NDArray[Any] | bytes, rows: I64, free: U32, first: int, _states: NDArray[np.uint8]
+    ) -> tuple[int, bytes]:
+        new = len(rows) - self.find(keys, rows)
+        if not new:
+            return 0, b""
+        reused = free[max(0, len(free) - new) :][::-1].astype(np.int64)
+        if first + new - len(reused) > len(self._keys):
+            raise IndexError("the table has no such rows")
+        return new, self.add(keys, rows, reused, first)
+
+    def add(self, keys: NDArray[Any] | bytes, rows: I64, reused: I64, first: int) -> bytes:
+        fresh = np.flatnonzero(rows < 0)
+        words = self._words(keys)[fresh]
+        taken: I64 = np.concatenate((reused, np.arange(first, first + len(fresh) - len(reused))))
+        self._keys[taken] = words
+        # A dict keeps the last of equal keys, and is faster here than any way of sorting them.
+        names = words.view(f"V{words.itemsize * words.shape[1]}").reshape(-1).tolist()
+        last = dict(zip(names, taken.tolist(), strict=True))
+        rows[fresh] = final = taken if len(last) == len(taken) else np.array([last[name] for name in names], np.int64)
+        is_last = final == taken
+        self._insert(taken[is_last])
+        unused: bytes = taken[~is_last].tobytes()
+        return unused
+
+    def insert_one(self, row: int, key: bytes) -> None:
+        self._keys[row] = np.frombuffer(key, np.uint64)
+        self._insert(np.array([row]))
+
+    def _insert(self, rows: I64) -> None:
+        """Adds rows with different keys, which are written already and not in the index."""
+        self._count += len(rows)
+        if 4 * (self._count + self._left) > 3 * self._size:
+            held = self._entries[: self._size]
+            known = held[held >= _FIRST].astype(np.int64) - _FIRST
+            while 5 * self._count > 3 * self._size:
+                self._size *= 2
+            self._entries[: self._size], self._left = _FREE, 0
+            self._put(known)
+        self._put(rows)
+
+    def _put(self, rows: I64) -> None:
+        places, step = self._homes(self._keys[rows]), 0
+        while rows.size:
+            free = self._entries.take(places) == _FREE
+            self._entries[places[free]] = rows[free] + _FIRST
+            others = self._entries.take(places) != rows + _FIRST  # another row is there
+            step += 1
+            rows, places = rows[others], (places[others] + step) & (self._size - 1)
+
+    def remove(self, rows: I64) -> None:
+        self._entries[self._look(self._keys[rows])] = _LEFT
+        self._left += len(rows)
+        self._count -= len(rows)

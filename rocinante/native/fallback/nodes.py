@@ -1,0 +1,90 @@
+"""Functions for single flows, writes, messages and frames, which only save time. Here they return None, and the caller
+takes its general way. Also checksums."""
+
+from __future__ import annotations
+
+import zlib
+from functools import cache
+from queue import SimpleQueue
+from typing import Final
+
+from rocinante.native.fallback.layout import Buffer
+
+_POLYNOMIAL: Final = 0x82F63B78
+_ALL_ONES: Final = 0xFFFFFFFF
+
+
+def flow_key(_flow: object) -> None:
+    return None
+
+
+def read_write(_kind: int, _request: Buffer) -> None:
+    return None
+
+
+def read_writes(_entry: Buffer) -> tuple[list[None], int]:
+    return [], 0
+
+
+def count_writes(_entry: Buffer) -> tuple[int, int]:
+    return 0, 0
+
+
+def encode_message(*_fields: object) -> None:
+    return None
+
+
+def decode_batch(_batch: Buffer, _classes: object) -> None:
+    return None
+
+
+def encode_frame(*_fields: object) -> None:
+    return None
+
+
+class Handover:
+    """Takes no writes: the caller wakes the thread instead."""
+
+    def __init__(self) -> None:
+        self._calls: SimpleQueue[None] = SimpleQueue()
+
+    def ring(self) -> None:
+        self._calls.put(None)
+
+    def claim(self) -> bool:
+        return False
+
+    def let_go(self) -> None:
+        raise RuntimeError("not claimed")
+
+    def hand(self, *_write: object) -> None:
+        raise RuntimeError("not claimed")
+
+    def wait(self) -> None:
+        self._calls.get()
+
+
+# --- checksums
+
+
+def can_checksum() -> bool:
+    return True
+
+
+crc32 = zlib.crc32
+
+
+def crc32c(data: bytes, value: int) -> int:
+    register, steps = value ^ _ALL_ONES, _steps()
+    for byte in data:
+        register = steps[(register ^ byte) & 0xFF] ^ register >> 8
+    return register ^ _ALL_ONES
+
+
+@cache
+def _steps() -> list[int]:
+    """The register after a byte, for each value of the byte. It was empty before."""
+    steps = list(range(256))
+    for _ in range(8):
+        steps = [step >> 1 ^ _POLYNOMIAL if step & 1 else step >> 1 for step in steps]
+    return steps

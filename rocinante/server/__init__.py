@@ -1,0 +1,3 @@
+"""The server: everything that runs only inside a node process."""
+
+__all__: list[str] = []

@@ -1,0 +1,116 @@
+"""gRPC's own services: health (grpc.health.v1) and reflection (grpc.reflection.v1alpha), by which clients such as
+grpcurl learn the services and their messages.
+
+Health is answered even when everything else is refused: every service is SERVING while the node is ready, as for
+`/readyz`, and NOT_SERVING otherwise.
+
+Rocinante's messages live in a descriptor pool of their own (`rocinante/pb/pool.py`), those of health and reflection in
+protobuf's default one. Reflection answers from a third pool that holds a copy of both.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterable
+from typing import Any, Final
+
+from google.protobuf.descriptor import FileDescriptor, ServiceDescriptor
+from google.protobuf.descriptor_pool import DescriptorPool
+from grpc_health.v1 import health_pb2
+from grpc_reflection.v1alpha import reflection, reflection_pb2
+
+from rocinante.errors import NotFound
+from rocinante.server.api.grpc.call import Call, Method, Service
+from rocinante.server.auth.permissions import EVERYBODY, KNOWN
+
+_STATUS: Final = health_pb2.HealthCheckResponse
+
+
+class HealthService(Service):
+    """One status for all services. Every caller may ask, because load balancers do, and the answer tells next to
+    nothing."""
+
+    contract = health_pb2.DESCRIPTOR.services_by_name["Health"]
+
+    def __init__(self, services: Iterable[str], is_ready: Callable[[], bool]) -> None:
+        self._is_ready = is_ready
+        self._is_open = False
+        self._watchers = 0
+        self._services = frozenset(("", *services))
+        self._status = _STATUS.NOT_SERVING
+        self._changed = asyncio.Event()
+
+    def methods(self) -> dict[str, Method]:
+        methods = {"Check": Method(EVERYBODY, self.check), "Watch": Method(EVERYBODY, self.watch)}
+        if "List" in self.contract.methods_by_name:  # only in recent versions of grpcio-health-checking
+            methods["List"] = Method(EVERYBODY, self.list)
+        return methods
+
+    def set_serving(self, serving: bool) -> None:
+        """Set whether the server accepts calls."""
+        self._is_open = serving
+        self._refresh()
+
+    def poll(self) -> None:
+        """Called regularly, so that watchers learn when the node's readiness changes."""
+        if self._watchers:
+            self._refresh()
+
+    def _refresh(self) -> None:
+        status = _STATUS.SERVING if self._is_open and self._is_ready() else _STATUS.NOT_SERVING
+        if status != self._status:
+            self._status = status
+            self._changed.set()
+            self._changed = asyncio.Event()
+
+    async def check(self, _call: Call, request: Any) -> Any:
+        self._refresh()
+        if request.service not in self._services:
+            raise NotFound(f"there is no service {request.service!r:.80}")
+        return _STATUS(status=self._status)
+
+    async def list(self, _call: Call, _request: Any) -> Any:
+        self._refresh()
+        return health_pb2.HealthListResponse(statuses=dict.fromkeys(self._services, _STATUS(status=self._status)))
+
+    async def watch(self, call: Call, request: Any) -> None:
+        """Send the status now, and whenever it changes. An unknown service is no error, because another version may
+        have it."""
+        self._refresh()
+        self._watchers += 1
+        try:
+            while True:
+                changed, is_known = self._changed, request.service in self._services
+                await call.write(_STATUS(status=self._status if is_known else _STATUS.SERVICE_UNKNOWN))
+                await changed.wait()
+        finally:
+            self._watchers -= 1
+
+
+def _add(pool: DescriptorPool, file: FileDescriptor, seen: set[str]) -> None:
+    if file.name in seen:
+        return
+    seen.add(file.name)
+    for dependency in file.dependencies:
+        _add(pool, dependency, seen)
+    pool.AddSerializedFile(file.serialized_pb)
+
+
+class ReflectionService(Service):
+    """gRPC's own servicer."""
+
+    contract = reflection_pb2.DESCRIPTOR.services_by_name["ServerReflection"]
+
+    def __init__(self, others: Iterable[ServiceDescriptor]) -> None:
+        """`others`: the contracts of all other services."""
+        pool, seen, contracts = DescriptorPool(), set[str](), (*others, self.contract)
+        for contract in contracts:
+            _add(pool, contract.file, seen)
+        self._servicer = reflection.aio.ReflectionServicer([contract.full_name for contract in contracts], pool)
+
+    def methods(self) -> dict[str, Method]:
+        return {"ServerReflectionInfo": Method(KNOWN, self.answer)}
+
+    async def answer(self, call: Call, requests: AsyncIterator[Any]) -> None:
+        async for answer in self._servicer.ServerReflectionInfo(requests, None):
+            await call.write(answer)

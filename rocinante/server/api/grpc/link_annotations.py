@@ -1,0 +1,123 @@
+"""Adds to the messages of a link what describes the source instead of changing flows: its history, its clock, the echo
+for the round trip, and the digests by which the reader verifies its copy."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from typing import Final
+
+from rocinante.formats.links import LinkState
+from rocinante.pb.v1 import link_pb2 as pb
+from rocinante.server.api.grpc.call import Calls
+from rocinante.state.links.digest import FlowDigest
+from rocinante.state.links.history import History
+from rocinante.state.links.history_messages import copy_to_message, positions_to_messages
+from rocinante.version import __version__
+
+_STATUS_S: Final = 0.5
+"""The status of this cluster's own links is read this often."""
+_EPOCH_WAIT_S: Final = 0.01
+_EXPIRY_MARGIN_MS: Final = 10_000
+"""A digest leaves out flows that expire within this time, because either side may have dropped them already."""
+_REPORTED: Final = (LinkState.PAUSED, LinkState.DOWN, LinkState.REFUSED)
+
+
+class Annotator:
+    """Annotates the messages of one stream."""
+
+    def __init__(self, calls: Calls, asked: pb.PullRequest) -> None:
+        self._calls, self._node, self._state = calls, calls.node, calls.node.state
+        self._origin, self._asker = asked.origin, asked.datacenter
+        self._is_relayed = asked.origin not in (calls.leader.status().datacenter, asked.datacenter)
+        self._clock = asyncio.get_running_loop().time
+        self._first = True
+        self._history: History | None = None
+        self._echo = (asked.sent_ms, self._clock())
+        self._status_s = -math.inf
+        self._reverse_state, self._relay_lag_ms = "", 0
+
+    def heard(self, request: pb.PullRequest) -> None:
+        self._echo = (request.sent_ms, self._clock())
+
+    async def annotate(self, response: pb.PullResponse) -> None:
+        state = self._state
+        if response.HasField("place"):
+            await self._add_epoch(response)
+        if self._first:
+            response.version, self._first = __version__, False
+            response.prefixes.extend(state.linked_prefixes)
+            response.leads = self._calls.leader.status().role == "leader"
+            if state.rules.causal_links:
+                response.copy.CopyFrom(copy_to_message(state.copy_of_origin(self._asker)))
+        sent_ms, heard_s = self._echo
+        if not sent_ms:
+            return
+        self._read_status()
+        response.echo_ms = sent_ms + int((self._clock() - heard_s) * 1000)
+        response.reverse_state, response.relay_lag_ms = self._reverse_state, self._relay_lag_ms
+        imported = state.imports.get(self._origin) if self._is_relayed else None
+        response.relay_incomplete = imported is not None and imported.incomplete
+        response.clock_ms = max(0, self._node.now_ms() + (imported.skew_ms if imported else 0))
+
+    async def _add_epoch(self, response: pb.PullResponse) -> None:
+        """Waits until a new leader has started its epoch, which it does at once if the cluster has links."""
+        state = self._state
+        while state.rules.causal_links and not state.links.history.current and self._node.links.views():
+            await asyncio.sleep(_EPOCH_WAIT_S)
+        history = state.links.history
+        response.place.epoch = history.current
+        if history is not self._history or response.mode == pb.PullResponse.WHOLE:
+            response.history.extend(positions_to_messages(history.positions))
+            self._history = history
+
+    def _read_status(self) -> None:
+        if self._clock() - self._status_s < _STATUS_S:
+            return
+        self._status_s = self._clock()
+        for view in self._node.links.views():
+            if view.datacenter == self._asker:
+                self._reverse_state = view.state.value if view.state in _REPORTED else ""
+            elif view.datacenter == self._origin and self._is_relayed:
+                self._relay_lag_ms = view.lag_ms
+
+
+class Checkpoints:
+    """Makes the checkpoints and digests of one stream (`server/links/verification.py`)."""
+
+    def __init__(self, calls: Calls, origin: str) -> None:
+        self._state, self._origin = calls.node.state, origin
+        self.is_requested = False
+        self._digest: FlowDigest | None = None
+        self._task: asyncio.Task[None] | None = None
+
+    def pending(self, now_ms: int) -> int:
+        """Returns the index at which the stream must stop for a checkpoint; 0: there is none."""
+        if self.is_requested and self._digest is None:
+            self.is_requested = False
+            self._digest = self._state.flows_digest(self._origin, now_ms + _EXPIRY_MARGIN_MS)
+        return self._digest.index if self._digest is not None and self._task is None else 0
+
+    def annotate(self, response: pb.PullResponse, last_change: int) -> None:
+        """Adds a checkpoint or a finished digest to a message that has a place. `last_change` is the index of the last
+        change that was sent."""
+        digest = self._digest
+        if digest is None or response.place.index < digest.index:
+            return
+        if self._task is None and last_change > digest.index:
+            self.close()  # the stream has passed the checkpoint
+            self.is_requested = True
+        elif self._task is None:
+            response.checkpoint_ms = digest.after_ms
+            self._task = asyncio.create_task(digest.compute(asyncio.sleep))
+        elif self._task.done():
+            self._task.result()
+            response.digest.buckets.extend(digest.buckets)
+            self.close()
+
+    def close(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+        if self._digest is not None:
+            self._digest.close()
+        self._task = self._digest = None

@@ -1,0 +1,133 @@
+"""The ports of REST and the web page: an event loop with a thread of its own, in front of waitress.
+
+It accepts all connections, speaks TLS, and owns the connections (`connections.py`) and the workers (`workers.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import ssl
+import threading
+from collections.abc import Sequence
+from functools import partial
+from math import inf
+from time import monotonic
+from typing import Any, Final
+
+import uvloop
+
+from rocinante.net.listen import Port
+from rocinante.net.tls import Tls, problem_of
+from rocinante.net.tls_mux import TlsPort
+from rocinante.server.api.rest import bounds
+from rocinante.server.api.rest.connections import Connection
+from rocinante.server.api.rest.security import error_body
+from rocinante.server.api.rest.workers import Workers
+
+logger = logging.getLogger(__name__)
+
+_HANDSHAKE_S: Final = 5.0
+_DRAIN_INTERVAL_S: Final = 0.02
+_REFUSAL: Final = error_body("FAILED_PRECONDITION", "this port speaks TLS: use https://")
+_REFUSED: Final = (
+    b"HTTP/1.1 400 Bad Request\r\nContent-Type: application/json\r\nConnection: close\r\n"
+    b"Content-Length: %d\r\n\r\n%s" % (len(_REFUSAL), _REFUSAL)
+)
+
+
+class Front:
+    """Other threads call its public methods."""
+
+    def __init__(self, tls: Tls | None, workers: Workers) -> None:
+        """`tls` None: the ports speak plain text."""
+        self._tls, self._workers = tls, workers
+        self.checks = 0
+        """Counts the loop's periodic checks, as a sign of progress."""
+        self._runner = asyncio.Runner(loop_factory=uvloop.new_event_loop)
+        self._loop = self._runner.get_loop()
+        self._ports: list[Port] = []
+        self._connections: set[Connection] = set()
+        self._stop_at_s = inf
+        self._stop_lock = threading.Lock()
+        self._stopping = asyncio.Event()
+        self._thread = threading.Thread(target=self._run, name="rest", daemon=True)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def listen(self, made: socket.socket) -> None:
+        """Take the connections of a listening socket, after `start`."""
+        made.setblocking(False)
+        self._loop.call_soon_threadsafe(self._open, made)
+
+    def _open(self, made: socket.socket) -> None:
+        self._ports.append((Port if self._tls is None else TlsPort)(made, self._take))
+
+    def take(self, connection: socket.socket, peer: Any, names: Sequence[str] | None) -> None:
+        """Serve a connection in plain text that was accepted elsewhere."""
+        with self._stop_lock:
+            if self._stop_at_s < inf:
+                connection.close()
+            else:
+                asyncio.run_coroutine_threadsafe(self._serve(connection, peer, names), self._loop)
+
+    def stop(self, grace_s: float) -> None:
+        """Take no more connections, give requests `grace_s` seconds to finish, and end all threads."""
+        with self._stop_lock:
+            self._stop_at_s = monotonic() + grace_s
+        self._loop.call_soon_threadsafe(self._stopping.set)
+        self._thread.join()
+
+    def _run(self) -> None:
+        with self._runner:
+            self._runner.run(self._live())
+
+    async def _live(self) -> None:
+        self._check()
+        await self._stopping.wait()
+        for port in self._ports:
+            port.close()
+        await asyncio.sleep(_DRAIN_INTERVAL_S)
+        while any(each.is_busy for each in self._connections) and monotonic() < self._stop_at_s:
+            await asyncio.sleep(_DRAIN_INTERVAL_S)
+        self._next_check.cancel()
+        while self._connections:
+            self._connections.pop().close()
+        await asyncio.sleep(0)  # the connections release their lines
+        self._workers.close()
+
+    def _check(self) -> None:
+        self.checks += 1
+        self._next_check = self._loop.call_later(bounds.REST_CHECK_EVERY_S, self._check)
+        for connection in list(self._connections):
+            connection.check_time(monotonic())
+        self._workers.trim(monotonic())
+
+    async def _take(self, connection: socket.socket, peer: Any, is_tls: bool) -> None:
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if self._tls is not None and is_tls:
+            try:
+                await self._serve(
+                    connection,
+                    peer,
+                    None,
+                    ssl=self._tls.web,
+                    ssl_handshake_timeout=_HANDSHAKE_S,
+                    ssl_shutdown_timeout=bounds.REST_IDLE_TIMEOUT_S,  # a slow reader gets the end of its answer
+                )
+            except ssl.SSLError as error:
+                logger.debug("the connection from %s: %s", peer[0], problem_of(error))
+                raise
+        elif self._tls is None or self._tls.plain:
+            await self._serve(connection, peer, None)
+        else:
+            connection.send(_REFUSED)
+            connection.shutdown(socket.SHUT_WR)
+            await asyncio.sleep(0.1)  # a reset would take the answer away from the client
+            connection.close()
+
+    async def _serve(self, connection: socket.socket, peer: Any, names: Sequence[str] | None, **tls: Any) -> None:
+        protocol = partial(Connection, self._workers, self._connections, peer[0], names)
+        await self._loop.connect_accepted_socket(protocol, connection, **tls)

@@ -1,0 +1,138 @@
+"""Finds the caller of an HTTP request, by a token in a header, a browser's cookie, or a client's certificate; and the
+login of browsers. A browser presents a token once, and then a cookie that its scripts cannot read."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound, Unauthenticated
+from rocinante.identity import format_id
+from rocinante.net.tokens import offered_in_header
+from rocinante.server.api.rest.context import Ask, RestContext
+from rocinante.server.api.rest.http import JsonObject, Reply, json_reply
+from rocinante.server.api.rest.routing import STRING, Body, Routes, answer, in_path
+from rocinante.server.api.rest.static import FILE_ANSWER, file_reply
+from rocinante.server.auth import bounds
+from rocinante.server.auth.permissions import ADMIN, EVERYBODY, KNOWN, WRITE_FLOWS, WRITE_KEYS, WRITE_STICKS
+from rocinante.server.auth.policy import BY_TOKEN, UNKNOWN_TOKEN, hash_of
+from rocinante.server.auth.principal import Holder
+
+NAMES: Final = "rocinante.certificate_names"
+"""The key of a request's environment with the names in the client's certificate, if it has shown one."""
+
+
+class Caller:
+    def __init__(self, context: RestContext, environ: dict[str, Any]) -> None:
+        self._context = context
+        self.token = offered_in_header(environ.get("HTTP_AUTHORIZATION", ""))
+        self.names = environ.get(NAMES, ())
+        self.address = environ.get("REMOTE_ADDR", "")
+        cookies, own = environ.get("HTTP_COOKIE", "").split(";"), f"{cookie_name(context)}="
+        self.cookie = next((each.strip().removeprefix(own) for each in cookies if each.strip().startswith(own)), "")
+        self._is_aging = False
+
+    def now(self) -> Holder:
+        """The caller, with the rights that hold now. A token counts more than a cookie, which counts more than a
+        certificate."""
+        policy = self._context.keyring.policy
+        holder = policy.holder(self.token, self.names)
+        if not self.cookie or policy.is_open or holder.how == BY_TOKEN:
+            return holder
+        session = self._context.sessions.find(policy, self.cookie)
+        if session is None:
+            return holder
+        self._is_aging = session.is_aging
+        return session.holder
+
+    def renewed(self) -> str:
+        """A new cookie, if the present one is getting old; "": it is not."""
+        return self._context.sessions.renewed(self._context.keyring.policy, self.cookie) if self._is_aging else ""
+
+
+def cookie_name(context: RestContext) -> str:
+    """The cookie's name. It is the same for all nodes of a cluster, and different for each cluster, because a browser
+    tells hosts apart, but not ports."""
+    return f"rocinante-{format_id(context.node.status().cluster_id)}"
+
+
+def set_cookie(context: RestContext, value: str, *, is_secure: bool) -> str:
+    """The `Set-Cookie` header. With an empty value it tells the browser to forget the cookie."""
+    age_s = int(bounds.SESSION_S) if value else 0
+    secure = "; Secure" if is_secure else ""
+    return f"{cookie_name(context)}={value}; Max-Age={age_s}; Path=/; HttpOnly; SameSite=Strict{secure}"
+
+
+routes, page = Routes("access"), Routes("page")
+FILE: Final = in_path("file", "Its name")
+TOKEN: Final = Body("Login", {"token": "roc_aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"})
+PAGE: Final = "login.html"
+_DOORS: Final = {
+    "admin": ADMIN,
+    "write_flows": WRITE_FLOWS,
+    "write_keys": WRITE_KEYS,
+    "write_sticks": WRITE_STICKS,
+}
+"""The rights that the page asks about, so that it offers nothing that would be refused."""
+_FILES: Final = {
+    "base.css": "css/base.css",
+    "parts.css": "css/parts.css",
+    "theme.js": "js/theme-early.js",
+    "login.js": "js/login.js",
+    "favicon.svg": "favicon.svg",
+}
+"""The files that the login page needs, and where they are. Callers that may not see the other files get these."""
+
+
+@page("GET /login", EVERYBODY, gives=answer("It", content={"text/html": {"schema": STRING}}), takes_any_query=True)
+def login_page(ask: Ask) -> Reply:
+    """The page that asks for a token."""
+    return file_reply(ask.context.loginroot, PAGE)
+
+
+@page("GET /login/{file}", EVERYBODY, FILE, gives=FILE_ANSWER, errors=(404,), takes_any_query=True)
+def login_file(ask: Ask) -> Reply:
+    """A file of that page."""
+    name = ask[FILE]
+    if name not in _FILES:
+        raise NotFound(f"there is nothing at /login/{name[:200]}")
+    return file_reply(ask.context.loginroot, _FILES[name])
+
+
+@routes("GET /v1/login", KNOWN, gives=answer("You", "Caller"))
+def who_am_i(ask: Ask) -> JsonObject:
+    """The name and the rights of the caller, as this node knows them."""
+    may = {name: need in ask.by.met for name, need in _DOORS.items()}
+    return {"name": ask.by.name, "shown_by": ask.by.how, "rights": ask.by.described, "may": may}
+
+
+@routes(
+    "POST /v1/login",
+    EVERYBODY,
+    body=TOKEN,
+    gives=answer("Its owner; the cookie is in `Set-Cookie`", "LoggedIn"),
+    errors=(401, 409),
+)
+def log_in(ask: Ask) -> Reply:
+    """Get a cookie for a token; for browsers."""
+    token, context = ask.fields["token"].strip(), ask.context
+    if not token:
+        raise InvalidArgument("token", "is missing")
+    policy = context.keyring.policy
+    holder = policy.holder(token)
+    if policy.is_open:
+        raise FailedPrecondition("this node lets everybody in: there is nothing to log in for")
+    if not policy.knows(token):
+        context.keyring.count(error := Unauthenticated(holder.refusal or UNKNOWN_TOKEN))
+        raise error
+    cookie = set_cookie(context, context.sessions.begin(policy, hash_of(token)), is_secure=ask.is_secure)
+    return json_reply({"name": holder.name}, headers={"Set-Cookie": cookie})
+
+
+@routes("DELETE /v1/login", EVERYBODY, gives=answer("It has ended", "Empty"))
+def log_out(ask: Ask) -> Reply:
+    """End the session of the cookie.
+
+    Without one nothing changes."""
+    ask.context.sessions.end(ask.context.keyring.policy, ask.caller.cookie)
+    forget = set_cookie(ask.context, "", is_secure=ask.is_secure)
+    return json_reply({}, headers={"Set-Cookie": forget})

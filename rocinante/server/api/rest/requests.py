@@ -1,0 +1,134 @@
+"""A request of a client: where it ends, which workers it needs, and the answer if it is refused.
+
+Only this module decides where a request ends. Waitress gets a head that is written anew and announces no body; the body
+reaches the application in memory. So the two cannot disagree.
+"""
+
+from __future__ import annotations
+
+import re
+from enum import Enum, auto
+from http import HTTPStatus
+from io import BytesIO
+from typing import IO, Final
+from urllib.parse import unquote
+from weakref import WeakKeyDictionary
+
+from rocinante import limits
+from rocinante.errors import InvalidArgument, ResourceExhausted, RocinanteError, Unavailable
+from rocinante.net.http1 import JSON, UNREAD, Body, HttpReply, HttpRequest, Refused, split_head
+from rocinante.server.api.rest import bounds
+from rocinante.server.api.rest.etcd_gateway import PREFIX, CallKind, error_answer, etcd_status, line, method_at
+from rocinante.server.api.rest.security import error_body, fixed_headers
+
+URGENT_PATHS: Final = frozenset(
+    {"/livez", "/readyz", "/health", "/metrics"}
+    | {"/v1/status", "/v1/leader", "/v1/role", "/v1/peers", "/v1/links", "/v1/agents"}
+)
+_STREAM_PATHS: Final = frozenset({"/v1/events", "/v1/snapshot"})
+TICKET: Final = b"rocinante-ticket"
+"""The header by which the application finds a request's client and body. A client's own is dropped."""
+_NOT_PASSED: Final = frozenset((TICKET, b"content-length", b"transfer-encoding", b"expect", b"connection"))
+_UNENCODED: Final = re.compile(rb"[^!-~]")
+_CONTROL: Final = re.compile(rb"[\0-\x08\x0b\x0c\x0e-\x1f\x7f]")
+"""Bytes that waitress rejects in a target and in a header. The front refuses them first, with an error in JSON."""
+
+
+class Lane(Enum):
+    """Decides which workers get a request."""
+
+    GENERAL = auto()
+    URGENT = auto()
+    """Health and status: takes little time, and waits for nothing."""
+    WAITING = auto()
+    """Occupies a thread indefinitely: a watch, an event stream, a lock request or a snapshot download."""
+    RENEWAL = auto()
+    """Renews a lease. A client that cannot do so loses its lock."""
+
+
+class BodyMemory:
+    """Limits the total size of large request bodies. They stay in memory because a write to a temporary file could
+    fail, or block the front's loop."""
+
+    def __init__(self) -> None:
+        self._sizes: WeakKeyDictionary[IO[bytes], int] = WeakKeyDictionary()
+
+    def account(self, body: IO[bytes]) -> None:
+        """Records the current size of a body, which counts until the body is closed. Raises Refused."""
+        if (size := body.tell()) <= bounds.REST_BODY_MEMORY_BYTES_MAX:
+            return
+        self._sizes[body] = size
+        if sum(size for each, size in self._sizes.items() if not each.closed) > bounds.REST_LARGE_BODIES_BYTES_MAX:
+            raise Refused(429, "this node is receiving too many large requests; try again later")
+
+
+class Request:
+    def __init__(self, http: HttpRequest) -> None:
+        """Raises Refused."""
+        self.http = http
+        target = (http.path.encode("latin-1") + (http.query and b"?" + http.query)).partition(b"#")[0]
+        if _UNENCODED.search(target):
+            raise Refused(400, "the URL has a character that is not printable ASCII; percent-encode it")
+        self.headers = headers = dict(http.headers)
+        self.path = "/" + unquote(http.path.partition("#")[0], errors="ignore").lstrip("/")  # as Bottle matches routes
+        self.is_last = b"close" in headers.get(b"connection", b"").lower()
+        if b"transfer-encoding" in headers and (headers.pop(b"content-length", b"") or http.is_http10):
+            self.is_last = True  # a proxy may see its end elsewhere (RFC 9112, 6.1)
+        self.must_continue = not http.is_http10 and headers.get(b"expect", b"").lower() == b"100-continue"
+        start = b"%s %s HTTP/%s" % (http.method.encode(), target, b"1.0" if http.is_http10 else b"1.1")
+        self.head = start + b"".join([b"\r\n%s: %s" % each for each in headers.items() if each[0] not in _NOT_PASSED])
+        """The head for waitress, without its end."""
+        if _CONTROL.search(self.head):
+            raise Refused(400, "a header has a control character")
+        self.body: Body | None = None
+        self.lane = self._lane()
+
+    def _lane(self) -> Lane:
+        if self.path in URGENT_PATHS or self.http.method == "OPTIONS":
+            return Lane.URGENT
+        if self.path in _STREAM_PATHS and self.http.method == "GET":
+            return Lane.WAITING
+        method = method_at(self.path)
+        if method is None or method.kind is CallKind.CALL:
+            return Lane.GENERAL
+        return Lane.RENEWAL if method.kind is CallKind.RENEWAL else Lane.WAITING
+
+    @property
+    def body_bytes_max(self) -> int:
+        if self.http.method == "POST" and self.path == "/v1/flows":
+            return bounds.REST_BODY_BYTES_MAX
+        if self.path.startswith("/v1/kv/"):
+            return limits.VALUE_BYTES_MAX
+        return bounds.REST_GATEWAY_BODY_BYTES_MAX if self.path.startswith(PREFIX) else bounds.REST_JSON_BYTES_MAX
+
+    def take(self, came: bytes, memory: BodyMemory) -> tuple[bytes, bool]:
+        """Stores the body's part of the data. Returns the other bytes, and whether the body is complete. Raises
+        Refused."""
+        if self.body is None:
+            if b"content-length" not in self.headers and b"transfer-encoding" not in self.headers:
+                return came, True
+            self.body = Body(self.headers, self.body_bytes_max, BytesIO())
+        taken = self.body.take(came)
+        memory.account(self.body.data)
+        return taken
+
+
+def read_head(came: bytes) -> tuple[Request | None, bytes]:
+    """The request whose head is at the start of the data, if that is complete, and the other bytes. Raises Refused."""
+    http, rest = split_head(came, bounds.REST_HEADER_BYTES_MAX)
+    return None if http is None else Request(http), rest
+
+
+def refusal(refused: Refused, request: Request | None) -> bytes:
+    """The answer to a request that the application does not get, in the form of every other error."""
+    status, is_etcd = refused.status, request is not None and request.path.startswith(PREFIX)
+    error: RocinanteError = InvalidArgument("request", f"{HTTPStatus(status).phrase}: {refused}")
+    if status == 413 and request is not None:
+        too_large = f"body: is larger than {request.body_bytes_max} bytes"
+        error = InvalidArgument("", "etcdserver: request is too large" if is_etcd else too_large)
+    elif status == 429:
+        error = Unavailable(str(refused)) if is_etcd else ResourceExhausted(str(refused))
+    body = line(error_answer(error)) if is_etcd else error_body(error.code, error.message)
+    headers = fixed_headers() | {"Server": "rocinante"} | ({"Retry-After": "1"} if status == 429 else {})
+    reply = HttpReply(etcd_status(error) if is_etcd else status, body.decode(), JSON, headers.items())
+    return reply.encoded(request.http if request else UNREAD, ends=True)

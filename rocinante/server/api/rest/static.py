@@ -1,0 +1,143 @@
+"""The files of the page, and the OpenAPI document.
+
+The page is found, in this order, in the configured `wwwroot`, beside the sources, where a wheel puts it, and inside
+the package: so a `wwwroot` that does not exist costs a warning and not the page.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib.resources
+import json
+import logging
+import re
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import bottle
+
+from rocinante.errors import NotFound
+from rocinante.server.api.rest.context import Ask
+from rocinante.server.api.rest.http import Reply
+from rocinante.server.api.rest.openapi import build_document
+from rocinante.server.api.rest.routing import JSON, STRING, Routes, answer, in_path
+from rocinante.server.auth.permissions import KNOWN
+
+logger = logging.getLogger(__name__)
+routes = Routes("page")
+INDEX: Final = "index.html"
+MANUAL: Final = "docs/"
+_MANUAL_PAGE: Final = re.compile(re.escape(MANUAL) + r"(?:[a-z-]+/)?[a-z-]+\.md")
+_NOT_PAGE: Final = r"(?!(?:v1|v3|livez|readyz|health|version|metrics|openapi\.json)(?:/|$)|login/[^/]+$)"
+FILE: Final = in_path("file", "Its path", pattern=_NOT_PAGE + r"[\s\S]+")
+FILE_ANSWER: Final = answer("The file", content={"*/*": {"schema": STRING}}) | {304: {"description": "As you have it"}}
+REPOSITORY: Final = Path(__file__).resolve().parents[4]
+
+
+def _candidates() -> Iterator[Path]:
+    yield REPOSITORY / "www"
+    yield Path(sys.prefix) / "share" / "rocinante" / "www"
+    packaged = importlib.resources.files("rocinante") / "www"
+    if isinstance(packaged, Path):
+        yield packaged
+
+
+def find_loginroot(wwwroot: Path | None) -> Path | None:
+    """The directory with the login page. A configured page may have its own."""
+    roots = (wwwroot, *_candidates())
+    return next((path.resolve() for path in roots if path is not None and (path / "login.html").is_file()), None)
+
+
+def find_wwwroot(configured: Path | None) -> Path | None:
+    """The directory with the page's files; None where there is none at all. Warns where it is not the configured
+    one.
+    """
+    if configured is not None and (configured / INDEX).is_file():
+        return configured.resolve()
+    found = next((path.resolve() for path in _candidates() if (path / INDEX).is_file()), None)
+    if configured is not None:
+        logger.warning(
+            "wwwroot %s has no %s; %s", configured, INDEX, f"serving {found}" if found else "there is no page to serve"
+        )
+    return found
+
+
+@routes("GET /openapi.json", KNOWN, gives=answer("It", content={JSON: {"schema": {"type": "object"}}}))
+def openapi(_ask: Ask) -> Reply:
+    """This document."""
+    return Reply(_document_bytes())
+
+
+@functools.cache
+def _document_bytes() -> bytes:
+    return json.dumps(build_document(), ensure_ascii=False, indent=1).encode() + b"\n"
+
+
+@routes(
+    "GET /", KNOWN, gives=answer("HTML", content={"text/html": {"schema": STRING}}), errors=(404,), takes_any_query=True
+)
+def index(ask: Ask) -> Reply:
+    """The web page."""
+    return _file(ask, INDEX)
+
+
+@routes("GET /{file}", KNOWN, FILE, gives=FILE_ANSWER, errors=(404,), takes_any_query=True)
+def file(ask: Ask) -> Reply:
+    """A file of the web page."""
+    return _file(ask, ask[FILE])
+
+
+def _file(ask: Ask, name: str) -> Reply:
+    """A file of the page. A path that leads out of the directory, by `..` or by a link, is not found."""
+    root = ask.context.wwwroot
+    if _MANUAL_PAGE.fullmatch(name):
+        return _manual_page(root, name)
+    if root is None:
+        raise NotFound("there is no page on this node; REST is below /v1, see /openapi.json")
+    try:
+        path = (root / name).resolve()
+        is_inside = (
+            path.is_relative_to(root)
+            and path.is_file()
+            and not any(part.startswith(".") for part in path.parts[len(root.parts) :])
+        )
+    except (OSError, ValueError):
+        is_inside = False
+    if not is_inside:
+        raise NotFound(f"there is nothing at /{name[:200]}")
+    return file_reply(root, str(path.relative_to(root)))
+
+
+def _manual_page(wwwroot: Path | None, file: str) -> Reply:
+    """A page of the manual, as text: the page shows runbooks, also without the internet."""
+    name = file.removeprefix(MANUAL)
+    beside = wwwroot / MANUAL if wwwroot is not None else REPOSITORY / MANUAL
+    root = beside if beside.is_dir() else REPOSITORY / MANUAL
+    if not (root / name).is_file():
+        raise NotFound(f"there is nothing at /{file[:200]}")
+    reply = file_reply(root, name)
+    reply.content_type = "text/plain; charset=utf-8"
+    return reply
+
+
+def _tag(path: Path) -> str | None:
+    """The tag of a file's content, in quotation marks, which Bottle's own tags lack. None: there is no such file."""
+    try:
+        found = path.stat()
+    except (OSError, ValueError):
+        return None
+    return f'"{found.st_mtime_ns:x}-{found.st_size:x}"'
+
+
+def file_reply(root: Path | None, name: str) -> Reply:
+    """A file that may be shown. Bottle answers conditional and range requests; the headers that it chose are kept."""
+    if root is None:
+        raise NotFound("there is no such page on this node")
+    answer: Any = bottle.static_file(name, root=str(root), etag=_tag(root / name))
+    headers = {name: value for name, value in answer.headerlist if name.lower() not in {"content-type"}}
+    headers["Cache-Control"] = "no-cache"
+    return Reply(
+        answer.body, answer.status_code, answer.get_header("Content-Type", "application/octet-stream"), headers
+    )

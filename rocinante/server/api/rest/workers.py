@@ -1,0 +1,305 @@
+"""The threads that run the application: servers of waitress, used through its public interface only.
+
+A server has a fixed number of threads. So there is one for health and status, and one for general requests. Streams,
+lock requests and lease renewals need a thread each: small servers start for them on demand, and stop when unused. A
+stream or lock request is refused if too many are open, or if the process is close to its thread limit.
+
+The front sends each request on a line, which is a connection to a server's abstract Unix socket. The client's identity
+and the body do not pass through the line: they wait in memory under the line's secret ticket.
+
+Everything here runs on the front's loop, except `_Listener.accept` and `Pool._serve`.
+"""
+
+from __future__ import annotations
+
+import _thread
+import asyncio
+import errno
+import logging
+import os
+import secrets
+import socket
+import struct
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from math import inf
+from typing import Any, Final
+
+import waitress
+
+from rocinante import limits
+from rocinante.net.http1 import Refused
+from rocinante.net.listen import DESCRIPTORS
+from rocinante.server.api.rest import bounds
+from rocinante.server.api.rest.requests import TICKET, BodyMemory, Lane
+
+logger = logging.getLogger(__name__)
+logging.getLogger("waitress.queue").setLevel(logging.ERROR)  # it logs every request that waits for a thread
+
+Environ = dict[str, Any]
+Application = Callable[[Environ, Callable[..., Any]], Iterable[bytes]]
+_NEVER: Final = 2**31
+
+
+class _Listener(socket.socket):
+    """The socket of one server. It accepts connections of this process only."""
+
+    def __init__(self) -> None:
+        super().__init__(socket.AF_UNIX)
+        self.is_ending = False
+        self._accepted: list[socket.socket] = []
+
+    def accept(self) -> tuple[socket.socket, Any]:
+        self._accepted = [each for each in self._accepted if each.fileno() >= 0]
+        if self.is_ending:
+            # SystemExit is how waitress stops: `run` ends its threads, and returns. It must close its lines first.
+            raise OSError(errno.EAGAIN, "lines are open") if self._accepted else SystemExit
+        connection, address = super().accept()
+        process, _, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+        if process != os.getpid():
+            connection.close()
+            raise OSError(errno.ECONNABORTED, "another process")
+        self._accepted.append(connection)
+        return connection, address
+
+
+class Pool:
+    """One server of waitress, and the lines to it."""
+
+    def __init__(self, application: Application, threads: int, buffer_bytes: int) -> None:
+        """A thread blocks while more than `buffer_bytes` of its response are unsent. Raises OSError, and
+        RuntimeError if a thread cannot be started."""
+        self._application = application
+        self.idle: list[Line] = []
+        self.busy: set[Line] = set()
+        self.queued: dict[str, Environ] = {}
+        """The additions to the environment of each request that no thread has begun, by ticket."""
+        self.finished = 0
+        self._threads, self._running = threads, set[int]()
+        self.used_s = time.monotonic()
+        self._listener = _Listener()
+        self._listener.bind("")  # the kernel chooses an abstract name, which needs no file
+        self.address = self._listener.getsockname()
+        server = waitress.create_server(
+            self._serve,
+            sockets=[self._listener],
+            threads=threads,
+            ident="rocinante",
+            connection_limit=_NEVER,  # the front has the limits
+            channel_timeout=_NEVER,
+            channel_request_lookahead=1,  # it notices a closed line while the application runs
+            outbuf_overflow=sys.maxsize,  # no temporary file: if it cannot be written, waitress hangs the line
+            outbuf_high_watermark=buffer_bytes,
+            asyncore_use_poll=True,  # select() cannot take file descriptors above 1023
+            log_socket_errors=False,
+        )
+        self._thread = threading.Thread(target=lambda: (server.run(), server.close()), name="rest-pool", daemon=True)
+        self._thread.start()
+
+    def _serve(self, environ: Environ, start_response: Callable[..., Any]) -> Iterable[bytes]:
+        added = self.queued.pop(environ.pop("HTTP_ROCINANTE_TICKET", ""), None)
+        if added is None:
+            start_response("403 Forbidden", [])
+            return []
+        environ.update(added)
+        self._running.add(threading.get_ident())
+        try:
+            with environ["wsgi.input"] as body:
+                body.seek(0)
+                return self._application(environ, start_response)
+        finally:
+            self._running.discard(threading.get_ident())
+            self.finished += 1
+
+    @property
+    def is_saturated(self) -> bool:
+        """Whether a request waits for a thread, or would have to. For any thread."""
+        return bool(self.queued) or len(self._running) >= self._threads
+
+    def close(self) -> None:
+        """Ends the threads. A request that still runs gets a few seconds."""
+        for line in (*self.idle, *self.busy):
+            line.close()
+        self._listener.is_ending = True
+        with suppress(OSError), socket.socket(socket.AF_UNIX) as wake_up:
+            wake_up.setblocking(False)
+            wake_up.connect(self.address)
+        self._thread.join(limits.THREAD_JOIN_TIMEOUT_S)
+
+
+class Line:
+    """A connection to a pool. It carries one request at a time."""
+
+    def __init__(self, pool: Pool) -> None:
+        """Raises OSError."""
+        self._pool, self._loop = pool, asyncio.get_running_loop()
+        self._ticket = secrets.token_hex(16)
+        self._end_of_head = b"\r\nconnection: keep-alive\r\n%s: %s\r\n\r\n" % (TICKET, self._ticket.encode())
+        self._receive: Callable[[bytes], None] | None = None
+        self.lane = Lane.GENERAL
+        """The lane of the current request."""
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        if error := self._socket.connect_ex(pool.address):
+            self._socket.close()
+            raise OSError(error, os.strerror(error))
+        pool.idle.append(self)
+        self.resume()
+
+    def send(self, head: bytes, lane: Lane, added: Environ, receive: Callable[[bytes], None]) -> None:
+        """Starts a request on an idle line. `receive` gets the answer in pieces, and b"" if the line ends."""
+        self._pool.idle.remove(self)
+        self._pool.busy.add(self)
+        self.lane = lane
+        self._pool.queued[self._ticket], self._receive = added, receive
+        try:
+            self._socket.sendall(head + self._end_of_head)  # a head fits into the empty buffer of a socket
+        except OSError:
+            self._socket.shutdown(socket.SHUT_RDWR)
+
+    def _read(self) -> None:
+        try:
+            data = self._socket.recv(bounds.REST_RECEIVE_BYTES)
+        except BlockingIOError:
+            return
+        except OSError:
+            data = b""
+        if self._receive is None:
+            self.close()
+        else:
+            self._receive(data)
+
+    def pause(self) -> None:
+        self._loop.remove_reader(self._socket)
+
+    def resume(self) -> None:
+        self._loop.add_reader(self._socket, self._read)
+
+    def withdraw(self) -> bool:
+        """Takes the request back. False: a thread has begun it."""
+        added = self._pool.queued.pop(self._ticket, None)
+        if added is not None and "wsgi.input" in added:
+            added["wsgi.input"].close()
+        return added is not None
+
+    def release(self) -> None:
+        """Makes the line idle, after a complete answer."""
+        self._receive = None
+        self._pool.busy.discard(self)
+        self._pool.idle.append(self)
+
+    def close(self) -> None:
+        self.withdraw()
+        self.pause()
+        self._socket.close()
+        self._receive = None
+        self._pool.busy.discard(self)
+        with suppress(ValueError):
+            self._pool.idle.remove(self)
+
+
+class Workers:
+    """All pools of one node."""
+
+    def __init__(self, application: Application, threads: int, count_refusal: Callable[[], None]) -> None:
+        """`count_refusal` is called for each stream or lock request that is refused."""
+        self._application, self._count_refusal = application, count_refusal
+        self.bodies = BodyMemory()
+        self.general = Pool(application, threads, bounds.REST_SEND_BUFFER_BYTES_MAX)
+        self._urgent = Pool(application, bounds.REST_URGENT_THREADS, bounds.REST_SEND_BUFFER_BYTES_MAX)
+        self._waiting: list[Pool] = []
+        self._no_threads_at_s = -inf
+
+    def line(self, lane: Lane) -> Line:
+        """An idle line for a request. Raises Refused, and OSError if descriptors are short."""
+        if lane is Lane.GENERAL or lane is Lane.URGENT:
+            pool = self.general if lane is Lane.GENERAL else self._urgent
+        elif lane is Lane.RENEWAL:
+            pool = self._free_pool(lane) or self.general  # a renewal is short, and a refusal may cost a lock
+        else:
+            pool = self._admit_stream()
+        pool.used_s = time.monotonic()
+        if not pool.idle:
+            _check_descriptors(lane)
+            return Line(pool)
+        return pool.idle[-1]
+
+    def _admit_stream(self) -> Pool:
+        """Returns the pool for a stream or a lock request. Raises Refused and OSError."""
+        streams = sum(line.lane is Lane.WAITING for pool in self._waiting for line in pool.busy)
+        if streams >= bounds.REST_WAITING_CONNECTIONS_MAX:
+            reason = f"{streams} watches, event streams and lock requests are open on this node"
+        elif pool := self._free_pool(Lane.WAITING):
+            return pool
+        else:
+            reason = "this node cannot start a thread for another watch, event stream or lock request"
+        self._count_refusal()
+        raise Refused(429, f"{reason}; use another node")
+
+    def _free_pool(self, lane: Lane) -> Pool | None:
+        """Returns an on-demand pool with a free thread, or None if none can be started. Raises OSError."""
+        for pool in self._waiting:
+            if len(pool.busy) < bounds.REST_WAITING_THREADS:
+                return pool
+        if time.monotonic() - self._no_threads_at_s < bounds.REST_POOL_RETRY_S:
+            return None
+        _check_descriptors(lane)
+        try:
+            _check_threads(bounds.REST_WAITING_THREADS + 1 + bounds.REST_THREAD_HEADROOM)
+            pool = Pool(self._application, bounds.REST_WAITING_THREADS, bounds.REST_STREAM_BUFFER_BYTES_MAX)
+        except RuntimeError:
+            self._no_threads_at_s = time.monotonic()
+            logger.warning("the process is close to its thread limit: new streams are refused (TasksMax, ulimit -u)")
+            return None
+        self._waiting.append(pool)
+        return pool
+
+    def trim(self, now_s: float) -> None:
+        """Closes surplus lines and one unused pool. Opens a line in advance, for a time when descriptors are short."""
+        for pool in (self.general, self._urgent, *self._waiting):
+            for line in pool.idle[: -bounds.REST_IDLE_LINES_MAX]:
+                line.close()
+        with suppress(OSError):
+            self.line(Lane.URGENT)
+            self.line(Lane.GENERAL)
+        for pool in self._waiting:
+            if not pool.busy and now_s - pool.used_s > bounds.REST_IDLE_TIMEOUT_S:
+                self._waiting.remove(pool)
+                pool.close()
+                return
+
+    def close(self) -> None:
+        for pool in (self._urgent, *self._waiting, self.general):
+            pool.close()
+
+
+def _check_threads(count: int) -> None:
+    """Raises RuntimeError unless the process can start `count` more threads.
+
+    It starts them, because the effective limit cannot be read: it may be that of a cgroup outside the container, or
+    depend on the user's other processes. This also prevents a leak, as waitress cannot stop a half-started server.
+    `threading.Thread.start` would wait for each thread in turn, which stalls the front's loop on a busy node.
+    """
+    release, ended, started = threading.Lock(), threading.Semaphore(0), 0
+
+    def hold() -> None:
+        with release:
+            ended.release()
+
+    try:
+        with release:
+            while started < count:
+                _thread.start_new_thread(hold, ())
+                started += 1
+    finally:
+        for _ in range(started):
+            ended.acquire(timeout=limits.THREAD_JOIN_TIMEOUT_S)
+
+
+def _check_descriptors(lane: Lane) -> None:
+    """Raises OSError if a new line would take descriptors that are reserved. Short requests may use some of them."""
+    free = DESCRIPTORS.next_free
+    if DESCRIPTORS.is_crowded(free) if lane is Lane.WAITING else DESCRIPTORS.is_last(free):
+        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))

@@ -1,0 +1,234 @@
+"""Reloads files while the node runs: the cluster's YAML, the access tokens, the callers' rights, the certificates.
+
+Each file is tried before it is used. If it is wrong, the node keeps what it had, and an alarm says why. The other files
+are used all the same: a stolen token must stop working whatever is wrong with the YAML.
+
+Some options of the YAML change at run time (SIGHUP), and others need a restart (`plan`). Every reload names the latter
+again until the restart comes, because the comparison is with the running configuration.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, fields, is_dataclass, replace
+from pathlib import Path
+from typing import Any, Final
+
+from rocinante.config import AuditTarget, ClusterConfig, load_config
+from rocinante.config.parsers import META, Option
+from rocinante.errors import ConfigError
+from rocinante.raft.options import RaftOptions
+from rocinante.server.api.grpc.server import GrpcServer
+from rocinante.server.api.rest import RestServer
+from rocinante.server.auth.access_file import read_access
+from rocinante.server.node.consensus.ticker import core_options
+from rocinante.server.node.node import Node
+
+logger = logging.getLogger(__name__)
+
+_CONFIGURATION: Final = "the configuration"
+_ACCESS: Final = "the access files"
+_AUDIT: Final = "the audit log"
+
+
+NEEDS_RESTART: Final = frozenset(
+    {
+        "name",
+        "datacenter",
+        "controllers",
+        "cleanupOnFailure",  # it is about a first start
+        "timers.tickMs",
+        "storage.engine",
+        "storage.dataDir",
+        "grpc.transport",
+        "rest.threads",
+        "tls.authority",
+        "tls.certificate",
+        "tls.key",
+    }
+)
+_OF_THE_CLUSTER: Final = {"name": "name", "datacenter": "datacenter", "cleanup_on_failure": "cleanupOnFailure"}
+_SHOWN_CHARACTERS_MAX: Final = 100
+
+
+class Reloading:
+    """See the module. For the process's main thread."""
+
+    def __init__(self, path: Path, config: ClusterConfig, node: Node, server: GrpcServer, rest: RestServer) -> None:
+        """`config` is the configuration that the node was started with."""
+        self._path = path
+        self._config = config
+        self._node, self._server, self._rest = node, server, rest
+        self._told: tuple[str, ...] = ()
+        """Alarms of the certificates that were logged already."""
+        self._tell_alarms()
+
+    def reload(self) -> None:
+        """Handles SIGHUP: uses the options that can change at run time, and names those that need a restart."""
+        changed: list[str] = []
+        late: Sequence[str] = ()
+        try:
+            config, warnings = load_config(self._path)
+        except ConfigError as error:
+            self._refuse(_CONFIGURATION, error)
+        else:
+            for warning in warnings:
+                logger.warning("%s", warning)
+            planned = plan(self._config, config)
+            self._adopt(planned)
+            self._config = planned.running
+            changed, late = list(planned.changed), planned.needs_restart
+            self._accept(_CONFIGURATION)
+        changed += self._tried(_AUDIT, self._adopt_audit)
+        changed += self._tried(_ACCESS, self._adopt_access)
+        if self._node.tls is not None:
+            self._node.tls.plain = self._config.tls.plain
+            if self.renew():
+                changed.append("the certificates")
+        if changed or not self._node.file_alarms:
+            logger.info("configuration reloaded: %s", "; ".join(changed) or "nothing changed")
+            self._node.monitor.note("reload", f"the configuration was reloaded: {'; '.join(changed) or 'no change'}")
+        if late:
+            logger.warning("these changes need a restart: %s", "; ".join(late))
+
+    def _adopt(self, planned: Plan) -> None:
+        config = planned.running
+        logging.getLogger().setLevel(config.log.level.upper())
+        self._node.adopt(config, planned.core)
+        self._rest.allow_hosts(config.rest.allowed_hosts)
+
+    def _tried(self, what: str, take: Callable[[], list[str]]) -> list[str]:
+        """Reloads one kind of file. Returns the changes."""
+        try:
+            changed = take()
+        except ConfigError as error:
+            self._refuse(what, error)
+            return []
+        self._accept(what)
+        return changed
+
+    def _refuse(self, what: str, error: ConfigError) -> None:
+        more = f" (and {len(error.problems) - 1} more)" if len(error.problems) > 1 else ""
+        logger.error("%s was not reloaded:\n%s", _CONFIGURATION, error)
+        alarm = f"{what} on the disk cannot be used, so the node goes on with what it had: {error.problems[0]}{more}"
+        self._node.file_alarms = {**self._node.file_alarms, what: f"{alarm}. Mend it and reload again"}
+        logger.error("ALARM: %s", self._node.file_alarms[what])
+
+    def _accept(self, what: str) -> None:
+        if what in self._node.file_alarms:
+            self._node.file_alarms = {known: why for known, why in self._node.file_alarms.items() if known != what}
+            logger.warning("alarm over: %s can be used again", what)
+
+    def _adopt_audit(self) -> list[str]:
+        auth = self._config.auth
+        self._node.keyring.audit.adopt(to_log=auth.audit is AuditTarget.LOG, file=auth.audit_file)
+        return []
+
+    def _adopt_access(self) -> list[str]:
+        """Uses new access files. If any caller has fewer rights now, ends all streams; clients begin them again where
+        they may."""
+        keyring = self._node.keyring
+        before = keyring.policy
+        keyring.adopt(*read_access(self._config.auth))
+        if keyring.policy.lets_in_fewer_than(before):
+            self._server.end_streams("the access tokens have changed")
+            self._rest.end_streams()
+        return [f"the access tokens ({keyring.policy.described})"] if keyring.policy != before else []
+
+    def renew(self) -> bool:
+        """Uses replaced certificates if they work, for new connections. Returns whether there are any."""
+        tls = self._node.tls
+        if tls is None:
+            return False
+        try:
+            is_new = tls.renew()
+        except ConfigError:
+            is_new = False  # `tls.alarms` says why
+        if is_new:
+            logger.info("new certificates are read, from %s", tls.files.certificate)
+        self._tell_alarms()
+        return is_new
+
+    def _tell_alarms(self) -> None:
+        """Logs each alarm when it first appears."""
+        alarms = self._node.tls.alarms if self._node.tls is not None else ()
+        for alarm in alarms:
+            if _kind(alarm) not in map(_kind, self._told):
+                logger.error("ALARM: %s", alarm)
+        if self._told and not alarms:
+            logger.warning("alarm over: the certificates are right again")
+        self._told = alarms
+
+
+def _kind(alarm: str) -> str:
+    """The alarm without the figures that change from day to day."""
+    return alarm.partition(":")[0].partition(" in ")[0]
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The effect of a reload. Each line names an option, and where that is short, its old and its new value."""
+
+    running: ClusterConfig
+    """The configuration after the reload."""
+    core: RaftOptions
+    changed: tuple[str, ...]
+    needs_restart: tuple[str, ...]
+
+
+def plan(running: ClusterConfig, wanted: ClusterConfig) -> Plan:
+    """Compares two configurations. Changes nothing."""
+    result = running
+    differences: dict[str, str] = {}
+    for field in fields(ClusterConfig):
+        old, new = getattr(running, field.name), getattr(wanted, field.name)
+        key = _OF_THE_CLUSTER.get(field.name, field.name)
+        if field.name in _OF_THE_CLUSTER or not is_dataclass(old):
+            adopted, found = _value(key, old, new)
+        else:
+            adopted, found = _section(key, old, new)
+        differences |= found
+        result = replace(result, **{field.name: adopted})
+    core, refused = _core(running, result)
+    if refused:
+        result = replace(result, timers=running.timers, rotation=running.rotation)
+    late = {
+        key for key in differences if key in NEEDS_RESTART or (refused and key.startswith(("timers.", "rotation.")))
+    }
+    return Plan(
+        result,
+        core,
+        tuple(text for key, text in differences.items() if key not in late),
+        tuple(text for key, text in differences.items() if key in late),
+    )
+
+
+def _core(running: ClusterConfig, wanted: ClusterConfig) -> tuple[RaftOptions, bool]:
+    """The core's options, and whether the new times were refused. They are where they are no whole number of ticks: the
+    length of a tick does not change at run time."""
+    try:
+        return core_options(wanted), False
+    except ValueError:
+        return core_options(running), True
+
+
+def _section(name: str, old: Any, new: Any) -> tuple[Any, dict[str, str]]:
+    """The options of one section after the reload, and its differences by key."""
+    result = old
+    differences: dict[str, str] = {}
+    for field in fields(old):
+        described = field.metadata[META]
+        assert isinstance(described, Option)
+        adopted, found = _value(f"{name}.{described.key}", getattr(old, field.name), getattr(new, field.name))
+        result = replace(result, **{field.name: adopted})
+        differences |= found
+    return result, differences
+
+
+def _value(key: str, old: Any, new: Any) -> tuple[Any, dict[str, str]]:
+    if old == new:
+        return old, {}
+    change = f"{old} -> {new}"
+    text = f"{key} ({change})" if len(change) <= _SHOWN_CHARACTERS_MAX else key
+    return (old if key in NEEDS_RESTART else new), {key: text}

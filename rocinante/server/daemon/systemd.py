@@ -1,0 +1,136 @@
+"""Reports to systemd (sd_notify(3)), and log lines in its journal."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Final
+
+import sdnotify
+from logging_journald import JournaldTransport, check_journal_stream
+
+from rocinante import log_queue
+from rocinante.server.node import bounds
+
+IDENTIFIER: Final = "rocinante"
+_PRIORITY: Final = ((logging.CRITICAL, 2), (logging.ERROR, 3), (logging.WARNING, 4), (logging.INFO, 6))
+_DEBUG: Final = 7
+Fields = Mapping[str, str | int]
+
+
+class Notifier:
+    """Sends READY, STOPPING, STATUS, WATCHDOG, RELOADING and EXTEND_TIMEOUT_USEC through the `sdnotify` package.
+    Without `NOTIFY_SOCKET` it does nothing. Thread-safe.
+
+    The thread `notify` feeds the watchdog only while the driver turns and the node is live (`server/node/health.py`), so systemd
+    kills and restarts a node with a lasting local stall.
+    """
+
+    def __init__(self) -> None:
+        self._send = sdnotify.SystemdNotifier().notify
+        self._status = ""
+        self._stopped = threading.Event()
+        watchdog = os.environ.get("WATCHDOG_USEC", "")
+        pid = os.environ.get("WATCHDOG_PID", "")
+        mine = not pid or pid == str(os.getpid())
+        self._watchdog_s = int(watchdog) / 1_000_000 if watchdog.isdigit() and mine else 0.0
+
+    def start(
+        self, turn: Callable[[], int], describe: Callable[[], str], is_live: Callable[[], bool] = lambda: True
+    ) -> None:
+        """`turn` returns the number of the driver's turns, `describe` the STATUS line."""
+        if os.environ.get("NOTIFY_SOCKET"):
+            threading.Thread(target=self._run, args=(turn, describe, is_live), name="notify", daemon=True).start()
+
+    def ready(self) -> None:
+        self._send("READY=1")
+
+    def stopping(self) -> None:
+        self._stopped.set()
+        self._send("STOPPING=1")
+
+    def reloading(self) -> None:
+        """Type=notify-reload needs the time. READY=1 follows when the reload is done."""
+        self._send(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
+
+    def status(self, text: str) -> None:
+        if text != self._status:
+            self._status = text
+            self._send(f"STATUS={text}")
+
+    def extend_timeout(self, seconds: float) -> None:
+        """Asks for so much more time from now on, during a long start or stop."""
+        self._send(f"EXTEND_TIMEOUT_USEC={int(seconds * 1_000_000)}")
+
+    def _run(self, turn: Callable[[], int], describe: Callable[[], str], is_live: Callable[[], bool]) -> None:
+        every = min(self._watchdog_s / 3, bounds.NOTIFY_INTERVAL_S) if self._watchdog_s else bounds.NOTIFY_INTERVAL_S
+        last = -1
+        while not self._stopped.wait(every):
+            before, last = last, turn()
+            if last != before and self._watchdog_s and is_live():
+                self._send("WATCHDOG=1")
+            self.status(describe())
+
+
+class JournalHandler(logging.Handler):
+    """Log lines in the journal with fields: `journalctl NODE=node1 ROLE=leader -o json`.
+
+    Where standard error is the journal's (systemd.exec(5), JOURNAL_STREAM), each line goes there in the journal's
+    native protocol instead of as text, through the package logging-journald. So the line has a priority (for colours
+    and `journalctl -p warning`), its place in the code, and these fields:
+
+        NODE, CLUSTER, DATACENTER      the node that logs
+        ROLE, TERM, LEADER, COMMIT     its state, once it runs
+        LOGGER, THREAD_NAME, TRACEBACK
+
+    A line goes to standard error when the journal does not accept it (during the journal's restart), or when it has
+    bytes that are no UTF-8 (from a file's name). So logging never fails. A journal that does not read blocks only
+    the thread `log` (`log_queue.py`).
+
+    `fields` may be set at any time. The handler calls it for each line, on the thread that logs.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        # Not connected: after a restart the journal has another socket.
+        self._transport = JournaldTransport(connected=False)
+        self.fields: Callable[[], Fields] = dict
+
+    def emit(self, record: logging.LogRecord) -> None:
+        text = f"{record.levelname:7} {record.name}: {self.format(record)}"
+        log_queue.submit(partial(self._send, self._pairs(record), text), 2 * len(text))
+
+    def _send(self, pairs: Fields, text: str) -> None:
+        try:
+            self._transport.send(list(pairs.items()))
+        except (OSError, UnicodeError):
+            print(text, file=sys.stderr)
+
+    def _pairs(self, record: logging.LogRecord) -> dict[str, str | int]:
+        pairs: dict[str, str | int] = {
+            "MESSAGE": record.getMessage(),
+            "PRIORITY": next((number for level, number in _PRIORITY if record.levelno >= level), _DEBUG),
+            "SYSLOG_IDENTIFIER": IDENTIFIER,
+            "LOGGER": record.name,
+            "THREAD_NAME": record.threadName or "",
+            "CODE_FILE": record.pathname,
+            "CODE_LINE": record.lineno,
+            "CODE_FUNC": record.funcName or "",
+        }
+        if record.exc_info and record.exc_info[0] is not None:
+            pairs["TRACEBACK"] = logging.Formatter().formatException(record.exc_info)
+            pairs["MESSAGE"] = f"{pairs['MESSAGE']}: {record.exc_info[0].__name__}: {record.exc_info[1]}"
+        return pairs | dict(self.fields())
+
+
+def journal_handler() -> JournalHandler | None:
+    """Returns a handler where standard error is the journal's."""
+    try:
+        return JournalHandler() if check_journal_stream() else None
+    except (OSError, ValueError):
+        return None

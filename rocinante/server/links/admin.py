@@ -1,0 +1,133 @@
+"""An operator's actions on a link: pause and resume it, transfer its whole table again, take over its flows, or delete
+them. This module also copies the prefixes of exchanged keys from the leader's configuration into the state.
+
+Taking over or dropping a large table takes longer than a client waits for an answer. So a call ends after some seconds
+with the numbers of finished and remaining flows, and the client repeats it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable, Collection
+from typing import Final
+
+from rocinante.config import ClusterConfig
+from rocinante.flows import FlowFilter
+from rocinante.formats.links import KeyConflict, KeyConflicts, KeyWrite, LinkAction, LinkDone
+from rocinante.server.interfaces import NodePort, Outcome
+from rocinante.state.command import Kind
+from rocinante.state.flow_commands import Rows, encode_delete_where
+from rocinante.state.links.state import LinkSet, encode_link_keys, encode_link_set, encode_take
+from rocinante.state.replicated_keys.keys import DELETED, Side
+
+logger = logging.getLogger(__name__)
+
+STEP_S: Final = 3.0
+"""After this time a call for an action returns its progress, even if flows are left."""
+_SETTINGS: Final = {
+    LinkAction.PAUSE: LinkSet.PAUSE,
+    LinkAction.RESUME: LinkSet.RESUME,
+    LinkAction.RESYNC: LinkSet.RESYNC,
+}
+
+
+async def act(node: NodePort, own: str, datacenter: str, action: LinkAction) -> LinkDone:
+    """Executes an action on a link. Raises RocinanteError. Some flows may then already be taken over or deleted, and
+    the action can be repeated."""
+    if action in _SETTINGS:
+        outcome = await propose(node, Kind.LINK_SET, encode_link_set(datacenter, _SETTINGS[action]))
+        return LinkDone(outcome.index, 0)
+    until_s = asyncio.get_running_loop().time() + STEP_S
+    if action is LinkAction.TAKEOVER:
+        # The link is not paused, so that it resumes by itself when the datacenter returns.
+        done, whole = await take_over(node, datacenter, own, later_ms_of(node, datacenter), until_s)
+    else:
+        await propose(node, Kind.LINK_SET, encode_link_set(datacenter, LinkSet.PAUSE))
+        # This comes first, so that a later `resume` transfers the whole table even if the action is interrupted.
+        reset = LinkSet.DISCARD if node.state.rules.causal_links else LinkSet.RESYNC
+        await propose(node, Kind.LINK_SET, encode_link_set(datacenter, reset))
+        done, whole = await _propose_for_ranges(
+            node, datacenter, lambda rows: (Kind.FLOW_DELETE_WHERE, encode_delete_where(rows, FlowFilter())), until_s
+        )
+    if not whole:
+        taken = node.state.flows_duplicates() if action is LinkAction.TAKEOVER else 0
+        return LinkDone(node.state.position.index, done, max(1, node.state.flows_counts().get(datacenter, 0) - taken))
+    if action is LinkAction.FORGET and datacenter not in {view.datacenter for view in node.links.views()}:
+        # The configuration no longer names the datacenter, so its state is deleted.
+        await propose(node, Kind.LINK_SET, encode_link_set(datacenter, LinkSet.FORGET))
+    return LinkDone(node.state.position.index, done)
+
+
+async def take_over(
+    node: NodePort, origin: str, own: str, later_ms: int, until_s: float = math.inf
+) -> tuple[int, bool]:
+    """Turns the flows of an origin into this datacenter's own flows. See `_propose_for_ranges`."""
+    return await _propose_for_ranges(
+        node, origin, lambda rows: (Kind.LINK_TAKE, encode_take(rows, own, later_ms)), until_s
+    )
+
+
+def later_ms_of(node: NodePort, origin: str) -> int:
+    """Returns how far this cluster's clock is ahead of the clock for the deadlines of an origin's flows."""
+    now_ms = node.now_ms()
+    return max(0, now_ms - node.state.origin_now_ms(origin, now_ms))
+
+
+async def _propose_for_ranges(
+    node: NodePort, origin: str, command: Callable[[Rows], tuple[Kind, bytes]], until_s: float = math.inf
+) -> tuple[int, bool]:
+    """Proposes a command for every range of rows of an origin that has flows. Returns the sum of the results, and
+    whether it finished in time. Each call handles at least one range, so repeated calls finish."""
+    done, cursor = 0, b""
+    while True:
+        page = node.state.flows_matching(FlowFilter(origin=origin), cursor)
+        cursor = page.cursor
+        if page.rows is not None and page.due:
+            outcome = await propose(node, *command(page.rows))
+            done += outcome.result if isinstance(outcome.result, int) else 0
+            if cursor and done and asyncio.get_running_loop().time() >= until_s:
+                return done, False
+        if not cursor:
+            return done, True
+
+
+async def propose(node: NodePort, kind: Kind, body: bytes) -> Outcome:
+    return await asyncio.wrap_future(node.propose(kind, body))
+
+
+_LESS_S: Final = 60.0
+"""A leader removes a prefix from the state only after it has led for this long. While the nodes receive a new
+configuration one after the other, a node with the old configuration can lead for some time. If it removed a prefix, the
+history of the prefix would be lost."""
+
+
+async def keep_prefixes(node: NodePort, config: ClusterConfig, led_s: float) -> None:
+    """Changes the state's prefixes to those of the leader's configuration. `led_s`: the time since it became the
+    leader. Raises RocinanteError."""
+    state, wanted = node.state, tuple(sorted(prefix.encode() for prefix in config.links.keys))
+    if led_s < _LESS_S:
+        wanted = joined({*wanted, *state.linked_prefixes})
+    if wanted != state.linked_prefixes:
+        await asyncio.wrap_future(node.propose(Kind.LINK_KEYS, encode_link_keys(config.datacenter, wanted)))
+
+
+def joined(prefixes: Collection[bytes]) -> tuple[bytes, ...]:
+    """Returns the prefixes in order, without those that another one includes."""
+    made: list[bytes] = []
+    for prefix in sorted(prefixes):
+        if not made or not prefix.startswith(made[-1]):
+            made.append(prefix)
+    return tuple(made)
+
+
+def key_conflicts(node: NodePort) -> KeyConflicts:
+    found = tuple(
+        KeyConflict(one.key, one.seen_ms, _write(one.won), _write(one.lost)) for one in node.state.key_conflicts()
+    )
+    return KeyConflicts(found, sum(node.state.key_conflict_counts.values()))
+
+
+def _write(side: Side) -> KeyWrite:
+    return KeyWrite(side.datacenter, side.ms, side.value, max(0, side.size), side.size == DELETED)

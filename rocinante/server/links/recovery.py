@@ -1,0 +1,148 @@
+"""Recovers this datacenter's own flows from the copies in other datacenters. Runs on the leader.
+
+Each copy that has changes which this cluster lacks is pulled under a temporary origin and merged
+(`state/links/recovery.py`). A datacenter that is unreachable now is recovered from when it connects, and receives no
+table until then. A copy in a datacenter of version 0.4.0 has no known position. Only a cluster that has just started
+empty or from a backup pulls it, and only adds its flows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable
+from contextlib import closing
+from typing import Final, NamedTuple
+
+from rocinante.config import ClusterConfig, Datacenter
+from rocinante.errors import Unavailable
+from rocinante.flows import FlowFilter
+from rocinante.net.client import CallFailed
+from rocinante.pb.v1 import link_pb2 as pb
+from rocinante.server.interfaces import NodePort
+from rocinante.server.links.admin import later_ms_of, propose, take_over
+from rocinante.server.links.dialer import Dialer
+from rocinante.server.links.progress import PullFigures
+from rocinante.server.links.puller import PULL, REFUSALS, VERSION, Puller
+from rocinante.state.command import Kind
+from rocinante.state.flow_commands import encode_delete_where
+from rocinante.state.links.history import Copy
+from rocinante.state.links.history_messages import copy_from_message
+from rocinante.state.links.recovery import RecoveryStep, encode_recover, encode_rewind
+from rocinante.state.links.state import Imported, LinkSet, copy_of, encode_link_set
+
+logger = logging.getLogger(__name__)
+
+_PROBE_S: Final = 15.0
+
+
+class _Offer(NamedTuple):
+    """A datacenter's response to the question for its copy."""
+
+    source: Datacenter
+    copy: Copy | None
+    """None: it has a copy whose position is unknown."""
+
+
+class Recovery:
+    """Lives while this node leads, so that an interrupted transfer continues at the next attempt."""
+
+    def __init__(self, node: NodePort, dialer: Dialer) -> None:
+        self._node, self._dialer = node, dialer
+        self._pullers: dict[str, Puller] = {}
+
+    async def attempt(self, config: ClusterConfig, sources: Iterable[Datacenter]) -> dict[str, Copy]:
+        """Recovers from these datacenters, the most advanced copy first. Returns the copy of each one that has
+        responded and has nothing more to recover. Raises RocinanteError."""
+        probes = await asyncio.gather(*(self._probe(config, source) for source in sources))
+        offers = [offer for offer in probes if offer is not None]
+        positions = [offer.copy.history[-1] for offer in offers if offer.copy and offer.copy.history]
+        offers.sort(key=lambda offer: -sum(map(offer.copy.covers, positions)) if offer.copy else 0)
+        await asyncio.wrap_future(self._node.read(linearizable=True))  # a copy may be ahead of the applied index
+        state, done = self._node.state, dict[str, Copy]()
+        for source, copy in offers:
+            if copy is None:
+                is_done = bool(state.incarnation) or await self._pull(config, source) is not None
+            else:
+                is_done = state.covers(copy) or await self._recover(config, source, copy)
+            if is_done:
+                done[source.name] = copy or Copy()
+        if done:
+            await self._remove_temporary_origins(config.datacenter, done.values())
+        return done
+
+    async def _probe(self, config: ClusterConfig, source: Datacenter) -> _Offer | None:
+        """Asks a datacenter for its copy, and reads only the first message. Returns None if it is unreachable."""
+        own = config.datacenter
+        request = pb.PullRequest(cluster=config.name, datacenter=own, origin=own, link_version=VERSION)
+        for endpoint in self._dialer.around.chance.sample(source.endpoints, len(source.endpoints)):
+            try:
+                with closing(await self._dialer.open(endpoint)) as channel:
+                    call = channel.call(PULL, self._dialer.metadata() or ())
+                    try:
+                        async with asyncio.timeout(_PROBE_S):
+                            await call.write(request.SerializeToString())
+                            first = pb.PullResponse.FromString(await call.read() or b"")
+                    finally:
+                        call.cancel()
+            except (CallFailed, Unavailable, TimeoutError) as error:
+                if isinstance(error, CallFailed) and error.status in REFUSALS:
+                    return _Offer(source, Copy())
+                logger.debug("%s (%s) does not return our flows: %r", source.name, endpoint, error)
+                continue
+            has_position = first.HasField("copy") and self._node.state.rules.causal_links
+            return _Offer(source, copy_from_message(first.copy, source.name) if has_position else None)
+        return None
+
+    async def _pull(self, config: ClusterConfig, source: Datacenter, *, with_keys: bool = False) -> PullFigures | None:
+        """Pulls a copy under its temporary origin. Returns None if that has failed."""
+        puller, label = self._pullers.get(source.name), copy_of(config.datacenter, source.name)
+        if puller is None or puller.source != source:
+            figures = PullFigures(around=self._dialer.around)
+            puller = Puller(self._node, config, config.datacenter, source, self._dialer, figures, label=label)
+            self._pullers[source.name] = puller
+        if self._node.state.imports.get(label, Imported()).paused:  # an earlier leader was dropping it
+            await propose(self._node, Kind.LINK_SET, encode_link_set(label, LinkSet.RESUME))
+        if not await puller.once(with_keys=with_keys):
+            return None
+        del self._pullers[source.name]
+        return puller.figures
+
+    async def _recover(self, config: ClusterConfig, source: Datacenter, copy: Copy) -> bool:
+        node, own = self._node, config.datacenter
+        incarnation = self._dialer.around.chance.getrandbits(63) + 1
+        if (await propose(node, Kind.LINK_REWIND, encode_rewind(incarnation, copy))).result:
+            logger.warning("%s has changes that are missing on our disks, which were rewound", source.name)
+        figures = await self._pull(config, source, with_keys=node.state.links.history.fork(copy) is not None)
+        if figures is None or not figures.syncs:
+            return False
+        label, counts = copy_of(own, source.name), list[int]()
+        later_ms = later_ms_of(node, label)
+        for step, origin in ((RecoveryStep.SWEEP, own), (RecoveryStep.MERGE, label)):
+            counts.append(0)
+            for rows in node.state.flows_ranges(origin):
+                outcome = await propose(node, Kind.LINK_RECOVER, encode_recover(step, own, label, later_ms, rows))
+                counts[-1] += outcome.result if isinstance(outcome.result, int) else 0
+        await propose(node, Kind.LINK_RECOVER, encode_recover(RecoveryStep.FINISH, own, label))
+        logger.info(
+            "recovered %d of our flows from %s, and deleted %d that had ended", counts[1], source.name, counts[0]
+        )
+        return True
+
+    async def _remove_temporary_origins(self, own: str, recovered: Iterable[Copy]) -> None:
+        """Adds the flows of copies without a position, and drops the unfinished transfers of outdated copies."""
+        node = self._node
+        has_recovered = any(copy.history for copy in recovered)
+        for label, imported in node.state.imports.items():
+            if not label.startswith(copy_of(own)):
+                continue
+            if not imported.copy.history:
+                later_ms = later_ms_of(node, label)
+                await propose(node, Kind.LINK_SET, encode_link_set(label, LinkSet.FORGET))
+                taken, _ = await take_over(node, label, own, later_ms)
+                logger.info("recovered %d of our flows from %s", taken, label.removeprefix(copy_of(own)))
+            elif has_recovered and node.state.covers(imported.copy._replace(holder=imported.source)):
+                await propose(node, Kind.LINK_SET, encode_link_set(label, LinkSet.PAUSE))
+                for rows in node.state.flows_ranges(label):
+                    await propose(node, Kind.FLOW_DELETE_WHERE, encode_delete_where(rows, FlowFilter()))
+                await propose(node, Kind.LINK_SET, encode_link_set(label, LinkSet.FORGET))

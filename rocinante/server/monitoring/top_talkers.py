@@ -1,0 +1,332 @@
+"""Finds the busiest backends and services, and their busiest clients, from a sample of the flows.
+
+Up to `EXACT_FLOWS` flows are all counted. With more, the numbers are estimates, accurate to a few per mille of all
+flows. The present bytes per second come from the counters of two samples.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from rocinante.flows import FlowRecord, TcpState, format_endpoint, unpack_record
+from rocinante.flows.batch import KEY_FIELDS, VALUE_FIELDS
+from rocinante.flows.key import PROTOCOL_NAMES, format_address
+from rocinante.flows.record import FlowFlag
+from rocinante.flows.value import WIDE_BYTES, unpack_tail
+from rocinante.formats.health import Carrier, Client, TrafficView
+from rocinante.state.aggregation import Drawn
+from rocinante.state.machine import StateMachine
+
+EXACT_FLOWS: Final = 131_072
+SAMPLE_FLOWS: Final = 65_536
+_KEPT_S: Final = 2.0
+"""For this long, the same answer is given again."""
+_SPAN_S: Final = 10.0
+"""Bytes per second are a mean over at least this time, once samples reach back that far. Agents report the counters of
+a flow only every few seconds."""
+COMPARED_MAX: Final = 100
+"""So many backends, services and clients are compared with those of the hour before."""
+_CARRIERS_MAX: Final = 100
+_CLIENTS_MAX: Final = 3
+_SEEN_LEAST: Final = 4
+"""A client with fewer flows in the sample is left out: it may be there by chance."""
+_STATES: Final = max(TcpState) + 1
+_ROW_BITS: Final = 40
+"""The bits for a row in a flow's place. The bits above them number its table."""
+_BUCKET_BITS: Final = 20
+_FEW: Final = 1 << 16
+"""So many numbers fit into 16 bits. Those are sorted much faster."""
+_MIX: Final = np.uint64(0x9E37_79B9_7F4A_7C15)
+_HAS_BACKEND: Final = int(FlowFlag.HAS_BACKEND)
+_BACKEND_V4: Final = int(FlowFlag.BACKEND_V4)
+_REVERSED: Final = int(FlowFlag.REVERSED)
+U64 = NDArray[np.uint64]
+F64 = NDArray[np.float64]
+
+
+class _Sample:
+    """The columns of the drawn flows that are needed here. Backends, services and clients are numbers; one of their
+    flows gives the name."""
+
+    def __init__(self, at_s: float, length: int, drawn: Sequence[Drawn], tables: dict[tuple[str, int], int]) -> None:
+        """`tables` numbers the tables, and gets those that are new here. So the places are in order, and two samples
+        are compared in one pass through both."""
+        self.at_s, self.length = at_s, length
+        self._drawn = drawn
+        self._ends = np.cumsum([len(each.rows) for each in drawn])
+        numbers = [tables.setdefault((each.origin, each.keys.dtype.itemsize), len(tables)) for each in drawn]
+        parts = [_columns(each) | {"place": _places(each, table)} for each, table in zip(drawn, numbers, strict=True)]
+        names = ("place", "flow", "carried", "state", "backend", "service", "client")
+        columns = {name: np.concatenate([part[name] for part in parts] or [np.empty(0, np.uint64)]) for name in names}
+        self.place, self.flow, self.carried = (columns[name] for name in names[:3])
+        self.state = columns["state"].astype(np.int64)
+        self.columns = columns
+        self.may_name_client = np.ones(len(self.flow), bool)
+        """Of a large table: whether this flow's client may have enough flows here to be named."""
+        if length > 1:
+            bucket = (_mixed(columns["client"], np.uint64(0)) >> np.uint64(64 - _BUCKET_BITS)).astype(np.int64)
+            self.may_name_client = np.bincount(bucket, minlength=1 << _BUCKET_BITS)[bucket] >= _SEEN_LEAST
+
+    def __len__(self) -> int:
+        return len(self.flow)
+
+    def record(self, number: int) -> FlowRecord:
+        part = int(np.searchsorted(self._ends, number, side="right"))
+        drawn = self._drawn[part]
+        place = number - (int(self._ends[part - 1]) if part else 0)
+        value = drawn.values.get(place)
+        return unpack_record(drawn.keys[place].tobytes(), drawn.slots[place].tobytes() if value is None else value)
+
+
+def _places(drawn: Drawn, table: int) -> U64:
+    return drawn.rows.astype(np.uint64) | np.uint64(table << _ROW_BITS)
+
+
+def _columns(drawn: Drawn) -> dict[str, U64]:
+    key_bytes = drawn.keys.dtype.itemsize
+    keys, values = drawn.keys.view(KEY_FIELDS[key_bytes]), drawn.slots.view(VALUE_FIELDS[drawn.slots.dtype.itemsize])
+    is_reversed = (values["flags"] & _REVERSED) != 0
+    one, other = (_address(keys, name) for name in "ab")
+    ports = keys["a_port"].astype(np.uint64), keys["b_port"].astype(np.uint64)
+    protocol = keys["protocol"].astype(np.uint64)
+    columns = _of_values(values)
+    if drawn.values:
+        places = list(drawn.values)
+        wide = np.frombuffer(b"".join(value[:WIDE_BYTES] for value in drawn.values.values()), VALUE_FIELDS[WIDE_BYTES])
+        names = np.array([_number(unpack_tail(value)[0]) for value in drawn.values.values()], np.uint64)
+        for name, column in _of_values(wide).items():
+            columns[name][places] = column
+        columns["backend"][places] ^= names
+        is_reversed[places] = (wide["flags"] & _REVERSED) != 0
+    return columns | {
+        "flow": _mixed(_mixed(one, other), _mixed(ports[0], ports[1])),
+        "service": _mixed(np.where(is_reversed, one, other), np.where(is_reversed, *ports) << np.uint64(8) | protocol),
+        "client": np.where(is_reversed, other, one),
+    }
+
+
+def _of_values(values: Any) -> dict[str, U64]:
+    flags = values["flags"]
+    address = _address(values, "backend")
+    if "backend_low" in values.dtype.names:  # an IPv4 backend gets the same number in an IPv6 flow
+        address = np.where((flags & _BACKEND_V4) != 0, values["backend"].astype(np.uint64) >> np.uint64(32), address)
+    backend = _mixed(address, values["backend_port"].astype(np.uint64))
+    backend[(flags & _HAS_BACKEND) == 0] = 0
+    carried = values["bytes_original"].astype(np.uint64) + values["bytes_reply"]
+    return {"backend": backend, "carried": carried, "state": values["tcp_state"].astype(np.uint64)}
+
+
+def _number(name: object) -> int:
+    """A number for a name; 0 for an empty one."""
+    return hash(name) & (1 << 64) - 1 if name else 0
+
+
+def _address(fields: Any, name: str) -> U64:
+    """Addresses as numbers: an IPv4 address as it is, an IPv6 address hashed."""
+    high: U64 = fields[name].astype(np.uint64)
+    low = f"{name}_low"
+    return _mixed(high, fields[low].astype(np.uint64)) if low in fields.dtype.names else high
+
+
+def _mixed(one: U64, other: U64 | np.uint64) -> U64:
+    mixed: U64 = (one ^ (one >> np.uint64(29))) * _MIX + other
+    return (mixed ^ (mixed >> np.uint64(32))) * _MIX
+
+
+def _passed(now: _Sample, before: _Sample | None) -> F64 | None:
+    """Bytes per second of each flow since the sample before. For a new flow, all of its bytes count. None: there is no
+    sample to compare with."""
+    if before is None or before.length != now.length or now.at_s <= before.at_s:
+        return None
+    order = np.argsort(before.place, kind="stable")  # takes no time, because they are nearly always in order
+    places = np.searchsorted(before.place, now.place, sorter=order)
+    known = order[np.minimum(places, len(order) - 1)] if len(order) else np.zeros(len(now), np.int64)
+    is_same = np.zeros(len(now), bool)
+    passed = now.carried.astype(np.float64)
+    if len(order):
+        is_same = (before.place[known] == now.place) & (before.flow[known] == now.flow)
+        passed[is_same] -= before.carried[known][is_same]
+    return np.maximum(passed, 0) / (now.at_s - before.at_s)
+
+
+def _backend(record: FlowRecord) -> dict[str, Any]:
+    address = format_endpoint(*record.backend) if record.backend is not None else ""
+    return {"name": record.backend_name or address, "address": address}
+
+
+def _service(record: FlowRecord) -> dict[str, Any]:
+    original = record.original
+    protocol = PROTOCOL_NAMES.get(original.protocol, str(original.protocol))
+    endpoint = format_endpoint(original.destination, original.destination_port)
+    return {"name": f"{protocol} {endpoint}", "address": endpoint}
+
+
+def _client(record: FlowRecord) -> dict[str, Any]:
+    return {"name": format_address(record.original.source)}
+
+
+_DESCRIBE: Final[dict[str, Callable[[FlowRecord], dict[str, Any]]]] = {
+    "backend": _backend,
+    "service": _service,
+    "client": _client,
+}
+
+
+class Tally:
+    """The flows of each backend, service and client, counted in a small sample."""
+
+    def __init__(self, sample: _Sample, flows: int, names: dict[str, dict[int, str]]) -> None:
+        """`names` has the names of the tally before, by number, and gets those of this one. Most are the same, and to
+        read them from flows takes most of the time."""
+        self._sample, self._names = sample, names
+        self.scale = 1.0 if sample.length == 1 else flows / max(1, len(sample))
+        """Flows of the table for each one of the sample."""
+        self._numbers: dict[tuple[str, str], list[int]] = {}
+        """The numbers of each name: several backends may have the same."""
+
+    def count(self, by: str) -> Counter[str]:
+        """About how many flows the largest of them have. `by`: "backend", "service" or "client"."""
+        found: Counter[str] = Counter()
+        names = {}
+        for name, number, flows in self._named(by, self._sample.columns[by], np.arange(len(self._sample))):
+            found[name] += flows
+            names[number] = name
+            self._numbers.setdefault((by, name), []).append(number)
+        self._names[by] = names
+        return found
+
+    def parts(self, by: str, name: str, of: str) -> Counter[str]:
+        """The flows of one of those that `count` has found, counted by another column."""
+        members = self._members(by, name)
+        found: Counter[str] = Counter()
+        for part, _, flows in self._named(of, self._sample.columns[of][members], members):
+            found[part] += flows
+        return found
+
+    def unanswered(self, by: str, name: str) -> float:
+        """The share of its flows that are TCP connections without an answer to the first packet."""
+        members = self._members(by, name)
+        return float((self._sample.state[members] == TcpState.SYN_SENT).mean()) if len(members) else 0.0
+
+    def _members(self, by: str, name: str) -> NDArray[np.int64]:
+        return np.flatnonzero(np.isin(self._sample.columns[by], np.array(self._numbers.get((by, name), []), np.uint64)))
+
+    def _named(self, by: str, column: U64, places: NDArray[np.int64]) -> Iterator[tuple[str, int, int]]:
+        """Name, number and flows of the hundred largest in a column. `places`: where its flows are in the sample."""
+        numbers, first, counts = np.unique(column, return_index=True, return_counts=True)
+        known = self._names.get(by, {})
+        for place in np.argsort(-counts, kind="stable")[:COMPARED_MAX].tolist():
+            number = int(numbers[place])
+            if by == "client" and counts[place] < _SEEN_LEAST:
+                return
+            if number or by != "backend":
+                name = known.get(number) or _DESCRIBE[by](self._sample.record(int(places[first[place]])))["name"]
+                yield name, number, round(int(counts[place]) * self.scale)
+
+
+class Traffic:
+    """See the module. For any thread: one of them draws a sample, and the others wait for the result."""
+
+    def __init__(self, state: StateMachine, now_ms: Callable[[], int], monotonic: Callable[[], float]) -> None:
+        self._state, self._now_ms, self._monotonic = state, now_ms, monotonic
+        self._lock = threading.Lock()
+        self._samples: list[_Sample] = []
+        """The last sample, and one or two older ones to compare it with."""
+        self._views: dict[str, TrafficView] = {}
+        self._tables: dict[tuple[str, int], int] = {}
+        self._names: dict[str, dict[int, str]] = {}
+        """The names in the last tally."""
+
+    def view(self, by: str) -> TrafficView:
+        """The busiest backends or services. `by` is "backend" or "service"."""
+        with self._lock:
+            now_s = self._monotonic()
+            if not self._samples or now_s - self._samples[-1].at_s > _KEPT_S:
+                is_small = self._state.flows_rows() <= EXACT_FLOWS
+                self._samples.append(self._draw(EXACT_FLOWS if is_small else SAMPLE_FLOWS))
+                self._views.clear()
+                while len(self._samples) > 2 and now_s - self._samples[1].at_s > _SPAN_S:
+                    del self._samples[0]
+                if len(self._samples) > 3:
+                    del self._samples[-2]
+            if by not in self._views:
+                before = self._samples[0] if len(self._samples) > 1 else None
+                self._views[by] = _summed(self._samples[-1], before, by, self._state.flows_count())
+            return self._views[by]
+
+    def forget(self) -> None:
+        """Frees the memory if nobody has asked for a while."""
+        with self._lock:
+            if self._samples and self._monotonic() - self._samples[-1].at_s > 6 * _SPAN_S:
+                self._samples.clear()
+                self._views.clear()
+
+    def tally(self, most: int) -> Tally:
+        """How many flows each backend, service and client has, by a sample of at most `most` flows."""
+        return Tally(self._draw(most), self._state.flows_count(), self._names)
+
+    def _draw(self, most: int) -> _Sample:
+        at_s = self._monotonic()
+        return _Sample(at_s, *self._state.flows_sample(most, self._now_ms()), self._tables)
+
+
+def _summed(now: _Sample, before: _Sample | None, by: str, flows: int) -> TrafficView:
+    passed = _passed(now, before)
+    numbers, first, groups, counts = np.unique(
+        now.columns[by], return_index=True, return_inverse=True, return_counts=True
+    )
+    is_exact = now.length == 1
+    scale = 1.0 if is_exact else flows / max(1, len(now))
+    rates = np.bincount(groups, passed, len(numbers)) * scale if passed is not None else None
+    states = np.bincount(groups * _STATES + now.state, minlength=len(numbers) * _STATES).reshape(-1, _STATES)
+    carriers = []
+    order = np.argsort(groups.astype(np.uint16) if len(numbers) <= _FEW else groups, kind="stable")
+    starts = np.concatenate([[0], np.cumsum(counts)])
+    chosen = np.argsort(-counts, kind="stable")[:_CARRIERS_MAX].tolist()
+    for group in (each for each in chosen if by != "backend" or numbers[each]):
+        time.sleep(0)  # lets the driver run, which would otherwise wait 5 ms for Python's lock
+        members = order[starts[group] : starts[group + 1]]
+        carriers.append(
+            Carrier(
+                **_DESCRIBE[by](now.record(int(first[group]))),
+                flows=round(int(counts[group]) * scale),
+                share=int(counts[group]) / len(now),
+                bytes_per_second=None if rates is None else float(rates[group]),
+                states={
+                    TcpState(state).name: round(int(number) * scale)
+                    for state, number in enumerate(states[group].tolist())
+                    if number
+                },
+                clients=_clients(now, members, passed, scale),
+            )
+        )
+    total = None if passed is None else float(passed.sum() * scale)
+    return TrafficView(flows, is_exact, total, len(numbers), tuple(carriers))
+
+
+def _clients(now: _Sample, members: NDArray[np.int64], passed: F64 | None, scale: float) -> tuple[Client, ...]:
+    """The busiest clients: those with the most bytes per second, or with the most flows where the rates are unknown."""
+    members = members[now.may_name_client[members]]
+    if not len(members):
+        return ()
+    _, first, groups, counts = np.unique(
+        now.columns["client"][members], return_index=True, return_inverse=True, return_counts=True
+    )
+    rates = None if passed is None else np.bincount(groups, passed[members], len(first)) * scale
+    order = np.lexsort((-counts,) if rates is None else (-counts, -rates))
+    order = order[counts[order] >= (1 if now.length == 1 else _SEEN_LEAST)][:_CLIENTS_MAX]
+    return tuple(
+        Client(
+            format_address(now.record(int(members[first[place]])).original.source),
+            round(int(counts[place]) * scale),
+            None if rates is None else float(rates[place]),
+        )
+        for place in order.tolist()
+    )

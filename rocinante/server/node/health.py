@@ -1,0 +1,340 @@
+"""The thread `health`, which derives a node's readiness and liveness from its progress.
+
+Everything is judged by one rule (`StallDetector`): an *activity* has stalled if it has pending work and completes none
+for a request timeout. A slow activity that completes work has not stalled, and neither has an idle one.
+
+Two activities are end to end, so they detect a stall whatever its cause: linearizable reads and writes. The node makes
+its own requests for them (`Canary`): a read every few seconds, and an empty write only while writes seem to be stuck.
+They depend on other nodes, so they decide readiness only. The other activities are local, such as the disk and the
+event loop. They name the cause, and if they stay stalled the node is not live.
+
+The thread only reads counters that the activities keep anyway, so requests pay nothing for it.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Iterable
+from concurrent.futures import Future
+from dataclasses import dataclass
+from enum import Enum, auto
+from functools import partial
+from math import inf
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from rocinante.errors import ResourceExhausted, RocinanteError
+from rocinante.raft.types import NONE
+from rocinante.server.node import bounds
+from rocinante.state.command import Kind
+
+if TYPE_CHECKING:
+    from rocinante.server.node.maintenance.housekeeping import Housekeeping
+    from rocinante.server.node.replica import Replica
+
+logger = logging.getLogger(__name__)
+
+
+class Scope(Enum):
+    """What an activity depends on."""
+
+    PROCESS = auto()
+    """Only this process and its host. A restart may end its stall."""
+    CLIENTS = auto()
+    """Also clients, which must not be able to cause a restart."""
+    CLUSTER = auto()
+    """Also a leader and a quorum."""
+
+
+@dataclass(frozen=True, slots=True)
+class Activity:
+    """Work that requests depend on. Its functions must not block."""
+
+    alarm: str
+    """The alarm for its stall, without the duration."""
+    scope: Scope
+    completed: Callable[[], int]
+    """Returns a number that changes whenever work is completed."""
+    is_pending: Callable[[], bool] = lambda: True
+
+
+def thread_alarm(name: str) -> str:
+    """Returns the alarm for a stalled part of the process."""
+    return f"the node has stalled: {name} made no progress"
+
+
+class StallDetector:
+    """Measures for how long an activity has had pending work without completing any."""
+
+    def __init__(self, activity: Activity) -> None:
+        self.activity = activity
+        self.waited_s = 0.0
+        self.is_stalled = False
+        self._completed = activity.completed()
+        self._was_pending = self._is_recovering = False
+
+    def sample(self, passed_s: float, limit_s: float) -> None:
+        """Samples the activity, `passed_s` after the last sample.
+
+        A stall ends when nothing is pending, or at the second completion within the limit. A single completion does not
+        end it, so an activity that is always too slow does not flap.
+        """
+        completed, is_pending = self.activity.completed(), self.activity.is_pending()
+        if not is_pending:
+            self.reset()
+        elif completed != self._completed:
+            self.is_stalled = self.is_stalled and not self._is_recovering
+            self.waited_s, self._is_recovering = 0.0, True
+        elif self._was_pending:
+            self.waited_s += passed_s
+            if self.waited_s >= limit_s:
+                self.set_stalled()
+        self._completed, self._was_pending = completed, is_pending
+
+    def set_stalled(self) -> None:
+        self.is_stalled, self._is_recovering = True, False
+
+    def reset(self) -> None:
+        self.waited_s, self.is_stalled, self._was_pending = 0.0, False, False
+
+
+class Canary:
+    """A request that the node makes to itself, one at a time."""
+
+    def __init__(self, request: Callable[[], Future[Any]], monotonic: Callable[[], float]) -> None:
+        self._request, self._monotonic = request, monotonic
+        self.succeeded = 0
+        self.is_pending = False
+        """Whether a success is awaited. It stays set after a failure."""
+        self.sent_at = -inf
+        self.is_in_flight = False
+
+    def send(self) -> None:
+        """Sends the request, unless one is in flight."""
+        if self.is_in_flight:
+            return
+        self.is_pending, self.sent_at = True, self._monotonic()
+        try:
+            future = self._request()
+        except RocinanteError:
+            return  # the caller sends it again
+        self.is_in_flight = True
+        future.add_done_callback(self._done)
+
+    def _done(self, future: Future[Any]) -> None:
+        error = future.exception()
+        # A leader with a full disk refuses writes at once. That has its own alarm, and reads must continue.
+        is_refused = isinstance(error, ResourceExhausted) and self._monotonic() - self.sent_at < bounds.CANARY_REFUSAL_S
+        if error is None or is_refused:
+            self.succeeded += 1
+            self.is_pending = False
+        self.is_in_flight = False
+
+
+class Verdict(NamedTuple):
+    stall: str = ""
+    """Why the node is not ready; "": it makes progress."""
+    local_stall: str = ""
+    """Why the node is not live; "": it is."""
+
+
+class HealthMonitor:
+    """See the module. Any thread may read `verdict`."""
+
+    def __init__(self, replica: Replica, housekeeping: Housekeeping, on_change: Callable[[], None]) -> None:
+        """`on_change` is called when a stall begins or ends."""
+        self._replica, self._housekeeping, self._on_change = replica, housekeeping, on_change
+        self._admission, self._monotonic = replica.admission, replica.around.monotonic
+        self._verdict = self._leaderless_verdict = self._reported = Verdict()
+        self._read = Canary(lambda: replica.reader.read(self._admission.deadline(self._limit_s)), self._monotonic)
+        self._write = Canary(partial(replica.proposer.propose_own, Kind.KV_TXN, b""), self._monotonic)
+        """An empty transaction, which changes nothing."""
+        self._writes = StallDetector(
+            Activity(
+                "the node cannot serve requests: no write has completed",
+                Scope.CLUSTER,
+                lambda: replica.proposer.resolved + self._write.succeeded,
+                lambda: replica.proposer.open > 0 or self._write.is_pending,
+            )
+        )
+        self._reads = StallDetector(
+            Activity(
+                "the node cannot serve requests: no linearizable read has completed",
+                Scope.CLUSTER,
+                lambda: self._read.succeeded,
+                lambda: self._read.is_pending,
+            )
+        )
+        self._detectors: list[StallDetector] = []
+        """Causes come before their effects, because only the first stall is reported."""
+        self._has_joined = False
+        """Whether the node has known a leader since it began to accept requests."""
+        self._reads_before_start = 0
+        """The successful reads before the node last began to accept requests."""
+        self._first_read_state = (False, False)
+        """Whether the first read is due, and whether it is late."""
+        self._resolved = self._unknown = self._syncs = 0
+        self._checked_at = self._synced_at = self._monotonic()
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="health", daemon=True)
+
+    @property
+    def verdict(self) -> Verdict:
+        """Reads and writes that stall while there is no leader raise no alarm: the lack of a leader is reported
+        instead. They count as soon as there is one, so a node that keeps losing its leader is not ready in between."""
+        if self._admission.leader == NONE:
+            return self._leaderless_verdict
+        if self._has_joined and self._was_paused(self._monotonic()):  # and this thread has not run since
+            return self._verdict._replace(stall=self._verdict.stall or self._alarm(self._reads, self._limit_s))
+        return self._verdict
+
+    @property
+    def awaits_first_read(self) -> bool:
+        """Whether the node has served no read since it began to accept requests. It may know a leader long before it
+        has caught up."""
+        return bool(self._detectors) and self._read.succeeded == self._reads_before_start
+
+    def _was_paused(self, now: float) -> bool:
+        """Whether the process has not run for so long that its earlier reads prove nothing."""
+        return now - self._checked_at > self._limit_s
+
+    @property
+    def _limit_s(self) -> float:
+        return max(bounds.STALL_S_MIN, self._admission.config.timers.request_timeout_ms / 1000)
+
+    def track(self, directory: str, servers: Iterable[Activity] = ()) -> None:
+        """Sets up the activities. `directory` has the log; `servers` are the activities outside the replica."""
+        driver, disk, apply = self._replica.driver, self._replica.disk, self._replica.apply
+        local = [
+            Activity(
+                f"the disk has stalled: a sync of the log in {directory} has been pending",
+                Scope.PROCESS,
+                lambda: disk.readys + disk.tasks,
+                lambda: disk.pending_s > 0 or disk.waiting > 0,
+            ),
+            Activity(thread_alarm("the event loop"), Scope.PROCESS, lambda: driver.turn),
+            # Loading a large snapshot is one long step under the state's lock. A restart would only repeat it.
+            Activity(
+                thread_alarm("the apply thread"),
+                Scope.PROCESS,
+                lambda: apply.applied,
+                lambda: apply.waiting > 0 and not apply.is_restoring,
+            ),
+            Activity(
+                thread_alarm("the housekeeping thread"),
+                Scope.PROCESS,
+                lambda: self._housekeeping.steps,
+                lambda: not apply.is_restoring,
+            ),
+        ]
+        self._detectors = [*map(StallDetector, [*local, *servers]), self._reads, self._writes]
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def stop(self, timeout_s: float) -> None:
+        self._stopped.set()
+        if self._thread.is_alive():
+            self._thread.join(timeout_s)
+
+    def _run(self) -> None:
+        while not self._stopped.wait(self._pause_s()):
+            try:
+                self._try_first_read()
+                if self._monotonic() - self._checked_at >= bounds.HEALTH_INTERVAL_S:
+                    self.check()
+            except RocinanteError as error:
+                logger.debug("health check: %s", error)  # the ingress is full, so the event loop has stalled
+            except Exception:  # top of the thread: the next check may succeed
+                logger.exception("the health check failed")
+
+    def _pause_s(self) -> float:
+        is_starting = (self.awaits_first_read and self._admission.enabled) or any(self._first_read_state)
+        return bounds.FIRST_READ_POLL_S if is_starting else bounds.HEALTH_INTERVAL_S
+
+    def _try_first_read(self) -> None:
+        """Reads as soon as there is a leader. Tells the peers if that takes more than one poll, and when it is done."""
+        is_due = self.awaits_first_read and not self._admission.refusal and self._admission.leader != NONE
+        before, self._first_read_state = self._first_read_state, (is_due, is_due and self._read.is_in_flight)
+        if is_due:
+            self._read.send()
+        if before[0] and before != self._first_read_state:
+            self._on_change()
+
+    def check(self) -> None:
+        """Samples all activities, publishes the verdict, and sends the canaries that are due."""
+        now = self._monotonic()
+        # While the whole process was paused, no activity had a chance to make progress.
+        passed_s, was_paused = min(now - self._checked_at, bounds.HEALTH_STEP_MAX_S), self._was_paused(now)
+        is_admitted = not self._admission.refusal
+        has_leader = is_admitted and self._admission.leader != NONE
+        self._notice_failed_writes()
+        if not is_admitted:
+            self._reads_before_start = self._read.succeeded
+        if not has_leader:
+            self._read.is_pending = True  # it would fail
+        elif self._read.is_pending or now - self._read.sent_at >= bounds.CANARY_READ_INTERVAL_S:
+            self._read.send()
+        self._has_joined = is_admitted and (self._has_joined or has_leader)
+        for detector in self._detectors:
+            if self._has_joined or detector.activity.scope is not Scope.CLUSTER:
+                detector.sample(passed_s, self._limit_s)
+            else:
+                detector.reset()
+        if was_paused and self._has_joined:
+            self._reads.set_stalled()  # the node may be far behind, or cut off
+        stalled = [detector for detector in self._detectors if detector.is_stalled]
+        self._verdict, self._checked_at = self._judge(stalled), now
+        alarms = (self._reads.activity.alarm, self._writes.activity.alarm)
+        if not (has_leader or self._reported.stall.startswith(alarms)):
+            stalled = [each for each in stalled if each.activity.scope is not Scope.CLUSTER]
+        self._leaderless_verdict = self._judge(stalled)
+        self._report(self._leaderless_verdict)
+        if has_leader and self._writes.waited_s >= bounds.CANARY_WRITE_AFTER_S:
+            self._replica.ingress.put_act(self._write.send)  # the proposer's lock may be what has stalled
+        self._test_idle_disk(now)
+
+    def _notice_failed_writes(self) -> None:
+        """Keeps writes pending after their clients have given up, until any write succeeds."""
+        proposer = self._replica.proposer
+        resolved, unknown = proposer.resolved, proposer.unknown
+        if resolved != self._resolved:
+            self._write.is_pending = False
+        elif unknown != self._unknown:
+            self._write.is_pending = True
+        self._resolved, self._unknown = resolved, unknown
+
+    def _test_idle_disk(self, now: float) -> None:
+        """Requests a sync if there was none for a while, so that an idle node also notices a stalled disk."""
+        replica = self._replica
+        if replica.disk.writes != self._syncs or replica.disk.pending_s or self._admission.refusal:
+            self._syncs, self._synced_at = replica.disk.writes, now
+        elif now - self._synced_at >= bounds.CANARY_SYNC_AFTER_S:
+            self._synced_at = now
+            replica.ingress.put_act(replica.driver.core.request_sync)
+
+    def _judge(self, stalled: list[StallDetector]) -> Verdict:
+        limit_s = self._limit_s
+        live_s = bounds.STALL_LIVENESS_FACTOR * limit_s
+        local = (each for each in stalled if each.activity.scope is Scope.PROCESS and each.waited_s >= live_s)
+        return Verdict(
+            next((self._alarm(each, limit_s) for each in stalled), ""),
+            next((self._alarm(each, live_s) for each in local), ""),
+        )
+
+    @staticmethod
+    def _alarm(detector: StallDetector, duration_s: float) -> str:
+        return f"{detector.activity.alarm} for {duration_s:g} s or more"
+
+    def _report(self, verdict: Verdict) -> None:
+        """Logs a change of the verdict, and reports it to the peers."""
+        before, self._reported = self._reported, verdict
+        if verdict.local_stall and not before.local_stall:
+            logger.error("liveness check failed, so a supervisor may restart this node: %s", verdict.local_stall)
+        if verdict.stall == before.stall:
+            return
+        if verdict.stall:
+            logger.warning("ALARM: %s", verdict.stall)
+        else:
+            logger.warning("alarm over: %s", before.stall.partition(":")[0])
+        self._on_change()

@@ -1,0 +1,3 @@
+"""Writes the log, applies committed entries, and takes snapshots."""
+
+__all__: list[str] = []

@@ -1,0 +1,343 @@
+"""One replica of the cluster's log: the Raft core with its driver, the disk, the connections to the other members, and
+the state machine that applies the log.
+
+`Replica(...)` makes the parts from what `open_node` found, each after those that it needs. A part that reports to a
+later one has an attribute `on_…` for that. The replica is *not ready* until it has applied all entries that were
+committed before the start.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import partial
+from math import inf
+
+from rocinante import limits
+from rocinante.config import Controller
+from rocinante.errors import OutcomeUnknown, RocinanteError, Unavailable
+from rocinante.net.dial import Dial
+from rocinante.pb.v1 import peer_pb2 as pb
+from rocinante.raft.core import Raft
+from rocinante.raft.types import Role
+from rocinante.server.auth.policy_store import AccessKeyring
+from rocinante.server.interfaces import ReadPoint
+from rocinante.server.links import Links
+from rocinante.server.monitoring import Monitor
+from rocinante.server.node import bounds
+from rocinante.server.node.bootstrap import Opened, Parts, make_core, own_member
+from rocinante.server.node.consensus.cluster_version import RulesUpgrade
+from rocinante.server.node.consensus.drain import Switch
+from rocinante.server.node.consensus.driver import Beat, Driver
+from rocinante.server.node.consensus.leadership import Leadership
+from rocinante.server.node.consensus.log_conflict import LogConflict
+from rocinante.server.node.consensus.membership import Membership
+from rocinante.server.node.consensus.peer_service import Receiver
+from rocinante.server.node.consensus.recovery import Recovery
+from rocinante.server.node.maintenance.cluster_clock import ClusterClock
+from rocinante.server.node.persistence.compaction import Compaction
+from rocinante.server.node.persistence.watch import WatchHub
+from rocinante.server.node.requests.admission import Admission, Ingress, Promise, fail
+from rocinante.server.node.requests.proposer import Proposer
+from rocinante.server.node.requests.quotas import Quotas
+from rocinante.server.node.requests.read_index import AppliedIndex, Read, Reader
+from rocinante.state.command import Kind, framed
+from rocinante.state.links.state import encode_link_time
+from rocinante.state.versions import NEWEST
+from rocinante.version import PROTOCOL_VERSION, __version__
+
+
+class Replica:
+    """See the module."""
+
+    links: Links
+    monitor: Monitor
+    """The node sets both before `start`."""
+
+    def __init__(
+        self,
+        admission: Admission,
+        controller: Controller,
+        opened: Opened,
+        *,
+        clock: ClusterClock,
+        quotas: Quotas,
+        keyring: AccessKeyring,
+        parts: Parts,
+        dial: Dial,
+    ) -> None:
+        self.id, self._state, self._clock, self.around = controller.id, opened.state, clock, parts.around
+        self._replay_to = opened.loaded.hard_state.commit
+        around = parts.around
+        core = make_core(opened, self.id, parts.options(admission.config), around.chance)
+        self.admission = admission
+        clock.peer_offsets = self._clock_offsets
+        self.on_time_chosen: Callable[[], None] = lambda: None
+        """Called when this node, as the first leader after a start, has chosen the cluster's time."""
+        self._log_conflict = LogConflict(core, admission, opened.directory)
+        self.ingress = Ingress()
+        self.hub = WatchHub()
+        self.transport = parts.transport(
+            cluster_id=opened.identity.cluster_id,
+            own=own_member(controller),
+            rules=NEWEST.number,
+            keyring=keyring,
+            dial=dial,
+            around=around,
+        )
+        self.transport.election_ms = lambda: admission.config.timers.election_ms
+        send, wake = self.transport.send_frame, self.ingress.wake
+
+        self.applied = AppliedIndex(self._state.position.index)
+        self.proposer = Proposer(core, admission, quotas, send, wake, self._time_of_keys, around)
+        self.reader = Reader(core, admission, self.applied, send, wake, around)
+        self.apply = parts.apply(
+            self._state,
+            self.proposer,
+            self.applied,
+            self.hub,
+            config=core.config,
+            members=opened.members,
+            on_applied=self._on_applied,
+        )
+        self.key_writer = self.apply.keys = parts.key_writer(self._state, opened.key_source)
+        self.hub.reset(self.apply.applied)
+        self._make_driver(opened, core, parts)
+        self._make_snapshots(opened, quotas, parts)
+        self._make_peers(opened)
+
+    def _make_driver(self, opened: Opened, core: Raft, parts: Parts) -> None:
+        around, snapshots = self.around, opened.engine.snapshots
+        self.disk = parts.disk(opened.engine.log, around)
+        self.membership = Membership(
+            self.id,
+            core.config,
+            opened.members,
+            transport=self.transport,
+            snapshots=snapshots,
+            rules=lambda: self._state.rules.number,
+        )
+        self.recovery = Recovery(
+            core,
+            opened.marker,
+            active=opened.recovering,
+            on_done=self.tell_peers,  # the leader makes no voter of a node that is still catching up
+            base=opened.base,
+        )
+        self.leadership = Leadership(core, self)
+        self.driver = Driver(
+            core,
+            ingress=self.ingress,
+            transport=self.transport,
+            disk=self.disk,
+            apply=self.apply,
+            proposer=self.proposer,
+            reader=self.reader,
+            membership=self.membership,
+            recovery=self.recovery,
+            snapshots=snapshots,
+            tick_s=self.admission.config.timers.tick_ms / 1000,
+            on_beat=self._on_beat,
+            on_work=self._on_tick,
+            on_transfer=self.leadership.transfer_for_peer,
+            around=around,
+            die=parts.die,
+        )
+        if last := [each for each in opened.loaded.entries[-bounds.LOG_TAIL_ENTRIES_MAX :] if not each.left_bytes]:
+            self.driver.tail.add(last)
+        self.driver.on_peer_time = self._clock.observe_peer
+        self.disk.on_written = self.driver.written
+        self.applied.on_wait = self.driver.notice_wait
+        self.transport.on_change, self.transport.on_gone = self.tell_peers, self.driver.peer_gone
+        self.transport.on_stranger = self._on_stranger
+
+    def _make_snapshots(self, opened: Opened, quotas: Quotas, parts: Parts) -> None:
+        compaction = Compaction(self.driver.core, self.disk, self.ingress, self.admission, quotas, self._state)
+        self.snapshotter = parts.snapshotter(
+            self.apply,
+            opened.engine.snapshots,
+            self.admission,
+            log_share=quotas.log_share,
+            on_snapshot=compaction.drop_behind,
+            settle_keys=self.key_writer.settle,
+            head_start=sum(each < self.id for each in opened.members) / max(1, len(opened.members)),
+            around=self.around,
+        )
+        quotas.make_room = self.snapshotter.take_soon
+
+    def _make_peers(self, opened: Opened) -> None:
+        """Makes the service that answers the other members, and the switch that takes this node out of their
+        traffic."""
+        self._rules_upgrade = RulesUpgrade(self._state, self.transport)
+        self.receiver = Receiver(self, opened)
+        self.switch = Switch(self)
+
+    # --- life
+
+    def start(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Starts the threads. The driver turns on `loop`, which is gRPC's."""
+        self.disk.start()
+        self.apply.start()
+        self.key_writer.start()
+        self.snapshotter.start()
+        self.driver.start(loop)
+
+    def leave(self) -> None:
+        """Leaves the cluster's traffic and stops the driver, while its loop still runs."""
+
+        def end() -> None:
+            self.links.stop()
+            self.driver.core.set_not_ready()
+            self.switch.abandon("the node stops")
+            self.driver.stop()
+            self.transport.stop()
+
+        self.admission.stopping.set()
+        self.driver.run_on_loop(end, limits.THREAD_JOIN_TIMEOUT_S)
+        self.hub.end()
+
+    def close(self) -> None:
+        """Stops the threads. After `leave`."""
+        for part in (self.snapshotter, self.apply, self.key_writer, self.disk):
+            part.stop(limits.THREAD_JOIN_TIMEOUT_S)
+        self.receiver.close()
+
+    # --- called by the parts
+
+    def _on_tick(self, _now: float) -> None:
+        """On the driver's thread."""
+        if not self.admission.replayed.is_set() and self.apply.applied >= self._replay_to:
+            self.apply.is_starting = False
+            self.admission.replayed.set()
+            self.membership.connect()
+            if self.switch.open:
+                self.driver.core.set_ready()
+                if self.driver.core.config.voters == {self.id} and not self.recovery.active:
+                    self.driver.core.campaign()  # a cluster of one has nobody to wait for
+        self.recovery.check()
+
+    def _on_beat(self, beat: Beat) -> None:
+        """On the driver's thread, whenever the role, the term or the leader changed, and at every tick."""
+        status = beat.status
+        if self._log_conflict.check():
+            self.switch.abandon(f"not ready: {self.admission.log_conflict}")
+        if status.role is Role.LEADER and not self._clock.began_ms:
+            # After the whole cluster was down, writes must not be stamped with the time at which it stopped.
+            self._clock.lead()
+            self._state.links.began_ms = self._clock.began_ms
+            self.on_time_chosen()
+        self.admission.leader = status.leader
+        self.leadership.look(status.leader, beat.at)
+        self.switch.look(status.leader, beat.at)
+        self.links.beat(leads=status.role is Role.LEADER)
+
+    def _on_applied(self, index: int, clock_term: int) -> None:
+        """On the apply thread. The driver is woken only while the node starts; later it looks by itself."""
+        replayed = self.admission.replayed.is_set()
+        said = replayed and clock_term == self.driver.core.term
+        self._clock.observe(self._state.now_ms, said=said, corrections=self._state.time_corrections)
+        if not replayed and index >= self._replay_to:
+            self.ingress.wake()
+
+    def _on_stranger(self, peer: int, index: int) -> None:
+        """A peer that knows the log up to `index` says that this node is no member."""
+        self.membership.stranger_at(peer, index, self.driver.core.log.commit)
+
+    def _time_of_keys(self) -> bytes:
+        """The command that stands before those of each entry where keys are linked to other datacenters: its time
+        decides which datacenter wrote a key later. On the driver's thread."""
+        if not self._state.linked_prefixes:
+            return b""
+        return framed(Kind.LINK_TIME, 0, 0, 0, encode_link_time(self._clock.now_ms() + self._state.links.ahead_ms))
+
+    # --- the other members
+
+    def tell_peers(self) -> None:
+        """Tells them how far this node is, and what its links are. For any thread."""
+        self.ingress.put_act(self._tell_peers)
+
+    def tell_peers_now(self, timeout_s: float) -> None:
+        """The same, and waits until the messages are on their way. Only for a node that ends."""
+        for act in (self._tell_peers, lambda: None):  # the loop writes at the end of its turn, so before the next one
+            self.driver.run_on_loop(act, timeout_s)
+
+    def _tell_peers(self) -> None:
+        core = self.driver.core
+        info = pb.NodeInfo(
+            role=core.role.public,
+            term=core.term,
+            commit=core.log.commit,
+            applied=self.applied.value,
+            version=__version__,
+            protocol_version=PROTOCOL_VERSION,
+            last_index=core.log.last_index,
+            recovering=self.recovery.active,
+            rules=NEWEST.number,
+            links=self.links.encoded(),
+            watched=self.hub.is_busy(self.around.monotonic()),
+            counts=True,
+            term_start=core.term_start,
+            cluster_ms=self._clock.told_ms(),
+            clock_offset_ms=self._clock.offset_ms,
+            report=self.monitor.report,
+        )
+        frame = pb.PeerMessage(info=info)
+        for peer in self.transport.peers():
+            self.transport.send_frame(peer, frame, urgent=True)
+        self._rules_upgrade.look(core)
+
+    def links_of_peers(self) -> dict[int, bytes]:
+        """The state of the links as each peer last reported it, that of the leader first. The report of a peer that has
+        been silent for a while is left out."""
+        leader = self.driver.beat.status.leader
+        peers = sorted(self.transport.peers(), key=lambda peer: peer != leader)
+        return {
+            peer: info.links
+            if (info := self.transport.info(peer)) and self.transport.heard_ms(peer) <= bounds.PEER_WORD_MS
+            else b""
+            for peer in peers
+        }
+
+    def _clock_offsets(self) -> list[int]:
+        """Returns how far the clock of each connected peer is ahead of the cluster's time."""
+        infos = [self.transport.info(peer) for peer in self.transport.peers() if self.transport.connected(peer)]
+        return [info.clock_offset_ms for info in infos if info and info.cluster_ms]
+
+    def leads(self) -> bool:
+        """Whether this node led at the driver's last beat. For any thread."""
+        return self.driver.beat.status.role is Role.LEADER
+
+    # --- requests, from any thread
+
+    def read_stale(self) -> ReadPoint:
+        """The present state, which may be behind the leader's."""
+        beat, tick_ms = self.driver.beat, self.admission.config.timers.tick_ms
+        return ReadPoint(self.applied.value, beat.age_ms(self.around.monotonic(), tick_ms))
+
+    def change_members(self, propose: Callable[[Raft], tuple[int, int]]) -> Future[int]:
+        """Proposes a change of the members on the driver's thread. The future is done when this node has applied it."""
+        self.admission.admit()
+        result: Future[int] = Promise()
+
+        def applied(index: int, term: int, point: Future[ReadPoint]) -> None:
+            found = 0 if point.exception() else self.driver.core.log.term(index)
+            if found == term:
+                result.set_result(index)
+            elif found:
+                fail(result, Unavailable("another leader's entry took the place of this change: it did not happen"))
+            else:
+                fail(result, OutcomeUnknown("ask for the members to see whether the change happened"))
+
+        def run() -> None:
+            try:
+                index, term = propose(self.driver.core)
+            except RocinanteError as error:
+                fail(result, error)
+                return
+            read = Read(inf)
+            read.future.add_done_callback(lambda point: self.ingress.put_act(partial(applied, index, term, point)))
+            self.applied.answer_at(index, [read])
+
+        self.ingress.put_act(run)
+        return result

@@ -1,0 +1,196 @@
+"""Checks a request without knowing the state. Services do so before they propose it, and `apply` checks it again.
+
+The rules and texts are etcd's (etcdserver/api/v3rpc/key.go). The limits on sizes are our own. All functions raise
+InvalidArgument.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator
+from itertools import chain
+from typing import Any, Final, NamedTuple
+
+from rocinante import limits
+from rocinante.errors import InvalidArgument
+from rocinante.pb.etcd import rpc_pb2
+from rocinante.state import bounds
+from rocinante.state.kv import errors
+from rocinante.state.versions import Rules
+
+PUT: Final = "request_put"
+RANGE: Final = "request_range"
+DELETE: Final = "request_delete_range"
+TXN: Final = "request_txn"
+Operation = tuple[str, Any]
+"""The name of the field that a RequestOp has, and its request."""
+_SORT_ORDERS: Final = frozenset(rpc_pb2.RangeRequest.SortOrder.values())
+_SORT_TARGETS: Final = frozenset(rpc_pb2.RangeRequest.SortTarget.values())
+
+
+def check_key(key: bytes, range_end: bytes = b"") -> None:
+    if not key:
+        raise errors.empty_key()
+    if len(key) > limits.KEY_BYTES_MAX:
+        raise InvalidArgument("key", f"{len(key)} bytes; at most {limits.KEY_BYTES_MAX}")
+    if len(range_end) > limits.KEY_BYTES_MAX:
+        raise InvalidArgument("range_end", f"{len(range_end)} bytes; at most {limits.KEY_BYTES_MAX}")
+
+
+def check_range(request: rpc_pb2.RangeRequest) -> None:
+    check_key(request.key, request.range_end)
+    if request.sort_order not in _SORT_ORDERS or request.sort_target not in _SORT_TARGETS:
+        raise errors.invalid_sort_option()
+
+
+def check_put(request: rpc_pb2.PutRequest, rules: Rules) -> None:
+    check_key(request.key)
+    value = request.value
+    if len(value) > rules.value_bytes_max:
+        raise InvalidArgument("value", f"{len(value)} bytes; at most {rules.value_bytes_max}")
+    if value and request.ignore_value:
+        raise errors.value_provided()
+    if request.ignore_lease and request.lease:
+        raise errors.lease_provided()
+
+
+def check_delete(request: rpc_pb2.DeleteRangeRequest) -> None:
+    check_key(request.key, request.range_end)
+
+
+def check_compact(request: rpc_pb2.CompactionRequest) -> None:
+    """Accepts everything. It exists so that every request has its check."""
+
+
+def check_txn(request: rpc_pb2.TxnRequest, rules: Rules) -> None:
+    """Checks keys, sizes, the number of operations and their nesting, and that no key is written twice."""
+    for branch in _check_operations(request, rules, limits.TXN_OPERATIONS_MAX, bounds.TXN_DEPTH_MAX):
+        _check_writes(branch)
+
+
+def operations(request: rpc_pb2.TxnRequest) -> Iterator[Operation]:
+    """All operations of a transaction, in both branches and at any depth."""
+    for operation in chain(request.success, request.failure):
+        kind = operation.WhichOneof("request") or ""
+        inner: Any = getattr(operation, kind, None)
+        if kind == TXN:
+            yield from operations(inner)
+        else:
+            yield kind, inner
+
+
+def txn_is_readonly(request: rpc_pb2.TxnRequest) -> bool:
+    """Whether neither branch, at any depth, can write."""
+    return all(kind == RANGE for kind, _ in operations(request))
+
+
+class _Branch(NamedTuple):
+    """The writes of one branch of a transaction."""
+
+    puts: list[bytes]
+    deletes: list[tuple[bytes, bytes]]
+    nested: list[tuple[_Branch, _Branch]]
+
+
+def _check_operations(
+    request: rpc_pb2.TxnRequest, rules: Rules, operations_max: int, depth_max: int
+) -> tuple[_Branch, _Branch]:
+    """Does the same as etcd's checkTxnRequest. The number of operations at each level is subtracted from the limit for
+    the levels within it."""
+    operations = max(len(request.compare), len(request.success), len(request.failure))
+    if operations > operations_max:
+        raise errors.too_many_operations()
+    for compare in request.compare:
+        check_key(compare.key, compare.range_end)
+    left = operations_max - operations
+    return (
+        _check_branch(request.success, rules, left, depth_max),
+        _check_branch(request.failure, rules, left, depth_max),
+    )
+
+
+def _check_branch(
+    operations: Iterable[rpc_pb2.RequestOp], rules: Rules, operations_max: int, depth_max: int
+) -> _Branch:
+    branch = _Branch([], [], [])
+    for operation in operations:
+        match operation.WhichOneof("request"):
+            case "request_put":
+                put = operation.request_put
+                check_put(put, rules)
+                branch.puts.append(put.key)
+            case "request_range":
+                check_range(operation.request_range)
+            case "request_delete_range":
+                delete = operation.request_delete_range
+                check_delete(delete)
+                branch.deletes.append((delete.key, delete.range_end))
+            case "request_txn":
+                if depth_max <= 1:
+                    raise InvalidArgument("request_txn", f"nested more than {bounds.TXN_DEPTH_MAX} deep")
+                branch.nested.append(_check_operations(operation.request_txn, rules, operations_max, depth_max - 1))
+            case _:
+                raise errors.key_not_found()
+    return branch
+
+
+class _Intervals:
+    """A set of half-open key intervals.
+
+    An interval whose end is not after its start is empty. That includes the end "\\0", which etcd's interval tree takes
+    literally. So etcd allows a transaction that deletes "from this key on" and puts such a key.
+    """
+
+    def __init__(self) -> None:
+        self._intervals: list[tuple[bytes, bytes]] = []
+        self._starts: list[bytes] = []
+        self._ends: list[bytes] = []
+        """For each interval, the greatest end up to it. They are sorted, like the starts."""
+
+    def add(self, key: bytes, range_end: bytes) -> None:
+        end = range_end or key + b"\0"
+        if end > key:
+            self._intervals.append((key, end))
+            self._starts = []
+
+    def update(self, other: _Intervals) -> None:
+        self._intervals += other._intervals
+        self._starts = []
+
+    def __contains__(self, key: bytes) -> bool:
+        if not self._intervals:
+            return False
+        if not self._starts:
+            self._intervals.sort()
+            self._starts = [start for start, _ in self._intervals]
+            self._ends = []
+            most = b""
+            for _, end in self._intervals:
+                most = max(most, end)
+                self._ends.append(most)
+        at = bisect_right(self._starts, key)
+        return at > 0 and self._ends[at - 1] > key
+
+
+def _check_writes(branch: _Branch) -> tuple[set[bytes], _Intervals]:
+    """Does the same as etcd's checkIntervals. Returns the keys that this branch puts, and the ranges that it deletes.
+    Raises an error if a key is put twice, or put and deleted."""
+    puts: set[bytes] = set()
+    deletes = _Intervals()
+    for key, range_end in branch.deletes:
+        deletes.add(key, range_end)
+    for success, failure in branch.nested:
+        puts_then, deletes_then = _check_writes(success)
+        puts_else, deletes_else = _check_writes(failure)
+        # Only one of the two branches is carried out, so both may put the same key.
+        inner = puts_then | puts_else
+        if not puts.isdisjoint(inner) or any(key in deletes for key in inner):
+            raise errors.duplicate_key()
+        puts |= inner
+        deletes.update(deletes_then)
+        deletes.update(deletes_else)
+    for key in branch.puts:
+        if key in puts or key in deletes:
+            raise errors.duplicate_key()
+        puts.add(key)
+    return puts, deletes

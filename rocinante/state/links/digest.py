@@ -1,0 +1,111 @@
+"""Computes the digest by which a copy of an origin's flows is compared with its source.
+
+Both sides freeze the origin's rows at the same position of the link, and hash them while writes continue. A flow has
+different row numbers on the two sides, so the digest is a sum of hashes for each of BUCKETS groups of keys. Each side
+expires flows by itself, so flows that expire before an agreed time are left out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractContextManager
+from typing import Final
+
+import numpy as np
+
+from rocinante.native import crc32
+from rocinante.state.mmap_array import U64
+from rocinante.state.row_snapshot import FREE, OVER, FrozenRows, Piece, Raw
+from rocinante.state.rows import RowStore, deadlines_of
+
+BUCKETS: Final = 1024
+STEP_ROWS: Final = 4096
+"""The rows that one step hashes (about 1 ms)."""
+_STEP_PAUSE_S: Final = 0.005
+_WORD_BYTES: Final = 8
+_HALF: Final = np.uint64(32)
+_FACTORS: Final[U64] = np.arange(1, 64, 2, dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15)
+"""An odd multiplier for each word of a key and a slot. They are a part of the link protocol."""
+
+
+class FlowDigest:
+    """The digest of frozen rows. Call `compute`, or `step` until it returns False, and `close` in any case."""
+
+    def __init__(
+        self, stores: Sequence[RowStore], index: int, after_ms: int, lock: AbstractContextManager[object]
+    ) -> None:
+        """The caller holds `lock`. Only flows whose deadline is after `after_ms` count."""
+        self.index, self.after_ms = index, after_ms
+        self._lock = lock
+        self._frozen = [FrozenRows(store, np.zeros(0, np.uint32)) for store in stores]
+        for store, frozen in zip(stores, self._frozen, strict=True):
+            store.frozen.append(frozen)
+        self._row = 0
+        self._sums: U64 = np.zeros(BUCKETS, np.uint64)
+        self._has_ended = np.zeros(BUCKETS, np.bool_)
+        """The buckets with flows that have ended here, which the source may not know yet."""
+
+    async def compute(self, sleep: Callable[[float], Awaitable[None]]) -> None:
+        """Hashes all rows, with a pause after each step so that requests are served."""
+        while self.step():
+            await sleep(_STEP_PAUSE_S)
+
+    def step(self) -> bool:
+        """Hashes the next rows. Returns whether more are left."""
+        with self._lock:
+            if self._frozen:
+                frozen = self._frozen[-1]
+                self._add(frozen.piece(self._row, self._row + STEP_ROWS))
+                self._row += STEP_ROWS
+                frozen.leave(self._row)
+                if self._row >= frozen.used:
+                    self._frozen.pop().close()
+                    self._row = 0
+        return bool(self._frozen)
+
+    def close(self) -> None:
+        with self._lock:
+            while self._frozen:
+                self._frozen.pop().close()
+
+    @property
+    def buckets(self) -> list[int]:
+        sums: list[int] = self._sums.astype(np.uint32).tolist()
+        return sums
+
+    def differences(self, source: Sequence[int]) -> int:
+        """Counts the buckets in which the source's digest differs from this one."""
+        is_different = self._sums.astype(np.uint32) != np.array(source, np.uint32)
+        return int(np.count_nonzero(is_different & ~self._has_ended))
+
+    def _add(self, piece: Piece) -> None:
+        rows = np.flatnonzero(piece.states != FREE)
+        if not rows.size:
+            return
+        of_keys = _hashes(piece.keys, 0)
+        buckets = ((of_keys >> _HALF) % np.uint64(BUCKETS)).astype(np.intp)
+        hashes = of_keys + _hashes(piece.slots, piece.keys.dtype.itemsize // _WORD_BYTES)
+        if piece.outside:
+            places = np.searchsorted(rows, np.fromiter(piece.outside, np.int64) - piece.first)
+            hashes[places] += np.fromiter(map(crc32, piece.outside.values()), np.uint64)
+        hashes = _mixed(hashes) >> _HALF
+        is_over = piece.states[rows] == OVER
+        self._has_ended[buckets[is_over]] = True
+        hashes[is_over | (deadlines_of(piece.slots) <= np.uint64(self.after_ms))] = 0
+        self._sums += np.bincount(buckets, hashes, BUCKETS).astype(np.uint64)  # exact: the sums are below 2^53
+
+
+def _hashes(items: Raw, first_word: int) -> U64:
+    size = items.dtype.itemsize
+    padded = np.zeros((len(items), -(-size // _WORD_BYTES) * _WORD_BYTES), np.uint8)
+    padded[:, :size] = np.ascontiguousarray(items).view(np.uint8).reshape(len(items), size)
+    words: U64 = padded.view("<u8")
+    words ^= words >> _HALF
+    words *= _FACTORS[first_word : first_word + words.shape[1]]
+    words ^= words >> _HALF
+    return _mixed(words.sum(axis=1, dtype=np.uint64))
+
+
+def _mixed(hashes: U64) -> U64:
+    mixed: U64 = (hashes ^ (hashes >> _HALF)) * _FACTORS[0]
+    return mixed

@@ -1,0 +1,24 @@
+"""Converts the description of a datacenter's copy (`state/links/history.py`) to and from messages."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from rocinante.pb.v1 import link_pb2 as pb
+from rocinante.state.links.history import EPOCHS_MAX, Copy, EpochPosition
+
+
+def positions_to_messages(positions: Iterable[EpochPosition]) -> list[pb.LinkEpoch]:
+    return [pb.LinkEpoch(id=epoch, index=last) for epoch, last in positions]
+
+
+def positions_from_messages(messages: Sequence[pb.LinkEpoch]) -> tuple[EpochPosition, ...]:
+    return tuple(EpochPosition(each.id, each.index) for each in messages[-EPOCHS_MAX - 1 :])
+
+
+def copy_to_message(copy: Copy) -> pb.LinkCopy:
+    return pb.LinkCopy(history=positions_to_messages(copy.history), incomplete=copy.incomplete)
+
+
+def copy_from_message(message: pb.LinkCopy, holder: str) -> Copy:
+    return Copy(positions_from_messages(message.history), message.incomplete, holder)

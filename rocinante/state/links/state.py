@@ -1,0 +1,480 @@
+"""The replicated state of the links to other datacenters: up to which place of their logs the changes were taken over.
+It also has the bodies of the LINK_* commands. Big endian.
+
+    changes: (u8 kind | u32 length | payload)…       encoded by the source; LINK_IMPORT has them unchanged
+        PUT     a batch as it stands in the source's log, packed or not
+        DELETE  u8 key width | n keys | n × u64 updated_ms of the record that was deleted
+        3 OVER  the same: older records of these flows under other origins have ended. It is for flows that moved to
+                this origin and ended before the reader of a whole table could hear of them
+        4 KEYS  writes of linked keys (state/replicated_keys/writes.py)
+        5 STICKS  writes into a stick table (state/sticks/link_codec.py)
+    LINK_IMPORT: u8 length | origin | u8 length | source | expected place | following place | u64 source_ms
+                 | u64 here_ms | u8 flags | [source state] | changes  place: u64 incarnation | u64 index | u32 part
+        source state, from rules 5 on, if flags has 4: u64 epoch | i64 skew_ms | u32 flows_max | u8 is_causal
+                 | u8 is_recovering | u8 incomplete | history
+
+The command that has the data also moves the link's place, and only if the link is at the place that the command
+expects. So a repeated command, or one from a deposed leader, changes nothing.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Mapping
+from enum import IntEnum, IntFlag
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+from rocinante import limits
+from rocinante.errors import InvalidArgument
+from rocinante.flows import FlowError, check_records, validate_batch
+from rocinante.flows.batch import HEADER
+from rocinante.flows.columnar import columns_of
+from rocinante.state.events import FlowChange, FlowChanges
+from rocinante.state.flow_commands import Rows, read_origin, read_rows, write_origin, write_rows, write_text
+from rocinante.state.links.history import Copy, EpochPosition, History, encode_positions, read_positions
+from rocinante.state.replicated_keys.writes import STAMP_MS_MAX, Frame, encode_frame, read_frame
+from rocinante.state.sticks.commands import StickChange
+from rocinante.state.sticks.link_codec import encode_change
+
+_FRAME: Final = struct.Struct(">BI")
+_IMPORT: Final = struct.Struct(">QQIQQIQQB")
+_NUMBER: Final = struct.Struct(">Q")
+_SOURCE_STATE: Final = struct.Struct(">QqI???")
+_HAS_SOURCE_STATE: Final = 4
+_SILENT_MS: Final = 7_000
+SOURCE_LATE_MS_MAX: Final = 60_000
+"""The time of a source that is further behind its earlier time was set back (`state/time_correction.py`)."""
+SKEW_MS_MAX: Final = 3_600_000
+"""A clock that is further ahead than this is broken, and timestamps do not follow it."""
+UPDATED_BYTES: Final = 8
+OVER_KIND: Final = 3
+"""The kind of an OVER change. PUT and DELETE changes have the numbers of FlowChange."""
+KEYS_KIND: Final = 4
+"""The kind of a KEYS change."""
+STICKS_KIND: Final = 5
+"""The kind of a STICKS change."""
+_LENGTH: Final = struct.Struct(">H")
+
+LATER_MS_MAX: Final = 10 * 365 * 86_400_000
+"""Ten years: the most by which a deadline moves when this cluster takes over a flow."""
+
+
+CHANGES_PART: Final = 1 << 31
+"""The greatest `LinkPlace.part` of a whole table. Transfers of changes use greater numbers."""
+
+
+class LinkPlace(NamedTuple):
+    """Up to where the changes of an origin were taken over. (0, 0, 0): nothing was."""
+
+    incarnation: int = 0
+    """The incarnation of the source's cluster. While a whole table is being transferred, it is this cluster's log index
+    at which the puller read the linked prefixes."""
+    index: int = 0  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
+    """The index in the source's log. While a whole table is being transferred, it is a number that identifies the
+    transfer."""
+    part: int = 0
+    """The last part that was taken over of a whole table, or, above CHANGES_PART, of the changes since an index. Parts
+    have random numbers. So commands of a broken stream that are applied late never mix with those of the next stream,
+    which continues from the same place. 0: everything up to `index` was taken over."""
+
+    @property
+    def is_in_table(self) -> bool:
+        """Whether a whole table is being transferred. The place is no position in a log then."""
+        return 0 < self.part <= CHANGES_PART
+
+
+class Imported(NamedTuple):
+    """The replicated state of one linked origin."""
+
+    source: str = ""
+    """The datacenter from which the last changes came."""
+    place: LinkPlace = LinkPlace()
+    source_ms: int = 0
+    """The source's time at the last import, …"""
+    here_ms: int = 0
+    """… and this cluster's time then."""
+    paused: bool = False
+    sweeping: bool = False
+    """The whole table was transferred. Rows that are still marked are to be deleted."""
+    refused: int = 0
+    """The number of invalid changes."""
+    epochs: tuple[EpochPosition, ...] = ()
+    """The source's history before `position`. This field and the following ones are set from rules 5 on."""
+    position: EpochPosition = EpochPosition()
+    """The last position that the copy has reached. Unlike `place`, it stays while a whole table is transferred."""
+    skew_ms: int = 0
+    """How far the origin's clock is ahead of this cluster's."""
+    skipped: int = 0
+    """The new flows that were skipped because the table was full, since the last whole table began."""
+    incomplete: bool = False
+    """Whether flows before `position` were skipped, and no whole table has arrived since."""
+
+    @property
+    def copy(self) -> Copy:
+        return Copy((*self.epochs, self.position) if self.position.epoch else (), self.incomplete)
+
+    def discarded(self) -> Imported:
+        """Returns the state of the link after its copy was dropped."""
+        return self._replace(place=LinkPlace(), epochs=(), position=EpochPosition())
+
+
+class SourceState(NamedTuple):
+    """The part of a LINK_IMPORT that exists from rules 5 on."""
+
+    epoch: int = 0
+    """The epoch of the following place; 0: the source has no epochs."""
+    skew_ms: int = 0
+    flows_max: int = 0
+    """New flows are skipped while the cluster has this many; 0: never."""
+    is_causal: bool = False
+    """Whether the source orders its writes by causality, so that none of its live records is older than a deletion."""
+    is_recovering: bool = False
+    """Whether these are new writes of a source that has not recovered its flows from this copy yet."""
+    copy: Copy = Copy()
+    """The source's earlier epochs, if they have changed. For a recovery: the copy that is imported."""
+
+
+class ImportFlags(IntFlag):
+    NONE = 0
+    BEGIN = 1
+    """A whole table begins. All existing rows are marked."""
+    WHOLE = 2
+    """The whole table was transferred."""
+
+
+class LinkSet(IntEnum):
+    """The actions of LINK_SET."""
+
+    PAUSE = 1
+    RESUME = 2
+    RESYNC = 3
+    """Resets the place to (0, 0, 0), so that the whole table is transferred again."""
+    FORGET = 4
+    """Removes the link. The flows stay, and anybody may write them."""
+    DISCARD = 5
+    """From rules 5 on: RESYNC for a copy that is being dropped, so that its origin does not recover from it."""
+
+
+class ExportPiece(NamedTuple):
+    """A part of an origin's table. An empty `cursor` means that nothing follows."""
+
+    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
+    """The applied log index of the flows."""
+    now_ms: int
+    """The time by which these flows expire."""
+    changes: bytes
+    records: int
+    cursor: bytes
+
+
+class ImportCommand(NamedTuple):
+    """The decoded body of a LINK_IMPORT."""
+
+    origin: str
+    source: str
+    expected: LinkPlace
+    following: LinkPlace
+    source_ms: int
+    here_ms: int
+    flags: ImportFlags
+    changes: memoryview
+    source_state: SourceState = SourceState()
+
+
+def copy_of(own: str, source: str = "") -> str:
+    """The temporary origin of a datacenter's own flows while they come back from the copy in another one; without a
+    source, the beginning of all such names."""
+    return f"{own}@{source}"
+
+
+def is_copy(origin: str) -> bool:
+    """Checks whether an origin is a temporary one of `copy_of`."""
+    return "@" in origin
+
+
+class Links:
+    """The replicated state of all links. Each change replaces `imports` by another mapping, so that it may be read
+    without a lock."""
+
+    def __init__(self) -> None:
+        self.incarnation = 0
+        self.history = History()
+        self.ahead_ms = 0
+        """How far the fastest clock of a linked datacenter is ahead of this cluster's. Timestamps follow that clock."""
+        self.imports: Mapping[str, Imported] = {}
+        self.hold_ms = 0
+        """How long the time of a source stands still after it falls silent. Each node has its own setting, which is not
+        replicated."""
+        self.began_ms = 0
+        """The cluster's time when this node started; not replicated. While the cluster was down, it could not hear any
+        source, and its clock may be wrong afterwards. So no source counts as silent before this."""
+        self.changed: dict[str, int] = {}
+        """For each origin, the log index at which its flows or linked keys were last written or deleted, since this
+        node has the state."""
+        self.over_changed = 0
+        """The log index at which an imported record was last marked as OVER. The stream of every origin has that."""
+        self.sticks_changed = 0
+        """The log index at which any stick table was last written, since this node has the state."""
+        self.keys_changed = 0
+        """The log index at which linked keys changed last, or at which this node got the state."""
+
+    def set(self, origin: str, imported: Imported | None) -> None:
+        """Sets the state of a link; None removes it."""
+        others = {name: other for name, other in self.imports.items() if name != origin}
+        if imported is not None:
+            others[origin] = imported
+        self.imports = others
+        self.ahead_ms = max([0, *(other.skew_ms for other in others.values() if other.skew_ms <= SKEW_MS_MAX)])
+
+    def may_lack_old_records(self, origin: str, now_ms: int) -> bool:
+        """Checks whether old records may still arrive: a copy is incomplete or being transferred, or its datacenter has
+        been silent for longer than an idle link is. `now_ms` is on the clock of `origin`."""
+        if (imported := self.imports.get(origin)) is not None and imported.source_ms:
+            now_ms += imported.here_ms - imported.source_ms
+        return not self.incarnation or any(
+            each.incomplete or each.place.part or now_ms - each.here_ms > _SILENT_MS for each in self.imports.values()
+        )
+
+    @property
+    def tracks_changes(self) -> bool:
+        """Whether rows record when they changed, and deletions leave traces."""
+        return bool(self.incarnation or self.history.current or self.history.past)
+
+    def now_ms(self, origin: str, now_ms: int) -> int:
+        """The time by which the flows of an origin expire. `now_ms` is this cluster's time. For a linked origin, it is
+        the source's time at the last import, and stands still from then on. When the source has been silent for
+        `hold_ms`, it moves on. 0 stays 0."""
+        imported = self.imports.get(origin)
+        if imported is None or not now_ms or not imported.source_ms:
+            return now_ms
+        return imported.source_ms + max(0, now_ms - max(imported.here_ms, self.began_ms) - self.hold_ms)
+
+
+# --- encoding
+
+
+def encode_changes(changes: Iterable[FlowChanges]) -> tuple[bytes, int]:
+    """Encodes puts and deletes. Returns (bytes, records). Expired flows are left out, because they expire everywhere by
+    themselves."""
+    parts: list[bytes | memoryview] = []
+    records = 0
+    for change in changes:
+        if change.kind is FlowChange.PUT:
+            parts += (_FRAME.pack(FlowChange.PUT, len(change.written)), change.written)
+            records += int(HEADER.unpack_from(change.written)[-1])
+        elif change.kind is FlowChange.DELETE:
+            parts.append(_encode_gone(FlowChange.DELETE, change.keys.key_bytes, change.keys.packed, change.updated))
+            records += len(change.keys)
+    return b"".join(parts), records
+
+
+def checked_changes(changes: bytes) -> bytes:
+    """Prepares changes that came over the network for the log. A batch with an invalid record is replaced by an empty
+    one, which counts as refused when it is applied. Of all other changes, it looks at the frames only."""
+    parts: list[bytes | memoryview] = []
+    at = kept = 0
+    view = memoryview(changes)
+    for kind, content in read_changes(view):
+        size = len(content) if content is not None else 0
+        if content is not None and kind == FlowChange.PUT and not _is_sound(content):
+            parts += (view[kept:at], _FRAME.pack(kind, 0))
+            kept = at + _FRAME.size + size
+        at += _FRAME.size + size
+    return b"".join((*parts, view[kept:])) if parts else changes
+
+
+def has_values(changes: bytes) -> bool:
+    """Whether changes write any keys, instead of only deleting some."""
+    for kind, content in read_changes(memoryview(changes)):
+        if kind == KEYS_KIND and content:
+            try:
+                entries = read_frame(content).entries
+            except InvalidArgument:
+                continue  # an invalid frame changes nothing
+            if any(entry.value is not None for entry in entries):
+                return True
+    return False
+
+
+def _is_sound(batch: memoryview) -> bool:
+    bounds = {"records_max": limits.FLOW_BATCH_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
+    try:
+        columns = columns_of(batch, **bounds)
+        if columns is not None:
+            return not columns.has_suspects()
+        check_records(
+            batch,
+            validate_batch(batch, **bounds),
+            backend_name_bytes_max=limits.FLOW_BACKEND_NAME_BYTES_MAX,
+            application_data_bytes_max=limits.FLOW_APPLICATION_DATA_BYTES_MAX,
+        )
+    except FlowError:
+        return False
+    return True
+
+
+def encode_over(key_bytes: int, keys: bytes, updated_ms: bytes) -> bytes:
+    """Encodes an OVER change."""
+    return _encode_gone(OVER_KIND, key_bytes, keys, updated_ms)
+
+
+def encode_keys(frames: Iterable[Frame]) -> bytes:
+    """Encodes KEYS changes."""
+    contents = map(encode_frame, frames)
+    return b"".join([_FRAME.pack(KEYS_KIND, len(content)) + content for content in contents])
+
+
+def encode_sticks(changes: Iterable[StickChange]) -> bytes:
+    """Encodes STICKS changes."""
+    contents = map(encode_change, changes)
+    return b"".join([_FRAME.pack(STICKS_KIND, len(content)) + content for content in contents])
+
+
+def _encode_gone(kind: int, key_bytes: int, keys: bytes, updated_ms: bytes) -> bytes:
+    size = 1 + len(keys) + len(updated_ms)
+    return b"".join((_FRAME.pack(kind, size), bytes((key_bytes,)), keys, updated_ms))
+
+
+def encode_import(
+    origin: str,
+    source: str,
+    expected: LinkPlace,
+    following: LinkPlace,
+    *,
+    source_ms: int,
+    here_ms: int,
+    flags: ImportFlags,
+    changes: bytes,
+    source_state: SourceState | None = None,
+) -> bytes:
+    """The body of a LINK_IMPORT. The command's result is 1, or 0 if the link was not at the expected place."""
+    fixed = _IMPORT.pack(*expected, *following, source_ms, here_ms, flags | _HAS_SOURCE_STATE * bool(source_state))
+    if source_state is not None:
+        *numbers, copy = source_state
+        fixed += _SOURCE_STATE.pack(*numbers, copy.incomplete) + encode_positions(copy.history)
+    return b"".join((write_origin(origin), write_origin(source), fixed, changes))
+
+
+def encode_incarnation(number: int) -> bytes:
+    """The body of a LINK_INCARNATION: `u64 number`. It has an effect only if the cluster has no incarnation yet."""
+    return _NUMBER.pack(number)
+
+
+def encode_link_set(origin: str, action: LinkSet) -> bytes:
+    """The body of a LINK_SET: `u8 action | u8 length | origin`."""
+    return bytes((action,)) + write_origin(origin)
+
+
+def encode_link_keys(own: str, prefixes: Iterable[bytes]) -> bytes:
+    """The body of a LINK_KEYS: `u8 length | own datacenter | (u16 length | prefix)…`. The prefixes are sorted, and none
+    begins with another."""
+    return write_origin(own) + b"".join(map(write_text, prefixes))
+
+
+def encode_link_time(now_ms: int) -> bytes:
+    """The body of a LINK_TIME: `u64 now_ms`."""
+    return _NUMBER.pack(now_ms)
+
+
+def encode_sweep(rows: Rows) -> bytes:
+    """The body of a LINK_SWEEP: the rows."""
+    return write_rows(rows)
+
+
+def encode_take(rows: Rows, own: str, later_ms: int = 0) -> bytes:
+    """The body of a LINK_TAKE: that of a LINK_SWEEP, and `u8 length | own origin | u64 later_ms`.
+
+    `later_ms` says how far this cluster's time is ahead of `Links.now_ms` of the origin. The deadlines move by it, so
+    that no flow expires early."""
+    return write_rows(rows) + write_origin(own) + _NUMBER.pack(later_ms)
+
+
+# --- decoding; each function raises InvalidArgument
+
+
+def read_import(body: memoryview, *, causal_links: bool = True) -> ImportCommand:
+    origin, at = read_origin(body, 0)
+    source, at = read_origin(body, at)
+    if not origin or not source:
+        raise InvalidArgument("origin", "is empty, or the source's name is")
+    if len(body) < at + _IMPORT.size:
+        raise InvalidArgument("place", "is cut off")
+    numbers = _IMPORT.unpack_from(body, at)
+    expected, following, (source_ms, here_ms, flags) = LinkPlace(*numbers[:3]), LinkPlace(*numbers[3:6]), numbers[6:]
+    at, source_state = at + _IMPORT.size, SourceState()
+    if causal_links and flags & _HAS_SOURCE_STATE:
+        history, end = read_positions(body, at + _SOURCE_STATE.size)
+        *numbers_and_flags, incomplete = _SOURCE_STATE.unpack_from(body, at)
+        source_state = SourceState._make((*numbers_and_flags, Copy(history, incomplete)))
+        at, flags = end, flags - _HAS_SOURCE_STATE
+    if flags > ImportFlags.BEGIN | ImportFlags.WHOLE:
+        raise InvalidArgument("flags", f"{flags} are not known")
+    changes = body[at:]
+    if following == expected and (changes or flags) and flags != ImportFlags.BEGIN | ImportFlags.WHOLE:
+        raise InvalidArgument("following", "is the place that is expected: it would be applied twice")
+    return ImportCommand(
+        origin, source, expected, following, source_ms, here_ms, ImportFlags(flags), changes, source_state
+    )
+
+
+def read_changes(changes: memoryview) -> Iterable[tuple[int, memoryview | None]]:
+    """Yields (kind, payload) of each change. The payload is None if the rest is incomplete."""
+    at, end = 0, len(changes)
+    while at < end:
+        if at + _FRAME.size > end:
+            yield 0, None
+            return
+        kind, length = _FRAME.unpack_from(changes, at)
+        at += _FRAME.size + length
+        yield kind, changes[at - length : at] if at <= end else None
+
+
+def read_incarnation(body: memoryview) -> int:
+    number: int = _NUMBER.unpack(body)[0] if len(body) == _NUMBER.size else 0
+    if not number:
+        raise InvalidArgument("incarnation", f"is not a number of {_NUMBER.size} bytes, or is 0")
+    return number
+
+
+def read_link_set(body: memoryview) -> tuple[LinkSet, str]:
+    if not body or body[0] not in LinkSet.__members__.values():
+        raise InvalidArgument("action", "is none")
+    origin, end = read_origin(body, 1)
+    if not origin or end != len(body):
+        raise InvalidArgument("origin", "is empty, or something follows it")
+    return LinkSet(body[0]), origin
+
+
+def read_link_keys(body: memoryview) -> tuple[str, tuple[bytes, ...]]:
+    own, at = read_origin(body, 0)
+    prefixes: list[bytes] = []
+    while at + _LENGTH.size <= len(body):
+        (length,) = _LENGTH.unpack_from(body, at)
+        at += _LENGTH.size + length
+        prefixes.append(bytes(body[at - length : at]))
+    if not own or at != len(body):
+        raise InvalidArgument("own", "is empty, or the prefixes are cut off")
+    if len(prefixes) > limits.LINK_PREFIXES_MAX or max(map(len, prefixes), default=0) > limits.KEY_BYTES_MAX:
+        raise InvalidArgument("prefixes", "are too many, or too long")
+    if any(following.startswith(prefix) or following < prefix for prefix, following in pairwise(prefixes)):
+        raise InvalidArgument("prefixes", "are not in order, or one begins with another")
+    return own, tuple(prefixes)
+
+
+def read_link_time(body: memoryview) -> int:
+    now_ms: int = _NUMBER.unpack(body)[0] if len(body) == _NUMBER.size else STAMP_MS_MAX + 1
+    if now_ms > STAMP_MS_MAX:
+        raise InvalidArgument("now_ms", "is none")
+    return now_ms
+
+
+def read_take(body: bytes | memoryview) -> tuple[Rows, str, int]:
+    rows, at = read_rows(body)
+    own, end = read_origin(body, at)
+    if not own or own == rows.origin or end + _NUMBER.size != len(body):
+        raise InvalidArgument("own", "is empty, the same origin, or not followed by how much later")
+    later_ms: int = _NUMBER.unpack_from(body, end)[0]
+    if later_ms > LATER_MS_MAX:
+        raise InvalidArgument("later_ms", f"{later_ms}; at most {LATER_MS_MAX}")
+    return rows, own, later_ms

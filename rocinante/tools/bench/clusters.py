@@ -1,0 +1,248 @@
+"""Starts clusters for benchmarks on this machine: for runs without a given cluster, and for those that kill nodes.
+Several such clusters can be each other's datacenters.
+
+    with OwnCluster(directory) as own:
+        with Client(own.endpoints) as client: …
+        own.kill("node2")
+
+Each node is a process that dies with this one, as in `rocinante dev`. Ports are free ones below the ephemeral range.
+Leaving the `with` block kills the nodes. They have the configuration's defaults, except for a flow table that is large
+enough for every benchmark.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+import shutil
+import socket
+import sys
+import time
+from collections.abc import Callable, Iterable, Sequence
+from http import HTTPStatus
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, Final
+
+from rocinante.agents.control_client import ask
+from rocinante.agents.errors import AgentError
+from rocinante.client import Client
+from rocinante.errors import Unavailable
+from rocinante.formats.links import LinkState, LinkView
+from rocinante.limits import MIB
+from rocinante.tools.bench.bounds import (
+    BENCH_FILL_TIMEOUT_S,
+    BENCH_READY_TIMEOUT_S,
+    BENCH_STOP_TIMEOUT_S,
+    BENCH_TABLE_MAX,
+)
+from rocinante.tools.bench.stats import Rest
+from rocinante.tools.bench.worker_pool import Began, until
+from rocinante.tools.dev.layout import ADDRESS, NodePlace, next_free, write_config
+from rocinante.tools.dev.process import Child
+
+_PORTS: Final = range(20_000, 32_000)
+_FLOW_BYTES_MAX: Final = 16 * 1024 * MIB
+_REDIS: Final = "redis-server"
+_LOOK_S: Final = 0.005
+_given: Final[set[int]] = set()
+"""The ports that `free_port` has given out."""
+
+
+def free_port() -> int:
+    """Another free port at each call, from a random one on, so that two benchmarks that start together use different
+    ones."""
+    return next_free(random.Random().choice(_PORTS), _given)
+
+
+class OwnCluster(Began):
+    """See the module. Raises Unavailable, with the last line of its log, when a node does not start."""
+
+    def __init__(self, directory: Path, nodes: int = 3, *, datacenter: str = "dc1") -> None:
+        self.datacenter = datacenter
+        self.nodes = {
+            f"node{n}": NodePlace(n, free_port(), free_port(), directory, datacenter=datacenter)
+            for n in range(1, nodes + 1)
+        }
+        self._children = {name: node.child() for name, node in self.nodes.items()}
+        self.know(())
+        self._rest = Rest()
+        self.client = Client(self.endpoints, timeout_s=BENCH_STOP_TIMEOUT_S)
+
+    def know(self, others: Iterable[OwnCluster]) -> None:
+        """Links this cluster to other datacenters. Call it before the start."""
+        places = list(self.nodes.values())
+        linked = {other.datacenter: [node.port for node in other.nodes.values()] for other in others}
+        flows = {"max": BENCH_TABLE_MAX, "maxBytes": _FLOW_BYTES_MAX}
+        write_config(places[0].directory, places, others=linked, flows=flows)
+
+    def launch(self) -> None:
+        """Starts the nodes without waiting for them; `begin` waits."""
+        for child in self._children.values():
+            if not child.alive:
+                child.start()
+
+    def begin(self) -> None:
+        self.launch()
+        for name in self.nodes:
+            self.wait_ready(name)
+
+    def close(self) -> None:
+        self.client.close()
+        end(*self._children.values())
+
+    @property
+    def endpoints(self) -> tuple[str, ...]:
+        return tuple(node.endpoint for node in self.nodes.values())
+
+    def kill(self, name: str) -> None:
+        """Sends SIGKILL."""
+        self._children[name].kill()
+
+    def stop(self, name: str) -> float:
+        """Stops a node as an operator would. Returns the seconds that it took."""
+        child, began_s = self._children[name], time.monotonic()
+        child.terminate()
+        if not child.wait(BENCH_STOP_TIMEOUT_S):
+            raise Unavailable(f"{name} did not end within {BENCH_STOP_TIMEOUT_S:g} s: {child.last_line()}")
+        return time.monotonic() - began_s
+
+    def start(self, name: str) -> None:
+        self._children[name].start()
+
+    def wait_ready(self, name: str) -> None:
+        """Waits for `/readyz`: the node has its data and knows a leader."""
+        self._wait(name, lambda: self._rest.get(self.nodes[name].rest_endpoint, "/readyz") is not None, "ready")
+
+    def wait_applied(self, name: str, index: int) -> None:
+        self._wait(name, lambda: self.applied(name) >= index, f"at entry {index}")
+
+    def _wait(self, name: str, reached: Callable[[], bool], what: str) -> None:
+        """Polls. Raises Unavailable as soon as the node has died."""
+
+        def there() -> bool:
+            check_alive(self._children[name])
+            return reached()
+
+        until(there, f"{name} is {what}")
+
+    def status(self, name: str) -> dict[str, Any]:
+        """`/v1/status`; empty while the node does not answer."""
+        found: dict[str, Any] = json.loads(self._rest.get(self.nodes[name].rest_endpoint, "/v1/status") or "{}")
+        return found
+
+    def applied(self, name: str) -> int:
+        """The log index that the node has applied; -1 while it does not answer."""
+        return int(self.status(name).get("applied", -1))
+
+    def wait_leader(self) -> str:
+        """The name of the node that reports to be the leader."""
+        found: list[str] = []
+
+        def there() -> bool:
+            found[:] = [name for name in self.nodes if self.status(name).get("role") == "leader"]
+            return bool(found)
+
+        until(there, "there is a leader")
+        return found[0]
+
+    def wait_linked(self, datacenter: str) -> None:
+        """Waits until the link to that datacenter is live."""
+        seen: list[LinkView] = []
+
+        def live() -> bool:
+            seen[:] = [each for each in self.client.links() if each.datacenter == datacenter]
+            return any(each.state is LinkState.LIVE for each in seen)
+
+        what = f"{self.datacenter} has a live link to {datacenter}"
+        until(live, lambda: f"{what}: {seen}", timeout_s=BENCH_FILL_TIMEOUT_S)
+
+
+class Program(Began):
+    """A process that takes a moment until it is ready: until something listens on its port, if nothing else is said.
+    `command` has the arguments of `program`, or else of this interpreter."""
+
+    def __init__(
+        self, directory: Path, name: str, command: Sequence[str], port: int = 0, program: str = sys.executable
+    ) -> None:
+        self.child, self.port = Child(name, command, directory / f"{name}.log", program), port
+
+    @property
+    def is_ready(self) -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex((ADDRESS, self.port)) == 0
+
+    def begin(self) -> None:
+        """Starts it, and returns when it is ready. Raises Unavailable."""
+        self.child.start()
+
+        def there() -> bool:
+            check_alive(self.child)
+            return self.is_ready
+
+        until(there, lambda: f"{self.child.name} is ready: {self.child.last_line()}", _LOOK_S)
+
+    def close(self) -> None:
+        end(self.child)
+
+
+class AgentProcess(Program):
+    """`rocinante agent KIND` beside a cluster. `options`: further ones of its command."""
+
+    def __init__(self, directory: Path, kind: str, name: str, cluster: OwnCluster, *options: str) -> None:
+        self._control = directory / f"{name}.control"
+        command = ["-m", "rocinante.cli.main", "--cluster", ",".join(cluster.endpoints), "agent", kind, "--quiet"]
+        super().__init__(directory, name, [*command, "--control", str(self._control), *options])
+
+    @property
+    def is_ready(self) -> bool:
+        return self._ask("/ready")[0] == HTTPStatus.OK
+
+    def figure(self, name: str) -> float:
+        """One of the figures that it reports; 0 while it does not run."""
+        status, figures = self._ask("/status")
+        return float(figures[name]) if status == HTTPStatus.OK else 0.0
+
+    def _ask(self, what: str) -> tuple[int, Any]:
+        try:
+            return ask(self._control, "GET", what, BENCH_READY_TIMEOUT_S)
+        except AgentError:
+            return HTTPStatus.SERVICE_UNAVAILABLE, ""
+
+
+class Redis(Program):
+    """A Redis server that keeps nothing on disk."""
+
+    def __init__(self, directory: Path) -> None:
+        port = free_port()
+        command = ["--port", str(port), "--bind", ADDRESS, "--save", "", "--dir", str(directory)]
+        super().__init__(directory, "redis", command, port, shutil.which(_REDIS) or _REDIS)
+
+    @staticmethod
+    def can_be_measured() -> bool:
+        """Whether the server and its Python client are installed."""
+        return shutil.which(_REDIS) is not None and find_spec("redis") is not None
+
+
+def own_datacenters(directory: Path, names: Sequence[str], *, nodes: int = 3) -> list[OwnCluster]:
+    """One cluster for each name, linked with each other and not started yet."""
+    made = []
+    for name in names:
+        (directory / name).mkdir()
+        made.append(OwnCluster(directory / name, nodes, datacenter=name))
+    for one in made:
+        one.know(other for other in made if other is not one)
+    return made
+
+
+def end(*children: Child) -> None:
+    """Kills the processes that run."""
+    for child in children:
+        if child.alive:
+            child.kill()
+
+
+def check_alive(child: Child) -> None:
+    """Raises Unavailable, with the last line of its log, when a process has ended."""
+    if child.poll() or not child.alive:
+        raise Unavailable(f"{child.name} ended ({child.describe_end()}): {child.last_line()}")

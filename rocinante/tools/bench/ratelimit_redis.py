@@ -1,0 +1,64 @@
+"""The agent for rate limits with its counts in Redis, for comparison:
+
+    python -m rocinante.tools.bench.ratelimit_redis PORT REDIS_PORT LIMITS
+
+It does INCRBY and EXPIRE for each request, as people do it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from pathlib import Path
+from typing import Any, cast
+
+import uvloop
+
+from rocinante.agents.ratelimit.config import load_rules
+from rocinante.agents.ratelimit.metrics import RatelimitTally
+from rocinante.agents.ratelimit.priority import come_first
+from rocinante.agents.ratelimit.server import Answers, Port
+from rocinante.agents.ratelimit.service import Decider
+from rocinante.client.limits import Limits
+from rocinante.tools.dev.layout import ADDRESS
+
+
+class RedisLimits:
+    """Has the methods of `client.limits` that the agent uses. Each of them waits for Redis."""
+
+    def __init__(self, port: int) -> None:
+        from redis import Redis
+
+        self._redis: Any = Redis(ADDRESS, port)
+
+    def now_ms(self) -> int:
+        return time.time_ns() // 1_000_000
+
+    def decide(
+        self, window: int, digest: bytes, limit: int, units: int, _already_used: bool = False
+    ) -> tuple[bool, int]:
+        pipeline = self._redis.pipeline(transaction=False)
+        key = window.to_bytes(8) + digest
+        used, _ = pipeline.incrby(key, units).expire(key, window >> 32).execute()
+        return used <= limit, used
+
+    def credit(self, window: int, digest: bytes, units: int) -> tuple[int, int]:
+        return units, self.decide(window, digest, 0, -units)[1]
+
+    def refused(self, *_: object) -> None:
+        """Nobody sees it."""
+
+
+async def _serve(port: int, redis: int, limits: Path) -> None:
+    tally = RatelimitTally()
+    decider = Decider(cast(Limits, RedisLimits(redis)), load_rules([limits]), tally)
+    server = Port(decider, Answers(decider, tally, str, str))
+    server.listen(ADDRESS, port)
+    await server.start()
+    await asyncio.get_running_loop().create_future()
+
+
+if __name__ == "__main__":
+    come_first()
+    uvloop.run(_serve(int(sys.argv[1]), int(sys.argv[2]), Path(sys.argv[3])))
