@@ -19,8 +19,8 @@ from collections.abc import Callable, Generator, Iterator
 
 import pytest
 
-from tests.support import leaks, ports, tools, warm
-from tests.tools import again
+from tests.support import forkserver, leaks, ports, tools
+from tests.tools import rerun_failed
 
 _RUN = leaks.mark_this_run()
 _TEARDOWN_S = 180
@@ -62,7 +62,7 @@ _configs: list[pytest.Config] = []
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
     if report.failed and "PYTEST_XDIST_WORKER" not in os.environ:
-        again.note(_configs[0], report)
+        rerun_failed.note(_configs[0], report)
         terminal = _configs[0].pluginmanager.get_plugin("terminalreporter")
         terminal.write_line(f"\n{report.nodeid}: failed ({report.when})\n{report.longreprtext[-2000:]}", flush=True)
 
@@ -72,22 +72,22 @@ def pytest_configure(config: pytest.Config) -> None:
     _configs.append(config)
     config.stash[_STDERR] = os.dup(2)
     if "PYTEST_XDIST_WORKER" not in os.environ:
-        again.begin(config)
+        rerun_failed.begin(config)
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
     if "PYTEST_XDIST_WORKER" not in os.environ:
-        again.end(session.config, exitstatus)
+        rerun_failed.end(session.config, exitstatus)
 
 
 @pytest.fixture(scope="session", autouse=True)
 def _nothing_left_behind(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Set up before all other fixtures and torn down after them."""
-    warm.enabled = True
+    forkserver.enabled = True
     yield
-    warm.close()
+    forkserver.close()
     if left := leaks.leftovers(_RUN, tmp_path_factory.getbasetemp()):
         pytest.fail("left behind by the tests:\n  " + "\n  ".join(left), pytrace=False)
 

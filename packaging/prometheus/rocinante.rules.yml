@@ -1,6 +1,6 @@
 # Alerts for Prometheus. RocinanteNodeDown expects the job to be called "rocinante" (scrape.example.yml), or NAMESPACE/rocinante; name, cluster and datacenter come from what each
 # node says of itself (rocinante_node_info). Each alert has its section in docs/operations.md: what it means, and what to do.
-# `promtool check rules` and unit tests of each alert are in tests/packaging/test_monitoring.py.
+# `promtool check rules` and unit tests of each alert are in tests/e2e/packaging/test_monitoring.py.
 groups:
   - name: rocinante
     rules:

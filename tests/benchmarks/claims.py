@@ -43,8 +43,8 @@ from tests.benchmarks.compare import (
     best_setting,
     filled,
 )
+from tests.benchmarks.harness import FIGURES, Row, Turn, arguments, finish, take_turns
 from tests.benchmarks.systems import Etcd, Redis, Rocinante
-from tests.benchmarks.turns import FIGURES, Row, Turn, arguments, finish, take_turns
 
 SETTINGS: Final = {**CANDIDATES, "rocinante": (Setting(1_000, 8), Setting(4_096, 4), Setting(4_096, 8))}
 LOOKUP_FLOWS: Final = 100_000

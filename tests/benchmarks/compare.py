@@ -40,8 +40,8 @@ from rocinante.tools.bench.load import Calls, closed_loop, numbers_for, open_cha
 from rocinante.tools.bench.payloads import HEADER_BYTES, Encoding, FlowKind, Pattern
 from rocinante.tools.bench.stats import Stretch
 from rocinante.tools.bench.worker_pool import until
+from tests.benchmarks.harness import Turn, arguments, finish, take_turns, turn_of
 from tests.benchmarks.systems import Etcd, Redis, Rocinante, processor_s
-from tests.benchmarks.turns import Turn, arguments, finish, take_turns, turn_of
 from tests.support.ports import HOST
 from tests.support.rpc import Rpc
 

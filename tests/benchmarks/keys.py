@@ -34,8 +34,8 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.tools.bench.kv import PUT, RANGE
 from rocinante.tools.bench.load import Calls
 from rocinante.tools.bench.worker_pool import share, together, until
+from tests.benchmarks.harness import Turn, arguments, finish, several, take_turns, turn_of
 from tests.benchmarks.systems import Etcd, Rocinante, System
-from tests.benchmarks.turns import Turn, arguments, finish, several, take_turns, turn_of
 from tests.support.rpc import Rpc
 
 KEY: Final = b"bench/key"

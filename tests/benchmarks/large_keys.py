@@ -31,8 +31,8 @@ from rocinante.errors import Unavailable
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.tools.bench.kv import PUT, RANGE
 from rocinante.tools.bench.load import CallFailed, Calls, LoadChannel, closed_loop, numbers_for, open_channels
+from tests.benchmarks.harness import Turn, arguments, finish, several, take_turns, turn_of
 from tests.benchmarks.systems import Etcd, Rocinante, System
-from tests.benchmarks.turns import Turn, arguments, finish, several, take_turns, turn_of
 from tests.support.rpc import Rpc
 
 DELETE: Final = "/etcdserverpb.KV/DeleteRange"

@@ -23,7 +23,7 @@ from typing import Final
 from rocinante.client import Client
 from rocinante.errors import OutcomeUnknown, ResourceExhausted, Unavailable
 from rocinante.flows import FlowRecord, FlowTuple, TcpState
-from tests.node.test_growth import MIB, sizes
+from tests.integration.node.test_resource_bounds import MIB, sizes
 from tests.support.cluster import Cluster
 
 ENTRIES: Final = 180_000

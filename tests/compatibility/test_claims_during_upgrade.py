@@ -12,8 +12,8 @@ from rocinante.errors import FailedPrecondition, InvalidArgument
 from rocinante.flows import FlowRecord
 from rocinante.state.versions import NEWEST
 from tests.compatibility.released import released
-from tests.node.test_versions import use
-from tests.node.tools import FAST
+from tests.integration.node.helpers import FAST
+from tests.integration.node.test_versions import use
 from tests.support.cluster import Cluster
 
 OLD, NEW = 1, 2

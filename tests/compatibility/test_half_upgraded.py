@@ -13,8 +13,8 @@ from rocinante.flows import FlowRecord, FlowTuple, TcpState
 from rocinante.sticks import TYPES, Column, KeyType, StickTable, encode_data
 from rocinante.sticks.batch import StickEntry
 from tests.compatibility.released import released
-from tests.node.test_versions import use
-from tests.node.tools import FAST
+from tests.integration.node.helpers import FAST
+from tests.integration.node.test_versions import use
 from tests.support.cluster import Cluster
 
 OLD, NEW = 1, 3

@@ -12,7 +12,7 @@ import pytest
 from rocinante import __version__
 from rocinante.state.versions import NEWEST
 from tests.compatibility.released import released
-from tests.federation.sites import (
+from tests.integration.links.sites import (
     TIMERS,
     records,
     start,
@@ -23,10 +23,10 @@ from tests.federation.sites import (
     wait_equal,
     wait_link,
 )
-from tests.federation.test_behaviours_cut import flow
-from tests.federation.test_failover import keys
-from tests.federation.test_sticks import WEB, entry, table
-from tests.node.test_versions import use
+from tests.integration.links.test_e2e_partition import flow
+from tests.integration.links.test_failover import keys
+from tests.integration.links.test_sticks import WEB, entry, table
+from tests.integration.node.test_versions import use
 from tests.support.datacenters import Datacenters
 
 RELEASE: Final = "0.4.0"

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.compatibility.released import COMMITS, released
-from tests.storage.tools import append, entries, meta, opened, reloaded, snapshot
+from tests.unit.storage.helpers import append, entries, meta, opened, reloaded, snapshot
 
 RELEASE = """
 import sys

@@ -15,9 +15,9 @@ from rocinante.sticks import KeyType, StickTable
 from rocinante.sticks.batch import StickEntry
 from rocinante.storage.directory import SEGMENTS_FORMAT
 from tests.compatibility.released import released
-from tests.federation.test_behaviours_cut import flow
-from tests.node.test_versions import use
-from tests.node.tools import FAST, Writers, lead, wait_log
+from tests.integration.links.test_e2e_partition import flow
+from tests.integration.node.helpers import FAST, Writers, lead, wait_log
+from tests.integration.node.test_versions import use
 from tests.support.cluster import Cluster
 from tests.support.datacenters import Datacenters
 

@@ -1,6 +1,6 @@
 """Faults between real processes: `python -m tests.faults [--help]`, as root. What a round is: tests/faults/README.md.
 
-Unless faults are chosen, all short lives of one node follow (test_lives.py), and a hundred cuts between two linked
+Unless faults are chosen, all short lives of one node follow (test_syscall_faults.py), and a hundred cuts between two linked
 datacenters.
 
 Exit status: 0, 1 (a violation), 2 (wrong use), 3 (cannot be run here).
@@ -31,10 +31,10 @@ from tests.faults.namespaces import Lab, cannot_run, left_by
 from tests.faults.plan import Round, Stint, plan, plan_of
 from tests.faults.registry import Fault, all_faults
 from tests.faults.rounds import QUICK, Pace, Result, run_stint
-from tests.support import warm
+from tests.support import forkserver
 from tests.support.tools import ROOT
 
-OTHERS: Final = ("tests/faults/test_lives.py", "tests/federation/test_cuts.py")
+OTHERS: Final = ("tests/faults/test_syscall_faults.py", "tests/integration/links/test_partitions.py")
 COLUMNS: Final = ("fault", "rounds", "writes", "reads", "unknown", "gap, median", "longest", "violations")
 
 
@@ -53,7 +53,7 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--long", action="store_true", help="with --only: the first round of each fault is a long one")
     parser.add_argument("--quick", action="store_true", help="each quick fault once, with short timers")
     parser.add_argument(
-        "--bug", default="", help="all nodes have this bug of tests/mutations: would the rounds find it?"
+        "--bug", default="", help="all nodes have this bug of tests/mutation: would the rounds find it?"
     )
     parser.add_argument("--json", type=Path, help="the results as JSON into this file")
     parser.add_argument("--directory", type=Path, help="where nodes keep their data and logs (a temporary one)")
@@ -116,7 +116,7 @@ def run(options: argparse.Namespace, stints: list[Stint], directory: Path) -> li
             raise BugSeen
 
     sweep()
-    warm.enabled = bool(options.quick or options.bug)  # the times of such rounds are not judged
+    forkserver.enabled = bool(options.quick or options.bug)  # the times of such rounds are not judged
     pace = replace(QUICK if options.quick else Pace(), keep=options.keep, bug=options.bug)
     with Lab() as lab:
         try:
@@ -125,7 +125,7 @@ def run(options: argparse.Namespace, stints: list[Stint], directory: Path) -> li
         except BugSeen:
             pass
         finally:
-            warm.close()
+            forkserver.close()
     return results
 
 

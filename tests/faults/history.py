@@ -23,7 +23,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, Literal
 
-from tests.linearizability.checker import Call, Operation, Verdict, check
+from tests.support.linearizability.checker import Call, Operation, Verdict, check
 
 How = Literal["ok", "refused", "unknown", "error"]
 WRITES: Final = ("put", "delete", "cas")

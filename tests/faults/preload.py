@@ -26,7 +26,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from tests.storage.power import lose_writes
+from tests.unit.storage.crash_fs import lose_writes
 
 SOURCE: Final = Path(__file__).with_name("faulty_disk.c")
 RULES: Final = 16

@@ -179,8 +179,8 @@ def fault(name: str, **more: Any) -> Callable[[Inject], Inject]:
 
 
 def all_faults() -> dict[str, Fault]:
-    """Name → fault, in the order of the modules (tests/faults/kinds)."""
-    from tests.faults import kinds  # its modules use `fault`
+    """Name → fault, in the order of the modules (tests/faults/nemeses)."""
+    from tests.faults import nemeses  # its modules use `fault`
 
-    kinds.load()
+    nemeses.load()
     return dict(_FAULTS)

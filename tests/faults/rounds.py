@@ -20,13 +20,13 @@ from rocinante.errors import RocinanteError
 from tests.faults.cluster import NetworkCluster
 from tests.faults.disk import DiskFailure
 from tests.faults.history import Asked, is_write, longest_gap, read_history
-from tests.faults.loading import LoadProcess
+from tests.faults.load_process import LoadProcess
 from tests.faults.namespaces import Lab
 from tests.faults.plan import Round, Stint
 from tests.faults.probes import GRACE_S, Prober, check_probes, polls_while_failing, timeline
 from tests.faults.registry import GAP_S_MAX, Fault, Scene
 from tests.faults.verify import check_cluster, check_history, check_logs, check_scene, wait_whole
-from tests.support import warm
+from tests.support import forkserver
 from tests.support.cluster import ClusterFailure
 
 OPTIONS: Final = {"storage": {"compactEntries": 1000, "keepEntries": 200}, "log": {"level": "info"}}
@@ -51,7 +51,7 @@ class Pace:
     keep: bool = False
     """Whether the directories of rounds that pass are kept."""
     bug: str = ""
-    """All nodes have this one (tests/mutations)."""
+    """All nodes have this one (tests/mutation)."""
     judge_gaps: bool = True
     """Whether too long a time without a write is a violation; it is measured in any case. The probes are only
     judged, and observed, together with it."""
@@ -111,7 +111,7 @@ def _run_cluster(
     cluster = NetworkCluster(lab, place, stint.nodes, **options)
     if pace.bug:
         for node in cluster.nodes.values():
-            node.environment[warm.BUG] = pace.bug
+            node.environment[forkserver.BUG] = pace.bug
     rig = stint.fault.rig(cluster) if stint.fault.rig is not None else contextlib.nullcontext()
     count = 0
     failed = False

@@ -16,7 +16,7 @@ from rocinante.state.flow_commands import encode_delete, encode_expire, encode_p
 from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.encode import FrozenState
 from tests.fuzz.runs import examples
-from tests.state.harness import Driver, content, copy
+from tests.unit.state.harness import Driver, content, copy
 
 ORIGINS: Final = st.sampled_from(["dc1", "dc2", "dc3"])
 ADDRESSES: Final = ["10.0.0.1", "10.0.0.2", "192.0.2.1", "2001:db8::1", "2001:db8::2"]

@@ -27,7 +27,7 @@ from rocinante.pb.v1 import admin_pb2, cluster_pb2, flow_pb2
 from tests.fuzz.runs import examples
 from tests.fuzz.samples import SESSION, batches
 from tests.fuzz.strategies import Known, messages
-from tests.node.tools import FAST, metrics
+from tests.integration.node.helpers import FAST, metrics
 from tests.support.cluster import Cluster
 from tests.support.ports import free_port
 

@@ -21,7 +21,7 @@ from typing import Final
 import pytest
 
 from tests.fuzz.runs import ALSO, FACTOR
-from tests.node.tools import FAST, rest
+from tests.integration.node.helpers import FAST, rest
 from tests.support.cluster import Cluster
 
 HERE: Final = Path(__file__).parent

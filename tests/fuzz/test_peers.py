@@ -21,7 +21,7 @@ from rocinante.server.node.persistence.snapshot_stream import encode_members
 from rocinante.state import command
 from rocinante.state.versions import NEWEST
 from rocinante.version import PROTOCOL_VERSION
-from tests.fuzz.hand_driven import HandDriven, Refused
+from tests.fuzz.manual_node import HandDriven, Refused
 from tests.fuzz.runs import examples
 from tests.fuzz.samples import CLUSTER, NODE, PEER, THIRD, commands, hello, raft_message
 from tests.fuzz.strategies import EDGES, Known, messages

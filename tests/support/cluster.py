@@ -33,7 +33,7 @@ from google.protobuf.message import Message
 
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import admin_pb2
-from tests.support import warm
+from tests.support import forkserver
 from tests.support.ports import free_ports
 from tests.support.rpc import Response, Rpc
 
@@ -201,7 +201,7 @@ class Cluster:
         arguments += ["--name", node.name, "--data-dir", str(node.data), *node.arguments]
         environment = {**self._environment, **node.environment}
         with (node.output or node.log).open("ab") as log:
-            node.process = None if node.wrapper else warm.start(arguments, environment, log, node.network)
+            node.process = None if node.wrapper else forkserver.start(arguments, environment, log, node.network)
             if node.process is None:
                 node.process = _process(node, arguments, environment, log)
         self._rpc.forget(node.endpoint)

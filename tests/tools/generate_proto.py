@@ -2,7 +2,7 @@
 
 The output of protoc is changed in three ways. The modules live in the package `rocinante.pb`. Their descriptors have a
 pool of their own (`rocinante/pb/pool.py` says why). The check that refuses any protobuf older than this protoc is left
-out, because the client has to work beside the version that an application needs; `tests/packaging/test_light_client.py`
+out, because the client has to work beside the version that an application needs; `tests/e2e/packaging/test_client_distribution.py`
 tries the oldest one. `--check` writes nothing and fails when what is committed is
 not what would be generated.
 """

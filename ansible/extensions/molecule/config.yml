@@ -1,5 +1,5 @@
 ---
-# What all scenarios share. Hosts are made by ../../../tests/hosts: real systemd machines, in networks of their own.
+# What all scenarios share. Hosts are made by ../../../tests/e2e/hosts: real systemd machines, in networks of their own.
 # `molecule test -s NAME` runs one; `make molecule` also makes the package, bounds the time, reads the recap and looks for
 # what is left.
 # The playbooks take the roles from here, not from a copy in ~/.ansible, which two scenarios at a time would replace under
@@ -13,7 +13,7 @@ ansible:
         - --inventory=${MOLECULE_PROJECT_DIRECTORY}/extensions/molecule/inventory/one.yml
   env:
     ANSIBLE_ROLES_PATH: ${MOLECULE_PROJECT_DIRECTORY}/roles
-    ANSIBLE_CALLBACK_PLUGINS: ${MOLECULE_PROJECT_DIRECTORY}/../tests/hosts/plugins
+    ANSIBLE_CALLBACK_PLUGINS: ${MOLECULE_PROJECT_DIRECTORY}/../tests/e2e/hosts/plugins
     # These programs enter the lab's network and know its keys. As inventory variables they would be templated for every task.
     ANSIBLE_SSH_EXECUTABLE: /var/lib/rocinante-lab/m${MOLECULE_SCENARIO_NAME}/ssh
     ANSIBLE_SCP_EXECUTABLE: /var/lib/rocinante-lab/m${MOLECULE_SCENARIO_NAME}/scp

@@ -6,13 +6,13 @@
   tasks:
     - name: Make the packages that they will get
       ansible.builtin.command:
-        argv: "{{ [lab_tool_python, '-m', 'tests.hosts', 'packages'] + (['--previous'] if lab_previous else []) }}"
+        argv: "{{ [lab_tool_python, '-m', 'tests.e2e.hosts', 'packages'] + (['--previous'] if lab_previous else []) }}"
         chdir: "{{ lab_source }}"
       changed_when: true
 
     - name: Make and boot them
       ansible.builtin.command:
-        argv: ["{{ lab_tool_python }}", -m, tests.hosts, up, "{{ lab_name }}", --data-disks, --layout, "{{ lab_layout | to_json }}"]
+        argv: ["{{ lab_tool_python }}", -m, tests.e2e.hosts, up, "{{ lab_name }}", --data-disks, --layout, "{{ lab_layout | to_json }}"]
         chdir: "{{ lab_source }}"
       changed_when: true
       vars:

@@ -6,6 +6,6 @@
   tasks:
     - name: Remove them
       ansible.builtin.command:
-        argv: ["{{ lab_tool_python }}", -m, tests.hosts, down, "{{ lab_name }}"]
+        argv: ["{{ lab_tool_python }}", -m, tests.e2e.hosts, down, "{{ lab_name }}"]
         chdir: "{{ lab_source }}"
       changed_when: true

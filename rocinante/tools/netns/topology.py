@@ -1,6 +1,6 @@
 """A stage: a user, a server, and Linux gateways between them, each with the conntrack agent, in network namespaces.
 
-`rocinante bench conntrack` measures on it. `make demo` plays its acts there (tests/demo), as tests do.
+`rocinante bench conntrack` measures on it. `make demo` plays its acts there (tests/e2e/demo), as tests do.
 """
 
 from __future__ import annotations

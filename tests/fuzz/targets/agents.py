@@ -9,8 +9,8 @@ from rocinante.agents.sniffer.packet import LINKS, Malformed, Other, decoder
 from rocinante.agents.sniffer.pcap_parser import CaptureReader, FormatError, Frame
 from rocinante.agents.sniffer.tracker import FlowTracker
 from rocinante.flows import encode_batch
-from tests.agents import packets
 from tests.fuzz.targets import Target
+from tests.unit.agents.sniffer import packets
 
 LINK_TYPES: Final = sorted(LINKS)
 

@@ -13,10 +13,10 @@ from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.state.command import Kind, framed
 from tests.fuzz.samples import batches, packed_batches
 from tests.fuzz.targets import Target
-from tests.native.test_index import Indexed
-from tests.state.requests import KINDS
-from tests.state.single_writes import write
-from tests.support.ways import both
+from tests.support.native_backends import both
+from tests.unit.native.test_index import Indexed
+from tests.unit.state.requests import KINDS
+from tests.unit.state.single_writes import write
 
 _BOUNDS: Final = {"records_max": 1000, "bytes_max": 1 << 20}
 _REQUESTS: Final[dict[int, Any]] = {1: pb.PutRequest, 2: pb.DeleteRangeRequest, 3: pb.TxnRequest}

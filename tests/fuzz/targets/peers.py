@@ -20,7 +20,7 @@ from rocinante.server.node.persistence.snapshot_stream import snapshot_head
 from rocinante.server.peers import MalformedMessage
 from rocinante.server.peers.codec import batch_of, decode_batch, decode_message, encode_config, encode_message
 from rocinante.state.snapshot.format import SnapshotError
-from tests.fuzz.hand_driven import HandDriven, Refused
+from tests.fuzz.manual_node import HandDriven, Refused
 from tests.fuzz.samples import NODE, PEER, THIRD, hello, peer_messages, sample_machine
 from tests.fuzz.targets import Target
 

@@ -35,7 +35,7 @@ from rocinante.storage.snapshots import DIGEST_BYTES, FileSnapshots, file_name
 from rocinante.storage.types import Identity
 from tests.fuzz.samples import sample_machine
 from tests.fuzz.targets import Target
-from tests.storage.older import encode_entry, encode_format, encode_numbers
+from tests.unit.storage.legacy_directory import encode_entry, encode_format, encode_numbers
 
 CONFIG: Final = Config(voters=frozenset({1, 2, 2**64 - 1}), learners=frozenset({7}))
 JOINT: Final = Config(frozenset({1, 2}), frozenset({2, 3}), frozenset({9}), frozenset({3}), auto_leave=True)

@@ -11,7 +11,7 @@
           - --net=/run/netns/rocl-{{ lab_name }}-operator
           - "{{ lab_tool_python }}"
           - -m
-          - tests.hosts.flow_load
+          - tests.e2e.hosts.flow_load
           - dc1={{ groups['dc1'] | map('extract', hostvars, 'ansible_host') | map('regex_replace', '$', ':7400') | join(',') }}
           - dc2={{ groups['dc2'] | map('extract', hostvars, 'ansible_host') | map('regex_replace', '$', ':7400') | join(',') }}
           - --directory

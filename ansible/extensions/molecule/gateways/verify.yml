@@ -15,7 +15,7 @@
           - nsenter
           - --net=/run/netns/rocl-{{ lab_name }}-operator
           - "{{ lab_tool_python }}"
-          - "{{ lab_source }}/tests/demo/transfer.py"
+          - "{{ lab_source }}/tests/e2e/demo/transfer.py"
           - serve
           - 10.81.0.3
           - "8080"
@@ -40,7 +40,7 @@
 
     - name: Bring the user's program
       ansible.builtin.copy:
-        src: ../../../../tests/demo/transfer.py
+        src: ../../../../tests/e2e/demo/transfer.py
         dest: /var/tmp/transfer.py
         mode: "0644"
 

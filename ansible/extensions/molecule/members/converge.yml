@@ -56,7 +56,7 @@
   tasks:
     - name: Lose the second's host
       ansible.builtin.command:
-        argv: ["{{ lab_tool_python }}", -m, tests.hosts, "off", "{{ lab_name }}", dc1b]
+        argv: ["{{ lab_tool_python }}", -m, tests.e2e.hosts, "off", "{{ lab_name }}", dc1b]
         chdir: "{{ lab_source }}"
       changed_when: true
 

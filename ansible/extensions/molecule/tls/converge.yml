@@ -14,7 +14,7 @@
           - --net=/run/netns/rocl-{{ lab_name }}-operator
           - "{{ lab_tool_python }}"
           - -m
-          - tests.hosts.load
+          - tests.e2e.hosts.load
           - "{{ tls_load | replace('PORT', '7400') }}"
           - --rest
           - "{{ tls_load | replace('PORT', '7401') }}"
@@ -124,7 +124,7 @@
           - --net=/run/netns/rocl-{{ lab_name }}-operator
           - "{{ lab_tool_python }}"
           - -m
-          - tests.hosts.load
+          - tests.e2e.hosts.load
           - "{{ tls_load | replace('PORT', '7400') }}"
           - --rest
           - "{{ tls_load | replace('PORT', '7401') }}"

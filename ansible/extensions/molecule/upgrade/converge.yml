@@ -56,7 +56,7 @@
           - --net=/run/netns/rocl-{{ lab_name }}-operator
           - "{{ lab_tool_python }}"
           - -m
-          - tests.hosts.load
+          - tests.e2e.hosts.load
           - "{{ upgrade_load | replace('PORT', '7400') }}"
           - --rest
           - "{{ upgrade_load | replace('PORT', '7401') }}"

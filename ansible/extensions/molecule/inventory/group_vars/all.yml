@@ -1,5 +1,5 @@
 ---
-# The scenario's lab (tests/hosts). ../../config.yml says how its hosts are reached.
+# The scenario's lab (tests/e2e/hosts). ../../config.yml says how its hosts are reached.
 lab_scenario: "{{ lookup('ansible.builtin.env', 'MOLECULE_SCENARIO_NAME') }}"
 lab_name: m{{ lab_scenario }}
 lab_directory: /var/lib/rocinante-lab/{{ lab_name }}

@@ -1,5 +1,0 @@
-"""HAProxy, as its peers see it: stick tables, the peers protocol, restarts and reloads.
-
-Written after src/stick_table.c, src/peers.c and src/stream.c. `tests/balancers/test_same_as_haproxy.py` runs the same
-steps over this model and over a real HAProxy.
-"""

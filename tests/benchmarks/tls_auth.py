@@ -1,0 +1,87 @@
+"""Measures the cost of TLS and rights: `python -m tests.benchmarks.tls_auth [--rounds 3] [--seconds 5]`.
+
+Two clusters of three nodes on this machine, one in plain text and open to all, one with TLS between all and a token for
+each caller, are loaded in turns by the same commands.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import tempfile
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import yaml
+
+from rocinante.net.tls import client_context
+from rocinante.server.auth.policy import hash_of
+from tests.benchmarks.harness import Turn, arguments, finish, take_turns
+from tests.benchmarks.systems import Rocinante
+from tests.support.ca import Authority
+
+TOKEN: Final = "a-token-that-only-this-measurement-has"
+LOADS: Final = {
+    "flows, batches of 4,096": ("flows", "--updates", "--table", "50000"),
+    "keys, single puts by 32 clients": ("kv", "--clients", "32", "--operation", "put"),
+}
+
+
+class Secured(Rocinante):
+    """A cluster with both. `words`: the options of its callers."""
+
+    def __init__(self, directory: Path) -> None:
+        directory.mkdir()
+        authority = Authority(directory)
+        files = authority.files("node")
+        tokens, access = directory / "token", directory / "access.yaml"
+        tokens.touch(mode=0o600)
+        tokens.write_text(TOKEN)
+        access.write_text(yaml.safe_dump({"callers": [{"name": "writer", "token": hash_of(TOKEN), "may": "admin"}]}))
+        tls = {"authority": str(files.authority), "certificate": str(files.certificate), "key": str(files.key)}
+        auth = {"tokenFile": str(tokens), "accessFile": str(access)}
+        super().__init__(directory / "nodes", name="with TLS and rights", tls=tls, auth=auth)
+        for node in self.cluster.nodes.values():
+            node.tls = client_context(authority.files("me", addresses=()))
+            node.headers = {"Authorization": f"Bearer {TOKEN}"}
+        self.words = ("--cacert", str(authority.path), "--token-file", str(tokens))
+
+
+@dataclass(frozen=True, slots=True)
+class Command:
+    """A load: `rocinante bench` with these words."""
+
+    name: str
+    words: Sequence[str]
+
+    def turn(self, system: Rocinante) -> Turn:
+        words = [*self.words, "--cluster", ",".join(system.endpoints()), *getattr(system, "words", ())]
+        command, busy_s = [sys.executable, "-m", "rocinante", "bench", *words, "-o", "json"], system.busy_s()
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        if done.returncode:
+            raise SystemExit(done.stderr)
+        (stage,) = json.loads(done.stdout)["stages"]
+        latency = stage.get("latency") or {**stage, "p50_ms": stage["median_ms"]}
+        times = {name: latency[name] for name in ("p50_ms", "p99_ms", "max_ms")}
+        cpu_us = 1e6 * (system.busy_s() - busy_s) / (stage["per_second"] * stage["seconds"])
+        return {"per_second": stage["per_second"], **times, "cpu_us": cpu_us}
+
+
+def main() -> int:
+    parser = arguments(__doc__, 3)
+    parser.add_argument("--seconds", type=float, default=5.0)
+    options = parser.parse_args()
+    loads = [Command(name, (*words, "--seconds", str(options.seconds))) for name, words in LOADS.items()]
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        made = (Rocinante(directory / "plain", name="plain"), Secured(directory / "secured"))
+        finish(options, take_turns([stack.enter_context(system) for system in made], loads, options.rounds))
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,283 @@
+"""The same seeded requests to a real etcd and to the state machine: every answer, field by field, and every error must
+be the same.
+
+Skipped where there is no etcd (Debian's package `etcd-server`). A failure names the seed and the number of the request.
+"""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from random import Random
+from threading import Event
+
+import grpc
+import pytest
+from google.protobuf.message import Message
+
+from rocinante.errors import RocinanteError
+from rocinante.pb.etcd import kv_pb2, rpc_pb2
+from rocinante.server.api.grpc.etcd.snapshot_db import SnapshotAnswers, hash_of_keys
+from rocinante.state.kv.validation import txn_is_readonly
+from tests.support.etcd import EtcdProcess
+from tests.support.tools import requires
+from tests.unit.state.harness import Driver
+from tests.unit.state.requests import KINDS, Request, Requests
+
+pytestmark = requires("etcd", "etcdctl")
+
+METHODS: dict[type[Message], tuple[str, type[Message]]] = {
+    rpc_pb2.RangeRequest: ("Range", rpc_pb2.RangeResponse),
+    rpc_pb2.PutRequest: ("Put", rpc_pb2.PutResponse),
+    rpc_pb2.DeleteRangeRequest: ("DeleteRange", rpc_pb2.DeleteRangeResponse),
+    rpc_pb2.TxnRequest: ("Txn", rpc_pb2.TxnResponse),
+    rpc_pb2.CompactionRequest: ("Compact", rpc_pb2.CompactionResponse),
+}
+
+
+class Etcd:
+    """One etcd process with an empty store, and raw gRPC to it with our messages."""
+
+    def __init__(self, directory: Path) -> None:
+        self._process = EtcdProcess(directory)
+        self._channel = grpc.insecure_channel(self._process.endpoint)
+        self._calls = {
+            request: self._channel.unary_unary(
+                f"/etcdserverpb.KV/{method}",
+                request_serializer=request.SerializeToString,
+                response_deserializer=response.FromString,
+            )
+            for request, (method, response) in METHODS.items()
+        }
+
+    def call(self, request: Request) -> object:
+        """The response without the header's ids, or (code, text)."""
+        try:
+            response = self._calls[type(request)](request, timeout=60)
+        except grpc.RpcError as error:
+            return error.code().name, error.details()
+        _forget_ids(response)
+        return response
+
+    def hash(self, revision: int = 0) -> object:
+        """Of all versions of all keys; or (code, text)."""
+        ask = self._channel.unary_unary(
+            "/etcdserverpb.Maintenance/HashKV",
+            request_serializer=rpc_pb2.HashKVRequest.SerializeToString,
+            response_deserializer=rpc_pb2.HashKVResponse.FromString,
+        )
+        try:
+            answer = ask(rpc_pb2.HashKVRequest(revision=revision), timeout=60)
+        except grpc.RpcError as error:
+            return error.code().name, error.details()
+        return answer.hash, answer.compact_revision
+
+    def close(self) -> None:
+        self._channel.close()
+        self._process.close()
+
+
+def _forget_ids(response: object) -> None:
+    header = response.header  # type: ignore[attr-defined]
+    header.CopyFrom(rpc_pb2.ResponseHeader(revision=header.revision))
+
+
+def ours(driver: Driver, request: Request) -> object:
+    try:
+        if isinstance(request, rpc_pb2.RangeRequest):
+            return driver.machine.kv_range(request)
+        if isinstance(request, rpc_pb2.TxnRequest) and txn_is_readonly(request):
+            answer = driver.machine.kv_txn_read(request)
+            proposed = driver.txn(request)
+            assert proposed == answer, "a read-only transaction answers the same when it is proposed"
+            return answer
+        return driver.do(KINDS[type(request)], request.SerializeToString())
+    except RocinanteError as error:
+        return error.code.value, error.message
+
+
+@pytest.fixture
+def etcd(tmp_path: Path) -> Iterator[Etcd]:
+    server = Etcd(tmp_path)
+    yield server
+    server.close()
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+def test_random_requests_get_the_answers_of_etcd(etcd: Etcd, seed: int) -> None:
+    driver, requests = Driver(), Requests(Random(seed))
+    for number in range(1000):
+        request = requests.next()
+        expected, found = etcd.call(request), ours(driver, request)
+        where = f"seed {seed}, request {number}: {type(request).__name__} {{{request}}}"
+        assert found == expected, where
+        requests.revision = driver.machine.revision
+
+
+def _op(**which: object) -> rpc_pb2.RequestOp:
+    return rpc_pb2.RequestOp(**which)  # type: ignore[arg-type]
+
+
+def _put(key: bytes, **more: object) -> rpc_pb2.RequestOp:
+    return _op(request_put=rpc_pb2.PutRequest(key=key, **more))  # type: ignore[arg-type]
+
+
+def _delete(key: bytes, range_end: bytes = b"") -> rpc_pb2.RequestOp:
+    return _op(request_delete_range=rpc_pb2.DeleteRangeRequest(key=key, range_end=range_end))
+
+
+def _nested(*success: rpc_pb2.RequestOp, failure: tuple[rpc_pb2.RequestOp, ...] = ()) -> rpc_pb2.RequestOp:
+    return _op(request_txn=rpc_pb2.TxnRequest(success=success, failure=failure))
+
+
+CORNERS: dict[str, Request] = {
+    "an operation that is none": rpc_pb2.TxnRequest(success=[rpc_pb2.RequestOp()]),
+    "128 operations are allowed": rpc_pb2.TxnRequest(success=[_put(b"k%d" % n) for n in range(128)]),
+    "129 are not": rpc_pb2.TxnRequest(success=[_put(b"k%d" % n) for n in range(129)]),
+    "nor 127 and one nested with 2": rpc_pb2.TxnRequest(
+        success=[*(_put(b"k%d" % n) for n in range(127)), _nested(_put(b"x"), _put(b"y"))]
+    ),
+    "the same key twice": rpc_pb2.TxnRequest(success=[_put(b"a"), _put(b"a")]),
+    "the same key in either branch": rpc_pb2.TxnRequest(success=[_put(b"a")], failure=[_put(b"a")]),
+    "the same key in a nested transaction": rpc_pb2.TxnRequest(success=[_put(b"a"), _nested(_put(b"a"))]),
+    "the same key in nested branches": rpc_pb2.TxnRequest(success=[_nested(_put(b"a"), failure=(_put(b"a"),))]),
+    "the same key in nested siblings": rpc_pb2.TxnRequest(success=[_nested(_put(b"a")), _nested(_put(b"a"))]),
+    "put and delete": rpc_pb2.TxnRequest(success=[_put(b"a"), _delete(b"a")]),
+    "put within a deleted range": rpc_pb2.TxnRequest(success=[_delete(b"a", b"c"), _put(b"b")]),
+    "put at a deleted range's end": rpc_pb2.TxnRequest(success=[_delete(b"a", b"c"), _put(b"c")]),
+    "put after a delete from key on": rpc_pb2.TxnRequest(success=[_put(b"z"), _delete(b"a", b"\0"), _put(b"zz")]),
+    "put of the key from which is deleted": rpc_pb2.TxnRequest(success=[_put(b"a"), _delete(b"a", b"\0")]),
+    "nested put, then nested delete of it": rpc_pb2.TxnRequest(success=[_nested(_put(b"q")), _nested(_delete(b"q"))]),
+    "nested delete, then nested put": rpc_pb2.TxnRequest(success=[_nested(_delete(b"q")), _nested(_put(b"q"))]),
+    "two deletes of one key": rpc_pb2.TxnRequest(success=[_delete(b"a"), _delete(b"a")]),
+    "empty key in a compare": rpc_pb2.TxnRequest(compare=[rpc_pb2.Compare()]),
+    "an empty transaction": rpc_pb2.TxnRequest(),
+    "value and ignore_value": rpc_pb2.PutRequest(key=b"a", value=b"1", ignore_value=True),
+    "lease and ignore_lease": rpc_pb2.PutRequest(key=b"a", lease=1, ignore_lease=True),
+    "a lease that is not there": rpc_pb2.PutRequest(key=b"a", lease=1),
+    "ignore_value of no key": rpc_pb2.PutRequest(key=b"none", ignore_value=True),
+    "a lease and ignore_value of no key": rpc_pb2.PutRequest(key=b"none", ignore_value=True, lease=1),
+    "compact at 0": rpc_pb2.CompactionRequest(revision=0),
+    "compact at -1": rpc_pb2.CompactionRequest(revision=-1),
+    "compact in the future": rpc_pb2.CompactionRequest(revision=1_000_000),
+    "compact now": rpc_pb2.CompactionRequest(revision=1),
+    "compact again": rpc_pb2.CompactionRequest(revision=1),
+    "a compacted revision": rpc_pb2.RangeRequest(key=b"a", revision=-1),
+}
+
+
+def test_corners_get_the_answers_of_etcd(etcd: Etcd) -> None:
+    driver = Driver()
+    for put in (rpc_pb2.PutRequest(key=b"a", value=b"1"), rpc_pb2.PutRequest(key=b"b", value=b"2")):
+        assert ours(driver, put) == etcd.call(put)
+    everything = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0")
+    for name, request in CORNERS.items():
+        assert (name, ours(driver, request)) == (name, etcd.call(request))
+        assert (name, ours(driver, everything)) == (name, etcd.call(everything))
+
+
+def test_events_are_those_of_an_etcd_watch(etcd: Etcd) -> None:
+    driver, requests = Driver(), Requests(Random(99))
+    for _ in range(400):
+        request = requests.next()
+        if not isinstance(request, rpc_pb2.CompactionRequest):
+            assert ours(driver, request) == etcd.call(request)
+            requests.revision = driver.machine.revision
+    last = driver.machine.revision
+    page = driver.machine.kv_events_since(1)
+    found = [event for changes in page.changes for event in changes.events]
+    assert found == _watched(etcd, last)
+    assert page.next_revision == last + 1
+
+
+def _watched(etcd: Etcd, last: int) -> list[kv_pb2.Event]:
+    watch = etcd._channel.stream_stream(
+        "/etcdserverpb.Watch/Watch",
+        request_serializer=rpc_pb2.WatchRequest.SerializeToString,
+        response_deserializer=rpc_pb2.WatchResponse.FromString,
+    )
+    create = rpc_pb2.WatchCreateRequest(key=b"\0", range_end=b"\0", start_revision=1, prev_kv=True)
+    responses = watch(iter([rpc_pb2.WatchRequest(create_request=create)]), timeout=60)
+    events: list[kv_pb2.Event] = []
+    for response in responses:
+        events += response.events
+        if events and events[-1].kv.mod_revision >= last:
+            responses.cancel()
+            break
+    return events
+
+
+def _restore(driver: Driver, directory: Path) -> str:
+    """Have etcd's own tool make a data directory of a snapshot; what it says of the snapshot."""
+    file, answers = directory / "etcd.db", SnapshotAnswers()
+    answers.begin(driver.machine)
+    with file.open("wb") as out:
+        while answer := answers.next():
+            out.write(rpc_pb2.SnapshotResponse.FromString(answer).blob)
+    answers.close()
+    commands = (
+        ("etcdctl", "snapshot", "status", str(file)),
+        ("etcdctl", "snapshot", "restore", str(file), "--data-dir", str(directory / "etcd")),
+    )
+    said = [
+        subprocess.run(command, env={"ETCDCTL_API": "3"}, capture_output=True, text=True, timeout=60, check=False)
+        for command in commands
+    ]
+    assert [done.returncode for done in said] == [0, 0], said
+    return said[0].stdout
+
+
+def test_hashes_are_those_of_etcd(etcd: Etcd) -> None:
+    driver, requests = Driver(), Requests(Random(11))
+
+    def hash_at(revision: int) -> object:
+        try:
+            return tuple(hash_of_keys(driver.machine, revision, Event()))
+        except RocinanteError as error:
+            return error.code.value, error.message
+
+    assert hash_at(0) == etcd.hash()
+    for number in range(1, 301):
+        request = requests.next()
+        if isinstance(request, rpc_pb2.CompactionRequest):
+            request.physical = True  # else etcd's hash may have what it is about to forget
+        assert ours(driver, request) == etcd.call(request)
+        now, compacted = driver.machine.revision, driver.machine.compacted_revision
+        requests.revision = now
+        if number % 10 == 0:
+            for revision in (0, compacted - 1, compacted + 1, (compacted + now) // 2, now, now + 1):
+                assert (number, revision, hash_at(revision)) == (number, revision, etcd.hash(revision))
+    everything = rpc_pb2.DeleteRangeRequest(key=b"\0", range_end=b"\0")
+    assert ours(driver, everything) == etcd.call(everything)
+    assert hash_at(0) == etcd.hash()
+
+
+def test_an_etcd_goes_on_with_our_snapshot(etcd: Etcd, tmp_path: Path) -> None:
+    """With all versions of all keys, byte by byte those of an etcd with the same past."""
+    driver, requests = Driver(), Requests(Random(7))
+    for _ in range(300):
+        request = requests.next()
+        assert ours(driver, request) == etcd.call(request)
+        requests.revision = driver.machine.revision
+    # Trees of three levels, and a value of many pages.
+    values = [b"x" * 500_000, *(b"%d" % number * 100 for number in range(1200))]
+    for first in range(0, len(values), 100):
+        puts = [_put(b"many/%d" % at, value=values[at]) for at in range(first, min(first + 100, len(values)))]
+        request = rpc_pb2.TxnRequest(success=puts)
+        assert ours(driver, request) == etcd.call(request)
+    directory = tmp_path / "restored"
+    directory.mkdir()
+    said = _restore(driver, directory)
+    assert re.match(rf"\w+, {driver.machine.revision}, \d+, ", said), said
+    restored = Etcd(directory)
+    try:
+        assert restored.hash() == etcd.hash()
+        for revision in (driver.machine.compacted_revision, driver.machine.revision - 5, 0):
+            everything = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0", revision=revision)
+            assert restored.call(everything) == ours(driver, everything)
+        put = rpc_pb2.PutRequest(key=b"a", prev_kv=True)
+        assert restored.call(put) == ours(driver, put)
+    finally:
+        restored.close()

@@ -1,0 +1,128 @@
+"""A datacenter of real nodes on this machine, which playbooks manage by a local connection and a stand-in systemctl."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+import yaml
+
+from rocinante.client import Client
+from tests.e2e.ansible.test_collection import BIN, ROOT, call
+from tests.support.ports import free_ports
+
+FAULTS: Final = """
+for fault in {root}/faults/*; do
+    if [ -f "$fault" ] && echo "$(basename "$0") $*" | grep -Eq "$(head -n 1 "$fault")"; then
+        case "$fault" in *.once) rm "$fault" ;; esac
+        echo "injected fault" >&2; exit 1
+    fi
+done
+"""
+SYSTEMCTL: Final = """
+echo "$*" >>{root}/systemctl.log
+for word; do case "$word" in rocinante@*) name=${{word#rocinante@}} ;; esac; done
+host={root}/$name
+running() {{ ! flock --nonblock "$host/running" true; }}
+case "$*" in
+*show*) echo LoadState=loaded; if running; then echo ActiveState=active; else echo ActiveState=inactive; fi ;;
+*is-enabled*) echo enabled ;;
+*stop*) kill "$(cat "$host/pid")"; flock "$host/running" true ;;
+*start*)
+    # The timeout ends the node even if the test is killed.
+    exec 9>"$host/running"; flock 9
+    setsid timeout --foreground 900 {python} -m rocinante.cli.main node --config "$host/rocinante.yaml" \\
+        --name "$name" --data-dir "$host/lib/$name" </dev/null >>"$host/log" 2>&1 &
+    echo $! >"$host/pid" ;;
+esac
+"""
+
+
+class LocalHosts:
+    """The hosts of cluster `shop`, each in a directory of its own below `root`."""
+
+    def __init__(self, root: Path, datacenters: dict[str, list[str]]) -> None:
+        self.root = root
+        self.hosts: dict[str, dict[str, Any]] = {}
+        """The inventory's variables, by host."""
+        for name in ("bin", "faults"):
+            (root / name).mkdir()
+        self._program("systemctl", SYSTEMCTL.format(root=root, python=sys.executable))
+        self._program("rocinante", f'exec {sys.executable} -m rocinante.cli.main "$@"\n')
+        for datacenter, names in datacenters.items():
+            controllers = [self._add(name, datacenter) for name in names]
+            cluster = {"name": "shop", "datacenter": datacenter, "controllers": controllers}
+            for name in names:
+                (root / name / "rocinante.yaml").write_text(yaml.safe_dump({"artifact": {"cluster": cluster}}))
+
+    def _program(self, name: str, script: str) -> None:
+        file = self.root / "bin" / name
+        file.write_text(f"#!/bin/sh\nexport PYTHONPATH={ROOT}\n{FAULTS.format(root=self.root)}{script}")
+        file.chmod(0o755)
+
+    def _add(self, name: str, datacenter: str) -> dict[str, object]:
+        port, rest = free_ports(2)
+        address = f"127.0.0.{len(self.hosts) + 1}"
+        (self.root / name / "lib").mkdir(parents=True)
+        self.hosts[name] = {
+            "rocinante_datacenter": datacenter,
+            "rocinante_address": address,
+            "rocinante_port": port,
+            "rocinante_rest_port": rest,
+            "backup_scratch": str(self.root / name / "lib"),
+            "backup_data": str(self.data(name)),
+            "ansible_connection": "local",
+        }
+        return {"name": name, "address": address, "port": port, "rest": rest}
+
+    def data(self, name: str) -> Path:
+        return self.root / name / "lib" / name
+
+    def endpoint(self, name: str) -> str:
+        return "{rocinante_address}:{rocinante_port}".format(**self.hosts[name])
+
+    def client(self, *names: str) -> Client:
+        return Client([self.endpoint(name) for name in names], timeout_s=60)
+
+    def systemctl(self, action: str, *names: str) -> None:
+        for name in names:
+            subprocess.run([self.root / "bin" / "systemctl", action, f"rocinante@{name}"], check=True)
+
+    def fail(self, pattern: str, *, once: bool = True) -> None:
+        """Make the `systemctl` or `rocinante` command line that matches a regular expression fail."""
+        faults = self.root / "faults"
+        (faults / f"{len(list(faults.iterdir()))}.{'once' if once else 'always'}").write_text(pattern)
+
+    def play(self, playbook: str, **variables: object) -> tuple[int, str]:
+        """Run a playbook. Return its exit status and its last failure, or all of its output if it has none."""
+        common = {
+            "rocinante_cluster": "shop",
+            "rocinante_backups": str(self.root / "backups"),
+            "ansible_become": False,
+            "ansible_pipelining": True,
+            "ansible_python_interpreter": sys.executable,
+            "ansible_remote_tmp": str(self.root / "remote"),
+        }
+        inventory = self.root / "hosts.yml"
+        inventory.write_text(yaml.safe_dump({"rocinante": {"vars": common, "hosts": self.hosts}}))
+        own = {"backup_config": f"{self.root}/{{{{ inventory_hostname }}}}/rocinante.yaml", "backup_owner": os.getuid()}
+        path = f"PATH={self.root / 'bin'}:{BIN}:{os.environ['PATH']}"
+        command = ("ansible-playbook", "-i", str(inventory), "-e", json.dumps(own | variables), playbook)
+        done = call(self.root, "env", path, *command)
+        (self.root / "play.log").write_text(done.stdout + done.stderr)
+        failures = [line for line in done.stdout.splitlines() if line.startswith("fatal:")]
+        return done.returncode, failures[-1] if failures and done.returncode else done.stdout + done.stderr
+
+    def close(self) -> None:
+        for name in self.hosts:
+            lock = self.root / name / "running"
+            if subprocess.run(["flock", "--nonblock", lock, "true"], check=False).returncode:
+                with suppress(ProcessLookupError):
+                    os.killpg(int((self.root / name / "pid").read_text()), signal.SIGKILL)
+                subprocess.run(["flock", lock, "true"], check=True)

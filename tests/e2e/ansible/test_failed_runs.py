@@ -1,0 +1,152 @@
+"""What plays refuse before a change, and what a failed roll leaves behind: `make collection-test`.
+
+The hosts are directories, and scripts stand in for systemctl and `rocinante status`.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+import yaml
+
+from tests.e2e.ansible.test_collection import BIN, INTERPRETER, call, loaded
+from tests.e2e.ansible.test_identity import ADDRESSES, write_data, write_yaml
+
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
+
+SYSTEMCTL: Final = """\
+#!/bin/sh
+cd "$(dirname "$0")/.."
+case "$1" in
+show) echo LoadState=loaded; echo "ActiveState=$(cat state)" ;;
+start | restart)
+    echo "$1" >>starts
+    if grep -q broken rocinante.yaml; then echo failed >state; exit 1; fi
+    echo active >state ;;
+esac
+"""
+ROCINANTE: Final = """\
+#!/bin/sh
+cd "$(dirname "$0")/.."
+[ "$1" = status ] || exit 3
+node() {
+    printf '{"name": "%s", "role": "%s", "answered": %s, ' "$@"
+    printf '"leader": 1, "term": 1, "applied": 1, "commit": 1, "rules": 3, "alarms": []}'
+}
+own=true; other=true
+if [ "$(cat state)" != active ] || grep -q hangs rocinante.yaml; then own=false; fi
+if grep -q peer-fails rocinante.yaml; then other=false; fi
+echo "{\\"nodes\\": [$(node a follower $own), $(node b leader true), $(node c follower $other)]}"
+"""
+
+
+def play(root: Path, plays: list[dict[str, Any]], variables: dict[str, Any], *options: str) -> tuple[int, str]:
+    """Runs plays for the hosts a, b and c. Returns the exit status and the output."""
+    (root / "bin").mkdir(exist_ok=True)
+    for name, script in {"systemctl": SYSTEMCTL, "rocinante": ROCINANTE}.items():
+        (root / "bin" / name).write_text(script)
+        (root / "bin" / name).chmod(0o755)
+    common = {"rocinante_cluster": "shop", "rocinante_datacenter": "dc1", "ansible_connection": "local"}
+    hosts = {name: {"rocinante_address": address} for name, address in ADDRESSES.items()}
+    (root / "hosts.yml").write_text(yaml.safe_dump({"rocinante": {"vars": common, "hosts": hosts}}))
+    (root / "play.yml").write_text(yaml.safe_dump(plays))
+    read = [
+        "python3",
+        "-",
+        *(f"{root}/{{{{ item | default(inventory_hostname) }}}}/{each}" for each in ("etc", "data")),
+    ]
+    extra = json.dumps({"facts_read_command": read, "ansible_become": False, "gate_patience_s": 0} | variables)
+    command = ("ansible-playbook", "-i", str(root / "hosts.yml"), "-e", INTERPRETER, "-e", extra, *options)
+    done = call(root, "env", f"PATH={root}/bin:{BIN}:{os.environ['PATH']}", *command, str(root / "play.yml"))
+    return done.returncode, " ".join((done.stdout + done.stderr).split())
+
+
+@pytest.mark.parametrize(
+    ("variables", "options", "message"),
+    [
+        ({"rocinante_port": 7500}, "--check --limit=a", "rocinante_port is 7500 in the inventory, but 7400 in"),
+        ({"rocinante_cluster": "shpo"}, "--limit=c", "c: rocinante_cluster is shpo in the inventory, but shop in"),
+        ({}, "--limit=c", "No node of dc1 responds, and a belongs to a cluster that does not list c"),
+        ({"rocinante_settings": {"storage": {"dataDir": "/srv"}}}, "--limit=a", "has storage.dataDir: /srv"),
+        ({"rocinante_rest_port": 9001}, "--limit=a", ""),
+    ],
+)
+def test_site_validates_before_any_change(
+    tmp_path: Path, variables: dict[str, Any], options: str, message: str
+) -> None:
+    for name in "ab":
+        write_yaml(tmp_path / name)
+        write_data(tmp_path / name, name)
+    first = loaded("playbooks", "site.yml")[0]
+    first["roles"].remove("preflight")
+    status, output = play(tmp_path, [first], variables, *options.split())
+    assert (status != 0) == bool(message), output
+    assert message in output
+    assert "changed=0" in output
+
+
+@pytest.mark.parametrize(("limit", "message"), [("b", ""), ("c", "a cannot be reached, and may have a cluster")])
+def test_site_with_limit_tolerates_lost_host_except_for_a_new_one(tmp_path: Path, limit: str, message: str) -> None:
+    """A script stands in for ssh, so nothing is contacted."""
+    if not message:
+        write_data(tmp_path / "b", "b")
+    (tmp_path / "ssh").write_text("#!/bin/sh\nexit 255\n")
+    (tmp_path / "ssh").chmod(0o755)
+    (tmp_path / "host_vars").mkdir()
+    (tmp_path / "host_vars/a.yml").write_text(f"ansible_connection: ssh\nansible_ssh_executable: {tmp_path}/ssh\n")
+    first = loaded("playbooks", "site.yml")[0]
+    first["roles"].remove("preflight")
+    status, output = play(tmp_path, [first], {}, f"--limit={limit}")
+    assert '"unreachable": true' in output
+    assert (status != 0) == bool(message), output
+    assert message in output
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "kept", "starts", "message"),
+    [
+        ("old", "new", "new", 1, ""),
+        ("old", "broken", "old", 2, "a has its previous configuration again. a is serving"),
+        ("old", "hangs", "old", 2, "a has its previous configuration again."),
+        ("old", "peer-fails", "peer-fails", 1, "a is serving"),
+        ("broken before", "broken", "broken before", 3, "a is down."),
+    ],
+)
+def test_roll_brings_node_back(tmp_path: Path, old: str, new: str, kept: str, starts: int, message: str) -> None:
+    file = tmp_path / "rocinante.yaml"
+    file.write_text(old)
+    (tmp_path / "rocinante.yaml.next").write_text(new)
+    (tmp_path / "state").write_text("active")
+    roll = next(each for each in loaded("playbooks", "site.yml") if each["hosts"] == "rocinante_roll")
+    variables = {"configure_staged": True, "configure_staged_files": [str(file)]}
+    status, output = play(tmp_path, [{"hosts": "a", "roles": ["facts"]}, roll | {"hosts": "a"}], variables)
+    assert (status != 0) == bool(message), output
+    assert message in output
+    assert file.read_text() == kept
+    assert len((tmp_path / "starts").read_text().split()) == starts
+    assert ("Bring it back with: systemctl restart rocinante@a" in output) == ("is down" in message)
+    if not message:
+        assert list(tmp_path.glob("rocinante.yaml.*")) == []
+
+
+def test_roll_has_printed_recovery_command_when_connection_is_lost(tmp_path: Path) -> None:
+    """The roll's action stops the node, and then switches to a script that fails as ssh does."""
+    (tmp_path / "state").write_text("active")
+    (tmp_path / "ssh").write_text("#!/bin/sh\nexit 255\n")
+    (tmp_path / "ssh").chmod(0o755)
+    tasks = [
+        {"copy": {"content": "inactive", "dest": str(tmp_path / "state")}},
+        {"ping": None, "vars": {"ansible_connection": "ssh", "ansible_ssh_executable": str(tmp_path / "ssh")}},
+    ]
+    (tmp_path / "roles/lost/tasks").mkdir(parents=True)
+    (tmp_path / "roles/lost/tasks/main.yml").write_text(yaml.safe_dump(tasks))
+    roll = {"hosts": "a", "roles": ["facts", {"role": "roll", "vars": {"roll_role": "lost", "roll_tasks": "main"}}]}
+    status, output = play(tmp_path, [roll], {})
+    assert status != 0
+    last_message, _, rest = output.rpartition("systemctl start rocinante@a")
+    assert last_message.endswith("a may stay stopped. Then run on a: ")
+    assert "UNREACHABLE" in rest

@@ -1,0 +1,284 @@
+"""The linter over the whole collection, and what its plays do with the example inventory: `make collection-test`."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+from pathlib import Path
+from typing import Final
+
+import pytest
+import yaml
+
+from rocinante.config import AuditTarget, AuthOptions, LinkOptions, load_config
+from tests.e2e.ansible.test_collection import BIN, COLLECTION, INTERPRETER, call, loaded, render
+
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(1200)]
+
+
+def test_the_linter_finds_nothing(tmp_path: Path) -> None:
+    done = call(tmp_path, str(BIN / "ansible-lint"), "--offline", "--profile=production", "--strict", "-q")
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_the_others_of_a_hub_get_all_flows_from_there(tmp_path: Path) -> None:
+    """As the README has it."""
+    readme = (COLLECTION / "README.md").read_text()
+    settings = yaml.safe_load(readme[readme.index("    rocinante_settings:\n") :].split("\n\n")[0])
+    done = render(tmp_path, "--extra-vars", json.dumps(settings))
+    assert done.returncode == 0, done.stdout + done.stderr
+    found = {host: load_config(tmp_path / f"{host}.yaml")[0].links for host in ("dc1a", "dc2a")}
+    assert found == {"dc1a": LinkOptions(hold_seconds=300), "dc2a": LinkOptions(hold_seconds=300, via="dc1")}
+
+
+def test_who_may_do_what_is_a_file_of_its_own_and_needs_no_restart(tmp_path: Path) -> None:
+    without = render(tmp_path, "--extra-vars", '{"rocinante_settings": {}}')
+    assert without.returncode == 0, without.stdout + without.stderr
+    settings = (tmp_path / "dc1a.settings").read_text()
+    wanted = {"rocinante_access": [{"name": "a", "token": "0" * 64, "may": "admin"}]}
+    done = render(tmp_path, "--extra-vars", json.dumps(wanted | {"rocinante_settings": {"auth": {"audit": "log"}}}))
+    assert done.returncode == 0, done.stdout + done.stderr
+    files = Path("/etc/rocinante/tokens"), Path("/etc/rocinante/access.yaml")
+    assert load_config(tmp_path / "dc1a.yaml")[0].auth == AuthOptions(*files, AuditTarget.LOG)
+    assert (tmp_path / "dc1a.settings").read_text() == settings
+
+
+WHOLE: Final = """\
+- hosts: rocinante
+  connection: local
+  gather_facts: false
+  tasks:
+    - ansible.builtin.import_role: {name: facts}
+    - ansible.builtin.import_role: {name: facts, tasks_from: whole}
+      vars: {facts_common: rocinante_tokens, facts_playbook: playbooks/rotate_secrets.yml}
+"""
+TOKENS: Final = """{{ ['first-0123456789abcdef'] if rocinante_datacenter == 'dc1' else ['other-0123456789abcdef'] }}"""
+
+
+@pytest.mark.parametrize(
+    ("limit", "tokens", "left_out"),
+    [
+        ("all", None, ""),
+        ("dc1a", None, "dc1b, dc1c, dc2a, dc2b, dc2c"),
+        ("dc1", None, "dc2a, dc2b, dc2c"),
+        ("dc1", TOKENS, ""),
+        ("dc1:!dc1c", TOKENS, "dc1c"),
+    ],
+)
+def test_a_run_that_would_cut_nodes_off_is_refused(
+    limit: str, tokens: str | None, left_out: str, tmp_path: Path
+) -> None:
+    """Datacenters with tokens of their own may be changed one after the other."""
+    play = tmp_path / "whole.yml"
+    play.write_text(WHOLE)
+    extra = ["-e", json.dumps({"rocinante_tokens": tokens})] if tokens else []
+    command = (str(BIN / "ansible-playbook"), "-i", "inventories/example", "-e", INTERPRETER, *extra, "--limit", limit)
+    done = call(tmp_path, *command, str(play))
+    said = " ".join((done.stdout + done.stderr).split())
+    assert (done.returncode == 0) == (not left_out), said
+    if left_out:
+        assert f"{left_out} would be cut off" in said
+        assert "without --limit: ansible-playbook playbooks/rotate_secrets.yml" in said
+
+
+@pytest.mark.parametrize(
+    ("limit", "tls", "without"),
+    [
+        ("all", "true", []),
+        ("dc1", "true", ["dc2a", "dc2b", "dc2c"]),
+        ("all", "{{ rocinante_datacenter == 'dc1' }}", ["dc2a", "dc2b", "dc2c"]),
+    ],
+)
+def test_plain_text_is_taken_until_all_nodes_speak_tls(
+    limit: str, tls: str, without: list[str], tmp_path: Path
+) -> None:
+    play = next(play for play in loaded("playbooks", "site.yml") if play["name"].startswith("Take no plain text"))
+    finish = next(task for task in play["tasks"] if task["name"] == "Finish the change to TLS")
+    assert "site_without_tls | length == 0" in finish["when"]
+    show = {
+        "ansible.builtin.copy": {
+            "content": "{{ site_without_tls | to_json }}",
+            "dest": f"{tmp_path}/without",
+            "mode": "0600",
+        }
+    }
+    play |= {"connection": "local", "become": False, "tasks": [show | {"run_once": True}]}
+    (tmp_path / "last.yml").write_text(yaml.safe_dump([play]))
+    extra = ("-e", INTERPRETER, "-e", json.dumps({"rocinante_tls": tls}), "--limit", limit)
+    done = call(
+        tmp_path, str(BIN / "ansible-playbook"), "-i", "inventories/example", *extra, str(tmp_path / "last.yml")
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert json.loads((tmp_path / "without").read_text()) == without
+
+
+FACTS: Final = """\
+- hosts: rocinante
+  connection: local
+  gather_facts: false
+  any_errors_fatal: true
+  tasks:
+    - ansible.builtin.import_role: {name: facts}
+    - ansible.builtin.debug: {var: facts_endpoints}
+"""
+
+
+@pytest.mark.parametrize(
+    ("variables", "refused", "said"),
+    [
+        ({"rocinante_setings": {}}, True, "rocinante_setings (did you mean rocinante_settings?)"),
+        ({"rocinante_version": "1"}, False, "does not read rocinante_version"),
+        ({"rocinante_port": "74o0"}, True, "rocinante_port is 74o0"),
+        (
+            {"rocinante_address": "fd00::{{ ansible_host.split('.')[2:] | join(':') }}"},
+            False,
+            '"facts_endpoints": "[fd00::1:11]:7400,[fd00::1:12]:7400,[fd00::1:13]:7400"',
+        ),
+    ],
+)
+def test_the_inventory_is_read_as_it_is_meant(
+    variables: dict[str, object], refused: bool, said: str, tmp_path: Path
+) -> None:
+    """A variable that is almost a known one is refused. An inventory may have others, for its own use."""
+    done = play(FACTS, tmp_path, "-e", json.dumps(variables), "--limit", "dc1a")
+    assert (done.returncode != 0) == refused, done.stdout + done.stderr
+    assert said in " ".join((done.stdout + done.stderr).split())
+
+
+def play(text: str, directory: Path, *extra: str, programs: Path | None = None) -> subprocess.CompletedProcess[str]:
+    """Runs a playbook with the example inventory, with these programs before those of the machine."""
+    (directory / "play.yml").write_text(text)
+    path = [f"PATH={programs}:{BIN}:{os.environ['PATH']}"] if programs else []
+    command = (str(BIN / "ansible-playbook"), "-i", "inventories/example", "-e", INTERPRETER, *extra)
+    return call(directory, "env", *path, *command, str(directory / "play.yml"))
+
+
+VALID: Final = """\
+- hosts: dc1a
+  connection: local
+  gather_facts: false
+  tasks:
+    - ansible.builtin.import_role: {name: facts}
+    - ansible.builtin.include_role: {name: facts, tasks_from: valid}
+      vars:
+        facts_valid_command: [rocinante, config, check]
+        facts_valid_text: "{{ configure_yaml_checked | to_yaml }}"
+  vars: VARS
+"""
+
+
+def test_check_mode_refuses_a_wrong_setting(tmp_path: Path) -> None:
+    variables = loaded("roles", "configure", "defaults", "main.yml") | loaded("roles", "configure", "vars", "main.yml")
+    text = VALID.replace("VARS", json.dumps(variables | {"configure_tls_plain": True}))
+    settings = {"timers": {"electoinMs": 1000}}
+    done = play(text, tmp_path, "--check", "-e", json.dumps({"rocinante_settings": settings}))
+    assert done.returncode != 0
+    assert "did you mean electionMs?" in " ".join((done.stdout + done.stderr).split())
+    done = play(text, tmp_path, "--check", "-e", json.dumps({"rocinante_tls": True}))
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+INSTALL: Final = """\
+- hosts: dc1a
+  connection: local
+  gather_facts: false
+  tasks:
+    - ansible.builtin.set_fact: {gate_rules: 3, facts_node: {name: none}}
+    - ansible.builtin.include_role: {name: install, tasks_from: ENTRY}
+"""
+BUILD: Final = "0.4.0~dev0.202612231200"
+
+
+@pytest.mark.parametrize(
+    ("entry", "installed", "package", "data_format", "refused", "said"),
+    [
+        ("main", BUILD, BUILD, 5, False, "ok="),
+        ("main", "0.3.0", BUILD, 5, True, "which is newer: ansible-playbook playbooks/upgrade.yml"),
+        ("main", "0.4.0", BUILD, 5, True, "which is older: set rocinante_package in the inventory"),
+        ("plan", "0.4.0~dev0.202612231159", BUILD, 5, False, f"0.4.0~dev0.202612231159 becomes {BUILD}"),
+        ("plan", BUILD, BUILD, 5, False, f"{BUILD} runs already: nothing to do"),
+        ("plan", BUILD, "0.3.0", 5, False, f"{BUILD} becomes 0.3.0"),
+        ("plan", BUILD, "0.1.0", 4, True, "cannot read the data that dc1 has by now"),
+    ],
+)
+def test_versions_are_compared_as_debian_has_them(
+    entry: str, installed: str, package: str, data_format: int, refused: bool, said: str, tmp_path: Path
+) -> None:
+    """With a package that has nothing but its versions, and programs in place of a host's that say what is there."""
+    tree = tmp_path / "tree"
+    module = tree / "opt/rocinante/lib/python3/rocinante/version.py"
+    module.parent.mkdir(parents=True)
+    module.write_text(f"DATA_FORMAT: Final = {data_format}\nDATA_FORMAT_OLDEST: Final = 2\n")
+    (tree / "DEBIAN").mkdir()
+    control = f"Package: rocinante\nVersion: {package}\nArchitecture: all\nMaintainer: none\nDescription: none\n"
+    (tree / "DEBIAN" / "control").write_text(control)
+    call(tmp_path, "dpkg-deb", "--build", str(tree), str(tmp_path / "rocinante.deb"))
+    programs = tmp_path / "programs"
+    programs.mkdir()
+    for name, answer in {"dpkg-query": f"installed/{installed}", "systemctl": "@99999999999"}.items():
+        (programs / name).write_text(f"#!/bin/sh\nprintf %s '{answer}'\n")
+        (programs / name).chmod(0o755)
+    extra = ("-e", json.dumps({"rocinante_package": str(tmp_path / "rocinante.deb")}))
+    done = play(INSTALL.replace("ENTRY", entry), tmp_path, *extra, programs=programs)
+    assert (done.returncode != 0) == refused, done.stdout + done.stderr
+    assert said in " ".join((done.stdout + done.stderr).split())
+
+
+CHECK: Final = """\
+- hosts: rocinante
+  connection: local
+  gather_facts: false
+  any_errors_fatal: true
+  tasks:
+    - ansible.builtin.import_role: {name: facts}
+    - ansible.builtin.include_role: {name: membership, tasks_from: check}
+"""
+
+
+@pytest.mark.parametrize(
+    ("limit", "status", "refused"), [("dc1a", 0, False), ("dc1b", 0, True), ("dc1a,dc1b", 0, True), ("dc1b", 3, False)]
+)
+def test_a_new_host_of_a_cluster_that_runs_is_refused(limit: str, status: int, refused: bool, tmp_path: Path) -> None:
+    """Also when the run is for the new host alone. Where no cluster answers, the hosts begin one."""
+    members = json.dumps({"members": [{"endpoint": "10.81.1.11:7400"}]})
+    programs = tmp_path / "programs"
+    programs.mkdir()
+    for name, script in {
+        "systemctl": '[ "$2" = rocinante@dc1a ]',
+        "rocinante": f"echo '{members}'; exit {status}",
+    }.items():
+        (programs / name).write_text(f"#!/bin/sh\n{script}\n")
+        (programs / name).chmod(0o755)
+    # A delegated task takes the connection of its host.
+    done = play(CHECK, tmp_path, "--limit", limit, "-e", "ansible_connection=local", programs=programs)
+    assert (done.returncode != 0) == refused, done.stdout + done.stderr
+    said = " ".join((done.stdout + done.stderr).split())
+    assert ("playbooks/add_node.yml -e membership_host=dc1b" in said) == refused
+
+
+GATE: Final = """\
+- hosts: dc1a
+  connection: local
+  gather_facts: false
+  tasks:
+    - ansible.builtin.import_role: {name: facts}
+    - ansible.builtin.include_role: {name: gate}
+      vars: {gate_patience_s: 0}
+"""
+
+
+def test_the_gate_says_which_node_is_not_well(tmp_path: Path) -> None:
+    alarm = "the certificate ends in 9 days: /etc/rocinante/tls/node.crt"
+    node = {"answered": True, "role": "follower", "leader": 1, "term": 2, "applied": 9, "commit": 9, "rules": 3}
+    nodes = [
+        node | {"name": "dc1a", "role": "leader", "alarms": []},
+        node | {"name": "dc1b", "alarms": [alarm]},
+        {"name": "dc1c", "answered": False},
+    ]
+    (tmp_path / "rocinante").write_text(f"#!/bin/sh\necho '{json.dumps({'nodes': nodes})}'\n")
+    (tmp_path / "rocinante").chmod(0o755)
+    done = play(GATE, tmp_path, programs=tmp_path)
+    said = " ".join((done.stdout + done.stderr).split())
+    assert done.returncode != 0
+    assert f"no answer from dc1c; alarms: dc1b: {alarm} (site.yml renews certificates)" in said

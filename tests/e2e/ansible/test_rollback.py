@@ -1,0 +1,89 @@
+"""The backup role's rollback script undoes a replacement of a data directory, wherever that was interrupted."""
+
+from __future__ import annotations
+
+import errno
+import json
+import subprocess
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from rocinante.errors import FailedPrecondition
+from rocinante.storage.directory import contents, locked
+from rocinante.storage.replacement import replacing
+from tests.e2e.ansible.test_collection import COLLECTION
+
+SCRIPT: Final = COLLECTION / "roles" / "backup" / "files" / "rollback.sh"
+
+
+def fill(directory: Path, lineage: str) -> None:
+    (directory / "log").mkdir(parents=True)
+    (directory / "log" / "segment").write_text(lineage)
+    (directory / f"only-{lineage}").touch()
+    (directory / "identity.json").write_text(json.dumps({"lineage": lineage, "complete": True}, indent=2))
+
+
+def replace(data: Path) -> None:
+    with replacing(data, "new") as replacement:
+        fill(replacement.new, "new")
+        replacement.commit()
+
+
+def roll_back(data: Path, restored: str = "discard") -> subprocess.CompletedProcess[str]:
+    return subprocess.run(["sh", SCRIPT, data, "new", restored], capture_output=True, text=True, check=False)
+
+
+@pytest.mark.parametrize("mount_point", [False, True])
+def test_rollback_restores_old_data_after_any_interruption(tmp_path: Path, mount_point: bool) -> None:
+    rename = Path.rename
+    for limit in count():
+        data = tmp_path / str(limit) / "node"
+        fill(data, "old")
+        (data / "lost+found").mkdir()
+        calls = count()
+
+        def limited(
+            source: Path, target: Path, data: Path = data, calls: count[int] = calls, limit: int = limit
+        ) -> Path:
+            if next(calls) >= limit or (mount_point and target.parent == data.parent):
+                raise OSError(errno.EIO, "injected")
+            return rename(source, target)
+
+        with pytest.MonkeyPatch.context() as patch, suppress(FailedPrecondition):
+            patch.setattr(Path, "rename", limited)
+            replace(data)
+        finished = not (data / "RESTORING").exists()
+        for _ in range(2):
+            done = roll_back(data)
+            assert (done.stdout, done.stderr) == ("lineage=old\n", "")
+        assert sorted(path.name for path in data.iterdir()) == [
+            "LOCK",
+            "identity.json",
+            "log",
+            "lost+found",
+            "only-old",
+        ]
+        assert (data / "log" / "segment").read_text() == "old"
+        assert list(data.parent.iterdir()) == [data]
+        if finished:
+            break
+    assert limit > 5
+
+
+def test_rollback_keeps_restored_data_on_request(tmp_path: Path) -> None:
+    replace(tmp_path / "node")
+    done = roll_back(tmp_path / "node", "keep")
+    assert (done.returncode, done.stdout) == (0, "")
+    assert contents(tmp_path / "node") == []
+    assert (tmp_path / "node" / "before-rollback-new" / "only-new").exists()
+
+
+def test_rollback_refuses_directory_in_use(tmp_path: Path) -> None:
+    replace(tmp_path / "node")
+    with locked(tmp_path / "node"):
+        assert "is in use" in roll_back(tmp_path / "node").stderr
+    assert (tmp_path / "node" / "only-new").exists()

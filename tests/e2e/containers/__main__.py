@@ -1,0 +1,57 @@
+"""`make containers`: the manifests of packaging/kubernetes over real containers, by a stand-in of a StatefulSet.
+
+Needs root, podman with the image `rocinante:latest` (`make image`), kubectl and haproxy. Everything is made in network
+namespaces and a mount namespace of its own, and is gone afterwards.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Final
+
+from tests.e2e.containers.network import make_hub, remove
+from tests.e2e.kubernetes import kustomize
+
+TOOLS: Final = ("podman", "runc", "haproxy", "ip", "nsenter", "unshare")
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("overlays", nargs="*", default=["base"], help="base (the default), secured")
+    parser.add_argument("--keep", action="store_true", help="keep the pods' volumes and logs")
+    options = parser.parse_args()
+    missing = [f"{name} is missing" for name in TOOLS if not shutil.which(name)]
+    if why := "containers need root" if os.geteuid() else ", ".join(missing) or kustomize.missing():
+        print(why, file=sys.stderr)
+        return 1
+    for overlay in options.overlays:
+        if status := _run(overlay, keep=options.keep):
+            return status
+    return 0
+
+
+def _run(overlay: str, *, keep: bool) -> int:
+    directory = Path(tempfile.mkdtemp(prefix="rocinante-containers-"))
+    hub = make_hub()
+    print(f"{overlay}: logs are in {directory}", flush=True)
+    try:
+        command = ["unshare", "--mount", "--propagation", "slave", "nsenter", f"--net=/run/netns/{hub}"]
+        command += [sys.executable, "-m", "tests.e2e.containers.scenario", hub, str(directory), overlay]
+        status = subprocess.run(command, check=False).returncode
+    finally:
+        remove(hub)
+    if keep or status:
+        print(f"kept: {directory}", flush=True)
+    else:
+        shutil.rmtree(directory)
+    return status
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

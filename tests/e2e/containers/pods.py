@@ -1,0 +1,237 @@
+"""A small stand-in of what Kubernetes does with a StatefulSet, over real containers.
+
+It reads the manifests that are published, so the command, the variables, the volumes, the user and the probes are
+theirs. Pods keep their name and their volume, and get a new address at each start. As with `podManagementPolicy:
+Parallel`, pods are started and ended all at once.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, Final
+
+import httpx
+
+from rocinante.tools.bench.worker_pool import until
+from tests.e2e.containers.network import Network, run
+from tests.e2e.kubernetes import kustomize
+from tests.unit.kubernetes.fake_api import Api
+
+READY_S: Final = 240.0
+IMAGE: Final = "rocinante:latest"
+ACCOUNT: Final = "/var/run/secrets/kubernetes.io/serviceaccount"
+PODMAN: Final = ("podman", "--runtime", "runc", "--cgroup-manager", "cgroupfs")
+
+
+def manifests(overlay: str) -> list[dict[str, Any]]:
+    """The objects that `kubectl apply -k` would send."""
+    return list(kustomize.built(overlay))
+
+
+def find(objects: list[dict[str, Any]], kind: str, name: str) -> dict[str, Any]:
+    """The object of that name; generated names have a hash behind it."""
+    return next(
+        each
+        for each in objects
+        if each["kind"] == kind and re.fullmatch(rf"{name}(-[0-9a-z]{{10}})?", each["metadata"]["name"])
+    )
+
+
+class Pods:
+    """The pods of the StatefulSet in `objects`."""
+
+    def __init__(
+        self,
+        objects: list[dict[str, Any]],
+        network: Network,
+        api: Api,
+        directory: Path,
+        secrets: Mapping[str, dict[str, str]],
+    ) -> None:
+        """`secrets`: the content of the secrets that the manifests name."""
+        self.network = network
+        self.directory = directory
+        self._api = api
+        self._secrets = secrets
+        self.running: set[int] = set()
+        self.apply(objects)
+
+    # --- what Kubernetes does
+
+    def apply(self, objects: list[dict[str, Any]]) -> None:
+        """Other manifests, for the pods that start from now on."""
+        self.objects = objects
+        self._set = find(objects, "StatefulSet", "rocinante")
+        self.name: str = self._set["metadata"]["name"]
+        self.namespace: str = self._set["metadata"]["namespace"]
+        self.spec: dict[str, Any] = self._set["spec"]["template"]["spec"]
+
+    def scale(self, replicas: int) -> None:
+        """Returns when the pods that had to go are gone; new ones are started, and not waited for."""
+        self._api.replicas = replicas
+        self._at_once(self.end, [each for each in self.running if each >= replicas])
+        self._at_once(self.start, [each for each in range(replicas) if each not in self.running])
+
+    def start(self, ordinal: int) -> None:
+        name = self.pod(ordinal)
+        container = self.spec["containers"][0]
+        security = self.spec["securityContext"]
+        command = ["--user", f"{security['runAsUser']}:{security['runAsGroup']}"]
+        if container["securityContext"]["readOnlyRootFilesystem"]:
+            command += ["--read-only", "--read-only-tmpfs=false"]
+        for mount in self._mounts(ordinal, container):
+            command += ["--volume", mount]
+        if "command" in container:
+            command += ["--entrypoint", json.dumps(container["command"])]
+        self.run(name, self.network.join(self.host(ordinal)), container, command)
+        self.running.add(ordinal)
+
+    def run(self, name: str, namespace: str, container: dict[str, Any], options: list[str]) -> None:
+        """Starts a container of the manifests in this network namespace."""
+        command = [*PODMAN, "run", "--detach", "--log-driver", "k8s-file", "--name", self.label(name)]
+        command += ["--hostname", name, "--network", f"ns:{namespace}", "--no-hosts", "--cap-drop", "ALL"]
+        command += ["--ulimit=nofile=4096:4096", "--ulimit=nproc=4096:4096", "--security-opt=no-new-privileges"]
+        command += [f"--env={key}={value}" for key, value in self._environment(name, container).items()]
+        run(*command, *options, IMAGE, *container.get("args", ()))
+
+    def end(self, ordinal: int) -> None:
+        """SIGTERM, and SIGKILL after the grace period, which must not be needed."""
+        name, grace_s = self.pod(ordinal), self.spec["terminationGracePeriodSeconds"]
+        began_s = time.monotonic()
+        run(*PODMAN, "stop", "--time", str(grace_s), self.label(name))
+        if "args" in self.spec["containers"][0]:
+            assert time.monotonic() - began_s < grace_s, f"{name} did not end by itself\n{self.log(ordinal)}"
+        self._remove(ordinal)
+
+    def execute(self, ordinal: int, *command: str) -> str:
+        """`kubectl exec`."""
+        return run(*PODMAN, "exec", self.label(self.pod(ordinal)), *command)
+
+    def copy(self, file: str, *, to: int, of: int) -> None:
+        """`kubectl cp` of a file in one pod's volume into another's."""
+        if to != of:
+            copied = shutil.copy(self._claim(of) / file, self._claim(to) / file)
+            os.chown(copied, self.spec["securityContext"]["runAsUser"], self.spec["securityContext"]["fsGroup"])
+
+    def is_ready(self, ordinal: int) -> bool:
+        """By the probe of the manifests."""
+        probe = self.spec["containers"][0]["readinessProbe"]["httpGet"]
+        place = f"{self.network.addresses[self.host(ordinal)]}:8001{probe['path']}"
+        try:  # the kubelet checks no certificate either
+            url = f"{probe.get('scheme', 'HTTP').lower()}://{place}"
+            return httpx.get(url, verify=False, timeout=5, trust_env=False).is_success
+        except httpx.HTTPError:
+            return False
+
+    # --- what tests ask
+
+    def pod(self, ordinal: int) -> str:
+        return f"{self.name}-{ordinal}"
+
+    def host(self, ordinal: int) -> str:
+        return f"{self.pod(ordinal)}.{self._set['spec']['serviceName']}.{self.namespace}.svc"
+
+    def log(self, ordinal: int) -> str:
+        return run(*PODMAN, "logs", "--tail", "60", self.label(self.pod(ordinal)))
+
+    def wait_ready(self) -> None:
+        self.wait(lambda: all(map(self.is_ready, self.running)), "every pod is ready")
+
+    def wait(self, reached: Callable[[], bool], what: str) -> None:
+        def logs() -> str:
+            return "\n".join([what, *(f"--- {self.pod(each)}\n{self.log(each)}" for each in sorted(self.running))])
+
+        until(reached, logs, timeout_s=READY_S)
+
+    def close(self) -> None:
+        for ordinal in list(self.running):
+            subprocess.run([*PODMAN, "kill", self.label(self.pod(ordinal))], capture_output=True, check=False)
+            self._remove(ordinal)
+
+    # --- the pieces of a pod
+
+    def _at_once(self, act: Callable[[int], None], ordinals: list[int]) -> None:
+        if ordinals:
+            with ThreadPoolExecutor(len(ordinals)) as pool:
+                list(pool.map(act, ordinals))
+
+    def label(self, name: str) -> str:
+        return f"{name}-{os.getpid()}"
+
+    def _remove(self, ordinal: int) -> None:
+        text = subprocess.run(
+            [*PODMAN, "logs", self.label(self.pod(ordinal))], capture_output=True, text=True, check=False
+        )
+        with (self.directory / f"{self.pod(ordinal)}.log").open("a") as file:
+            file.write(text.stdout + text.stderr)
+        run(*PODMAN, "rm", "--force", "--volumes", self.label(self.pod(ordinal)))
+        self.network.part(self.host(ordinal))
+        self.running.discard(ordinal)
+
+    def _environment(self, name: str, container: dict[str, Any]) -> dict[str, str]:
+        """The variables of a container, in a pod of this name."""
+        fields = {"metadata.name": name, "metadata.namespace": self.namespace}
+        found = dict(self._api.environment)
+        for each in container["env"]:
+            value = each.get("value") or fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
+            found[each["name"]] = re.sub(r"\$\((\w+)\)", lambda match: found[match[1]], value)
+        return found
+
+    def _claim(self, ordinal: int) -> Path:
+        return (
+            self.directory / f"{self._set['spec']['volumeClaimTemplates'][0]['metadata']['name']}-{self.pod(ordinal)}"
+        )
+
+    def _mounts(self, ordinal: int, container: dict[str, Any]) -> list[str]:
+        """SOURCE:PLACE[:ro] for each directory, and for the files that Kubernetes itself puts into a pod."""
+        claim = self._claim(ordinal)
+        if not claim.exists():
+            claim.mkdir()
+            os.chown(claim, 0, self.spec["securityContext"]["fsGroup"])
+            claim.chmod(0o2775)
+        sources = {each["name"]: self._source(ordinal, each) for each in self.spec["volumes"]}
+        sources[self._set["spec"]["volumeClaimTemplates"][0]["metadata"]["name"]] = claim
+        found = [
+            f"{sources[each['name']]}:{each['mountPath']}{':ro' if each.get('readOnly') else ''}"
+            for each in container["volumeMounts"]
+        ]
+        return [*found, f"{self.network.hosts}:/etc/hosts:ro", f"{self._api.account}:{ACCOUNT}:ro"]
+
+    def _source(self, ordinal: int, volume: dict[str, Any]) -> Path:
+        if "projected" in volume:
+            return self.projected(volume["name"], volume["projected"])
+        assert "emptyDir" in volume, volume
+        empty = self.directory / f"{volume['name']}-{self.pod(ordinal)}"
+        shutil.rmtree(empty, ignore_errors=True)
+        empty.mkdir()
+        empty.chmod(0o777)
+        return empty
+
+    def projected(self, name: str, volume: dict[str, Any]) -> Path:
+        """A directory of this name with the files of the sources, for the pod's group alone."""
+        directory = self.directory / name
+        directory.mkdir(exist_ok=True)
+        group = self.spec["securityContext"]["fsGroup"]
+        for source in volume["sources"]:
+            if "configMap" in source:
+                files = find(self.objects, "ConfigMap", source["configMap"]["name"])["data"]
+            elif (secret := source["secret"])["name"] in self._secrets:
+                files = {item["path"]: self._secrets[secret["name"]][item["key"]] for item in secret["items"]}
+            else:
+                assert secret["optional"], f"the secret {secret['name']} is missing"
+                continue
+            for file, text in files.items():
+                path = directory / file
+                if not path.exists():
+                    path.write_text(text)
+                    os.chown(path, 0, group)
+                    path.chmod(volume["defaultMode"])
+        return directory

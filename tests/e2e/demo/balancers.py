@@ -1,0 +1,104 @@
+"""The first part of `make demo`: two example balancers in two datacenters, without and with Rocinante."""
+
+from __future__ import annotations
+
+import random
+import socket
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Final
+
+from rich.rule import Rule
+from rich.text import Text
+
+from tests.e2e.demo.loopback import BalancerProcess, Datacenter, EchoBackend, EchoClient, start_datacenters, wait_until
+from tests.e2e.demo.screen import Screen
+from tests.support.ports import HOST, free_port
+
+CLIENTS: Final = 36
+_SERVICE: Final = "192.0.2.80:80"
+"""The destination in the flow records. Nothing is sent to it."""
+_LABEL_WIDTH: Final = 26
+_INTRODUCTION: Final = f"""\
+Two instances of docs/examples/balancer.py, lb1 in dc1 and lb2 in dc2, send {CLIENTS // 2} TCP and {CLIENTS // 2} UDP \
+clients round-robin to the backends a, b and c. Each column is a client, and shows the backend that responded. \
+A capital letter is a wrong backend; · is an idle client.
+"""
+
+Assignments = Mapping[EchoClient, str]
+
+
+def play(directory: Path, screen: Screen) -> bool:
+    """Runs the scenario twice. Returns whether clients lost their backend without Rocinante, and none with it."""
+    screen.say(_INTRODUCTION)
+    with ExitStack() as stack:
+        datacenters = start_datacenters(stack, directory)
+        backends = [stack.enter_context(closing(EchoBackend(name))).endpoint for name in "abc"]
+        clients = [
+            stack.enter_context(closing(EchoClient("tcp" if number < CLIENTS // 2 else "udp", 1 + number)))
+            for number in range(CLIENTS)
+        ]
+        screen.console.print(Rule(Text("1  Without Rocinante: each balancer has its own table", "bold"), align="left"))
+        moved_without = _run(directory, screen, backends, clients, ())
+        screen.console.print(Rule(Text("2  With Rocinante: three nodes in each datacenter", "bold"), align="left"))
+        moved_with = _run(directory, screen, backends, clients, datacenters)
+    return moved_without > 0 and moved_with == 0
+
+
+def _run(
+    directory: Path, screen: Screen, backends: list[str], clients: list[EchoClient], datacenters: Sequence[Datacenter]
+) -> int:
+    """Returns the number of clients that reached another backend. Without datacenters the balancers get the address of
+    a cluster that does not exist, so they use their local choice."""
+    for datacenter in datacenters:
+        datacenter.wait_linked()
+    clusters = [datacenter.endpoints for datacenter in datacenters] or [f"{HOST}:{free_port()}"] * 2
+    with ExitStack() as stack:
+        lb1, lb2 = (BalancerProcess(stack, directory, each, *backends, "--service", _SERVICE) for each in clusters)
+        lb1.wait_ready()
+        lb2.wait_ready()
+        first = {client: client.request(lb1.port) for client in clients}
+        assigned_at = time.monotonic()
+        if datacenters:
+            wait_until("dc2 has all flows", lambda: datacenters[1].client.flows.count().flows >= len(clients))
+        copied_ms = 1000 * (time.monotonic() - assigned_at)
+        _show(screen, "all connect to lb1", first, first)
+        connection = stack.enter_context(clients[0].connect(lb1.port))
+        connection.recv(2, socket.MSG_WAITALL)
+
+        # Clients return in another order than they came. Half of them stay idle until dc1 is down, so that lb2 cannot
+        # know them from its own traffic.
+        returning = random.Random(1).sample(clients, len(clients))
+        lb1.child.kill()
+        half = {client: client.request(lb2.port) for client in returning[: len(clients) // 2]}
+        _show(screen, "lb1 killed, half use lb2", first, half)
+        if datacenters:
+            datacenters[0].kill()
+        last = {client: client.request(lb2.port) for client in returning}
+        _show(screen, "dc1 killed, all use lb2", first, last)
+        is_closed = connection.recv(1) == b""
+
+    moved = sum(last[client] != name or half.get(client, name) != name or not name for client, name in first.items())
+    if moved:
+        screen.say(f"{moved} of {len(clients)} clients lost their backend.\n", "bold red")
+    else:
+        screen.say(f"All {len(clients)} clients kept their backend.", "bold green")
+        screen.say(f"Before the kills, dc2 had all flows within {copied_ms:.0f} ms of the last claim.")
+        screen.say(f"A TCP connection that was open through lb1 {'died with it' if is_closed else 'stayed open'}.\n")
+    return moved
+
+
+def _show(screen: Screen, label: str, first: Assignments, now: Assignments) -> None:
+    line = Text(f" {label:<{_LABEL_WIDTH}}")
+    for client, name in first.items():
+        if client not in now:
+            line.append("·", "dim")
+        elif now[client] == name:
+            line.append(name or "✗", "green")
+        else:
+            line.append(now[client].upper() or "✗", "bold red")
+    if now is not first:
+        line.append(f"  {sum(first[client] == name for client, name in now.items()):>2} of {len(now)} kept")
+    screen.console.print(line)

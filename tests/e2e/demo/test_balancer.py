@@ -1,0 +1,169 @@
+"""docs/examples/balancer.py as a process, between real clients and backends."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from rocinante.client import Client
+from tests.e2e.demo.loopback import BALANCER, ROOT, TIMEOUT_S, BalancerProcess, EchoBackend, EchoClient, wait_until
+from tests.integration.client.servers import Cluster, serving
+from tests.support.ports import HOST, free_port
+
+PATIENT = ("--timeout", str(TIMEOUT_S))
+"""On a busy machine the default timeout would make the balancers fall back to their own choice."""
+SERVICE = ("--service", "192.0.2.80:80", *PATIENT)
+
+
+@dataclass
+class Site:
+    """A cluster, three backends, and three clients of each protocol."""
+
+    stack: ExitStack
+    directory: Path
+    cluster: Cluster
+
+    def __post_init__(self) -> None:
+        self.backends = {name: self.stack.enter_context(closing(EchoBackend(name))) for name in "abc"}
+        self.clients = self.make_clients(3)
+
+    def make_clients(self, count: int) -> list[EchoClient]:
+        clients = [EchoClient(protocol, 1 + number) for protocol in ("tcp", "udp") for number in range(count)]
+        return [self.stack.enter_context(closing(client)) for client in clients]
+
+    def start(
+        self, *lists: str, options: tuple[str, ...] = SERVICE, listen: str = HOST + ":{}"
+    ) -> list[BalancerProcess]:
+        """Starts a balancer for each list of backend names."""
+        endpoints = [[self.backends[name].endpoint for name in names] for names in lists]
+        cluster = self.cluster.endpoints[0]
+        started = [
+            BalancerProcess(self.stack, self.directory, cluster, *each, *options, listen=listen) for each in endpoints
+        ]
+        for balancer in started:
+            balancer.wait_ready()
+        return started
+
+    def requests(self, balancer: BalancerProcess) -> str:
+        """Returns the name of each client's backend."""
+        return "".join(client.request(balancer.port) for client in self.clients)
+
+    def wait_stored(self, names: str) -> None:
+        """Waits until the cluster has exactly as many flows of each backend."""
+        expected = Counter(self.backends[name].endpoint for name in names)
+        with Client(self.cluster.endpoints) as client:
+            wait_until("the flows are stored", lambda: Counter(str(f.backend) for f in client.flows.list()) == expected)
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    with serving() as cluster, ExitStack() as stack:
+        yield Site(stack, tmp_path, cluster)
+    for log in tmp_path.glob("balancer-*.log"):
+        assert "Traceback" not in log.read_text(), log.read_text()
+
+
+def test_clients_keep_backend_when_balancer_is_replaced(site: Site) -> None:
+    first, second = site.start("ab", "cba")
+    assert site.requests(first) == "ababab"
+    site.wait_stored("ababab")
+    first.child.kill()
+    assert site.requests(second) == "ababab"
+
+
+def test_services_do_not_share_backends(site: Site) -> None:
+    one, other = site.start("a", "b", options=PATIENT)
+    assert [site.requests(each) for each in (one, other, one)] == ["aaaaaa", "bbbbbb", "aaaaaa"]
+    site.wait_stored("ab" * 6)
+
+
+def test_clients_leave_removed_backend(site: Site) -> None:
+    old, new = site.start("ab", "bc")
+    assert site.requests(old) == "ababab"
+    site.wait_stored("ababab")
+    old.child.kill()
+    after = site.requests(new)
+    assert (set(after), after[1::2]) == ({"b", "c"}, "bbb")
+    site.wait_stored(after)
+
+
+def test_clients_leave_dead_backend_at_all_instances(site: Site) -> None:
+    first, second = site.start("abc", "cba")
+    assert site.requests(first) == "abcabc"
+    site.backends["a"].close()
+    after = site.requests(first)
+    assert (after[1:3], after[4:], set(after)) == ("bc", "bc", {"b", "c"})
+    site.wait_stored(after)
+    assert site.requests(second) == after
+    for backend in site.backends.values():
+        backend.close()
+    with site.clients[0].connect(first.port) as connection:
+        assert connection.recv(1) == b""
+
+
+def test_racing_instances_agree_on_backend(site: Site) -> None:
+    """The instances start at different positions in the list, so their own choices differ."""
+    balancers = site.start("abc", "bca")
+    names = ""
+    with ThreadPoolExecutor(2) as pool:
+        for client in site.make_clients(10):
+            ports = [balancer.port for balancer in balancers]
+            one, other = pool.map(client.request, ports) if client.protocol == "tcp" else client.race(ports)
+            assert one == other != ""
+            names += one
+    site.wait_stored(names)
+
+
+def test_balancer_starts_during_outage_and_stores_flows_afterwards(site: Site) -> None:
+    site.cluster.shut(0)
+    (balancer,) = site.start("abc", options=())
+    assert site.requests(balancer) == site.requests(balancer) == "abcabc"
+    site.cluster.open(0)
+    site.wait_stored("abcabc")
+
+
+def test_bare_port_listens_on_all_addresses_and_half_close_keeps_response(site: Site) -> None:
+    (balancer,) = site.start("a", listen="{}")
+    request = os.urandom(1 << 20)
+    with site.clients[0].connect(balancer.port, "127.0.0.2") as connection, connection.makefile("rb") as response:
+        connection.sendall(request)
+        connection.shutdown(socket.SHUT_WR)
+        assert response.read() == b"a:" + request
+
+
+def test_listen_address_is_the_only_one(site: Site) -> None:
+    (balancer,) = site.start("a", listen="127.0.0.2:{}")
+    assert [client.request(balancer.port, "127.0.0.2") for client in site.clients] == ["a"] * 6
+    with pytest.raises(ConnectionRefusedError):
+        site.clients[0].connect(balancer.port)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "status", "message"),
+    [
+        ("--help", 0, "--service SERVICE"),
+        ("", 2, "the following arguments are required: listen, backends"),
+        ("{taken} 127.0.0.1", 2, "invalid endpoint value: '127.0.0.1'"),
+        ("{taken} {taken} --service [2001:db8::1]:80", 2, "both be IPv4 or both IPv6"),
+        ("{taken} {taken} --timeout -1", 2, "timeout_s"),
+        ("{taken} {taken}", 1, "Address already in use"),
+    ],
+)
+def test_usage_has_no_traceback(arguments: str, status: int, message: str) -> None:
+    environment = {**os.environ, "PYTHONPATH": str(ROOT), "ROCINANTE_CLUSTER": f"{HOST}:{free_port()}"}
+    with closing(EchoBackend("a")) as taken:
+        command = [sys.executable, str(BALANCER), *arguments.format(taken=taken.endpoint).split()]
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+    assert done.returncode == status
+    assert message in done.stdout + done.stderr
+    assert "Traceback" not in done.stderr

@@ -1,0 +1,29 @@
+"""The part of docs/balancer.md that needs several clusters. tests/integration/client/test_examples.py runs its programs."""
+
+from __future__ import annotations
+
+import runpy
+from pathlib import Path
+
+import pytest
+
+from rocinante.client import Client
+from tests.integration.client.servers import serving
+from tests.integration.client.test_examples import PASTED
+
+
+def test_sharding_example_stores_each_flow_in_one_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (program,) = [text for text in PASTED.values() if "CLUSTER_A" in text]
+    script = tmp_path / "example.py"
+    script.write_text(program)
+    with serving() as a, serving() as b:
+        monkeypatch.setenv("CLUSTER_A", a.endpoints[0])
+        monkeypatch.setenv("CLUSTER_B", b.endpoints[0])
+        cluster_of = runpy.run_path(str(script))["cluster_of"]
+        stored = []
+        for name, cluster in (("a", a), ("b", b)):
+            with Client(cluster.endpoints) as client:
+                flows = [entry.record.original for entry in client.flows.list()]
+            assert {cluster_of(flow) for flow in flows} == {name}
+            stored += flows
+    assert len(set(stored)) == len(stored) == 20

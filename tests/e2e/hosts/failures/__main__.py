@@ -1,0 +1,118 @@
+"""Make each state-changing task of a playbook fail once, and check the cluster: `python -m tests.e2e.hosts.failures`.
+
+A run without a failure shows which tasks change something. Each of them is a case. After the failed run every node
+accepts a write and has all acknowledged data, or the last message reports what is down and its command repairs that.
+From that state a second run must finish the job, and a reboot of all hosts must bring every node back.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import re
+import shutil
+import signal
+import sys
+import time
+from pathlib import Path
+from typing import Any, Final
+
+from tests.e2e.hosts import lab, packages
+from tests.e2e.hosts.failures.cluster import DATACENTER, NODES, SPARE, Cluster, Violation
+from tests.e2e.hosts.failures.operations import OPERATIONS
+from tests.e2e.hosts.failures.runs import Case, Task
+from tests.e2e.hosts.failures.trial import BLANK, Trial
+from tests.e2e.hosts.names import LabError
+from tests.e2e.hosts.scenarios import LOGS
+
+LAB: Final = "failures"
+DIRECTORY: Final = LOGS / "failures"
+
+
+class Results:
+    """The cases of one playbook and their results, saved after each change so that a run can be resumed."""
+
+    def __init__(self, playbook: str, resume: bool) -> None:
+        self.logs = DIRECTORY / playbook
+        if not resume:
+            shutil.rmtree(self.logs, ignore_errors=True)
+        self.logs.mkdir(parents=True, exist_ok=True)
+        self._file = self.logs / "results.json"
+        self.rows: list[dict[str, Any]] = json.loads(self._file.read_text()) if self._file.exists() else []
+
+    def save(self) -> None:
+        partial = self._file.with_suffix(".part")
+        partial.write_text(json.dumps(self.rows, indent=1))
+        partial.replace(self._file)
+
+
+def run_playbook(cluster: Cluster, playbook: str, arguments: argparse.Namespace) -> list[tuple[bool, str]]:
+    """Run the selected cases that have not passed yet. Return the success and the table line of each."""
+    results = Results(playbook, arguments.resume)
+    trial = Trial(cluster, OPERATIONS[playbook], results.logs)
+    if not results.rows:
+        try:
+            results.rows = [{"task": case.task, "host": case.host} for case in trial.discover()]
+        except Violation as error:
+            print(line := f"FAILED  {playbook}: {error}", flush=True)
+            return [(False, line)]
+        results.save()
+        print(f"{playbook}: {len(results.rows)} tasks change something", flush=True)
+    moment = "after" if arguments.after else "before"
+    table = []
+    for number, row in enumerate(results.rows, 1):
+        case = Case(Task(*row["task"]), row["host"], arguments.after)
+        if not arguments.task.search(str(case.task)):
+            continue
+        is_due = not row.get(moment, {}).get("passed")
+        if is_due:
+            began = time.monotonic()
+            try:
+                passed, outcome = True, trial.run(case, f"{number}-{moment}")
+            except (Violation, LabError) as error:
+                passed, outcome = False, str(error)
+            row[moment] = {"passed": passed, "outcome": outcome, "seconds": round(time.monotonic() - began)}
+            results.save()
+        result = row[moment]
+        verdict = "passed" if result["passed"] else "FAILED"
+        line = (
+            f"{verdict}  {playbook:8} {number:2} {case.host} {result['seconds']:4} s  "
+            f"{case.task!s:80}  {result['outcome']}"
+        )
+        table.append((result["passed"], line))
+        if is_due:
+            print(line, flush=True)
+    return table
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.e2e.hosts.failures", description=__doc__)
+    parser.add_argument("playbook", nargs="*", help=f"of {', '.join(OPERATIONS)}; default: all")
+    parser.add_argument("--package", type=Path, required=True, help="the .deb to install")
+    parser.add_argument("--task", type=re.compile, default="", help="only tasks that match this regular expression")
+    parser.add_argument("--after", action="store_true", help="let each task take effect before it fails")
+    parser.add_argument("--resume", action="store_true", help="keep the last run's cases, and skip those that passed")
+    arguments = parser.parse_args()
+    if unknown := set(arguments.playbook) - set(OPERATIONS):
+        parser.error(f"no such playbook: {', '.join(sorted(unknown))}")
+    playbooks = arguments.playbook or list(OPERATIONS)
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the lab is removed
+    try:
+        packages.make(arguments.package)
+        if "upgrade" in playbooks:
+            packages.make_previous()
+        with lab.Lab(LAB, {DATACENTER: [*NODES, SPARE]}, data_disks=True) as hosts:
+            cluster = Cluster(hosts)
+            cluster.save(BLANK)
+            table = [row for playbook in playbooks for row in run_playbook(cluster, playbook, arguments)]
+    except LabError as error:
+        print(f"error: {error}", file=sys.stderr)
+        return 1
+    failed = sum(not passed for passed, _ in table)
+    print("", *(line for _, line in table), sep="\n")
+    print(f"{len(table) - failed} passed, {failed} failed; logs are in {DIRECTORY}")
+    return 1 if failed or not table else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,166 @@
+"""One datacenter with TLS in a lab, as its operator and its clients use it."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+from tests.e2e.hosts.failures import runs
+from tests.e2e.hosts.lab import Lab
+from tests.e2e.hosts.machine import save
+from tests.e2e.hosts.names import USER, LabError
+
+COLLECTION: Final = Path(__file__).resolve().parents[4] / "ansible"
+DATACENTER: Final = "dc1"
+NODES: Final = ("dc1a", "dc1b", "dc1c")
+SPARE: Final = "dc1d"
+REST_PORT: Final = 7401
+SETTLE_TIMEOUT_S: Final = 60.0
+WRITE_PAUSE_S: Final = 0.5
+
+
+class Violation(Exception):
+    """The cluster is not in the state that the operator may expect."""
+
+
+def eventually(check: Callable[[], object]) -> None:
+    """Repeat a check until it passes. Raises its last Violation after the timeout."""
+    deadline = time.monotonic() + SETTLE_TIMEOUT_S
+    while True:
+        try:
+            check()
+        except Violation:
+            if time.monotonic() > deadline:
+                raise
+            time.sleep(0.3)
+        else:
+            return
+
+
+class Cluster:
+    """See the module. The operator's inventory, CA and backups are in the lab's directory."""
+
+    def __init__(self, lab: Lab) -> None:
+        self.lab = lab
+        self.inventory = lab.directory / "inventory.json"
+        self.certificates = lab.directory / "certificates"
+        self.backups = lab.directory / "backups"
+
+    def write_inventory(self, hosts: tuple[str, ...], package: Path, settings: dict[str, Any]) -> None:
+        variables = {
+            "rocinante_cluster": "lab",
+            "rocinante_package": str(package),
+            "rocinante_settings": settings,
+            "rocinante_tls": True,
+            "rocinante_tls_directory": str(self.certificates),
+            "rocinante_backups": str(self.backups),
+            "ansible_user": USER,
+            "ansible_control_path_dir": str(self.lab.directory / "control"),
+            "ansible_python_interpreter": "/usr/bin/python3",
+            **{f"ansible_{name}_executable": str(self.lab.directory / name) for name in ("ssh", "scp", "sftp")},
+        }
+        group = {
+            "vars": {"rocinante_datacenter": DATACENTER},
+            "hosts": {host: {"ansible_host": self.lab.machine(host).address} for host in hosts},
+        }
+        self.inventory.write_text(json.dumps({"rocinante": {"vars": variables, "children": {DATACENTER: group}}}))
+
+    def operate(self, command: list[str], directory: Path, case: runs.Case | None = None) -> runs.Run:
+        """Run a command in the collection's directory, with the lab's inventory as the default."""
+        environment = {
+            **os.environ,
+            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "ANSIBLE_INVENTORY": str(self.inventory),
+            "ANSIBLE_CALLBACK_PLUGINS": str(Path(__file__).parents[1] / "plugins"),
+            "ANSIBLE_FORCE_COLOR": "0",
+            "PYTHONUNBUFFERED": "",
+            "LC_ALL": "C.UTF-8",
+        }
+        return runs.run(command, COLLECTION, environment, directory, case)
+
+    def restore(self, checkpoint: str, hosts: tuple[str, ...]) -> None:
+        """Boot these hosts from a checkpoint, and leave the others off."""
+        for machine in self.lab.machines.values():
+            machine.stop()
+        self.lab.disconnect()
+        for host in hosts:
+            self.lab.machine(host).restore(checkpoint)
+            self.lab.machine(host).start()
+        for host in hosts:
+            self.lab.machine(host).wait()
+
+    def save(self, checkpoint: str) -> None:
+        save(self.lab.machines.values(), checkpoint)
+
+    def request(self, host: str, path: str, *options: str) -> str:
+        """Send a REST request from the operator's network, and return the body. Raises Violation."""
+        url = f"https://{self.lab.machine(host).address}:{REST_PORT}{path}"
+        curl = ["curl", "-sS", "--fail-with-body", "--noproxy", "*", "--max-time", "10"]
+        command = [*self.lab.prefix, *curl, "--cacert", str(self.certificates / "authority.crt"), *options, url]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        if done.returncode:
+            raise Violation(f"{host}: {path}: {' '.join((done.stderr + done.stdout).split())[:200]}")
+        return done.stdout
+
+    def status(self, host: str) -> dict[str, Any]:
+        return dict(json.loads(self.request(host, "/v1/status")))
+
+    def put(self, host: str, key: str, value: str) -> None:
+        self.request(host, f"/v1/kv/{key}", "-X", "PUT", "--data-binary", value)
+
+    def keys(self, host: str) -> dict[str, str]:
+        """Read all keys from this node's own state."""
+        page = json.loads(self.request(host, "/v1/kv?serializable&limit=1000"))
+        found = {kv["key"]: kv["value"] for kv in page["keys"]}
+        while page["cursor"]:
+            page = json.loads(self.request(host, f"/v1/kv?serializable&limit=1000&cursor={page['cursor']}"))
+            found |= {kv["key"]: kv["value"] for kv in page["keys"]}
+        return found
+
+    def command(self, host: str, *arguments: str) -> str:
+        """Run `rocinante` on a host. Raises Violation."""
+        endpoints = ",".join(f"{self.lab.machine(node).address}:7400" for node in NODES)
+        try:
+            return self.lab.machine(host).run("rocinante", *arguments, "--cluster", endpoints)
+        except LabError as error:
+            raise Violation(str(error)) from None
+
+    def elect(self, host: str) -> None:
+        """Make this node the leader, so that each run takes the same path."""
+
+        def transfer() -> None:
+            if self.status(host)["role"] != "leader":
+                self.command(host, "leader", "transfer", host)
+
+        eventually(transfer)
+
+    @contextmanager
+    def writing(self, acknowledged: dict[str, str]) -> Iterator[None]:
+        """Write a key now and then, through one node after the other, and record those that were acknowledged."""
+        stop = threading.Event()
+
+        def write() -> None:
+            number = 0
+            while not stop.wait(WRITE_PAUSE_S):
+                number += 1
+                try:
+                    self.put(NODES[number % len(NODES)], f"during/{number}", str(number))
+                except Violation:
+                    continue
+                acknowledged[f"during/{number}"] = str(number)
+
+        writer = threading.Thread(target=write)
+        writer.start()
+        try:
+            yield
+        finally:
+            stop.set()
+            writer.join()

@@ -1,0 +1,104 @@
+"""Runs of `ansible-playbook` under the injection plugin, and the cases that a run reveals."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from tests.e2e.hosts.names import LabError
+
+PLUGINS: Final = Path(__file__).with_name("plugins")
+RUN_TIMEOUT_S: Final = 900.0
+_IN_MEMORY: Final = frozenset({"add_host", "group_by", "set_fact"})
+"""Actions that may report a change, but change only Ansible's own variables."""
+
+
+class Task(NamedTuple):
+    """A task's identity, which does not depend on line numbers."""
+
+    play: str
+    file: str
+    task: str
+
+    def __str__(self) -> str:
+        return f"{self.file.partition(' < ')[0]}: {self.task}"
+
+
+class Case(NamedTuple):
+    """One task that fails on one host."""
+
+    task: Task
+    host: str
+    after: bool = False
+    """The task takes effect before it fails."""
+
+
+class Event(NamedTuple):
+    """The result of a task on a host."""
+
+    task: Task
+    action: str
+    host: str
+    status: str
+    """ok, changed, ignored or failed."""
+    message: str
+
+
+class Run(NamedTuple):
+    """A finished run."""
+
+    status: int
+    events: list[Event]
+    injected: bool
+
+    @property
+    def last_message(self) -> str:
+        """The message of the last failed task, on one line."""
+        failures = [event.message for event in self.events if event.status == "failed"]
+        return " ".join(failures[-1].split()) if failures else ""
+
+    def cases(self) -> list[Case]:
+        """Return a case for each task that changed something, in the order of the run.
+
+        A task that changed several hosts fails on the second, so that the hosts are left in different states.
+        """
+        changed: dict[Task, list[str]] = {}
+        for event in self.events:
+            if event.status == "changed" and event.action not in _IN_MEMORY:
+                changed.setdefault(event.task, []).append(event.host)
+        return [Case(task, sorted(set(hosts))[:2][-1]) for task, hosts in changed.items()]
+
+
+def run(
+    command: Sequence[str], cwd: Path, environment: Mapping[str, str], directory: Path, case: Case | None = None
+) -> Run:
+    """Run a command that calls Ansible, with its output and events in `directory`. Raises LabError on a timeout."""
+    shutil.rmtree(directory, ignore_errors=True)
+    directory.mkdir(parents=True)
+    if case is not None:
+        target = {"identity": case.task._asdict(), "host": case.host, "after": case.after}
+        (directory / "target.json").write_text(json.dumps(target))
+    plugins = os.pathsep.join(filter(None, [str(PLUGINS), environment.get("ANSIBLE_CALLBACK_PLUGINS")]))
+    variables = {**environment, "ANSIBLE_CALLBACK_PLUGINS": plugins, "ROCINANTE_RUN_DIRECTORY": str(directory)}
+    with (directory / "output.log").open("w") as log:
+        process = subprocess.Popen(
+            command, cwd=cwd, env=variables, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+        )
+        try:
+            status = process.wait(RUN_TIMEOUT_S)
+        except subprocess.TimeoutExpired:
+            raise LabError(f"the run did not end within {RUN_TIMEOUT_S:.0f} s; see {log.name}") from None
+        finally:
+            if process.poll() is None:
+                os.killpg(process.pid, signal.SIGKILL)
+                process.wait()
+    file = directory / "events.jsonl"
+    records = [json.loads(line) for line in file.read_text().splitlines()] if file.exists() else []
+    events = [Event(Task(**record.pop("identity")), **record) for record in records]
+    return Run(status, events, (directory / "injected").exists())

@@ -1,0 +1,213 @@
+"""One host: a tree of its own over the cached one, systemd as process 1, a network namespace that is there before and
+stays until after.
+
+The tree is an overlay that only the host's own mount namespace knows, so it is gone with its last process. What the
+host wrote is in the lab's state directory. A host that reboots itself keeps its process on our side, its address and
+its files; one that powers off can be started again.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import time
+import uuid
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from tests.e2e.hosts import bytecode, cgroups
+from tests.e2e.hosts.names import BYTECODE, NETNS, LabError, checked_name, run, scope, state_of
+
+BOOT_TIMEOUT_S: Final = 90.0
+_LAUNCH: Final = """\
+set -e
+for directory in {cgroups}; do echo $$ >$directory/cgroup.procs; done
+mount -t overlay overlay -o lowerdir={lower},upperdir={upper},workdir={work} {root}
+# Its network is its own, as a real host's is: its root may change that, and the kernel's settings for it.
+export SYSTEMD_NSPAWN_API_VFS_WRITABLE=network
+# 133: it wants to boot again, which with --keep-unit is for whoever runs it.
+while :; do
+    systemd-nspawn --quiet --directory={root} --hostname={name} --network-namespace-path={netns} \
+        --capability=CAP_NET_ADMIN --register=no --keep-unit --resolv-conf=off --timezone=off --link-journal=no \
+        --console=pipe {binds} --boot && exit
+    status=$?
+    [ $status = 133 ] || exit $status
+done
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    """See the module. The lab makes and removes its network namespace."""
+
+    lab: str
+    name: str
+    address: str
+
+    @property
+    def directory(self) -> Path:
+        return state_of(self.lab) / "hosts" / self.name
+
+    @property
+    def netns(self) -> Path:
+        return NETNS / scope(self.lab, self.name)
+
+    @property
+    def disk(self) -> Path:
+        """The content of its data disk, if it has one."""
+        return self.directory / "disk"
+
+    def add_data_disk(self) -> None:
+        """Mount what looks like a new ext4 file system at its node's data directory, from the next boot on."""
+        for path, mode in ((self.disk, 0o755), (self.disk / "lost+found", 0o700)):
+            path.mkdir()
+            path.chmod(mode)
+
+    def prepare(self, tree: Path, files: dict[str, str]) -> None:
+        """Makes its disk, with these files (path and content; keys get the mode 0600)."""
+        checked_name(self.name)
+        for part in ("upper", "work", "root"):
+            (self.directory / part).mkdir(parents=True)
+        (self.directory / "tree").write_text(str(tree))
+        files = {**files, "etc/hostname": f"{self.name}\n", "etc/machine-id": f"{uuid.uuid4().hex}\n"}
+        for path, content in files.items():
+            target = self.directory / "upper" / path
+            # An overlay takes a directory's owner and mode from the upper one.
+            for parent in reversed(target.relative_to(self.directory / "upper").parents[:-1]):
+                made = self.directory / "upper" / parent
+                made.mkdir(exist_ok=True)
+                made.chmod((tree / parent).stat().st_mode & 0o7777 if (tree / parent).is_dir() else 0o755)
+            target.write_text(content)
+            target.chmod(0o600 if path.endswith("key") else 0o644)
+
+    def start(self) -> None:
+        """Switch it on; `wait` waits for it."""
+        cgroup = scope(self.lab, self.name)
+        cgroups.remove(cgroup + ".")
+        script = _LAUNCH.format(
+            cgroups=" ".join(str(path) for path in cgroups.make(cgroup + ".")),
+            lower=(self.directory / "tree").read_text(),
+            upper=self.directory / "upper",
+            work=self.directory / "work",
+            root=self.directory / "root",
+            name=self.name,
+            netns=self.netns,
+            binds=" ".join(f"--bind={source}:{target}" for source, target in self._mounts().items()),
+        )
+        with (self.directory / "console").open("ab") as console:
+            process = subprocess.Popen(
+                ["unshare", "--mount", "--propagation", "private", "--", "/bin/sh", "-c", script],
+                stdin=subprocess.DEVNULL, stdout=console, stderr=console, start_new_session=True, cwd="/",
+            )  # fmt: skip
+        (self.directory / "pid").write_text(str(process.pid))
+
+    def _mounts(self) -> dict[Path, str]:
+        """Return the directories that the host mounts at each boot, with their mount points."""
+        disk = {self.disk: f"/var/lib/rocinante/{self.name}"} if self.disk.is_dir() else {}
+        return {BYTECODE: bytecode.DIRECTORY} | disk
+
+    def leader(self) -> int | None:
+        """The pid of its process 1 in our namespace."""
+        try:
+            pid = int((self.directory / "pid").read_text())
+            children = [grandchild for child in _children(pid) for grandchild in _children(child)]
+        except (OSError, ValueError):
+            return None
+        for child in children:
+            try:
+                # The last number is the pid in the innermost namespace.
+                status = Path(f"/proc/{child}/status").read_text()
+                line = next(line for line in status.splitlines() if line.startswith("NSpid:"))
+                if (
+                    line.split()[-1] == "1"
+                    and len(line.split()) > 2
+                    and "systemd" in Path(f"/proc/{child}/comm").read_text()
+                ):
+                    return child
+            except (OSError, StopIteration):
+                continue
+        return None
+
+    def wait(self, timeout_s: float = BOOT_TIMEOUT_S) -> None:
+        """Waits until it has booted. If it does not, raises LabError with the end of its console."""
+        deadline = time.monotonic() + timeout_s
+        state = "no process 1"
+        while time.monotonic() < deadline:
+            if self.leader() is not None:
+                try:
+                    if (state := self.system_state()) in {"running", "degraded"}:
+                        return
+                except LabError as error:
+                    state = str(error)
+            time.sleep(0.2)
+        tail = "\n".join((self.directory / "console").read_text(errors="replace").splitlines()[-20:])
+        raise LabError(f"{self.name} does not boot ({state}):\n{tail}")
+
+    def system_state(self) -> str:
+        """systemd's own word: running, degraded, starting, ..."""
+        return self.run("/bin/sh", "-c", "systemctl is-system-running || true").strip()
+
+    def run(self, *command: str, stdin: str | None = None, timeout_s: float = 60.0) -> str:
+        """Runs a command on the host, as root; returns its output. Raises LabError with its messages."""
+        leader = self.leader()
+        if leader is None:
+            raise LabError(f"{self.name} is off")
+        return run("nsenter", "--all", f"--target={leader}", "--", *command, stdin=stdin, timeout_s=timeout_s)
+
+    def stop(self) -> None:
+        """Pull its plug: nothing in it hears of that. Its disk stays."""
+        cgroups.remove(scope(self.lab, self.name) + ".")
+
+    def has_checkpoint(self, checkpoint: str) -> bool:
+        return (self.directory / "checkpoints" / checkpoint / "tree").exists()
+
+    def restore(self, checkpoint: str) -> None:
+        """Switch it off, and return its files to a checkpoint."""
+        self.stop()
+        place = self.directory / "checkpoints" / checkpoint
+        for part in ("upper", "work"):
+            shutil.rmtree(self.directory / part)
+            (self.directory / part).mkdir()
+        shutil.rmtree(self.disk, ignore_errors=True)
+        run("cp", "--archive", place / "tree", *place.glob(self.disk.name), self.directory)
+
+    def __str__(self) -> str:
+        return f"{self.name} {self.address}"
+
+
+def save(machines: Collection[Machine], checkpoint: str) -> None:
+    """Copy the files of running hosts to a checkpoint. Only their data disks may be in active use.
+
+    All data disks are copied during one pause, as after a common power cut. Copies from different moments could lack
+    writes that a majority has acknowledged. The pause must stay shorter than the nodes' watchdog timeout.
+    """
+    places = {machine: machine.directory / "checkpoints" / checkpoint for machine in machines}
+    for machine, place in places.items():
+        shutil.rmtree(place, ignore_errors=True)
+        place.mkdir(parents=True)
+        run("cp", "--archive", machine.directory / "upper", place)
+        # The copy becomes a read-only layer of the overlay, so that a restore does not copy it back.
+        (place / "tree").write_text(f"{place / 'upper'}:{(machine.directory / 'tree').read_text()}")
+    pids = [int(pid) for machine in machines for pid in run("ip", "netns", "pids", machine.netns.name).split()]
+    _signal(pids, signal.SIGSTOP)
+    try:
+        for machine, place in places.items():
+            if machine.disk.is_dir():
+                run("cp", "--archive", machine.disk, place)
+    finally:
+        _signal(pids, signal.SIGCONT)
+
+
+def _signal(pids: list[int], number: signal.Signals) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError):
+            os.kill(pid, number)
+
+
+def _children(pid: int) -> list[int]:
+    return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]

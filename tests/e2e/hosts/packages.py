@@ -1,0 +1,119 @@
+"""The packages that scenarios install: the one that was built, a next version of it, and one whose node cannot start.
+
+The last two are the first one, taken apart and put together again with another version number; the bad one with one
+line more, where the node starts. All else works in it, as with a real mistake. The package of the previous
+release is built from the git history, by that release's own build script.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import shutil
+import sys
+import tempfile
+from pathlib import Path
+from typing import Final
+
+from tests.e2e.hosts.names import STATE, LabError, run
+
+ROOT: Final = Path(__file__).resolve().parents[3]
+PLACE: Final = STATE.parent / "rocinante-lab-packages"
+"""The directory in which scenarios find the packages: ansible/extensions/molecule/inventory/group_vars/all.yml."""
+NEXT: Final = "99.0.0"
+BAD: Final = "99.0.1"
+BUILD_TIMEOUT_S: Final = 600.0
+_MODULE: Final = Path("opt/rocinante/lib/python3/rocinante")
+_VERSION_LINE: Final = "__version__: Final = "
+
+
+def make_newest(dist: Path) -> Path:
+    """`make` with the newest package of a directory; the one that was made last where it has none. Raises LabError when
+    there is neither."""
+    built = max(dist.glob("rocinante_*.deb"), key=lambda path: path.stat().st_mtime, default=None)
+    if built is not None:
+        make(built)
+    elif not (PLACE / "rocinante_now.deb").exists():
+        raise LabError(f"there is no package in {dist}: run `make package` first")
+    return PLACE
+
+
+def make(built: Path) -> None:
+    """Makes rocinante_now.deb, rocinante_next.deb and rocinante_bad.deb, unless they are newer than `built`."""
+    PLACE.mkdir(parents=True, exist_ok=True)
+    with (PLACE / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # scenarios that run at once
+        _make(built)
+
+
+def make_previous() -> None:
+    """Make rocinante_previous.deb the package of the newest release, which is built once. Raises LabError."""
+    from tests.compatibility.released import COMMITS  # imports pytest, which the other commands do not need
+
+    version, commit = list(COMMITS.items())[-1]
+    cached = PLACE / f"release-{commit}.deb"
+    PLACE.mkdir(parents=True, exist_ok=True)
+    with (PLACE / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not cached.exists():
+            _build_release(version, commit, cached)
+        link = PLACE / "rocinante_previous.deb"
+        if link.resolve() != cached.resolve():
+            link.unlink(missing_ok=True)
+            link.symlink_to(cached.name)
+
+
+def _build_release(version: str, commit: str, path: Path) -> None:
+    for stale in PLACE.glob("building-*"):  # of a build that was killed
+        shutil.rmtree(stale)
+    with tempfile.TemporaryDirectory(prefix="building-", dir=PLACE) as scratch:
+        source = Path(scratch, "source")
+        try:
+            run("git", "clone", "--quiet", "--shared", "--no-checkout", ROOT, source)
+            run("git", "-C", source, "checkout", "--quiet", "--detach", commit)
+        except LabError as error:
+            raise LabError(f"release {version} is not in the git history (a shallow clone?): {error}") from None
+        for tools in (".venv", ".deps"):
+            if (ROOT / tools).exists():
+                (source / tools).symlink_to(ROOT / tools)
+        run(sys.executable, source / "packaging/deb/build.py", "--out", scratch, timeout_s=BUILD_TIMEOUT_S)
+        next(Path(scratch).glob("*.deb")).rename(path)
+
+
+def _make(built: Path) -> None:
+    made = {name: PLACE / f"rocinante_{name}.deb" for name in ("now", "next", "bad")}
+    if all(path.exists() and path.stat().st_mtime >= built.stat().st_mtime for path in made.values()):
+        return
+    with tempfile.TemporaryDirectory(prefix="rocinante-packages-") as scratch:
+        tree = Path(scratch, "tree")
+        run("dpkg-deb", "--raw-extract", built, tree, timeout_s=BUILD_TIMEOUT_S)
+        _set_version(tree, NEXT)
+        _build(tree, made["next"])
+        _set_version(tree, BAD)
+        command = tree / _MODULE / "cli" / "node.py"
+        text = command.read_text()
+        place = text.index("    raise SystemExit(run(config")
+        command.write_text(text[:place] + '    raise SystemExit("this package cannot start")\n' + text[place:])
+        _build(tree, made["bad"])
+    shutil.copy(built, made["now"])
+
+
+def _set_version(tree: Path, version: str) -> None:
+    control = tree / "DEBIAN" / "control"
+    lines = [
+        f"Version: {version}" if line.startswith("Version:") else line for line in control.read_text().splitlines()
+    ]
+    control.write_text("\n".join(lines) + "\n")
+    module = tree / _MODULE / "version.py"
+    lines = module.read_text().splitlines()
+    found = [number for number, line in enumerate(lines) if line.startswith(_VERSION_LINE)]
+    if len(found) != 1:
+        raise LabError(f"{module}: where is the version?")
+    lines[found[0]] = f'{_VERSION_LINE}"{version}"'
+    module.write_text("\n".join(lines) + "\n")
+    (tree / "DEBIAN" / "md5sums").unlink(missing_ok=True)
+
+
+def _build(tree: Path, path: Path) -> None:
+    scratch = path.with_suffix(".part")
+    run("dpkg-deb", "--root-owner-group", "-Zgzip", "-z1", "--build", tree, scratch, timeout_s=BUILD_TIMEOUT_S)
+    scratch.rename(path)

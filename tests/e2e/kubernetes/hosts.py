@@ -1,0 +1,342 @@
+"""A whole Kubernetes in network namespaces: its control plane on Rocinante, DNS, and hosts with real kubelets.
+
+It runs in the hub's network, which joins the hosts and their pods. Needs cgroups of version 1.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, Final
+
+import psutil
+import yaml
+
+from rocinante.tools.bench.clusters import check_alive, end
+from rocinante.tools.bench.worker_pool import Began, until
+from rocinante.tools.dev.process import Child
+from tests.benchmarks.systems import Rocinante
+from tests.e2e.containers.network import GATEWAY, NETWORK, remove, run
+from tests.support.leaks import netns_name
+
+HOSTS: Final = ("host1", "host2", "host3")
+VOLUMES: Final = 4
+"""Of each host."""
+START_S: Final = 240.0
+CGROUPS: Final = Path("/sys/fs/cgroup")
+_PODS: Final = "10.83"
+_SERVICES: Final = "10.96"
+_DNS: Final = f"{_SERVICES}.0.10"
+
+
+class Kubernetes(Began):
+    def __init__(self, programs: Path, directory: Path, hub: str) -> None:
+        self.programs, self.directory = programs.resolve(), directory
+        self._hub = hub
+        self._store = Rocinante(directory / "store")
+        self._children: dict[str, Child] = {}
+        self._networks = {name: netns_name() for name in HOSTS}
+        self._cgroup = f"rocinante-{os.getpid()}"
+
+    def begin(self) -> None:
+        self._store.begin()
+        self._make_keys()
+        self._start_control_plane()
+        for number, name in enumerate(HOSTS, 1):
+            self._join(number, name)
+            self._configure(number, name)
+            self.start_host(name)
+        self.apply(*_objects(), *(self._volume(name, each) for name in HOSTS for each in range(VOLUMES)))
+        self._wait_ready()
+
+    def close(self) -> None:
+        """Ends the hosts first, since their pods are processes of them."""
+        for child in reversed(self._children.values()):
+            end(child)
+        self._store.close()
+        for network in self._networks.values():
+            remove(network)
+        for group in CGROUPS.glob(f"*/{self._cgroup}"):
+            until(lambda group=group: _remove_cgroups(group), f"{group} is empty", timeout_s=30)  # type: ignore[misc]
+
+    # --- what tests ask
+
+    def kubectl(self, *words: str, given: str | None = None) -> str:
+        command = [str(self.programs / "kubectl"), f"--kubeconfig={self.directory}/super-admin.conf", *words]
+        done = subprocess.run(command, input=given, capture_output=True, text=True, check=False)
+        if done.returncode:
+            raise RuntimeError(f"kubectl {' '.join(words)}: {done.stderr or done.stdout}")
+        return done.stdout
+
+    def apply(self, *objects: dict[str, Any]) -> None:
+        self.kubectl("apply", "-f", "-", given=yaml.safe_dump_all(objects))
+
+    def start_host(self, name: str) -> None:
+        network = f"/run/netns/{self._networks[name]}"
+        group = f"{self._cgroup}/{name}"
+        script, place = str(Path(__file__).with_name("host.sh")), str(self.directory / name)
+        self._start(name, "/bin/bash", script, name, place, network, group, str(self.programs))
+
+    def kill_host(self, name: str) -> None:
+        """Its network and its processes end at once. Returns when Kubernetes has noticed."""
+        run("ip", "link", "set", name, "down")
+        end(self._children[name])
+        until(lambda: name not in self._ready_hosts(), f"{name} is not ready", timeout_s=START_S)
+
+    def bring_back(self, name: str) -> None:
+        run("ip", "link", "set", name, "up")
+        self.start_host(name)
+        self._wait_ready()
+
+    def load(self, *images: str) -> None:
+        """Copies images of podman to every host."""
+        archive = self.directory / "images.tar"
+        run("podman", "save", "--quiet", "--multi-image-archive", "--output", archive, *images)
+        with ThreadPoolExecutor(len(HOSTS)) as pool:
+            list(pool.map(lambda name: self._import(name, archive), HOSTS))
+        archive.unlink()
+
+    def _import(self, name: str, archive: Path) -> None:
+        (first,) = psutil.Process(self._children[name].pid).children()
+        inside = ["nsenter", "--target", str(first.pid), "--mount", "--pid", "--net", "--ipc", "--cgroup"]
+        run(*inside, "ctr", "--namespace", "k8s.io", "images", "import", archive)
+
+    # --- the control plane
+
+    def _start(self, name: str, program: str, *arguments: str) -> None:
+        child = self._children[name] = Child(name, arguments, self.directory / f"{name}.log", program)
+        child.start()
+
+    def _serve(self, name: str, *arguments: str) -> None:
+        self._start(name, str(self.programs / name), *arguments)
+
+    def _kubeadm(self, *words: str, host: str = "hub") -> None:
+        """A phase of `kubeadm init`."""
+        cluster = {
+            "apiVersion": "kubeadm.k8s.io/v1beta4",
+            "kind": "ClusterConfiguration",
+            "kubernetesVersion": self.kubectl("version", "--client").split()[2],
+            "certificatesDir": str(self.directory / "pki"),
+            "controlPlaneEndpoint": f"{GATEWAY}:6443",
+            "networking": {"serviceSubnet": f"{_SERVICES}.0.0/16", "podSubnet": f"{_PODS}.0.0/16"},
+        }
+        node = {
+            "apiVersion": "kubeadm.k8s.io/v1beta4",
+            "kind": "InitConfiguration",
+            "localAPIEndpoint": {"advertiseAddress": GATEWAY, "bindPort": 6443},
+            "nodeRegistration": {"name": host, "criSocket": "unix:///run/containerd/containerd.sock"},
+        }
+        config = self.directory / f"kubeadm-{host}.yaml"
+        config.write_text(yaml.safe_dump_all([cluster, node]))
+        run(self.programs / "kubeadm", "init", "phase", *words, "--config", config)
+
+    def _make_keys(self) -> None:
+        self._kubeadm("certs", "all")
+        for who in ("super-admin", "controller-manager", "scheduler"):
+            self._kubeadm("kubeconfig", who, "--kubeconfig-dir", str(self.directory))
+        for name in HOSTS:
+            self._kubeadm("kubeconfig", "kubelet", "--kubeconfig-dir", str(self.directory / name), host=name)
+
+    def _start_control_plane(self) -> None:
+        keys, configs = self.directory / "pki", self.directory
+        self._serve(
+            "kube-apiserver",
+            f"--etcd-servers={','.join(f'http://{endpoint}' for endpoint in self._store.endpoints())}",
+            *(f"--advertise-address={GATEWAY}", f"--service-cluster-ip-range={_SERVICES}.0.0/16"),
+            *("--allow-privileged=true", "--authorization-mode=Node,RBAC", f"--client-ca-file={keys}/ca.crt"),
+            *(f"--tls-cert-file={keys}/apiserver.crt", f"--tls-private-key-file={keys}/apiserver.key"),
+            f"--kubelet-client-certificate={keys}/apiserver-kubelet-client.crt",
+            f"--kubelet-client-key={keys}/apiserver-kubelet-client.key",
+            "--kubelet-preferred-address-types=InternalIP",
+            "--service-account-issuer=https://kubernetes.default.svc.cluster.local",
+            *(f"--service-account-key-file={keys}/sa.pub", f"--service-account-signing-key-file={keys}/sa.key"),
+        )
+        until(self._is_ready, "the API server is ready", timeout_s=START_S)
+        self._serve(
+            "kube-controller-manager",
+            *(f"--kubeconfig={configs}/controller-manager.conf", "--use-service-account-credentials"),
+            *(f"--service-account-private-key-file={keys}/sa.key", f"--root-ca-file={keys}/ca.crt"),
+            "--node-monitor-grace-period=20s",
+        )
+        self._serve("kube-scheduler", f"--kubeconfig={configs}/scheduler.conf")
+        corefile = self.directory / "Corefile"
+        config = f"kubeconfig {configs}/super-admin.conf"
+        corefile.write_text(f".:53 {{\n errors\n kubernetes cluster.local {{\n  {config}\n }}\n}}\n")
+        self._serve("coredns", "-conf", str(corefile))
+
+    def _is_ready(self) -> bool:
+        check_alive(self._children["kube-apiserver"])
+        try:
+            return self.kubectl("get", "--raw", "/readyz") == "ok"
+        except RuntimeError:
+            return False
+
+    def _state(self) -> str:
+        return f"the hosts are ready:\n{self.kubectl('get', 'nodes', '--output=wide')}"
+
+    def _wait_ready(self) -> None:
+        def are_ready() -> bool:
+            for name in HOSTS:
+                check_alive(self._children[name])
+            return self._ready_hosts() == set(HOSTS)
+
+        until(are_ready, self._state, timeout_s=START_S)
+
+    def _ready_hosts(self) -> set[str]:
+        nodes = json.loads(self.kubectl("get", "nodes", "--output=json"))["items"]
+        return {
+            node["metadata"]["name"]
+            for node in nodes
+            for each in node["status"]["conditions"]
+            if each["type"] == "Ready" and each["status"] == "True"
+        }
+
+    # --- hosts
+
+    def _join(self, number: int, name: str) -> None:
+        """A host has the address .1.NUMBER, and its pods a network of their own behind it."""
+        network, address = self._networks[name], f"{NETWORK}.1.{number}"
+        run("ip", "netns", "add", network)
+        run("ip", "link", "add", name, "type", "veth", "peer", "name", "eth0", "netns", network)
+        run("ip", "link", "set", name, "master", "pods", "up")
+        run("ip", "route", "add", f"{_PODS}.{number}.0/24", "via", address)
+        for words in (
+            ["link", "set", "lo", "up"],
+            ["address", "add", f"{address}/16", "dev", "eth0"],
+            ["link", "set", "eth0", "up"],
+            ["route", "add", "default", "via", GATEWAY],
+            *(
+                ["route", "add", f"{_PODS}.{other}.0/24", "via", f"{NETWORK}.1.{other}"]
+                for other in range(1, len(HOSTS) + 1)
+                if other != number
+            ),
+        ):
+            run("ip", "-netns", network, *words)
+        run("nsenter", f"--net=/run/netns/{network}", "sysctl", "-qw", "net.ipv4.ip_forward=1")
+
+    def _configure(self, number: int, name: str) -> None:
+        place = self.directory / name
+        for part in ("lib", "log", "cni", "plugins", *(f"volumes/{each}" for each in range(VOLUMES))):
+            (place / part).mkdir(parents=True, exist_ok=True)
+        bridge = {
+            "type": "bridge",
+            "bridge": "cni0",
+            "isGateway": True,
+            "hairpinMode": True,
+            "ipam": {
+                "type": "host-local",
+                "ranges": [[{"subnet": f"{_PODS}.{number}.0/24"}]],
+                "routes": [{"dst": "0.0.0.0/0"}],
+            },
+        }
+        chain = {"cniVersion": "0.4.0", "name": "pods", "plugins": [bridge]}
+        (place / "cni" / "10-pods.conflist").write_text(json.dumps(chain))
+        # This user may be forbidden to lower a score that protects a process from the kernel's OOM killer.
+        (place / "containerd.toml").write_text(f"""version = 2
+[plugins."io.containerd.grpc.v1.cri"]
+  sandbox_image = "localhost/pause:1"
+  restrict_oom_score_adj = true
+[plugins."io.containerd.grpc.v1.cri".cni]
+  bin_dir = "/usr/lib/cni"
+  conf_dir = "{place}/cni"
+""")
+        resolver = self.directory / "resolv.conf"
+        resolver.write_text(f"nameserver {GATEWAY}\nsearch cluster.local\noptions ndots:5\n")
+        kubelet = {
+            "apiVersion": "kubelet.config.k8s.io/v1beta1",
+            "kind": "KubeletConfiguration",
+            "authentication": {
+                "anonymous": {"enabled": False},
+                "webhook": {"enabled": True},
+                "x509": {"clientCAFile": f"{self.directory}/pki/ca.crt"},
+            },
+            "authorization": {"mode": "Webhook"},
+            "cgroupDriver": "cgroupfs",
+            "clusterDNS": [_DNS],
+            "clusterDomain": "cluster.local",
+            "containerRuntimeEndpoint": "unix:///run/containerd/containerd.sock",
+            "failSwapOn": False,
+            "failCgroupV1": False,
+            "resolvConf": str(resolver),
+            "volumePluginDir": str(place / "plugins"),
+            "imageGCHighThresholdPercent": 100,
+            "evictionHard": {"memory.available": "100Mi", "nodefs.available": "1%"},
+        }
+        (place / "kubelet.yaml").write_text(yaml.safe_dump(kubelet))
+        proxy = {
+            "apiVersion": "kubeproxy.config.k8s.io/v1alpha1",
+            "kind": "KubeProxyConfiguration",
+            "clientConnection": {"kubeconfig": f"{self.directory}/super-admin.conf"},
+            "mode": "iptables",
+            "clusterCIDR": f"{_PODS}.0.0/16",
+            "hostnameOverride": name,
+            "conntrack": {"maxPerCore": 0, "min": 0, "tcpEstablishedTimeout": "0s", "tcpCloseWaitTimeout": "0s"},
+        }
+        (place / "proxy.yaml").write_text(yaml.safe_dump(proxy))
+
+    def _volume(self, name: str, number: int) -> dict[str, Any]:
+        here = {"key": "kubernetes.io/hostname", "operator": "In", "values": [name]}
+        return {
+            "apiVersion": "v1",
+            "kind": "PersistentVolume",
+            "metadata": {"name": f"{name}-{number}"},
+            "spec": {
+                "storageClassName": "local",
+                "capacity": {"storage": "10Gi"},
+                "accessModes": ["ReadWriteOnce"],
+                "local": {"path": f"{self.directory}/{name}/volumes/{number}"},
+                "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [here]}]}},
+            },
+        }
+
+
+def _objects() -> Sequence[dict[str, Any]]:
+    """The right of the API server to call kubelets, the service of CoreDNS beside the control plane, and the class
+    of the volumes."""
+    name, ports = "kube-dns", [{"name": "dns", "port": 53, "protocol": "UDP"}]
+    labels = {"kubernetes.io/service-name": name}
+    group = {"kind": "Group", "name": "kubeadm:cluster-admins", "apiGroup": "rbac.authorization.k8s.io"}
+    return (
+        {
+            "apiVersion": "rbac.authorization.k8s.io/v1",
+            "kind": "ClusterRoleBinding",
+            "metadata": {"name": group["name"]},
+            "roleRef": {"kind": "ClusterRole", "name": "cluster-admin", "apiGroup": group["apiGroup"]},
+            "subjects": [group],
+        },
+        {
+            "apiVersion": "v1",
+            "kind": "Service",
+            "metadata": {"name": name, "namespace": "kube-system"},
+            "spec": {"clusterIP": _DNS, "ports": ports},
+        },
+        {
+            "apiVersion": "discovery.k8s.io/v1",
+            "kind": "EndpointSlice",
+            "metadata": {"name": name, "namespace": "kube-system", "labels": labels},
+            "addressType": "IPv4",
+            "ports": ports,
+            "endpoints": [{"addresses": [GATEWAY], "conditions": {"ready": True}}],
+        },
+        {
+            "apiVersion": "storage.k8s.io/v1",
+            "kind": "StorageClass",
+            "metadata": {"name": "local", "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}},
+            "provisioner": "kubernetes.io/no-provisioner",
+            "volumeBindingMode": "WaitForFirstConsumer",
+        },
+    )
+
+
+def _remove_cgroups(top: Path) -> bool:
+    """Whether none is left. One with a process that is still ending cannot be removed."""
+    try:
+        for directory, _, _ in os.walk(top, topdown=False):
+            Path(directory).rmdir()
+    except OSError:
+        return False
+    return True

@@ -1,0 +1,55 @@
+"""A lock file is installed as it was written, whatever was released since."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import subprocess
+import venv
+import zipfile
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[3]
+
+
+def make_wheel(shelf: Path, name: str, version: str, *metadata: str) -> str:
+    """A package without files; returns its line of a lock."""
+    info = f"{name}-{version}.dist-info"
+    path = shelf / f"{name}-{version}-py3-none-any.whl"
+    head = ("Metadata-Version: 2.1", f"Name: {name}", f"Version: {version}", *metadata)
+    with zipfile.ZipFile(path, "w") as wheel:
+        wheel.writestr(f"{info}/METADATA", "\n".join(head) + "\n")
+        wheel.writestr(
+            f"{info}/WHEEL", "Wheel-Version: 1.0\nGenerator: test\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
+        )
+        wheel.writestr(f"{info}/RECORD", f"{info}/METADATA,,\n{info}/WHEEL,,\n{info}/RECORD,,\n")
+    return f"{name}=={version} \\\n    --hash=sha256:{hashlib.sha256(path.read_bytes()).hexdigest()}\n"
+
+
+@pytest.mark.parametrize("who", ["uv", "pip"])
+def test_a_lock_older_than_the_registry_is_installed_as_it_stands(tmp_path: Path, who: str) -> None:
+    """`browser` asks for `http` with an extra, of which there is a newer release than the locked one."""
+    shelf = tmp_path / "shelf"
+    shelf.mkdir()
+    lock = tmp_path / "old.lock"
+    lock.write_text(
+        make_wheel(shelf, "browser", "1.0", "Requires-Dist: http[socks]<3,>=2.6")
+        + make_wheel(shelf, "http", "2.8.0", "Provides-Extra: socks")
+    )
+    make_wheel(shelf, "http", "2.8.1", "Provides-Extra: socks")
+    venv.create(tmp_path / "venv", with_pip=True, symlinks=True)
+    python = tmp_path / "venv" / "bin" / "python"
+    places = {"UV_NO_INDEX": "1", "PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(shelf)}
+    if who == "uv":  # … and pip's turn comes where uv finds nothing
+        places["UV_FIND_LINKS"] = str(shelf)
+    done = subprocess.run(
+        [ROOT / "packaging" / "install-lock.sh", python, lock],
+        env={**os.environ, **places}, capture_output=True, text=True, check=False,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert ("trying with pip" in done.stderr) == (who == "pip")
+    there = {path.name for path in (tmp_path / "venv").glob("lib/python*/site-packages/*.dist-info")}
+    assert {"browser-1.0.dist-info", "http-2.8.0.dist-info"} <= there
+    assert "http-2.8.1.dist-info" not in there

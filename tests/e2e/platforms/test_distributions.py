@@ -1,0 +1,152 @@
+"""`make distributions`: `make run`, `make test` and the Debian package on a minimal installation of each supported
+distribution. Each system is a chroot in an overlay over a tree of `tests.e2e.hosts`, and starts without a compiler."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import subprocess
+from collections.abc import Callable, Iterator
+from functools import cache
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from tests.e2e.hosts import tree
+from tests.e2e.platforms.environments import HERE, copy_checkout, run
+
+SYSTEMS: Final = ("debian", "debian13", "ubuntu")
+PACKAGE_BUILDERS: Final = {"debian": "debian13", "debian13": "debian", "ubuntu": "ubuntu"}
+"""The system on which the package for each system is built. The oldest and the newest exchange theirs."""
+TESTS: Final = (
+    "test_leveldb.py", "test_migrate_v3.py", "test_wheel.py", "test_wal_writer.py", "test_etcdctl.py", "test_certificate.py",
+    "test_every_playbook_is_one",
+)  # fmt: skip
+"""The tests that `make test` runs here. It collects all. ROCINANTE_TEST_ARGS replaces this selection."""
+NETWORK_VARIABLES: Final = ("http_proxy", "https_proxy", "no_proxy", "PIP_INDEX_URL", "UV_DEFAULT_INDEX")
+CA_BUNDLE: Final = "/etc/host-ca-certificates.crt"
+ENTER: Final = """
+mount -t overlay -o "lowerdir=$1,upperdir=upper,workdir=work" overlay root
+mount -t proc proc root/proc
+mount -t tmpfs tmpfs root/run
+mount --rbind /dev root/dev
+mount --rbind /sys root/sys
+cd root
+mkdir -p .host
+pivot_root . .host
+umount --lazy /.host
+exec /bin/bash -euo pipefail -c "$2"
+"""
+MAKE_RUN: Final = """
+cd /src
+mkfifo /run/keyboard
+exec 3<>/run/keyboard
+make run <&3 &
+.venv/bin/rocinante --timeout 180s kv put greeting hello
+[ "$(.venv/bin/rocinante --timeout 60s kv get --raw greeting)" = hello ]
+kill -0 $!
+"""
+
+pytestmark = [pytest.mark.extended, pytest.mark.root, pytest.mark.timeout(7200)]
+
+
+class System:
+    """A fresh system with this host's DNS server and CA certificates. Its files persist between scripts; its processes
+    and mounts end with each script."""
+
+    def __init__(self, name: str, directory: Path) -> None:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv(tree.VARIABLE, name)
+            self._tree, recipe = tree.tree(), tree.system()
+        self._directory = directory
+        self.files = directory / "upper"
+        for part in ("upper/etc/apt/apt.conf.d", "work", "root"):
+            (directory / part).mkdir(parents=True)
+        shutil.copy("/etc/resolv.conf", self.files / "etc")
+        shutil.copy("/etc/ssl/certs/ca-certificates.crt", self.files / CA_BUNDLE.lstrip("/"))
+        (self.files / "etc/hosts").write_text("127.0.0.1 localhost\n::1 localhost\n")
+        (self.files / "etc/apt/apt.conf.d/90unsafe-io").write_text('DPkg::Options:: "--force-unsafe-io";\n')
+        components = "main universe" if name == "ubuntu" else "main"  # as after a default installation
+        (self.files / "etc/apt/sources.list").write_text(f"deb {recipe.mirror} {recipe.suite} {components}\n")
+        self.run(
+            "printf '#!/bin/sh\\nexit 101\\n' >/usr/sbin/policy-rc.d; chmod +x /usr/sbin/policy-rc.d\n"
+            "dpkg --purge python3-plyvel libleveldb1d; apt-get -q update"
+        )
+
+    def run(self, script: str, *, network: bool = True) -> str:
+        """Run a script as root, and return its output. Without `network` it has only a loopback of its own."""
+        variables = {name: os.environ[name] for name in NETWORK_VARIABLES if name in os.environ} | {
+            "PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/root", "LC_ALL": "C.UTF-8",
+            "DEBIAN_FRONTEND": "noninteractive", "SSL_CERT_FILE": CA_BUNDLE, "PIP_CERT": CA_BUNDLE,
+        }  # fmt: skip
+        unshare = ["unshare", "--mount", "--pid", "--fork", "--kill-child"]
+        if not network:
+            unshare, script = [*unshare, "--net"], f"ip link set lo up\n{script}"
+        # PID 1 stays a shell, which reaps orphans, also during the last command.
+        command = [*unshare, "/bin/sh", "-ec", ENTER, "enter", str(self._tree), f"{script}\nexit"]
+        done = subprocess.run(
+            command, cwd=self._directory, env=variables, text=True,
+            stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+        )  # fmt: skip
+        assert done.returncode == 0, f"{script}\n{done.stdout[-20_000:]}"
+        return done.stdout
+
+
+@pytest.fixture(scope="module")
+def directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """A directory that is removed at the end, because each system takes gigabytes."""
+    path = tmp_path_factory.mktemp("systems")
+    yield path
+    shutil.rmtree(path)
+
+
+@pytest.fixture(scope="module")
+def developer_system(directory: Path) -> Callable[[str], System]:
+    """Systems with the prerequisites of README.md (python3, make, git), and this checkout in /src."""
+
+    @cache
+    def make(name: str) -> System:
+        system = System(name, directory / f"developer-{name}")
+        source = copy_checkout(system.files / "src")
+        run("git", "clone", "--quiet", "--bare", HERE.parents[1], source / ".git")
+        system.run(
+            "apt-get -q -y install --no-install-recommends make git\n"
+            "cd /src; git config core.bare false; git reset --quiet"
+        )
+        return system
+
+    return make
+
+
+@pytest.mark.parametrize("name", SYSTEMS)
+def test_make_run_serves_put_and_get(developer_system: Callable[[str], System], name: str) -> None:
+    system = developer_system(name)
+    system.run("make -C /src setup")  # the first step of `make run`, and the only one that needs the network
+    system.run(MAKE_RUN, network=False)
+
+
+@pytest.mark.parametrize("name", SYSTEMS)
+def test_package_installs_and_runs_node(developer_system: Callable[[str], System], directory: Path, name: str) -> None:
+    builder = developer_system(PACKAGE_BUILDERS[name])
+    builder.run("make -C /src package")
+    (package,) = (builder.files / "src" / "dist").glob("*.deb")
+    host = System(name, directory / f"host-{name}")
+    shutil.copytree(HERE, host.files / "srv")
+    shutil.copy(package, host.files / "srv" / "rocinante.deb")
+    host.run("apt-get -q -y install --no-install-recommends /srv/rocinante.deb")
+    python = "/opt/rocinante/bin/python3"
+    as_service = f"setpriv --reuid rocinante --regid rocinante --clear-groups {python} -I"
+    host.run(f"{as_service} /srv/compiled_calls.py", network=False)
+    host.run(f"{as_service} /srv/smoke.py /usr/bin/rocinante {python} 35001 8001", network=False)
+    host.run("dpkg --purge rocinante; [ ! -e /opt/rocinante ]")
+
+
+@pytest.mark.parametrize("name", SYSTEMS)
+def test_make_test_installs_tools_and_passes(developer_system: Callable[[str], System], name: str) -> None:
+    arguments = os.environ.get("ROCINANTE_TEST_ARGS", f"-q -k '{' or '.join(TESTS)}'")
+    # CI=true: a tool that was not installed fails its tests. One process, because each would collect all tests.
+    output = developer_system(name).run(f"CI=true make -C /src test PARALLEL= ARGS={shlex.quote(arguments)}")
+    print(output[-2_000:])
+    assert " passed" in output

@@ -1,0 +1,79 @@
+"""`make wheel-test`: the tag cp311-abi3 is true. A wheel built by any supported Python works on each of them."""
+
+from __future__ import annotations
+
+import json
+import sys
+import zipfile
+from collections.abc import Callable
+from functools import cache
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from tests.e2e.platforms.environments import HERE, Environment, copy_checkout, run
+from tests.support.tools import ROOT
+
+PYTHONS: Final = ("3.11", "3.12", "3.13", "3.14")
+FREE_THREADED: Final = "3.14t"
+CALLS: Final = HERE / "compiled_calls.py"
+LOCK: Final = ROOT / "requirements.lock"
+
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(1200)]
+
+
+def build(directory: Path, version: str, **variables: str) -> Path:
+    builder = Environment(directory / "builder", version)
+    builder.install("--constraint", LOCK, "setuptools")
+    return builder.build_wheel(copy_checkout(directory / "source"), directory / "dist", **variables)
+
+
+@pytest.fixture(scope="module")
+def wheel_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
+    return cache(lambda version: build(tmp_path_factory.mktemp("build"), version, ROCINANTE_COMPILED="yes"))
+
+
+@pytest.fixture(scope="module", params=PYTHONS, ids="on-{}".format)
+def runtime(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> tuple[str, Environment]:
+    environment = Environment(tmp_path_factory.mktemp("runtime") / "venv", request.param)
+    environment.install("--no-deps", "--require-hashes", "--requirement", LOCK)
+    return request.param, environment
+
+
+@pytest.fixture(scope="module")
+def expected_results() -> object:
+    """The results of the checkout's own module, which the other tests verify."""
+    return json.loads(run(sys.executable, CALLS, PYTHONPATH=str(ROOT)))
+
+
+@pytest.mark.parametrize("builder", PYTHONS, ids="built-by-{}".format)
+def test_compiled_module_works(
+    runtime: tuple[str, Environment], builder: str, wheel_of: Callable[[str], Path], expected_results: object
+) -> None:
+    _, environment = runtime
+    assert "-cp311-abi3-" in wheel_of(builder).name
+    environment.install("--no-deps", "--reinstall", wheel_of(builder))
+    assert json.loads(run(environment.python, "-I", CALLS)) == expected_results
+
+
+def test_node_runs_from_wheel_of_most_distant_python(
+    runtime: tuple[str, Environment], wheel_of: Callable[[str], Path]
+) -> None:
+    version, environment = runtime
+    builder = max(PYTHONS, key=lambda other: abs(PYTHONS.index(other) - PYTHONS.index(version)))
+    environment.install("--no-deps", "--reinstall", wheel_of(builder))
+    environment.smoke_test()
+
+
+def test_free_threaded_build_omits_compiled_module(tmp_path: Path) -> None:
+    wheel = build(tmp_path, FREE_THREADED)
+    assert wheel.name.endswith("-py3-none-any.whl")
+    with zipfile.ZipFile(wheel) as archive:
+        assert "rocinante/native/fallback/__init__.py" in archive.namelist()
+        assert not [name for name in archive.namelist() if name.endswith(".so")]
+
+
+def test_free_threaded_build_fails_if_module_is_required(tmp_path: Path) -> None:
+    with pytest.raises(AssertionError, match="a free-threaded Python cannot use the compiled module"):
+        build(tmp_path, FREE_THREADED, ROCINANTE_COMPILED="yes")

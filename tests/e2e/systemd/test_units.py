@@ -1,0 +1,440 @@
+"""A node under systemd, from the package, on a host of tests/e2e/hosts: one life, in the order of this file."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from rocinante.errors import EXIT_DATA, EXIT_STORAGE
+from tests.e2e.ansible.test_collection import BIN, call
+from tests.e2e.hosts.lab import Lab
+from tests.e2e.hosts.load import in_words
+from tests.e2e.hosts.machine import Machine
+from tests.e2e.hosts.names import LabError
+from tests.e2e.packaging.debian_package import build
+from tests.support.tools import ROOT
+
+pytestmark = [pytest.mark.extended, pytest.mark.root, pytest.mark.timeout(600)]
+UNIT = "rocinante@node1"
+DATA = "/var/lib/rocinante/node1"
+EVENT_S = 60.0
+WRITES_BEFORE = 200
+TRIES = 5
+CONFIG = """
+artifact:
+  cluster:
+    name: test
+    {options}
+    controllers:
+      - {{address: 127.0.0.1, port: 25001, rest: 8001}}
+"""
+
+
+class Host:
+    """The host, and what systemd says there of the unit."""
+
+    def __init__(self, machine: Machine) -> None:
+        self.machine = machine
+
+    def sh(self, script: str) -> str:
+        return self.machine.run("/bin/sh", "-euc", script, timeout_s=300.0).strip()
+
+    def show(self, key: str, unit: str = UNIT) -> str:
+        return self.sh(f"systemctl show -P {key} {unit}")
+
+    def configure(self, options: str = "") -> None:
+        text = CONFIG.format(options=options)
+        self.machine.run("tee", "/etc/rocinante/rocinante.yaml", stdin=text)
+
+    def journal(self, *matches: str) -> list[dict[str, str]]:
+        lines = self.sh(f"journalctl --sync; journalctl --no-pager -o json {' '.join(matches)}").splitlines()
+        return [json.loads(line) for line in lines]
+
+    def wait(self, reached: Callable[[], bool], what: str) -> None:
+        end = time.monotonic() + EVENT_S
+        while not reached():
+            assert time.monotonic() < end, f"{what} did not come: {self.sh(f'systemctl status -n20 {UNIT} || true')}"
+            time.sleep(0.2)
+
+    def wait_restart(self, pid: str) -> None:
+        self.wait(
+            lambda: self.show("ActiveState") == "active" and self.show("MainPID") not in ("0", pid), "another process"
+        )
+
+
+@pytest.fixture(scope="module")
+def lab() -> Iterator[Lab]:
+    with Lab("systemd", {"dc1": ["dc1a"]}) as found:
+        yield found
+
+
+@pytest.fixture(scope="module")
+def host(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Host:
+    """With the package, which is built for it; ROCINANTE_PACKAGE names one that was built already."""
+    named = os.environ.get("ROCINANTE_PACKAGE")
+    package = Path(named) if named else build(tmp_path_factory.mktemp("package"))
+    found = Host(lab.machine("dc1a"))
+    into = Path("/proc", str(found.machine.leader()), "root", "var/tmp/rocinante.deb")
+    into.write_bytes(package.read_bytes())
+    found.sh("dpkg --install /var/tmp/rocinante.deb; rm /var/tmp/rocinante.deb")
+    found.configure()
+    return found
+
+
+def test_start_returns_when_the_node_is_ready_and_status_says_what_it_is(host: Host) -> None:
+    host.sh(f"systemctl enable {UNIT}; systemctl start {UNIT}")
+    assert "not ready" not in host.sh("curl -s 127.0.0.1:8001/v1/role || rocinante -c 127.0.0.1:25001 status")
+    host.wait(lambda: host.show("StatusText").startswith("leader, term "), "the status line of a leader")
+    assert ", leader node1, commit " in host.show("StatusText")
+
+
+def test_the_process_has_no_privileges(host: Host) -> None:
+    status = host.sh(f"cat /proc/{host.show('MainPID')}/status")
+    assert "CapEff:\t0000000000000000" in status
+    assert "NoNewPrivs:\t1" in status
+    assert "Seccomp:\t2" in status
+    assert host.sh(f"stat -c '%U %a' {DATA}") == "rocinante 700"
+
+
+def test_a_line_in_the_journal_has_fields(host: Host) -> None:
+    line = host.journal("NODE=node1", "ROLE=leader")[-1]
+    assert (line["CLUSTER"], line["DATACENTER"], line["LEADER"]) == ("test", "dc1", "node1")
+    assert int(line["TERM"]) > 0
+    assert line["_SYSTEMD_UNIT"] == f"{UNIT}.service"
+
+
+def test_a_reload_adopts_what_it_can_and_fails_on_a_wrong_file(host: Host) -> None:
+    pid = host.show("MainPID")
+    host.configure("timers: {electionMs: 2000, tickMs: 10}")
+    host.sh(f"systemctl reload {UNIT}")
+
+    said = [line["MESSAGE"] for line in host.journal("NODE=node1")]
+    assert any("configuration reloaded: timers.electionMs (1000 -> 2000)" in line for line in said), "it was waited for"
+    assert any("these changes need a restart: timers.tickMs (20 -> 10)" in line for line in said)
+    host.machine.run("tee", "/etc/rocinante/rocinante.yaml", stdin="artifact: [")
+    with pytest.raises(LabError):
+        host.sh(f"systemctl reload {UNIT}")
+    assert (host.show("ActiveState"), host.show("MainPID")) == ("active", pid)
+    host.configure()
+
+
+def test_a_killed_node_is_started_again(host: Host) -> None:
+    pid = host.show("MainPID")
+    host.sh(f"kill -KILL {pid}")
+    host.wait_restart(pid)
+    assert int(host.show("NRestarts")) >= 1
+
+
+def test_a_node_that_stands_still_is_killed_and_started_again(host: Host) -> None:
+    pid = host.show("MainPID")
+    host.sh(f"kill -STOP {pid}")
+    host.wait_restart(pid)
+    assert any("watchdog" in line["MESSAGE"] for line in host.journal(f"-u {UNIT}", "_PID=1"))
+
+
+def test_a_reload_in_the_first_moment_does_not_end_it(host: Host) -> None:
+    """A process that does not listen to SIGHUP yet is ended by it, and systemd starts another one."""
+    host.sh(
+        f"systemctl stop {UNIT}; systemctl start --no-block {UNIT}; for each in $(seq 20); do "
+        f"pid=$(systemctl show -P MainPID {UNIT}); [ $pid = 0 ] || kill -HUP $pid || true; done"
+    )
+    host.wait(lambda: host.show("ActiveState") == "active", "a node")
+    assert "node1" in host.sh("rocinante -c 127.0.0.1:25001 status")
+
+
+def test_a_renamed_node_takes_its_data_along(host: Host) -> None:
+    host.sh(f"rocinante -c 127.0.0.1:25001 kv put greeting hello; systemctl stop {UNIT}")
+    renamed = CONFIG.format(options="").replace("{address", "{name: alpha, address")
+    host.machine.run("tee", "/etc/rocinante/rocinante.yaml", stdin=renamed)
+    host.sh("systemctl start rocinante@alpha")
+    assert host.sh("rocinante -c 127.0.0.1:25001 kv get --raw greeting") == "hello"
+    assert host.sh("ls /var/lib/rocinante") == "alpha"
+    host.sh("systemctl stop rocinante@alpha")
+    host.configure()
+    host.sh(f"systemctl start {UNIT}")
+    assert host.sh("rocinante -c 127.0.0.1:25001 kv get --raw greeting; ls /var/lib/rocinante") == "hellonode1"
+
+
+def test_the_unit_goes_on_with_what_was_restored(host: Host) -> None:
+    restore = "rocinante snapshot restore /var/tmp/b.snap --config /etc/rocinante/rocinante.yaml --name node1"
+    host.sh(f"rocinante -c 127.0.0.1:25001 snapshot save /var/tmp/b.snap; systemctl stop {UNIT}")
+    host.sh(f"{restore} --lineage second --force; systemctl start {UNIT}")
+    assert "second" in host.sh("rocinante -c 127.0.0.1:25001 -o json status")
+    host.sh(f"systemctl stop {UNIT}; rm -r /var/lib/rocinante/*; {restore} --lineage third; systemctl start {UNIT}")
+    assert "third" in host.sh("rocinante -c 127.0.0.1:25001 -o json status")
+    assert host.sh("rocinante -c 127.0.0.1:25001 kv get --raw greeting; ls /var/lib/rocinante") == "hellonode1"
+
+
+def test_a_stop_is_clean(host: Host) -> None:
+    host.sh(f"systemctl stop {UNIT}")
+    assert (host.show("Result"), host.show("ExecMainStatus")) == ("success", "0")
+
+
+def test_data_of_a_newer_format_is_not_tried_again(host: Host) -> None:
+    identity = f"{DATA}/identity.json"
+    host.sh(f'cp -p {identity} /tmp/identity; sed -i \'s/"format": [0-9]*/"format": 99/\' {identity}')
+    check_not_restarted(host, EXIT_DATA)
+    host.sh(f"cp -p /tmp/identity {identity}; systemctl reset-failed {UNIT}; systemctl start {UNIT}")
+
+
+def test_a_failing_disk_is_not_tried_again(host: Host) -> None:
+    """The log's first file grows with what is written, until the limit makes a write fail, as a disk would."""
+    host.sh(f"systemctl stop {UNIT}; systemctl reset-failed {UNIT} || true")
+    host.sh(f"mkdir -p /run/systemd/system/{UNIT}.service.d")
+    host.machine.run("tee", f"/run/systemd/system/{UNIT}.service.d/disk.conf", stdin="[Service]\nLimitFSIZE=4M\n")
+    host.sh(f"systemctl daemon-reload; systemctl start {UNIT}")
+    host.sh(
+        "head -c 400000 /dev/urandom >/tmp/value; for i in $(seq 20); do "
+        "rocinante --timeout 3 -c 127.0.0.1:25001 kv put key$i --file /tmp/value || break; done"
+    )
+    host.wait(lambda: host.show("ActiveState") == "failed", "the failure")
+    assert (host.show("ExecMainStatus"), host.show("NRestarts")) == (str(EXIT_STORAGE), "0")
+    host.sh(f"rm -r /run/systemd/system/{UNIT}.service.d; systemctl daemon-reload; systemctl reset-failed {UNIT}")
+
+
+def check_not_restarted(host: Host, status: int) -> None:
+    with pytest.raises(LabError):
+        host.sh(f"systemctl start {UNIT}")
+    assert host.show("ActiveState") == "failed", "it is not started again and again"
+    assert (host.show("ExecMainStatus"), host.show("NRestarts")) == (str(status), "0")
+
+
+def test_the_sniffer_runs_with_its_one_capability(host: Host) -> None:
+    unit = "rocinante-sniffer@br-lan"  # the hyphen stays one
+    host.sh("ip link add br-lan type bridge && ip link set br-lan up")
+    host.sh(f"systemctl start {unit}")
+    pid = host.show("MainPID", unit)
+    assert "CapEff:\t0000000000002000" in host.sh(f"cat /proc/{pid}/status")
+    host.wait(lambda: "flows, " in host.show("StatusText", unit), "its status line")
+    host.sh(f"systemctl stop {unit}; ip link delete br-lan")
+
+
+def test_the_agent_for_gateways_runs_with_its_one_capability(host: Host) -> None:
+    unit = "rocinante-conntrack"
+    host.sh(f"systemctl start {unit}")
+    pid = host.show("MainPID", unit)
+    assert "CapEff:\t0000000000001000" in host.sh(f"cat /proc/{pid}/status")
+    assert '"flows": ' in host.sh("rocinante agent conntrack status -o json")
+    host.sh(f"systemctl stop {unit}")
+
+
+def test_the_agent_for_haproxy_runs_without_any_capability(host: Host) -> None:
+    unit = "rocinante-haproxy"
+    host.sh(f"systemctl start {unit}")
+    pid = host.show("MainPID", unit)
+    assert "CapEff:\t0000000000000000" in host.sh(f"cat /proc/{pid}/status")
+    assert '"load_balancers": 0' in host.sh("rocinante agent haproxy status -o json")
+    host.sh(f"systemctl stop {unit}")
+
+
+def test_the_agent_for_rate_limits_runs_without_any_capability(host: Host) -> None:
+    unit = "rocinante-ratelimit"
+    ask = 'python3 -c \'import http.client as c; h = c.HTTPConnection("127.0.0.1", 8081); '
+    ask += 'h.request("GET", "/limit/shop?user=ann"); print(h.getresponse().status)\''
+    limits = "domain: shop\ndescriptors: [{key: user, rate_limit: {unit: year, requests_per_unit: %d}}]\n"
+    host.machine.run("tee", "/etc/rocinante/limits.yaml", stdin=limits % 1)
+    host.sh(f"systemctl start {unit}")
+    pid = host.show("MainPID", unit)
+    assert "CapEff:\t0000000000000000" in host.sh(f"cat /proc/{pid}/status")
+    assert host.sh(f"{ask}; {ask}").split() == ["200", "429"]
+    host.machine.run("tee", "/etc/rocinante/limits.yaml", stdin=limits % 2)
+    host.sh(f"systemctl reload {unit}")
+    host.wait(lambda: host.sh(ask) == "200", "the new limit")
+    assert host.show("MainPID", unit) == pid
+    assert '"limits": 1' in host.sh("rocinante agent ratelimit status -o json")
+    host.sh(f"systemctl stop {unit}")
+
+
+def test_only_the_thread_that_decides_about_limits_comes_before_ordinary_programs(host: Host) -> None:
+    """A container may be unable to raise the unit's limit. There a capability takes its place, so that the unit's other
+    restrictions are tried all the same."""
+    if host.sh("chrt --rr 1 true 2>/dev/null || echo refused"):
+        pytest.skip("this machine gives nobody realtime priority")
+    unit = "rocinante-ratelimit"
+    drop_in = f"/run/systemd/system/{unit}.service.d"
+    host.sh(f"systemctl start {unit}")
+    if host.sh(f"awk '/realtime priority/ {{ print $4 }}' /proc/{host.show('MainPID', unit)}/limits") == "0":
+        capable = "CapabilityBoundingSet=CAP_SYS_NICE\nAmbientCapabilities=CAP_SYS_NICE\nPrivateUsers=no\n"
+        host.sh(f"mkdir -p {drop_in}")
+        host.machine.run("tee", f"{drop_in}/nice.conf", stdin=f"[Service]\n{capable}")
+        host.sh(f"systemctl daemon-reload; systemctl restart {unit}")
+    pid = host.show("MainPID", unit)
+    policies = [line for line in host.sh(f"chrt --all-tasks --pid {pid}").splitlines() if "policy" in line]
+    assert len(policies) > 1
+    assert [line for line in policies if "SCHED_RR" in line] == [policies[0]]
+    assert policies[0].startswith(f"pid {pid}'s ")
+    host.sh(f"systemctl stop {unit}; rm -rf {drop_in}; systemctl daemon-reload")
+
+
+def test_a_sniffer_lives_through_every_sighup(host: Host) -> None:
+    """One that comes before the program listens to it ends it: systemd starts it again."""
+    unit = "rocinante-sniffer@lo"
+    host.sh(
+        f"systemctl start --no-block {unit}; until [ $(systemctl show -P MainPID {unit}) != 0 ]; do sleep 0.02; done; "
+        f"systemctl kill --signal=HUP {unit}"
+    )
+    host.wait(lambda: host.show("ActiveState", unit) == "active", "a sniffer that is ready")
+    pid = host.show("MainPID", unit)
+    host.sh(f"systemctl reload {unit}")
+    host.wait(
+        lambda: any("read again" in line["MESSAGE"] for line in host.journal(f"_SYSTEMD_UNIT={unit}.service")),
+        "the end of a reload",
+    )
+    assert (host.show("ActiveState", unit), host.show("MainPID", unit)) == ("active", pid)
+    host.sh(f"systemctl stop {unit}")
+    assert host.show("ActiveState", unit) == "inactive"
+
+
+THREE = """
+artifact:
+  cluster:
+    name: three
+    controllers:
+      - {name: a, address: 10.81.1.11, port: 25011, rest: 8011}
+      - {name: b, address: 10.81.1.11, port: 25012, rest: 8012}
+      - {name: c, address: 10.81.1.11, port: 25013, rest: 8013}
+"""
+NAMES = ("a", "b", "c")
+
+
+def test_a_leader_that_is_stopped_hands_over_before_its_process_ends(
+    host: Host, lab: Lab, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Under eight writers, of whom nobody loses anything. How long the longest gap was, and what did not end in time,
+    is printed, not judged: the machine may be busy."""
+    host.sh(f"systemctl stop {UNIT} || true")
+    host.machine.run("tee", "/etc/rocinante/rocinante.yaml", stdin=THREE)
+    host.sh(f"systemctl start {' '.join(f'rocinante@{name}' for name in NAMES)}")
+    host.wait(lambda: leader_of(host) != "", "a leader")
+    with load(lab, tmp_path) as report:
+        before = commit_of(host)
+        host.wait(lambda: commit_of(host) > before + WRITES_BEFORE, "what is written")
+        leader = stop_the_leader(host)
+        host.wait(lambda: leader_of(host) not in ("", leader), "another leader")
+        after = commit_of(host)
+        host.wait(lambda: commit_of(host) > after + WRITES_BEFORE, "what is written afterwards")
+    said = [line["MESSAGE"] for line in host.journal(f"NODE={leader}")]
+    assert any("handed leadership over to" in line for line in said), said
+    assert any(line.endswith("stopped") for line in said), "it ended by itself"
+    assert host.show("Result", f"rocinante@{leader}") == "success"
+    seen = json.loads(report.read_text())
+    with capsys.disabled():
+        print(f"\nsystemctl stop of the leader: {in_words(seen | {'nodes': []})}")
+    assert (seen["lost"], seen["twice"]) == (0, 0), seen["examples"]
+    host.sh("systemctl stop 'rocinante@*'")
+
+
+def stop_the_leader(host: Host) -> str:
+    """Stops the leader and returns its name. On a busy machine another may lead by then: it tries again."""
+    for _ in range(TRIES):
+        host.wait(lambda: leader_of(host) != "", "a leader")
+        leader = leader_of(host)
+        if not leader:
+            continue
+        host.sh(f"systemctl stop rocinante@{leader}")
+        roles = [line["ROLE"] for line in host.journal(f"NODE={leader}") if line["MESSAGE"].endswith("stopping")]
+        if roles[-1] == "leader":
+            return leader
+        host.sh(f"systemctl start rocinante@{leader}")
+    raise AssertionError(f"{TRIES} times the leader was another before it was stopped")
+
+
+def status_of(host: Host, name: str) -> dict[str, str]:
+    """The words of the status line of a node that runs: role, term, leader, commit."""
+    unit = f"rocinante@{name}"
+    if host.show("ActiveState", unit) != "active":
+        return {}
+    role, *pairs = host.show("StatusText", unit).split(", ")
+    return {"role": role, **dict(pair.split(" ", 1) for pair in pairs if " " in pair)}
+
+
+def leader_of(host: Host) -> str:
+    """The one that leads, when all that run agree; else nothing."""
+    seen = [status for name in NAMES if (status := status_of(host, name))]
+    leaders = {status.get("leader", "none") for status in seen}
+    found = leaders.pop() if len(leaders) == 1 else "none"
+    return found if found in NAMES and status_of(host, found).get("role") == "leader" else ""
+
+
+def commit_of(host: Host) -> int:
+    return max(int(status_of(host, name).get("commit", 0)) for name in NAMES)
+
+
+@contextmanager
+def load(lab: Lab, directory: Path) -> Iterator[Path]:
+    """Eight writers where the operator is, as long as this is open; their report is there afterwards."""
+    report, stop = directory / "report.json", directory / "stop"
+    nodes = [",".join(f"10.81.1.11:{first + number}" for number in range(3)) for first in (25011, 8011)]
+    command = [
+        *lab.prefix, sys.executable, "-m", "tests.e2e.hosts.load", nodes[0], "--rest", nodes[1],
+        "--report", str(report), "--stop-file", str(stop),
+    ]  # fmt: skip
+    process = subprocess.Popen(command, cwd=ROOT)
+    try:
+        yield report
+        stop.touch()
+        process.wait(EVENT_S)
+    finally:
+        process.kill()
+        process.wait()
+
+
+MOUNT = "var-lib-rocinante-node1.mount"
+LATE_DISK = {
+    MOUNT: f"[Unit]\nRequires=late-disk.service\nAfter=late-disk.service\n"
+    f"[Mount]\nWhat=/srv/disk\nWhere={DATA}\nOptions=bind,nofail\n",
+    "late-disk.service": "[Unit]\nDefaultDependencies=no\n[Service]\nType=oneshot\nRemainAfterExit=yes\n"
+    "ExecStart=/bin/sh -c 'until [ -e /run/attached ]; do sleep 0.1; done'\n",
+}
+
+
+def test_unit_leaves_unmounted_directory_to_root(host: Host) -> None:
+    """A node that could write there would start empty while its disk is missing."""
+    host.sh(f"systemctl stop 'rocinante@*'; rm -rf /var/lib/rocinante/*; mkdir {DATA}")
+    host.configure()
+    with pytest.raises(LabError):
+        host.sh(f"systemctl start {UNIT}")
+    assert host.sh(f"systemctl stop {UNIT}; stat -c %U {DATA}; ls -A {DATA}") == "root"
+
+
+def test_unit_waits_for_new_disk_and_takes_it_over(host: Host) -> None:
+    host.sh(f"chown rocinante {DATA}; mkdir -p /srv/disk; mkdir -m 0700 /srv/disk/lost+found")
+    for name, text in LATE_DISK.items():
+        host.machine.run("tee", f"/etc/systemd/system/{name}", stdin=text)
+    host.sh(f"systemctl daemon-reload; systemctl enable --now --no-block {UNIT}")
+    host.wait(lambda: host.show("ActiveState", "late-disk") == "activating", "the request for the disk")
+    assert host.sh(f"systemctl list-jobs --no-legend {UNIT}.service").split()[-1] == "waiting"
+    host.sh("touch /run/attached")
+    host.wait(lambda: host.show("ActiveState") == "active", "a node")
+    host.sh("rocinante kv put greeting hello; test -s /srv/disk/identity.json")
+    assert host.sh("stat -c %U /srv/disk /srv/disk/lost+found").split() == ["rocinante", "root"]
+
+
+def test_uninstall_refuses_member_and_removes_datacenter(host: Host, lab: Lab, tmp_path: Path) -> None:
+    variables = {
+        "ansible_host": host.machine.address,
+        "ansible_user": "admin",
+        "ansible_ssh_executable": str(lab.ssh),
+        "ansible_ssh_args": "-o ControlMaster=no",
+        "ansible_python_interpreter": "/usr/bin/python3",
+        "rocinante_datacenter": "dc1",
+    }
+    (tmp_path / "hosts.json").write_text(json.dumps({"rocinante": {"hosts": {"dc1a": variables}}}))
+    command = (str(BIN / "ansible-playbook"), "-i", str(tmp_path / "hosts.json"), "playbooks/uninstall.yml", "-e")
+    host.sh("systemctl enable --now rocinante-haproxy")
+    done = call(tmp_path, *command, "uninstall_confirm=dc1a")
+    assert "dc1a is still a member of dc1" in " ".join(done.stdout.split()), done.stdout + done.stderr
+    assert host.show("ActiveState") == "active"
+    done = call(tmp_path, *command, "uninstall_confirm=dc1")
+    assert done.returncode == 0, done.stdout + done.stderr
+    left = host.sh("find /etc /opt /run /usr -xdev -name '*rocinante*' ! -name '*.mount'; pgrep -ax rocinante || true")
+    assert (left, host.sh("systemctl list-units --all --no-legend 'rocinante*'")) == ("", "")
+    host.sh(f"test -s {DATA}/identity.json; ! dpkg --status rocinante")

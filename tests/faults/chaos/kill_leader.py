@@ -1,0 +1,58 @@
+"""Kill the leader, again and again, under writers: `python -m tests.faults.chaos.kill_leader [--help]`.
+
+Three real nodes have writers of the Python client, each with keys of its own. Every few seconds the leader gets SIGKILL
+and is started again. At the end every acknowledged write is there on each node, once, and the states are equal. The gap
+of a kill is the longest time without an acknowledged write until the killed node is back.
+"""
+
+from __future__ import annotations
+
+import argparse
+import statistics
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from rocinante.tools.bench.stats import longest_gap_s
+from tests.integration.node.helpers import Writers
+from tests.support.cluster import Cluster
+
+
+def run(directory: Path, *, seconds: float, writers: int, every_s: float, kills_min: int = 1) -> list[float]:
+    """Kills leaders for so many seconds, and longer where there were fewer kills by then. Returns the gaps. Raises
+    AssertionError when a write was lost or repeated, or has failed."""
+    kills: list[tuple[float, float]] = []
+    with Cluster(directory, nodes=3) as cluster:
+        cluster.start()
+        cluster.wait_leader()
+        began_s = time.monotonic()
+        with Writers(cluster, writers, prefix="chaos") as writing:
+            while len(kills) < kills_min or time.monotonic() - began_s < seconds:
+                time.sleep(every_s)
+                leader, killed_s = cluster.wait_leader(), time.monotonic()
+                cluster.kill(leader)
+                cluster.wait_leader(other_than=leader)
+                cluster.restart(leader)
+                kills.append((killed_s, time.monotonic()))
+                print(f"kill {len(kills):3}  node{leader}  {len(writing.acknowledged):8,} writes acknowledged")
+            writing.wait_more(1)
+        writing.check()
+    return [longest_gap_s(writing.acknowledged.values(), *kill) for kill in kills]
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--seconds", type=float, default=120.0, help="how long the writers write (120)")
+    parser.add_argument("--writers", type=int, default=8, help="concurrent writers (8)")
+    parser.add_argument("--every", type=float, default=4.0, help="seconds between a recovery and the next kill (4)")
+    options = parser.parse_args()
+    with tempfile.TemporaryDirectory(prefix="rocinante-chaos-") as directory:
+        gaps_s = run(Path(directory), seconds=options.seconds, writers=options.writers, every_s=options.every)
+    print(f"gap after a kill: median {statistics.median(gaps_s):.3f} s, longest {max(gaps_s):.3f} s")
+    print("every acknowledged write is there, once, on all nodes")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,124 @@
+"""Restart nodes under clients that spread over all of them, beside etcd: `python -m tests.faults.chaos.restarts [--help]`.
+
+A cluster of Rocinante and one of etcd, three nodes each, have the same writers (`round_robin_writers.py`) at the same time. First
+the leaders are killed and started again, some times, then all nodes are stopped gracefully and started again, one after
+the other. For each of the two parts it prints the writes that were acknowledged and are lost, those that failed, and
+the longest time without an acknowledgement. It fails if more writes are lost or have failed than with etcd.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from rocinante.pb.etcd import rpc_pb2
+from tests.benchmarks.systems import Etcd, Rocinante, System
+from tests.faults.chaos.round_robin_writers import LibraryWriters, Outcomes
+from tests.support.rpc import Rpc
+
+PAUSE_S: Final = 2.0
+"""Writers write for this time between two restarts."""
+
+
+@dataclass(slots=True)
+class Result:
+    system: str
+    acknowledged: int
+    lost: int
+    failed: Counter[str]
+    """How often each error came."""
+    longest_gap_s: float
+
+    def __str__(self) -> str:
+        failed = f"{self.failed.total():5} failed"
+        return (
+            f"  {self.system:9} {self.acknowledged:7,} acknowledged, {self.lost} of them lost, {failed}, "
+            f"longest gap {self.longest_gap_s:.2f} s"
+        )
+
+
+def kill_leaders(system: System, times: int) -> None:
+    for _ in range(times):
+        leader = system.wait_leader()
+        time.sleep(PAUSE_S)
+        system.kill(leader)
+        time.sleep(PAUSE_S)
+        system.start(leader)
+    system.wait_leader()
+
+
+def restart_all(system: System, times: int) -> None:
+    """Restarts each node so many times, the leader first."""
+    for _ in range(times):
+        leader = system.wait_leader()
+        for node in range(leader, leader + len(system.endpoints())):
+            system.wait_leader()
+            time.sleep(PAUSE_S)
+            system.stop(node % len(system.endpoints()))
+            system.start(node % len(system.endpoints()))
+    system.wait_leader()
+
+
+def lost(endpoint: str, outcomes: Outcomes) -> int:
+    """How many of the acknowledged keys are not there."""
+    everything = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0", keys_only=True)
+    there = Rpc().call(endpoint, "/etcdserverpb.KV/Range", everything, rpc_pb2.RangeResponse, timeout_s=60).kvs
+    return len(outcomes.acknowledged.keys() - {each.key.decode() for each in there})
+
+
+def measured(begin: Callable[[list[str]], LibraryWriters], disturb: Callable[[System], None], system: System) -> Result:
+    """Disturbs a system while it has the writers that `begin` starts for its endpoints."""
+    system.wait_leader()
+    writing = begin(system.endpoints())
+    try:
+        time.sleep(PAUSE_S)
+        disturb(system)
+        time.sleep(PAUSE_S)
+    finally:
+        outcomes = writing.stop()
+    return Result(
+        system.name,
+        len(outcomes.acknowledged),
+        lost(system.endpoints()[0], outcomes),
+        Counter(outcomes.failed.values()),
+        outcomes.longest_gap_s(),
+    )
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--kills", type=int, default=5, help="how often the leaders are killed (5)")
+    parser.add_argument("--restarts", type=int, default=2, help="how often each node is restarted gracefully (2)")
+    parser.add_argument("--writers", type=int, default=4, help="concurrent writers of each cluster (4)")
+    arguments = parser.parse_args()
+    # The kernel ends an etcd with the thread that started it, so the threads last as long as all etcds.
+    with tempfile.TemporaryDirectory(prefix="rocinante-restarts-") as place, ThreadPoolExecutor(2) as pool:
+        directory = Path(place)
+        is_worse = False
+        with Rocinante(directory / "rocinante") as rocinante, Etcd(directory / "etcd") as etcd:
+            for name, disturb in (
+                (f"{arguments.kills} leaders killed", partial(kill_leaders, times=arguments.kills)),
+                (f"each node restarted {arguments.restarts} times", partial(restart_all, times=arguments.restarts)),
+            ):
+                begin = partial(LibraryWriters, prefix=name.replace(" ", "-"), count=arguments.writers)
+                ours, theirs = pool.map(partial(measured, begin, disturb), (rocinante, etcd))
+                print(name, ours, theirs, sep="\n", flush=True)
+                for result in (ours, theirs):
+                    for error, count in result.failed.most_common(5):
+                        print(f"    {result.system}: {count} × {error}")
+                is_worse |= ours.lost > theirs.lost or ours.failed.total() > theirs.failed.total()
+    print("WORSE than etcd" if is_worse else "no more lost or failed than with etcd")
+    return int(is_worse)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,49 @@
+"""Short lives of one node (syscall_faults.py), and of the copies and cut files of hot_copy.py: one of each kind.
+
+ROCINANTE_LIVES=all            all: some thousands, a part of `make faults`
+ROCINANTE_LIVES="SYNC 12 EIO"  this one, as a failure names it
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from random import Random
+
+import pytest
+
+from tests.faults.hot_copy import copied, cut_files
+from tests.faults.syscall_faults import Place, all_lives, named, one_of_each
+from tests.support.tools import requires
+
+CHOSEN = os.environ.get("ROCINANTE_LIVES", "")
+PARTS = 4 if CHOSEN == "all" else 1
+COPIES, CUTS = (100, None) if CHOSEN == "all" else (2, 4)
+pytestmark = [
+    requires("gcc", "/usr/include/dlfcn.h"),
+    pytest.mark.timeout(0 if CHOSEN else 1200),  # on a busy machine most of it is waiting for the disk
+]
+
+
+@pytest.fixture(scope="module")
+def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
+    place = Place(tmp_path_factory.mktemp("lives"))
+    yield place
+    place.close()
+
+
+@pytest.mark.parametrize("part", range(PARTS))
+def test_a_call_to_the_disk_that_fails_loses_nothing(place: Place, part: int) -> None:
+    if CHOSEN == "all":
+        lives = all_lives(place)[part::PARTS]
+    else:
+        lives = [named(CHOSEN)] if CHOSEN else one_of_each(all_lives(place), Random())
+    assert list(place.failures(lives)) == []
+
+
+def test_a_copy_of_a_running_node_is_whole_or_refused(place: Place) -> None:
+    assert [complaint for _ in range(COPIES) for complaint in copied(place, Random())] == []
+
+
+def test_a_file_that_has_lost_its_end_is_refused_or_harmless(place: Place) -> None:
+    assert list(cut_files(place, Random(), CUTS)) == []

@@ -1,0 +1,129 @@
+"""Clocks that are set back, or jump ahead and come back, while connections live."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from io import StringIO
+
+import pytest
+
+from rocinante.agents.clock import HostClock, PacketClock
+from rocinante.agents.progress import Report
+from rocinante.agents.runner import Frame
+from rocinante.agents.sniffer.capture import Endpoint, Sink, Tally
+from rocinante.agents.sniffer.cluster import SnifferCluster
+from rocinante.agents.sniffer.packet import decoder
+from rocinante.agents.sniffer.sniffer import Options, Sniffer
+from rocinante.agents.sniffer.tracker import FlowTracker
+from rocinante.agents.writer import ClusterWriter
+from rocinante.client import Client
+from tests.integration.agents.sniffer_process import Served
+from tests.unit.agents.sniffer.packets import ip_packet
+
+HOUR_MS = 3_600_000
+
+
+class Host:
+    """A host whose wall clock is set: `set_by_ms` changes, `passed_ms` goes on."""
+
+    def __init__(self) -> None:
+        self.passed_ms, self.set_by_ms = 50_000, 1_700_000_000_000
+        self.clock = HostClock(lambda: self.passed_ms, lambda: self.passed_ms + self.set_by_ms)
+
+
+def test_the_host_s_clock_is_set_back_and_time_goes_on() -> None:
+    host = Host()
+    before_ms = host.clock.now_ms()
+    host.set_by_ms -= HOUR_MS
+    host.passed_ms += 10
+    assert host.clock.now_ms() == host.clock.cluster_ms() == before_ms + 10
+
+
+def test_the_host_s_clock_jumps_ahead_and_comes_back() -> None:
+    host = Host()
+    before_ms = host.clock.now_ms()
+    host.set_by_ms += HOUR_MS
+    assert host.clock.now_ms() == before_ms
+    assert host.clock.cluster_ms() == before_ms + HOUR_MS, "a first correction after the start is believed"
+    host.set_by_ms -= HOUR_MS
+    assert host.clock.cluster_ms() == before_ms
+
+
+def test_what_the_cluster_says_counts_more_than_the_host_s_clock() -> None:
+    host = Host()
+    now_ms = host.clock.now_ms()
+    host.clock.heard(now_ms - HOUR_MS)
+    host.set_by_ms += HOUR_MS
+    host.passed_ms += 10
+    assert host.clock.cluster_ms() == now_ms - HOUR_MS + 10
+    host.clock.heard(0)
+    assert host.clock.cluster_ms() == now_ms - HOUR_MS + 10, "a node that does not say it changes nothing"
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        pytest.param([1_000, 2_000, 1_900, 2_100], [1_000, 2_000, 2_000, 2_100], id="out of order"),
+        pytest.param([9_000, 1_000, 1_500, 2_500], [9_000, 9_000, 9_500, 10_500], id="set back"),
+        pytest.param([1_000, 9_000, 1_500, 2_500], [1_000, 9_000, 9_000, 10_000], id="ahead for a moment"),
+        pytest.param([1_000, 9_000, 1_500, 9_500, 2_000], [1_000, 9_000, 9_000, 9_500, 9_500], id="two hosts' packets"),
+        pytest.param([9_000, 1_000, 1_500, 60_000], [9_000, 9_000, 9_500, 60_000], id="set back, then right"),
+    ],
+)
+def test_a_file_s_time(given: list[int], expected: list[int]) -> None:
+    clock = PacketClock()
+    assert [clock.at(when) for when in given] == expected
+
+
+class Given:
+    """A capture whose packets come one at each read, and then what the test wants to happen."""
+
+    can_wait = False
+
+    def __init__(self, host: Host, steps: Iterable[str | int]) -> None:
+        self._host, self._steps = host, iter(steps)
+        self.ended = False
+        self.tally = Tally()
+
+    def read(self, sink: Sink, timeout_s: float) -> int:
+        """Takes the next step: a text is a packet, a number sets the clock by so many milliseconds."""
+        self._host.passed_ms += 10
+        step = next(self._steps, None)
+        if isinstance(step, int):
+            self._host.set_by_ms += step
+        elif step is not None:
+            data = bytes(ip_packet(step))
+            packet = decoder(101)(data, len(data))
+            assert packet is not None
+            sink(packet, self._host.clock.now_ms())
+        self.ended = step is None
+        return 1
+
+    def leave_out(self, endpoints: Iterable[Endpoint]) -> None: ...
+
+    def dropped(self) -> int:
+        return 0
+
+    def close(self) -> None: ...
+
+
+@pytest.mark.parametrize("jumps", [[-HOUR_MS], [HOUR_MS, -HOUR_MS], [-HOUR_MS, HOUR_MS]])
+def test_a_living_flow_goes_on_in_the_cluster(served: Served, jumps: list[int]) -> None:
+    """UDP without an answer, which has 30 seconds: the cluster must not end it, and its counters must move."""
+    packet = "udp 10.0.0.1:5000 > 10.0.0.2:5001 data=10"
+    host = Host()
+    host.set_by_ms = int(time.time() * 1_000) - host.passed_ms
+    host.clock = HostClock(lambda: host.passed_ms, lambda: host.passed_ms + host.set_by_ms)
+    steps: list[str | int] = [packet]
+    for jump in jumps:
+        steps += [jump, packet, packet]
+    tracker = FlowTracker(flows_max=10, refresh_ms=20)
+    writer = ClusterWriter(SnifferCluster(Client(served.endpoint, discover=False), 5.0))
+    report = Report(StringIO(), interval_s=float("inf"))
+    Frame(Sniffer(Given(host, steps), tracker, writer, Options(flush_ms=1, live=True), host.clock), report).run()
+    (record,) = served.flows()
+    assert record.packets_original == 1 + 2 * len(jumps)
+    now_ms = time.time() * 1_000
+    assert abs(record.updated_ms - now_ms) < 10_000
+    assert record.deadline_ms == record.updated_ms + 30_000

@@ -1,0 +1,82 @@
+"""`rocinante bench kv` as people run it, against a real node."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rocinante.pb.etcd import kv_pb2, rpc_pb2
+from tests.integration.bench.harness import bench
+from tests.support.cluster import Cluster
+
+QUICK = ("--warm-up", "0.1")
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with Cluster(tmp_path_factory.mktemp("bench"), nodes=1) as cluster:
+        cluster.start()
+        cluster.wait_leader()
+        yield cluster
+
+
+def bench_json(node: Cluster, *arguments: str) -> dict[str, Any]:
+    done = bench("kv", "--cluster", node.endpoint(1), "-o", "json", *QUICK, *arguments)
+    assert done.returncode == 0, done.stderr
+    document: dict[str, Any] = json.loads(done.stdout)
+    return document
+
+
+def bench_keys(node: Cluster) -> list[kv_pb2.KeyValue]:
+    request = rpc_pb2.RangeRequest(key=b"bench/", range_end=b"bench0")
+    return list(node.call(1, "/etcdserverpb.KV/Range", request, rpc_pb2.RangeResponse).kvs)
+
+
+def test_each_call_is_answered_and_the_keys_are_gone_afterwards(node: Cluster) -> None:
+    arguments = ("--operation", "mixed", "--count", "50", "--processes", "2", "--target-leader")
+    document = bench_json(node, "--clients", "1,7", *arguments)
+    assert [stage["clients"] for stage in document["stages"]] == [1, 7]
+    for stage in document["stages"]:
+        assert (stage["calls"], stage["errors"]) == (50, {})
+        assert 0 < stage["median_ms"] <= stage["p99_ms"] <= stage["max_ms"]
+        assert stage["seconds"] == pytest.approx(50 / stage["per_second"], rel=0.05, abs=0.001), "it is rounded"
+    assert not bench_keys(node)
+
+
+def test_the_keys_are_what_was_asked_for_and_people_get_a_table(node: Cluster) -> None:
+    arguments = ("--keys", "5", "--key-size", "40", "--value-size", "123", "--operation", "get", "--count", "20")
+    done = bench("kv", "--cluster", node.endpoint(1), "--clients", "2", "--keep", "--stale", *QUICK, *arguments)
+    assert done.returncode == 0, done.stderr
+    head, row = done.stdout.splitlines()
+    assert head.split("  ")[0] == "operation"
+    assert row.split()[:4] == ["get", "2", "20", "0"]
+    found = bench_keys(node)
+    assert len(found) == 5
+    assert {(len(kv.key), len(kv.value), kv.version) for kv in found} == {(40, 123, 1)}
+
+
+def test_a_node_that_dies_is_counted_not_fatal(tmp_path: Path) -> None:
+    """Calls that were answered before the death count as done; the others are counted by their status."""
+    with Cluster(tmp_path, nodes=1) as cluster:
+        cluster.start()
+        cluster.wait_leader()
+        command = [sys.executable, "-m", "rocinante.cli.main", "bench", "kv", "--cluster", cluster.endpoint(1)]
+        # No warm-up: the first call that is applied is one that counts.
+        command += ["--clients", "4", "--seconds", "6", "--timeout", "1", "-o", "json", "--warm-up", "0"]
+        running = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+        before = int(str(cluster.status(1)["applied"]))
+        cluster.wait_until(lambda: int(str(cluster.status(1)["applied"])) > before + 20, "the load has begun")
+        cluster.kill(1)
+        output, errors = running.communicate(timeout=300)
+    stage = json.loads(output)["stages"][0]
+    assert stage["calls"] > 0
+    assert 5.9 < stage["seconds"] < 60, "it lasts as long as it should, and as the machine lets it"
+    assert set(stage["errors"]) <= {"UNAVAILABLE", "DEADLINE_EXCEEDED"}
+    assert stage["errors"]
+    assert "keys below bench/" in errors  # they could not be removed, and that is said

@@ -1,0 +1,65 @@
+"""This page on a node of an earlier release, as it is while a cluster is upgraded.
+
+A node of 0.2.0 has none of the newer routes, and says less in its status. That is "not known", and never "healthy". A
+node of 0.3.0 sends events that are not joined to incidents.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import yaml
+from selenium import webdriver
+
+from tests.compatibility.released import released
+from tests.integration.browser.conftest import Browser
+from tests.integration.browser.demo_node import WWW
+from tests.integration.node.test_versions import use
+from tests.support.cluster import Cluster
+from tests.support.tools import requires
+
+pytestmark = requires("chromium", "chromedriver")
+
+NOT_KNOWN = "which does not know the alarms of other nodes"
+OLDER = {
+    "": ("health-text", "Not known whether all is well"),
+    "history": ("history-problem", "This node is of a version that keeps no history"),
+    "backends": ("backends-empty", "This node is of a version that does not add up its flows"),
+    "flows": ("flows-empty", "There are no flows yet"),
+    "sticks": ("sticks-empty", "There are no stick tables yet"),
+    "limits": ("limits-empty", "This node is of a version that has no limits over all front ends"),
+    "keys": ("keys-list", "motd"),
+    "log": ("log-rows", "put motd"),
+}
+
+
+NEWER = {
+    "": ("happened-rows", "node1 started, version"),
+    "history": ("history-events", "node1 started, version"),
+    "keys": ("keys-list", "motd"),
+}
+
+
+@pytest.mark.parametrize(("version", "views", "headline"), [("0.2.0", OLDER, NOT_KNOWN), ("0.3.0", NEWER, "Healthy")])
+def test_each_view_works_or_says_why_not(
+    chromium: webdriver.Chrome, tmp_path: Path, version: str, views: dict[str, tuple[str, str]], headline: str
+) -> None:
+    with Cluster(tmp_path / "cluster", nodes=1) as cluster:
+        own = tmp_path / "with-this-page.yaml"
+        cluster.write_config(own)
+        config = yaml.safe_load(own.read_text())
+        config["artifact"]["cluster"]["controllers"][0]["wwwroot"] = str(WWW)
+        own.write_text(yaml.safe_dump(config))
+        cluster.nodes[1].config = own
+        use(cluster, 1, released(version))
+        cluster.start()
+        cluster.wait_leader()
+        cluster.put(1, "motd", "Don Quijote")
+        page = Browser(chromium, cluster.url(1))
+        for view, (identifier, text) in views.items():
+            page.driver.get(f"{page.url}/#/{view}")
+            page.sees(identifier, text)
+            page.sees("health", headline)
+        assert page.console("404") == []
+        chromium.get("about:blank")

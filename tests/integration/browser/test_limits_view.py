@@ -1,0 +1,43 @@
+"""The page's view of the clients that are limited now."""
+
+from __future__ import annotations
+
+from tests.integration.browser.conftest import Page
+from tests.integration.browser.demo_node import HOSTILE, STICKS, refuse
+from tests.support.tools import requires
+
+pytestmark = requires("chromium", "chromedriver")
+
+ROWS = "return [...document.querySelectorAll('#limits-rows tr')].map((r) => [...r.children].map((c) => c.innerText))"
+
+
+def test_who_is_limited_by_which_rule_and_where(page: Page) -> None:
+    page.open()
+    page.click("[data-view=limits]")
+    page.sees("limits-empty", "Nobody is limited now")
+    refuse(page.node, "lb1", "192.0.2.7", HOSTILE)
+    refuse(page.node, "lb2", "192.0.2.7", units=6)
+    refuse(page.node, "lb2", "bob", name="login", units=4)
+    page.until(lambda: len(page.run(ROWS)) == 3, "three keys")
+    page.sees("limits-first", "192.0.2.7 is refused most: 13/s by shop.user.")
+    page.sees("limits-sub", "3 limited now")
+    assert page.run(ROWS)[0][:2] == ["bob", "login"], "in the order of their names"
+    who, rule, limit, now, refused, _, front_ends, _ = page.run(ROWS)[2]
+    assert (who, rule, limit, now, refused) == ("192.0.2.7", "shop.user", "100 in 1 min", "13/s", "26")
+    assert front_ends == "lb1 20, lb2 6"
+    assert page.run(ROWS)[1][0] == HOSTILE
+    page.click_text("#limits-rows a", "login")
+    page.until(lambda: [row[0] for row in page.run(ROWS)] == ["bob"], "that rule alone")
+    page.driver.refresh()
+    page.until(lambda: [row[0] for row in page.run(ROWS)] == ["bob"], "the address has it")
+    page.click("#limits-all")
+    page.until(lambda: len(page.run(ROWS)) > 1, "all rules")
+    page.click_text("#limits-rows a", "192.0.2.7")
+    page.sees("client-title", "192.0.2.7")
+    page.sees("client-limits", "shop.user")
+    page.open("sticks")
+    page.sees("sticks-sub", f"{STICKS + 1} entries")
+    assert "rocinante/" not in page.text("sticks-tables") + page.text("sticks-rows"), (
+        "the tables behind it are no user's"
+    )
+    assert page.console() == []

@@ -1,0 +1,95 @@
+"""The command lines of the README and the docs run as they are pasted: those that a cluster of one machine can answer.
+
+Addresses are replaced by the cluster's, and directories of a host by the one where the page's lines run. Most lines run
+in this process, since a shell and an interpreter for each would take long.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from rocinante.client import Client
+from rocinante.sticks import TYPES, Column, KeyType, StickEntry, StickTable, encode_data
+from tests.integration.cli.conftest import ROOT, Run
+from tests.support.cluster import Cluster
+from tests.support.tools import requires
+
+ELSEWHERE: Final = re.compile(
+    r"rocinante (?:-c \S+ )?(?:bench|dev|node|agent|link|members|snapshot restore|snapshot save left)\b"
+    r"|curl .*(?:--unix-socket|--netrc-file|\?links|192\.0\.2\.)"
+)
+"""These need several hosts, datacenters or load balancers, or start a cluster themselves."""
+LINE: Final = re.compile(r"^ {4,}(?:\$ )?((?:rocinante|curl) (?:.*\\\n)*.*)$", re.M)
+GIVEN: Final = {
+    "access.md": f"echo callers: > access.yaml; cp {ROOT}/packaging/rocinante.example.yaml cluster.yaml",
+    "kubernetes.md": f"ln -s {ROOT} rocinante",
+    "install.md": f"cp {ROOT}/packaging/rocinante.example.yaml rocinante.yaml",
+    "operations.md": "rocinante snapshot save state.snap",
+}
+"""Page → the preparations that its text asks of the reader before the commands."""
+PLAIN: Final = re.compile(r"(?P<words>rocinante [^|>$]*)(?:(?P<how>>>?) (?P<file>\S+))?")
+"""Lines that need no shell."""
+SHELL: Final = 'rocinante() { "$PYTHON" -m rocinante.cli.main "$@"; }; set -eo pipefail; '
+PAGES: Final = {
+    page.name: lines
+    for page in (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")))
+    if (lines := [line for line in LINE.findall(page.read_text()) if not ELSEWHERE.match(line)])
+}
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with Cluster(tmp_path_factory.mktemp("one"), 1, storage={"engine": "memory"}) as cluster:
+        cluster.start()
+        _make_tables(cluster.endpoint(1))
+        yield cluster
+
+
+def _make_tables(endpoint: str) -> None:
+    """Makes the stick tables that HAProxys have in the examples."""
+    with Client(endpoint) as client:
+        for name in ("app", "cluster/web"):
+            table = StickTable(name, KeyType.IPV4, 4, 3_600_000, (Column(TYPES[1]),))
+            client.sticks.put(table, [StickEntry(table.key("192.0.2.7"), encode_data(table, {"gpt0": 1}))])
+
+
+def here(line: str, cluster: Cluster) -> str:
+    line = re.sub(r" {2,}#.*", "", line.replace("\\\n", ""))
+    line = re.sub(r"http://[\w.]+:(?:800\d|35001)", cluster.nodes[1].url, line)
+    return re.sub(r"/(?:etc|var/backups)/rocinante/", "", line)
+
+
+def test_there_are_examples() -> None:
+    assert PAGES.keys() >= {"access.md", "etcd.md", "flows.md", "haproxy.md", "install.md", "operations.md"}
+    assert sum(map(len, PAGES.values())) > 25
+
+
+@requires("curl")
+@pytest.mark.parametrize("page", PAGES)
+def test_the_lines_of_a_page_run(
+    page: str, cluster: Cluster, cli: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("ROCINANTE_CLUSTER", cluster.endpoint(1))
+    environment = {**os.environ, "PYTHON": sys.executable, "PYTHONPATH": str(ROOT)}
+    for line in filter(None, (GIVEN.get(page), *PAGES[page])):
+        for command in here(line, cluster).split("; "):
+            if plain := PLAIN.fullmatch(command):
+                ran = cli(*shlex.split(plain["words"])[1:])
+                assert ran.status == 0, f"{command}\n{ran.err}"
+                if plain["file"]:
+                    with Path(plain["file"]).open("ab" if plain["how"] == ">>" else "wb") as written:
+                        written.write(ran.out)
+                continue
+            done = subprocess.run(["bash", "-c", SHELL + command], env=environment, capture_output=True, check=False)
+            assert done.returncode == 0, f"{command}\n{done.stderr.decode()}"
+            assert b'"error"' not in done.stdout, command

@@ -1,0 +1,83 @@
+"""Filters for one end of a flow, and counts by source and destination."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Callable
+
+import pytest
+
+from rocinante.cli.flow.options import selection
+from rocinante.cli.flow.top import FlowRates
+from rocinante.client import Client
+from rocinante.flows import FlowRecord, FlowTuple, encode_batch, validate_batch
+from tests.integration.cli.conftest import Run
+from tests.integration.client.servers import Cluster
+
+ENDS = {
+    1: ("192.0.2.1:1000", "198.51.100.8:5432"),
+    2: ("192.0.2.1:1001", "198.51.100.8:443"),
+    3: ("192.0.2.2:5432", "198.51.100.8:443"),
+    4: ("198.51.100.8:5432", "192.0.2.1:80"),
+    5: ("[2001:db8::1]:1000", "[2001:db8::8]:5432"),
+}
+FLOWS = {
+    mark: FlowRecord(FlowTuple.from_text("tcp", *ends), mark=mark, bytes_original=mark) for mark, ends in ENDS.items()
+}
+
+
+@pytest.fixture
+def flows(cluster: Cluster) -> None:
+    with Client(cluster.endpoints) as client:
+        client.flows.put(FLOWS.values())
+
+
+@pytest.mark.usefixtures("flows")
+def test_list_filters_by_direction_and_endpoint(on: Run) -> None:
+    for arguments, expected in [
+        ("--source 192.0.2.1", [2, 1]),
+        ("--destination 192.0.2.1", [4]),
+        ("--source 192.0.2.0/24 --destination 198.51.100.8:https", [3, 2]),
+        ("--source 192.0.2.1:1000,192.0.2.2", [3, 1]),
+        ("--source 192.0.2.1 --port 443", [2]),
+        ("--address 198.51.100.8:5432", [4, 1]),
+        ("198.51.100.8:5432 192.0.2.2", [4, 3, 1]),
+        ("--address 198.51.100.8:5432 --source 192.0.2.1", [1]),
+        ("--destination [2001:db8::8]:5432", [5]),
+        ("--source 2001:db8::8", []),
+    ]:
+        filters = arguments.split()
+        listed = json.loads(on("flow", "list", *filters, "-o", "json").out)
+        assert sorted((one["mark"] for one in listed), reverse=True) == expected, arguments
+        first = json.loads(on("flow", "list", *filters, "--sort", "bytes", "-n", "2", "-o", "json").out)
+        assert [one["mark"] for one in first] == expected[:2], arguments
+        assert on("flow", "list", *filters, "--count").text == f"{len(expected)}\n"
+        assert json.loads(on("flow", "count", *filters, "-o", "json").out)["flows"] == len(expected)
+
+
+@pytest.mark.usefixtures("flows")
+def test_count_groups_by_source_and_destination(on: Run) -> None:
+    lines = [line.split()[:2] for line in on("flow", "count", "--by", "source", "-n", "2").text.splitlines()]
+    assert lines == [["SOURCE", "FLOWS"], ["192.0.2.1", "2"], ["192.0.2.2", "1"], ["total", "5"]]
+    found = json.loads(on("flow", "count", "--by", "destination", "--port", "443", "-o", "json").out)
+    assert found == {"flows": 2, "counts": [{"destination": "198.51.100.8:443", "flows": 2}]}
+
+
+@pytest.mark.usefixtures("flows")
+def test_watch_filters_by_direction(cluster: Cluster, spawn: Callable[..., subprocess.Popen[bytes]]) -> None:
+    events = spawn("flow", "watch", "--destination", "198.51.100.8:5432", "--snapshot", "-o", "json").stdout
+    assert events is not None
+    reset, put, synced = (json.loads(events.readline()) for _ in range(3))
+    assert (reset["type"], [one["mark"] for one in put["flows"]], synced["type"]) == ("RESET", [1], "SYNCED")
+    with Client(cluster.endpoints) as client:
+        client.flows.delete(FLOWS[3])
+        client.flows.delete(FLOWS[1])
+    assert json.loads(events.readline())["ids"] == [FLOWS[1].key.hex()]
+
+
+def test_top_filters_by_direction() -> None:
+    rates, bounds = FlowRates(), {"records_max": 10, "bytes_max": 10_000}
+    (batch,) = encode_batch([FLOWS[1], FLOWS[2], FLOWS[4]], **bounds)
+    rates.put("dc1", batch, validate_batch(batch, **bounds), 0, selection(source=["192.0.2.1"]).matches)
+    assert (len(rates), rates.updates) == (2, 2)

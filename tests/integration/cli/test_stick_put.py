@@ -1,0 +1,138 @@
+"""`rocinante stick put`, also with real HAProxy, and the ways in which `stick get` finds a key."""
+
+from __future__ import annotations
+
+import json
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rocinante.agents.haproxy.cluster import ClientCluster
+from rocinante.client import Client
+from rocinante.sticks import TYPES, Column, KeyType, Rate, StickEntry, StickTable, encode_data
+from tests.integration.agents.haproxy.processes import Agent, LoadBalancer, wait_until
+from tests.integration.cli.conftest import Run
+from tests.integration.client.servers import Cluster
+from tests.support.tools import requires
+
+COLUMNS = (Column(TYPES[1]), Column(TYPES[4]), Column(TYPES[10], period_ms=3_600_000), Column(TYPES[23], items=3))
+WEB = StickTable("web", KeyType.IPV4, 4, 3_600_000, COLUMNS)
+HAPROXY = """
+frontend web
+  bind {address}:{port}
+  http-request track-sc0 src table seen
+  http-request track-sc1 path table paths
+  http-request deny if {{ src,table_gpt0(banned) eq 1 }} or {{ src,table_gpt0(seen) eq 1 }}
+  http-request deny deny_status 429 if {{ str(a-long-token),table_gpc0(tokens) eq 5 }}
+  http-request return status 200
+backend banned
+  stick-table type ip size 1k expire 2h store gpt0,conn_cnt peers cluster
+backend seen
+  stick-table type ip size 1k expire 1h store gpt0,http_req_cnt,http_req_rate(10m),gpc(3) peers cluster
+backend tokens
+  stick-table type string len 6 size 1k expire 1h store gpc0 peers cluster
+backend paths
+  stick-table type binary len 4 size 1k expire 1h store http_req_cnt peers cluster
+"""
+
+
+def entries(on: Run, *arguments: str) -> Any:
+    return json.loads(on("stick", "get", *arguments, "-o", "json").out or "[]")
+
+
+@pytest.fixture
+def tables(cluster: Cluster) -> None:
+    entry = StickEntry(WEB.key("192.0.2.7"), encode_data(WEB, {"conn_cnt": 7, "http_req_rate": Rate(0, 9, 0)}))
+    with Client(cluster.endpoints) as client:
+        client.sticks.put(WEB, [entry])
+        client.sticks.put(WEB._replace(name="per_lb"), [entry], source="lb1")
+
+
+@requires("haproxy")
+def test_put_bans_address_in_haproxy(on: Run, cluster: Cluster, tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        agent = stack.enter_context(Agent(ClientCluster(stack.enter_context(Client(cluster.endpoints)), 10.0)))
+        haproxy = LoadBalancer(tmp_path, "lb1", agent.port, HAPROXY, {})
+        stack.callback(haproxy.stop)
+        haproxy.start()
+
+        # HAProxy never writes this table, so the cluster does not know it.
+        assert on("stick", "put", "banned", "127.0.3.1", "gpt0=1", "--ttl", "10m").status == 0
+        wait_until(lambda: haproxy.get("127.0.3.1")[0] == 403, "the address is banned")
+        assert 0 < int(haproxy.table("banned")["127.0.3.1"]["exp"]) <= 600_000
+        assert on("stick", "clear", "banned", "127.0.3.1").status == 0
+        wait_until(lambda: haproxy.get("127.0.3.1")[0] == 200, "the ban is lifted")
+
+        assert [haproxy.get("127.0.3.2")[0] for _ in range(3)] == [200] * 3
+        wait_until(lambda: [e["values"]["http_req_cnt"] for e in entries(on, "seen", "127.0.3.2")] == [3], "counted")
+        assert on("stick", "put", "seen", "127.0.3.2", "gpt0=1", "gpc[1]=4").status == 0
+        wait_until(lambda: haproxy.table("seen")["127.0.3.2"]["gpt0"] == "1", "the mark has arrived")
+        row = haproxy.table("seen")["127.0.3.2"]
+        assert (row["http_req_cnt"], row["http_req_rate(600000)"], row["gpc1"]) == ("3", "3", "4")
+        assert haproxy.get("127.0.3.2")[0] == 403
+
+        assert [entry["key"] for entry in entries(on, "paths", b"/".hex())] == ["2f000000"]
+        assert on("stick", "put", "tokens", "a-long-token", "gpc0=5", "--type", "string:6").status == 0
+        wait_until(lambda: haproxy.get("127.0.3.3")[0] == 429, "HAProxy finds the truncated key")
+
+
+@pytest.mark.usefixtures("tables")
+def test_put_keeps_other_columns(on: Run) -> None:
+    ran = on("stick", "put", "web", "192.0.2.7", "gpt0=1", "gpc[2]=5", "--ttl", "1m")
+    assert (ran.status, ran.err) == (0, "")
+    (entry,) = entries(on, "web", "192.0.2.7")
+    values = entry["values"]
+    assert (values["gpt0"], values["conn_cnt"], values["gpc"]) == (1, 7, [0, 0, 5])
+    assert (values["http_req_rate"]["per_period"], entry["left_ms"] <= 60_000) == (9, True)
+
+
+@pytest.mark.usefixtures("tables")
+def test_put_rejects_invalid_input(on: Run) -> None:
+    before = on("stick", "list", "-o", "csv").text
+    for arguments, problem in {
+        "web 192.0.2.8 gpt0": "expected COLUMN=VALUE",
+        "web 192.0.2.8 gtp0=1": "is not a column of stick tables",
+        "web 192.0.2.8 gpc0=1": "is not a column of web, which has gpt0, conn_cnt",
+        "web 192.0.2.8 gpt0=4294967296": "is not a number from 0 to 4294967295",
+        "web 192.0.2.8 gpt0=-1": "is not a number",
+        "web 192.0.2.8 gpc=1": "write gpc[0]=N",
+        "web 192.0.2.8 gpc[3]=1": "has the indexes 0 to 2",
+        "web ann gpt0=1": "expected an IPv4 address",
+        "web 192.0.2.8 gpt0=1 --ttl 2h": "exceeds the `expire` of web, 1h",
+        "per_lb 192.0.2.8 gpt0=1": "write to a shared table",
+        "new ann gpt0=1": "give the type of its keys",
+        "new ann gpt0=1 --type ip": "expected an IPv4 address",
+        "new ann gpt0=1 --type string:0": "the length 0 is not in 1 to",
+        "new ann gpt0=1 --type text": "is not ip, ipv6",
+        "new 192.0.2.8 conn_rate=1": "needs a table that HAProxy has written to",
+    }.items():
+        ran = on("stick", "put", *arguments.split())
+        assert (ran.status, problem in ran.err) == (2, True), (arguments, ran.err)
+    assert on("stick", "list", "-o", "csv").text == before
+
+
+@pytest.mark.usefixtures("tables")
+def test_get_searches_all_tables(on: Run) -> None:
+    assert {entry["table"] for entry in entries(on, "192.0.2.7")} == {"web", "per_lb"}
+    assert {"web:", "per_lb:"} <= set(on("stick", "get", "192.0.2.7").text.splitlines())
+    ran = on("stick", "get", "ann")
+    assert (ran.status, ran.err) == (1, "rocinante: no stick table has an entry for ann\n")
+    assert "`rocinante stick list web`" in on("stick", "get", "web").err
+
+
+def test_long_key_is_truncated_for_each_table(on: Run) -> None:
+    token = "é" * 300 + "1234567"
+    ran = on("stick", "put", "short", token, "gpc0=1", "--type", "string:5")
+    assert "created the table 'short' with `type string len 5 expire 1h`" in ran.err
+    on("stick", "put", "long", token, "gpc0=2", "--type", "string:512")
+    on("stick", "put", "long", "éé\udcc3", "gpc0=3")
+    assert sorted((each["table"], each["values"]["gpc0"]) for each in entries(on, token)) == [("long", 2), ("short", 1)]
+    assert on("stick", "clear", "long", token).text == "1 entry of long cleared\n"
+
+
+@pytest.mark.usefixtures("tables")
+def test_list_of_sum_table_suggests_sum_option(on: Run) -> None:
+    ran = on("stick", "list", "everywhere")
+    assert (ran.status, "`rocinante stick list per_lb --sum`" in ran.err) == (1, True)

@@ -1,0 +1,269 @@
+"""Programs that use a client, fork, and go on using it on both sides.
+
+    python -m tests.integration.client.fork_programs NAME ENDPOINT URL
+
+They are processes of their own since a fork of the tests' process would take servers and threads of other tests along.
+Each ends with status 0 when all its children did.
+"""
+
+from __future__ import annotations
+
+import importlib.abc
+import multiprocessing
+import os
+import sys
+import tempfile
+import threading
+from collections.abc import Callable
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+
+import pytest
+
+from rocinante.client import Client, RestClient
+from rocinante.client.txn import put, version
+from rocinante.errors import FailedPrecondition, RocinanteError
+from rocinante.flows import FlowRecord, FlowTuple
+
+CHILDREN = 4
+WRITES = 5
+PATIENCE_S = 30.0
+
+
+def record(number: int, client_port: int = 40_000) -> FlowRecord:
+    return FlowRecord(FlowTuple.from_text("tcp", f"192.0.2.{number}:{client_port}", "198.51.100.7:443"), updated_ms=1)
+
+
+def fork(work: Callable[[], None]) -> int:
+    """The child ends as a program does, over all `with` and `finally`."""
+    pid = os.fork()
+    if pid:
+        return pid
+    work()
+    sys.exit(0)
+
+
+def wait(*children: int) -> None:
+    ended = [os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) for child in children]
+    assert ended == [0] * len(children), f"the children ended with {ended}"
+
+
+def write_keys(client: Client | RestClient, name: str) -> None:
+    """Every key once, one twice as often as the others, one deleted."""
+    for number in range(WRITES):
+        client.kv.put(f"{name}/{number}", "v")
+        client.kv.put(f"{name}/all", "v")
+    assert client.kv.delete(f"{name}/0").deleted == 1
+    if isinstance(client, Client):
+        assert client.kv.txn().when(version(f"{name}/txn") == 0).then(put(f"{name}/txn", "v")).commit().succeeded
+        assert client.kv.txn().when(version(f"{name}/txn") == 1).then(put(f"{name}/txn", "v")).commit().succeeded
+
+
+def keys(client: Client | RestClient) -> None:
+    with client:
+        write_keys(client, "parent")
+        sessions = client._connection._sessions
+        session = sessions.begin(client._connection.caller.deadline())
+        sessions.end(session)
+        names = [f"child-{number}" for number in range(CHILDREN)]
+        wait(*[fork(lambda name=name: write_keys(client, name)) for name in names])  # type: ignore[misc]
+        write_keys(client, "after")
+        still = sessions.begin(client._connection.caller.deadline())
+        assert still.session is session.session, "a child ended the parent's session"
+
+
+def processes(client: Client | RestClient) -> None:
+    """Forks as a pool of workers does, or a web server that loads the application first."""
+    client.flows.put([record(200)])
+    context = multiprocessing.get_context("fork")
+    workers = [context.Process(target=client.flows.put, args=([record(number)],)) for number in range(1, CHILDREN + 1)]
+    for worker in workers:
+        worker.start()
+    for worker in workers:
+        worker.join()
+    assert [worker.exitcode for worker in workers] == [0] * CHILDREN
+    client.flows.put([record(201)])
+
+
+def busy(client: Client, rest: RestClient) -> None:
+    """Forks in the midst of the writes of other threads."""
+    over = threading.Event()
+    failed: list[RocinanteError] = []
+    written = dict.fromkeys(("grpc-0", "grpc-1", "rest", "flows"), 0)
+
+    def work(name: str, write: Callable[[], object]) -> None:
+        try:
+            while not over.is_set():
+                write()
+                written[name] += 1
+        except RocinanteError as error:
+            failed.append(error)
+
+    with client.flows.writer() as writer:
+        threads = [
+            threading.Thread(target=work, args=("grpc-0", lambda: client.kv.put("grpc-0", "v"))),
+            threading.Thread(target=work, args=("grpc-1", lambda: client.kv.put("grpc-1", "v"))),
+            threading.Thread(target=work, args=("rest", lambda: rest.kv.put("rest", "v"))),
+            threading.Thread(target=work, args=("flows", lambda: writer.put(record(99), until="committed"))),
+        ]
+        for thread in threads:
+            thread.start()
+
+        def child(name: str, number: int) -> None:
+            client.kv.put(name, "v")
+            rest.kv.put(name, "v")
+            writer.put(record(number), until="committed")
+
+        try:
+            for number in range(1, 9):
+                wait(*[fork(lambda n=n: child(f"busy-{n}", n)) for n in (number, number + 8)])  # type: ignore[misc]
+        finally:
+            over.set()
+            for thread in threads:
+                thread.join()
+    assert not failed
+    assert min(written.values()) > 0
+    for name in ("grpc-0", "grpc-1", "rest"):
+        found = client.kv.get(name)
+        assert found is not None
+        assert found.version == written[name]
+
+
+def importing() -> None:
+    """Forks while another thread imports a module, which the child needs, too."""
+    begun, forks = threading.Event(), threading.Event()
+    os.register_at_fork(before=forks.set)
+
+    class Slow(importlib.abc.Loader, importlib.abc.MetaPathFinder):
+        def find_spec(self, name: str, _path: object, _target: object = None) -> ModuleSpec | None:
+            return ModuleSpec(name, self) if name == "slow" else None
+
+        def exec_module(self, module: ModuleType) -> None:
+            begun.set()
+            forks.wait()
+            module.total = sum(range(1_000_000))  # type: ignore[attr-defined]
+
+    sys.meta_path.insert(0, Slow())
+    thread = threading.Thread(target=importlib.import_module, args=("slow",))
+    thread.start()
+    begun.wait()
+    wait(fork(lambda: importlib.import_module("slow").total))
+    thread.join()
+
+
+def waiting(client: Client) -> None:
+    """The records that wait at the moment of a fork are the parent's. (Nobody listens where this client writes.)"""
+    nobody = Client("127.0.0.1:1", discover=False, timeout_s=PATIENCE_S)
+    writer = nobody.flows.writer()
+    writer.put([record(number) for number in range(1, 9)])
+
+    def child() -> None:
+        assert (writer.waiting, writer.under_way) == (0, 0)
+        assert writer.flush(timeout_s=PATIENCE_S).records == 0
+        writer.close()
+
+    wait(fork(child))
+    assert writer.waiting + writer.under_way == 8
+    os._exit(0)  # closing would wait until a node takes them
+
+
+def watching(client: Client) -> None:
+    """A watch stays the parent's; a child is told. (That a child may call at all while a watch is open in its parent is
+    not promised: docs/client.md.)"""
+    with client.kv.watch("watched", from_revision=1) as events, client.flows.watch(snapshot=True) as changes:
+        client.kv.put("watched", "1")
+        assert next(events).item.value == b"1"
+        next(changes)
+
+        def told() -> None:
+            for watch in (events, changes):
+                with pytest.raises(FailedPrecondition, match="begin one in the child"):
+                    next(watch)  # type: ignore[call-overload]
+            os._exit(0)
+
+        wait(fork(told), fork(told))
+        client.kv.put("watched", "2")
+        assert next(events).item.value == b"2"
+
+    def begins_one() -> None:
+        with client.kv.watch("watched", from_revision=1) as own:
+            assert next(own).item.value == b"1"
+
+    wait(fork(begins_one), fork(begins_one))
+
+
+def mirroring(client: Client) -> None:
+    """A copy that was made before the fork goes on in the children, from where it was, and in the parent; one that is
+    shared stays so."""
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        client.flows.mirror(shared=directory) as shared,
+        client.flows.mirror() as flows,
+        client.kv.mirror("mirrored/") as keys,
+    ):
+        shared.wait(flows.wait(client.flows.put(record(1))))
+        keys.wait(client.kv.put("mirrored/1", "1"))
+
+        def goes_on() -> None:
+            with Client(client.endpoints) as other:
+                other.flows.put(record(253))
+                other.kv.put("mirrored/1", "changed since the fork")
+            found = flows.get(record(1)), flows.get(record(253)), shared.get(record(1))
+            assert None not in found, "the first read has what was written before it"
+            changed = keys.get("mirrored/1")
+            assert changed is not None
+            assert changed.value == b"changed since the fork"
+            flows.wait(client.flows.put(record(os.getpid() % 250 + 2)))
+            keys.wait(client.kv.put(f"mirrored/{os.getpid()}", "2"))
+            assert record(os.getpid() % 250 + 2) in flows
+            shared.wait(flows.index)
+            assert record(os.getpid() % 250 + 2) in shared
+            assert shared._keeper is None, "the parent follows for all"  # type: ignore[attr-defined]
+            assert f"mirrored/{os.getpid()}" in keys
+            os._exit(0)
+
+        wait(fork(goes_on), fork(goes_on))
+        flows.wait(client.flows.put(record(254)))
+        shared.wait(flows.index)
+        assert len(shared) == len(flows)
+        keys.wait(client.kv.put("mirrored/2", "2"))
+        assert len(list(flows)) == len(list(client.flows.list()))
+        assert list(keys) == list(client.kv.prefix("mirrored/"))
+
+
+def assigning(client: Client) -> None:
+    """An affinity from before the fork works in the parent and in each child, and all agree."""
+    flows = [record(number).original for number in range(1, 21)]
+    with client.flows.affinity(timeout_s=PATIENCE_S) as affinity:
+        affinity.get_or_assign(flows[0], lambda: "10.0.0.1:1")
+
+        def assign() -> None:
+            backends = [affinity.get_or_assign(flow, lambda: f"10.0.0.2:{os.getpid() % 65536}") for flow in flows]
+            assert backends == [entry and entry.backend for entry in client.flows.get(flows)]
+            assert (backends[0], affinity.stats.fallbacks) == ("10.0.0.1:1", 0)
+
+        children = [fork(assign) for _ in range(CHILDREN)]
+        assign()
+        wait(*children)
+
+
+def main(name: str, endpoint: str, url: str) -> None:
+    client, rest = Client(endpoint, timeout_s=PATIENCE_S), RestClient(url, timeout_s=PATIENCE_S)
+    programs: dict[str, Callable[[], None]] = {
+        "keys": lambda: keys(client),
+        "keys-rest": lambda: keys(rest),
+        "processes": lambda: processes(client),
+        "processes-rest": lambda: processes(rest),
+        "busy": lambda: busy(client, rest),
+        "importing": importing,
+        "waiting": lambda: waiting(client),
+        "watching": lambda: watching(client),
+        "mirroring": lambda: mirroring(client),
+        "assigning": lambda: assigning(client),
+    }
+    with client, rest:
+        programs[name]()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

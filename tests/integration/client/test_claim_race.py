@@ -1,0 +1,61 @@
+"""Eight processes race to claim the same flows while leaders are killed.
+
+ROCINANTE_LIVES=all runs the full size: 100,000 flows and five kills.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import numpy as np
+
+from rocinante.client import Client
+from tests.integration.client.claim_racer import TIMEOUT_S, columns
+from tests.support.cluster import Cluster
+
+PORTS = range(1, 9)
+"""Each process claims for the backend with its own port."""
+FLOWS, KILLS = (100_000, 5) if os.environ.get("ROCINANTE_LIVES") == "all" else (4_000, 2)
+
+
+def run_race(cluster: Cluster, directory: Path) -> None:
+    with ExitStack() as stack:
+        racers = []
+        for port in PORTS:
+            arguments = [",".join(cluster.endpoints()), port, FLOWS, KILLS, directory / f"{port}.npz"]
+            command = [sys.executable, "-m", "tests.integration.client.claim_racer", *map(str, arguments)]
+            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
+            racers.append(stack.enter_context(subprocess.Popen(command, cwd=Path(__file__).parents[3], **pipes)))
+            stack.callback(racers[-1].kill)
+        for _ in range(KILLS):
+            assert [racer.stdout.readline() for racer in racers] == [b"ready\n"] * len(racers)
+            leader = cluster.wait_leader()
+            for racer in racers:
+                racer.stdin.write(b"\n")
+            assert [racer.stdout.readline() for racer in racers] == [b"racing\n"] * len(racers)
+            cluster.kill(leader)
+            for racer in racers:
+                racer.stdin.write(b"\n")
+            cluster.start(leader)
+        assert [racer.wait(TIMEOUT_S) for racer in racers] == [0] * len(racers)
+
+
+def test_claims_give_each_flow_one_backend_while_leaders_are_killed(tmp_path: Path) -> None:
+    with Cluster(tmp_path / "cluster") as cluster:
+        cluster.start()
+        cluster.wait_rules(5)
+        run_race(cluster, tmp_path)
+        with Client(cluster.endpoints(), timeout_s=TIMEOUT_S) as client:
+            assert client.flows.count().flows == FLOWS
+            parts = np.array_split(np.arange(FLOWS), 4)
+            stored = np.concatenate([client.flows.get_columns(columns(part))[1].backend_port for part in parts])
+        cluster.wait_equal_digests()
+    assert set(stored.tolist()) <= set(PORTS)
+    for port in PORTS:
+        with np.load(tmp_path / f"{port}.npz") as seen:
+            assert (seen["winners"] == stored).all(), "every process learns the same winner"
+            assert (seen["applied"] == (stored == port)).all(), "only the winner's claim is applied"

@@ -1,0 +1,103 @@
+"""A client that was used goes on in the children of its process, each under names of its own, and in the parent."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from rocinante.client import Client
+from tests.integration.client import fork_programs
+from tests.support.cluster import Cluster
+
+TIMEOUT_S = 120.0
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with Cluster(tmp_path_factory.mktemp("forks"), nodes=1) as cluster:
+        cluster.start()
+        cluster.wait_leader()
+        yield cluster
+
+
+@pytest.fixture
+def client(cluster: Cluster) -> Iterator[Client]:
+    with Client(cluster.endpoint(1), timeout_s=fork_programs.PATIENCE_S) as client:
+        client.kv.delete("", prefix=True)
+        client.flows.delete_where(everything=True)
+        yield client
+
+
+def run(name: str, cluster: Cluster) -> None:
+    command = [
+        sys.executable,
+        "-m",
+        "tests.integration.client.fork_programs",
+        name,
+        cluster.endpoint(1),
+        cluster.url(1),
+    ]
+    root = Path(__file__).parents[3]
+    with subprocess.Popen(command, cwd=root, stderr=subprocess.PIPE, text=True, start_new_session=True) as program:
+        try:
+            _, errors = program.communicate(timeout=TIMEOUT_S)
+        except subprocess.TimeoutExpired:
+            os.killpg(program.pid, signal.SIGKILL)  # its children too
+            raise
+    assert program.returncode == 0, errors
+
+
+@pytest.mark.parametrize("name", ["keys", "keys-rest"])
+def test_every_write_of_every_child_is_there_once(name: str, cluster: Cluster, client: Client) -> None:
+    run(name, cluster)
+    writers = ["after", *(f"child-{number}" for number in range(fork_programs.CHILDREN)), "parent"]
+    expected = {}
+    for writer in writers:
+        expected |= {f"{writer}/{number}": 1 for number in range(1, fork_programs.WRITES)}
+        expected[f"{writer}/all"] = fork_programs.WRITES
+        if name == "keys":
+            expected[f"{writer}/txn"] = 2
+    assert {item.key.decode(): item.version for item in client.kv.prefix()} == expected
+
+
+@pytest.mark.parametrize("name", ["processes", "processes-rest"])
+def test_workers_of_multiprocessing_write_flows(name: str, cluster: Cluster, client: Client) -> None:
+    run(name, cluster)
+    found = {entry.id for entry in client.flows.list()}
+    assert found == {
+        fork_programs.record(number).key.hex() for number in (*range(1, fork_programs.CHILDREN + 1), 200, 201)
+    }
+
+
+def test_forks_in_the_midst_of_other_threads_writes(cluster: Cluster, client: Client) -> None:
+    run("busy", cluster)
+    found = {item.key.decode(): item.version for item in client.kv.prefix("busy-")}
+    assert found == {f"busy-{number}": 2 for number in range(1, 17)}
+    assert len(list(client.flows.list())) == 17
+
+
+def test_a_fork_waits_for_an_import_in_another_thread(cluster: Cluster) -> None:
+    run("importing", cluster)
+
+
+def test_records_that_wait_at_the_fork_are_written_by_the_parent_only(cluster: Cluster) -> None:
+    run("waiting", cluster)
+
+
+def test_a_watch_stays_with_the_process_that_began_it(cluster: Cluster, client: Client) -> None:
+    run("watching", cluster)
+
+
+def test_a_mirror_goes_on_in_the_children(cluster: Cluster, client: Client) -> None:
+    run("mirroring", cluster)
+
+
+def test_affinity_works_in_forked_children(cluster: Cluster, client: Client) -> None:
+    run("assigning", cluster)
+    assert client.flows.count().flows == 20

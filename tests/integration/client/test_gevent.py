@@ -1,0 +1,106 @@
+"""In a process whose threads are greenlets of gevent, as in a web server's workers, no call stops the others."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.integration.client.servers import Cluster
+
+ROOT = Path(__file__).parents[3]
+PROGRAM = """
+from gevent import monkey
+monkey.patch_all()
+import gevent.event, sys
+from rocinante.client import Client
+from rocinante.flows import FlowRecord, FlowTuple
+
+def read():
+    began.set()
+    for event in client.kv.watch("news"):
+        return event.item.value
+
+flow = FlowTuple.from_text("tcp", "192.0.2.1:1000", "198.51.100.7:443")
+began = gevent.event.Event()
+with Client(sys.argv[1]) as client, client.flows.mirror() as mirror:
+    reader = gevent.spawn(read)
+    began.wait()
+    while not reader.ready():  # the watch may begin behind a write: the next one reaches it
+        client.kv.put("news", "x")
+        gevent.sleep(0.01)
+    assert reader.get() == b"x"
+    with client.flows.writer() as writer:
+        writer.put(FlowRecord(flow))
+        mirror.wait(writer.flush())
+    assert mirror.get(flow)
+    client.flows.put(FlowRecord(flow), until="all")
+print("done")
+"""
+
+PRELOADED = """
+from gevent import monkey
+monkey.patch_all()
+import os, sys
+from rocinante.client import Client
+
+client = Client(sys.argv[1])
+mirror = client.kv.mirror()
+
+def work(name):
+    for number in range(5):
+        mirror.wait(client.kv.put(name, str(number)))
+        assert mirror.get(name).value == str(number).encode()
+
+children = []
+for name in "abc":
+    if not (child := os.fork()):
+        work(name)
+        os._exit(0)
+    children.append(child)
+work("parent")
+assert [os.waitpid(child, 0)[1] for child in children] == [0] * 3
+client.close()
+print("done")
+"""
+
+PATCHED_LATE = """
+import os, sys
+import gevent
+from gevent import monkey
+from rocinante.client import Client
+from rocinante.flows import FlowRecord, FlowTuple
+
+client = Client(sys.argv[1])
+mirror, writer = client.kv.mirror(), client.flows.writer()
+flow = FlowTuple.from_text("tcp", "192.0.2.1:1000", "198.51.100.7:443")
+writer.put(FlowRecord(flow), until="committed")
+
+def work(name):
+    writer.put(FlowRecord(flow), until="committed")
+    client.kv.put(name, "1")
+    assert mirror.get(name).value == b"1"
+
+if not (child := os.fork()):
+    monkey.patch_all()  # as a worker of gunicorn does
+    gevent.joinall([gevent.spawn(work, name) for name in "abcdef"], raise_error=True)
+    os._exit(0)
+assert os.waitpid(child, 0)[1] == 0
+print("done", flush=True)
+os._exit(0)
+"""
+
+
+@pytest.mark.parametrize(
+    "program", [PROGRAM, PRELOADED, PATCHED_LATE], ids=["side by side", "forked", "forked and then patched"]
+)
+def test_watches_writers_and_mirrors_go_on(three: Cluster, tmp_path: Path, program: str) -> None:
+    script = tmp_path / "program.py"
+    script.write_text(program)
+    command = [sys.executable, str(script), three.endpoints[0]]
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False, timeout=120)
+    assert (done.returncode, done.stdout) == (0, "done\n"), done.stderr

@@ -1,0 +1,38 @@
+"""docs/examples/first.go, built and run: `make go-client`.
+
+It is built with Debian's packages of Go's modules, so nothing is fetched. That takes half a minute of processor: too
+long for every `make test`.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+
+from rocinante.client import Client
+from tests.integration.client.servers import Cluster
+from tests.integration.client.test_examples import PROGRAMS, check, client, cluster, run
+
+pytestmark = pytest.mark.extended
+
+__all__ = ["client", "cluster"]
+MODULES = Path("/usr/share/gocode")
+"""Where Debian has them."""
+
+
+@pytest.mark.skipif(not (shutil.which("go") and MODULES.exists()), reason="Debian's Go and its modules are missing")
+def test_go(cluster: Cluster, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    source, program = tmp_path / "src" / "first", PROGRAMS / "first.go"
+    source.mkdir(parents=True)
+    shutil.copy(program, source)
+    (generate,) = re.findall(r"^//\t(protoc .*)$", program.read_text(), re.M)
+    run(cluster, *generate.replace("-I../proto", "-Iproto").replace("_out=.", f"_out={source}").split())
+    monkeypatch.setenv("GOPATH", f"{tmp_path}:{MODULES}")
+    monkeypatch.setenv("GO111MODULE", "off")
+    monkeypatch.setenv("GOCACHE", str(tmp_path / "cache"))
+    run(cluster, "go", "build", "-o", tmp_path / "program", "first")
+    assert run(cluster, tmp_path / "program").splitlines() == ["its server: 10.0.0.5:8443", "a flow of 192.0.2.1:41234"]
+    check(client)

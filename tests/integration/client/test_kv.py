@@ -1,0 +1,234 @@
+"""`client.kv` against a real server and state machine."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+
+import pytest
+
+from rocinante.client import Client, KeyValue, SortTarget
+from rocinante.client.key_types import KV_END_LEASE, key_range, prefix_end
+from rocinante.client.txn import create_revision, delete, get, mod_revision, nested, put, value, version
+from rocinante.errors import FailedPrecondition, InvalidArgument, OutOfRange, ResourceExhausted, Unavailable
+from rocinante.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from rocinante.pb.etcd.rpc_pb2 import LeaseRevokeRequest
+from tests.integration.client.servers import PATIENCE_S, Cluster
+from tests.integration.client.test_flow_watch import until
+
+HARD_KEYS = [
+    b"plain",
+    "grün".encode(),
+    b"\x00",
+    b"\xff\xfe",
+    b"a/b/c",
+    b"with space",
+    b"\n\x1b[31m",
+    b"x" * KEY_BYTES_MAX,
+]
+
+
+@pytest.mark.parametrize("key", HARD_KEYS)
+def test_keys_and_values_are_bytes(client: Client, key: bytes) -> None:
+    content = bytes(range(256))
+    client.kv.put(key, content)
+    assert client.kv.get(key) == KeyValue(key, content, 2, 2, 1)
+    assert client.kv.delete(key).deleted == 1
+    assert client.kv.get(key) is None
+
+
+def test_text_is_utf8(client: Client) -> None:
+    client.kv.put("grün", "ja")
+    assert client.kv.get("grün".encode()).value == b"ja"
+
+
+def test_what_it_was_before(client: Client) -> None:
+    assert client.kv.put("a", "1", previous=True).previous is None
+    assert client.kv.put("a", "2", previous=True).previous == KeyValue(b"a", b"1", 2, 2, 1)
+    assert client.kv.put("a", "", keep_value=True).revision == 4
+    assert client.kv.get("a") == KeyValue(b"a", b"2", 2, 4, 3)
+    assert client.kv.get("a", revision=2).value == b"1"
+    assert client.kv.delete("a", previous=True).previous[0].value == b"2"
+
+
+def test_ranges(client: Client) -> None:
+    for key in "abcde":
+        client.kv.put(key, key.upper())
+    kv = client.kv
+    assert [item.key for item in kv.range("b", range_end="d").items] == [b"b", b"c"]
+    assert kv.range("a", range_end="\0", count_only=True).count == 5
+    limited = kv.range("a", range_end="\0", limit=2)
+    assert (len(limited.items), limited.more, limited.count, limited.revision) == (2, True, 5, 6)
+    down = kv.range("a", range_end="z", sort=SortTarget.MOD, descending=True, keys_only=True)
+    assert [(item.key, item.value) for item in down.items][:2] == [(b"e", b""), (b"d", b"")]
+    assert kv.delete("b", range_end="d").deleted == 2
+    assert kv.range("a", range_end="z", serializable=True).count == 3
+
+
+def test_prefix_iterates_by_pages_at_one_revision(client: Client) -> None:
+    for number in range(7):
+        client.kv.put(f"p/{number}", str(number))
+    client.kv.put("q", "outside")
+    items = client.kv.prefix("p/", page=2)
+    first = next(items)
+    client.kv.put("p/3", "changed meanwhile")
+    client.kv.delete("p/5")
+    assert [first.value, *(item.value for item in items)] == [b"0", b"1", b"2", b"3", b"4", b"5", b"6"]
+    assert [item.key for item in client.kv.prefix()][-1] == b"q"
+    assert client.kv.delete("p/", prefix=True).deleted == 6
+
+
+@pytest.mark.parametrize(("prefix", "end"), [(b"a", b"b"), (b"a\xff", b"b"), (b"\xff\xff", b"\0"), (b"", b"\0")])
+def test_the_end_of_a_prefix(prefix: bytes, end: bytes) -> None:
+    assert prefix_end(prefix) == end
+
+
+@pytest.mark.parametrize(
+    ("call", "message"),
+    [
+        (lambda kv: kv.put("", "v"), "^key: is empty"),
+        (lambda kv: kv.get(""), "key: is empty"),
+        (lambda kv: kv.put("k" * (KEY_BYTES_MAX + 1), "v"), "^key: has 1025 bytes; at most 1024"),
+        (lambda kv: kv.put("k", b"v" * (VALUE_BYTES_MAX + 1)), "^value: has 1570817 bytes; at most 1570816"),
+        (lambda kv: kv.put(7, "v"), "key: must be bytes or str, not int"),
+        (lambda kv: kv.put("k", "\ud800"), "value: is no valid text"),
+        (lambda kv: kv.range("a", prefix=True, range_end="b"), "range_end"),
+        (lambda kv: kv.range("a", limit=-1), "limit"),
+        (lambda kv: next(kv.prefix("a", page=0)), "page"),
+        (lambda kv: kv.watch("a", from_revision=-1), "from_revision"),
+        (lambda kv: kv.watch("a", puts=False, deletes=False), "puts"),
+        (lambda kv: kv.txn().when(True), "when"),
+        (lambda kv: version("a") == "1", "compare"),
+        (lambda kv: value("a") == 1, "compare"),
+        (lambda kv: kv.txn().then(put("a", "1"), put("a", "2")).commit(), "duplicate key"),
+    ],
+)
+def test_wrong_use_names_the_field_and_changes_nothing(client: Client, one: Cluster, call, message: str) -> None:
+    with pytest.raises(InvalidArgument, match=message):
+        call(client.kv)
+    assert one.node.state_machine.revision == 1
+
+
+def test_compaction(client: Client) -> None:
+    for number in range(5):
+        client.kv.put("a", str(number))
+    client.kv.compact(4)
+    with pytest.raises(OutOfRange, match="compacted"):
+        client.kv.get("a", revision=3)
+    with pytest.raises(OutOfRange, match="future"):
+        client.kv.get("a", revision=99)
+    with pytest.raises(OutOfRange, match="compacted"):
+        client.kv.compact(2)
+    with pytest.raises(OutOfRange, match="4 is the first that is kept"):
+        next(client.kv.watch("a", from_revision=2))
+
+
+def test_too_large_an_answer_is_refused_at_once_and_comes_by_pages(client: Client) -> None:
+    for number in range(40):
+        client.kv.put(f"big/{number:02}", b"x" * 512 * 1024)
+    with pytest.raises(ResourceExhausted, match="larger than max"):
+        client.kv.range("big/", prefix=True, timeout_s=3600)  # a client that asked again would do so for an hour
+    assert sum(1 for _ in client.kv.prefix("big/", page=10)) == 40
+
+
+def test_transactions(client: Client) -> None:
+    kv = client.kv
+    done = kv.txn().when(version("lock") == 0).then(put("lock", "me"), put("n", "1")).otherwise(get("lock")).commit()
+    assert (done.succeeded, [type(one).__name__ for one in done.responses], done.revision) == (
+        True,
+        ["PutResult", "PutResult"],
+        2,
+    )
+    lost = kv.txn().when(create_revision("lock") == 0).then(put("lock", "you")).otherwise(get("lock")).commit()
+    assert (lost.succeeded, lost.responses[0].items[0].value) == (False, b"me")
+    inner = kv.txn().when(value("n") == "1").then(put("n", "2", previous=True))
+    deep = kv.txn().when(mod_revision("lock") < 3, version("n") > 0, value("n") != b"7").then(nested(inner)).commit()
+    assert deep.responses[0].responses[0].previous.value == b"1"
+    gone = kv.txn().then(delete("n", previous=True)).commit()
+    assert (gone.responses[0].deleted, gone.responses[0].previous[0].value) == (1, b"2")
+    assert not kv.txn().when(version("", prefix=True) > 5).commit().succeeded
+
+
+def test_a_reading_transaction_is_not_written_to_the_log(client: Client, one: Cluster) -> None:
+    client.kv.put("a", "1")
+    before = one.node.status().last_index
+    assert client.kv.txn().then(get("a")).commit().responses[0].count == 1
+    assert one.node.status().last_index == before
+
+
+def test_key_range() -> None:
+    assert key_range("a", prefix=True) == (b"a", b"b")
+    assert key_range("", prefix=True) == (b"\0", b"\0")
+    assert key_range("a", range_end="c") == (b"a", b"c")
+    assert key_range("a") == (b"a", b"")
+
+
+def test_the_first_one_to_write_a_key_wins(client: Client) -> None:
+    assert client.kv.put("server/42", "lb1", if_absent=True)
+    second = client.kv.put("server/42", "lb2", if_absent=True, ttl="10m")
+    assert not second
+    assert second.previous.value == b"lb1"
+    assert client.kv.get("server/42").version == 1
+    with pytest.raises(InvalidArgument, match=r"^keep_value"):
+        client.kv.put("other", "", keep_value=True, if_absent=True)
+
+
+def test_a_key_ends_after_its_ttl_also_in_a_transaction(client: Client, one: Cluster) -> None:
+    client.kv.put("put", "1", ttl="1h30m")
+    inner = client.kv.txn().then(put("nested", "1", ttl=timedelta(minutes=5)))
+    client.kv.txn().then(
+        put("txn", "1", ttl="5m"), put("other", "1", ttl=60), put("plain", "1"), nested(inner)
+    ).commit()
+    state = one.node.state
+    ttls = {key: state.lease(client.kv.get(key).lease).ttl_s for key in ("put", "txn", "other", "nested")}
+    assert ttls == {"put": 5400, "txn": 300, "other": 60, "nested": 300}
+    assert client.kv.get("plain").lease == 0
+    refused = client.kv.txn().when(version("plain") == 0).then(put("plain", "2", ttl=60)).commit()
+    assert not refused.succeeded
+    assert len(state.leases()) == 3, "a lease that no key has was left behind"
+    with pytest.raises(
+        InvalidArgument, match=r"^ttl: is 'soon', must be above 0: a number of seconds, or text like 30s"
+    ):
+        put("key", "1", ttl="soon")
+
+
+def test_a_lock_has_one_holder_at_a_time(client: Client, one: Cluster) -> None:
+    other = client.kv.lock("import")
+    with client.kv.lock("import", ttl=30) as lock:
+        assert lock.is_held
+        assert not other.acquire(wait_s=0)
+        assert not other.acquire(wait_s=0.05)
+        with pytest.raises(
+            Unavailable, match=r"^lock 'import' was not free within 0.01 s: the key 'import/[0-9a-f]+' has it$"
+        ):
+            client.kv.lock("import", wait_s=0.01).__enter__()
+        assert not client.kv.lock("import", wait_s=0.01).acquire()
+        keys = client.kv.range("import/", prefix=True).items
+        assert [item.key for item in keys] == [lock.key], "who gives up holds up nobody"
+        own = client.kv.txn().when(create_revision(lock.key) == lock.fence)
+        assert own.then(put("done", "1")).commit().succeeded
+        with ThreadPoolExecutor() as pool:
+            waiting = pool.submit(other.acquire)
+            until(lambda: client.kv.range("import/", prefix=True, count_only=True).count == 2)
+            assert not waiting.done()
+            lock.release()
+            assert waiting.result(PATIENCE_S)
+        assert not lock.is_held
+    assert other.fence > lock.fence
+    other.release()
+    assert not one.node.state.leases()
+
+
+def test_a_holder_is_told_that_it_lost_the_lock(client: Client) -> None:
+    told = threading.Event()
+    lock = client.kv.lock("import", ttl=2, on_lost=told.set)
+    assert lock.acquire()
+    with Client(list(client.endpoints)) as operator:
+        operator._connection.read(KV_END_LEASE, LeaseRevokeRequest(ID=client.kv.get(lock.key).lease))
+    assert told.wait(PATIENCE_S)
+    assert not lock.is_held
+    with client.kv.lock("import") as next_one:
+        assert next_one.fence > lock.fence
+    with pytest.raises(FailedPrecondition, match=r"^lock 'import' was lost"):
+        lock.release()

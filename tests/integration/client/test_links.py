@@ -1,0 +1,88 @@
+"""Links to other datacenters by both clients."""
+
+from __future__ import annotations
+
+import pytest
+
+from rocinante.client import (
+    Client,
+    KeyConflict,
+    KeyConflicts,
+    KeyWrite,
+    LinkAction,
+    LinkState,
+    LinkView,
+    RestClient,
+)
+from rocinante.errors import InvalidArgument, NotFound, OutcomeUnknown
+from rocinante.formats.links import LinkDone
+from tests.integration.client.servers import Cluster
+
+LINK = LinkView(
+    "dc2",
+    "hub",
+    LinkState.SYNCING,
+    "slow",
+    "192.0.2.9:1",
+    1,
+    2,
+    3,
+    4,
+    5,
+    6,
+    7,
+    8.5,
+    9.5,
+    10,
+    LinkState.LIVE,
+    11,
+    12,
+    "1.0",
+    True,
+)
+
+
+CONFLICTS = KeyConflicts(
+    (
+        KeyConflict(b"k/a", 5, KeyWrite("dc1", 4, b"one", 3, False), KeyWrite("dc2", 3, b"", 0, True)),
+        KeyConflict(b"\xff", 2, KeyWrite("dc2", 1 << 40, b"\xfe", 2000, False), KeyWrite("dc1", 0, b"", 0, False)),
+    ),
+    1500,
+)
+
+
+def test_both_clients_list_the_same_conflicts(rest: RestClient, rest_cluster: Cluster) -> None:
+    with Client(rest_cluster.endpoints) as grpc:
+        assert grpc.link_conflicts() == rest.link_conflicts() == KeyConflicts((), 0)
+        rest_cluster.node.links.found = CONFLICTS
+        assert grpc.link_conflicts() == rest.link_conflicts() == CONFLICTS
+
+
+def test_both_clients_see_all_and_act_alike(rest: RestClient, rest_cluster: Cluster) -> None:
+    links = rest_cluster.node.links
+    links.shown = (LINK, LinkView("dc3", "dc3"))
+    with Client(rest_cluster.endpoints) as grpc:
+        assert grpc.links() == rest.links() == links.shown
+        for client in (grpc, rest):
+            assert client.control_link("dc2", "takeover").flows == 3
+            assert client.control_link("dc3", LinkAction.PAUSE).flows == 0
+            with pytest.raises(NotFound, match="dc9"):
+                client.control_link("dc9", "pause")
+            with pytest.raises(InvalidArgument, match="action: 'stop' is not one of pause, resume"):
+                client.control_link("dc2", "stop")
+    assert links.asked == [("dc2", LinkAction.TAKEOVER), ("dc3", LinkAction.PAUSE)] * 2
+
+
+def test_what_takes_several_steps_is_asked_for_until_nothing_is_left(rest: RestClient, rest_cluster: Cluster) -> None:
+    links = rest_cluster.node.links
+    links.shown = (LINK,)
+    with Client(rest_cluster.endpoints) as grpc:
+        for client in (grpc, rest):
+            links.steps = [LinkDone(1, 5, 7), LinkDone(2, 4, 3)]
+            told: list[LinkDone] = []
+            done = client.control_link("dc2", "takeover", on_step=told.append)
+            assert (done.flows, done.left) == (12, 0)
+            assert [(step.flows, step.left) for step in told] == [(5, 7), (9, 3), (12, 0)]
+        links.steps = [LinkDone(1, 1, 9)] * 10_000
+        with pytest.raises(OutcomeUnknown, match="flows are done, about 9 are left: give it again"):
+            grpc.control_link("dc2", "takeover", timeout_s=0.3)

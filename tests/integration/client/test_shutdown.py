@@ -1,0 +1,75 @@
+"""A program that ends without closing its writer loses nothing without a word, however it ends."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from rocinante.client import Client
+from tests.integration.client.servers import Cluster
+
+ROOT = Path(__file__).parents[3]
+MANY = 20_000
+WRITE = f"""
+import multiprocessing, os, signal, sys, threading, time
+from rocinante.client import Client
+from rocinante.flows import FlowColumns
+
+def columns():
+    return FlowColumns(source=list(range(10 << 24, (10 << 24) + {MANY})), destination=(198 << 24) + 7, protocol=6,
+                       source_port=1000, destination_port=443, tcp_state=3, updated_ms=1)
+
+def write(endpoint):
+    global client, writer  # as a script has them
+    client = Client(endpoint, timeout_s=float(os.environ.get("PATIENCE", 30)))
+    writer = client.flows.writer()
+    writer.put(columns())
+"""
+ENDS = {
+    "the last line": "write(sys.argv[1])",
+    "sys.exit": "write(sys.argv[1]); sys.exit(0)",
+    "a thread that goes on behind the last line": """
+threading.Thread(target=lambda: (threading.main_thread().join(), write(sys.argv[1]))).start()""",
+    "the end of a client's with": """
+with Client(sys.argv[1]) as client:
+    client.flows.writer().put(columns())""",
+    "a worker of multiprocessing": """
+worker = multiprocessing.get_context("fork").Process(target=write, args=(sys.argv[1],))
+worker.start()
+worker.join()
+sys.exit(worker.exitcode)""",
+    "a child of a fork": """
+if (child := os.fork()):
+    sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+write(sys.argv[1])""",
+    "SIGTERM": "write(sys.argv[1]); os.kill(os.getpid(), signal.SIGTERM); time.sleep(60)",
+}
+
+
+def program(tmp_path: Path, end: str, endpoint: str, **environment: str) -> subprocess.CompletedProcess[str]:
+    script = tmp_path / "program.py"
+    script.write_text(WRITE + ENDS[end] + "\n")
+    return subprocess.run(
+        [sys.executable, str(script), endpoint],
+        env={**os.environ, "PYTHONPATH": str(ROOT), **environment}, capture_output=True, text=True, check=False,
+    )  # fmt: skip
+
+
+@pytest.mark.parametrize("end", ENDS)
+def test_all_is_written_however_a_program_ends(one: Cluster, tmp_path: Path, end: str) -> None:
+    done = program(tmp_path, end, one.endpoints[0])
+    assert done.stderr == ""
+    assert done.returncode == (-signal.SIGTERM if end == "SIGTERM" else 0)
+    with Client(one.endpoints) as client:
+        assert client.flows.count().flows == MANY
+
+
+def test_a_program_that_cannot_write_says_so_when_it_ends(free_port: int, tmp_path: Path) -> None:
+    done = program(tmp_path, "the last line", f"127.0.0.1:{free_port}", PATIENCE="0.5")
+    assert "flows that were put into a writer are not all written" in done.stderr
+    assert len(done.stderr.splitlines()) == 1

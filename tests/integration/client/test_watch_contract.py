@@ -1,0 +1,154 @@
+"""Rules for watches of keys, flows and stick tables alike: how they end, and where they go on."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from itertools import count, islice
+from typing import Any
+
+import pytest
+
+from rocinante.client import Client
+from rocinante.client.channel import Channel
+from rocinante.errors import Closed, Unavailable
+from rocinante.flows import FlowRecord, FlowTuple
+from rocinante.sticks import TYPES, Column, KeyType, StickTable
+from rocinante.sticks.batch import StickEntry
+from tests.integration.client.servers import PATIENCE_S, Cluster
+from tests.integration.client.test_flow_watch import number_of, until
+from tests.integration.client.test_flows import tcp
+
+Begin = Callable[[Client], Iterator[Any]]
+WATCHES = [
+    pytest.param(lambda client: client.flows.watch(), id="flows"),
+    pytest.param(lambda client: client.kv.watch("a"), id="keys"),
+    pytest.param(lambda client: client.sticks.watch(), id="sticks"),
+]
+
+
+@pytest.mark.parametrize("is_away", [False, True], ids=["there", "away"])
+@pytest.mark.parametrize("begin", WATCHES)
+def test_closing_the_client_ends_a_watch_in_another_thread(one: Cluster, begin: Begin, is_away: bool) -> None:
+    client, ends = Client(one.endpoints), []
+
+    def read() -> None:
+        try:
+            ends.append(list(begin(client)))
+        except Exception as error:  # noqa: BLE001  (whatever it is, it is the failure)
+            ends.append(error)
+
+    reader = threading.Thread(target=read)
+    reader.start()
+    assert one.node.wait_until(lambda: one.node.watchers == 1, PATIENCE_S)
+    if is_away:
+        one.shut(0)
+    client.close()
+    reader.join(PATIENCE_S)
+    assert ends == [[]]
+
+
+@pytest.mark.parametrize("begin", WATCHES)
+def test_a_watch_of_a_closed_client_says_so(one: Cluster, begin: Begin) -> None:
+    client = Client(one.endpoints)
+    client.close()
+    with pytest.raises(Closed, match="closed"):
+        next(begin(client))
+
+
+def test_watches_go_on_elsewhere_without_a_gap(three: Cluster) -> None:
+    """Their client was given only the node that goes first."""
+    table, written = StickTable("ids", KeyType.INT, 4, 0, (Column(TYPES[0]),)), count()
+    with (
+        Client(three.endpoints[0], timeout_s=PATIENCE_S) as client,
+        client.kv.watch("k", from_revision=1) as keys,
+        client.flows.watch(from_index=1) as flows,
+        client.sticks.watch(from_index=1) as sticks,
+    ):
+        for door in (None, 0, 1, 2):
+            if door is not None:
+                three.shut(door)
+            for number in islice(written, 5):
+                client.kv.put("k", str(number))
+                client.flows.put(tcp(number))
+                client.sticks.put(table, [StickEntry(number.to_bytes(4), b"\x01")])
+                (entry,) = next(sticks).entries
+                read = int(next(keys).item.value), number_of(next(flows)), int.from_bytes(entry.key)
+                assert read == (number,) * 3
+            if door is not None:
+                three.open(door)
+
+
+@pytest.mark.parametrize("kind", ["flows", "keys"])
+def test_a_watch_waits_while_the_cluster_is_away(one: Cluster, kind: str, caplog: pytest.LogCaptureFixture) -> None:
+    """It waits for longer than a call of its client, or until its own timeout, and continues where it was."""
+
+    def write(number: int) -> None:
+        with Client(one.endpoints, timeout_s=PATIENCE_S) as other:
+            other.kv.put("a", str(number))
+            other.flows.put(FlowRecord(FLOW.original, mark=number))
+
+    def number_of(change: Any) -> int:
+        return int(change.item.value) if kind == "keys" else change.flows[0].record.mark
+
+    with Client(one.endpoints, timeout_s=0.5) as client, ThreadPoolExecutor() as threads:
+        if kind == "keys":
+            watches: list[Any] = [
+                client.kv.watch("a", from_revision=1),
+                client.kv.watch("a", from_revision=1, timeout_s=0.1),
+            ]
+        else:
+            watches = [client.flows.watch(from_index=1), client.flows.watch(from_index=1, timeout_s=0.1)]
+        patient, impatient = watches
+        write(1)
+        assert [number_of(next(watch)) for watch in watches] == [1, 1]
+        one.shut(0)
+        later = threads.submit(next, patient)
+        for _ in range(2):
+            with pytest.raises(Unavailable, match=r"could not be opened again within 0\.1 s"):
+                next(impatient)
+        until(lambda: "it waits for one" in caplog.text)
+        one.open(0)
+        write(2)
+        assert [number_of(later.result(PATIENCE_S)), number_of(next(impatient))] == [2, 2]
+    assert caplog.text.count("it waits for one") == 1
+
+
+FLOW = FlowRecord(FlowTuple.from_text("tcp", "192.0.2.1:1", "192.0.2.2:2"))
+
+
+def write_by_writer(client: Client) -> None:
+    with client.flows.writer() as writer:
+        writer.put([FLOW])
+
+
+CALLS: list[Any] = [
+    pytest.param(lambda client: next(client.flows.watch(snapshot=True)), id="a watch of flows"),
+    pytest.param(lambda client: next(client.kv.watch("a", from_revision=2)), id="a watch of keys"),
+    pytest.param(lambda client: client.kv.get("a"), id="a read"),
+    pytest.param(lambda client: client.kv.put("a", "2"), id="a write"),
+    pytest.param(lambda client: client.flows.look_up([FLOW]).result(PATIENCE_S), id="a look-up"),
+    pytest.param(write_by_writer, id="a writer"),
+]
+
+
+@pytest.mark.parametrize("call", CALLS)
+def test_what_meets_a_member_that_just_left_goes_on_elsewhere(
+    three: Cluster, monkeypatch: pytest.MonkeyPatch, call: Callable[[Client], Any]
+) -> None:
+    with Client(three.endpoints, timeout_s=PATIENCE_S) as client:
+        client.kv.put("a", "1")
+        client.flows.put([FLOW])
+        begin, left = Channel.call, []
+
+        def leaving(channel: Channel, *given: Any, **options: Any) -> Any:
+            """The first time the connection is closed just before the call."""
+            if not left:
+                left.append(channel)
+                client._connection.transport.keep_only([])
+            return begin(channel, *given, **options)
+
+        monkeypatch.setattr(Channel, "call", leaving)
+        call(client)
+        assert left

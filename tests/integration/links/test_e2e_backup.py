@@ -1,0 +1,44 @@
+"""A datacenter that begins again from an old backup gets from the others what it had since."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from rocinante.cli.main import run
+from rocinante.client import Client
+from tests.integration.links.test_e2e_partition import APPLIED, flow
+from tests.support.datacenters import Datacenters, table_of
+
+FLOWS = 500
+
+
+def counts(client: Client) -> dict[str, int]:
+    """The counters of dc1's flows. (Their deadlines may be later than they were: the time that they were away.)"""
+    return {key: record.packets_original for key, record in table_of(client, "dc1").items()}
+
+
+def test_a_datacenter_that_is_restored_has_its_newer_flows_again(tmp_path: Path) -> None:
+    """Also though its log is behind the place that the other side had: that begins anew, and loses nothing."""
+    with Datacenters(tmp_path, nodes=1) as datacenters:
+        datacenters.start()
+        datacenters.wait_links()
+        one, file = datacenters["dc1"], str(tmp_path / "backup.snap")
+        home, there = datacenters.clients("dc1"), datacenters.clients("dc2")
+        there.flows.put(flow(5000), until="applied:dc1")
+        home.flows.put([flow(number) for number in range(FLOWS)], until=APPLIED)
+        assert run(["snapshot", "save", file, "-c", one.endpoint(1)]) == 0
+        home.flows.put([flow(number, 2) for number in range(100, 2 * FLOWS)], until=APPLIED)
+        there.flows.put(flow(5001), until="applied:dc1")
+        wanted = counts(home)
+        one.kill(1)
+        restore = ["snapshot", "restore", file, "--config", str(one.config), "--name", "node1", "--lineage", "second"]
+        assert run([*restore, "--data-dir", str(one.nodes[1].data), "--force"]) == 0
+        one.start(1)
+        one.wait_until(lambda: counts(home) == wanted, "dc1 has what it had")
+        datacenters.wait_links()
+        home.flows.put(flow(4000), until=APPLIED)
+        home.flows.delete([flow(1).original])
+        home.flows.put(flow(4001), until=APPLIED)
+        one.wait_until(lambda: len(table_of(home, "dc2")) == 2, "and the flows of dc2")
+        assert table_of(there, "dc1") == table_of(home, "dc1")
+        assert len(table_of(there, "dc1")) == 2 * FLOWS + 1

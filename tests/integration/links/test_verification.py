@@ -1,0 +1,82 @@
+"""Background verification: a reader compares its copy with the source by digest and repairs differences."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Final
+
+import pytest
+
+from tests.integration.links.sites import linked, records, tuples, versions, wait_equal, wait_in_sync, wait_link
+from tests.integration.links.test_e2e_partition import flow
+from tests.support.datacenters import Datacenters, table_of
+
+PATTERN: Final = b"\x5a\xc3\x96\x0f"
+CORRUPTED: Final = b"\x5a\xc3\x96\x1f"
+WITH_PATTERN: Final = {
+    "counter": {"bytes_reply": int.from_bytes(PATTERN)},
+    "key": {"original": flow(0).original._replace(destination=PATTERN)},
+    "application-data": {"application_data": PATTERN},
+}
+
+
+@pytest.fixture(scope="module")
+def sites(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Datacenters]:
+    with linked(tmp_path_factory.mktemp("verification"), links={"verifySeconds": 1}) as sites:
+        yield sites
+
+
+def counters(sites: Datacenters, field: str) -> list[int]:
+    """Returns a counter of the link in each direction."""
+    return [sites.links("dc1")["dc2"][field], sites.links("dc2")["dc1"][field]]
+
+
+def verified_since(sites: Datacenters, before: list[int], times: int) -> bool:
+    return all(now >= then + times for now, then in zip(counters(sites, "verificationsTotal"), before, strict=True))
+
+
+def test_verification_reports_no_mismatch_under_writes_deletions_and_expiry(sites: Datacenters) -> None:
+    """Both sites write, and some flows move to the other site or are deleted there."""
+    dc1, dc2 = sites.clients("dc1"), sites.clients("dc2")
+    before = {field: counters(sites, field) for field in ("verificationsTotal", "mismatchesTotal", "fullSyncsTotal")}
+    rounds = itertools.count(1)
+
+    def write_until_verified() -> bool:
+        turn = next(rounds)
+        here, there = (dc1, dc2) if turn % 2 else (dc2, dc1)
+        first = 100 * turn
+        here.flows.put(records(versions(range(first, first + 40), turn)))
+        here.flows.put([flow(number, turn, life_s=0.5) for number in range(first + 40, first + 60)])
+        there.flows.put(records(versions(range(first - 100, first - 90), turn)))
+        here.flows.put(records(versions(range(first - 90, first - 80), turn)))
+        there.flows.delete(tuples(range(first - 80, first - 70)))
+        here.flows.delete(tuples(range(first - 85, first - 82)) + tuples(range(first - 70, first - 65)))
+        return verified_since(sites, before["verificationsTotal"], 6)
+
+    sites["dc1"].wait_until(write_until_verified, "six verifications under load")
+    loaded = counters(sites, "verificationsTotal")
+    sites["dc1"].wait_until(lambda: verified_since(sites, loaded, 2), "two verifications after the load")
+    assert counters(sites, "mismatchesTotal") == before["mismatchesTotal"]
+    assert counters(sites, "fullSyncsTotal") == before["fullSyncsTotal"]
+    assert not any(counters(sites, "diverged"))
+
+
+@pytest.mark.parametrize("field", WITH_PATTERN)
+def test_verification_reports_and_repairs_corrupted_flow(sites: Datacenters, field: str) -> None:
+    """The forwarder flips one bit of one record on its way to dc2."""
+    dc1, dc2 = sites.clients("dc1"), sites.clients("dc2")
+    dc1.flows.delete_where(everything=True)
+    dc1.flows.put(records(versions(range(1, 50))), until="applied:dc2")
+    mismatches = sites.links("dc2")["dc1"]["mismatchesTotal"]
+    sites.corrupt("dc2", "dc1", PATTERN, CORRUPTED)
+    dc1.flows.put(replace(flow(0), **WITH_PATTERN[field]))
+    source = table_of(dc1, "dc1")
+
+    wait_link(sites, "dc2", "dc1", mismatchesTotal=mismatches + 1)
+    wait_equal(lambda: table_of(dc2, "dc1") == source, True, "dc2's copy equals the source")
+    wait_link(sites, "dc2", "dc1", state="live", diverged=False)
+    assert sites.links("dc2")["dc1"]["mismatchesTotal"] == mismatches + 1
+    assert table_of(dc1, "dc1") == source
+    wait_in_sync(sites)

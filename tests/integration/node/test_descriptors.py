@@ -1,0 +1,86 @@
+"""More clients than the process may have descriptors: the node keeps what its files and the other nodes need."""
+
+from __future__ import annotations
+
+import resource
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from http.client import HTTPConnection
+
+import pytest
+
+from rocinante.client import Client
+from tests.integration.node.helpers import others, rest
+from tests.support.cluster import ADDRESS, Cluster
+
+LIMIT = 200
+BEGIN = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
+"""An HTTP/2 connection without a call."""
+REFUSED = "no room for more connections"
+
+
+@contextmanager
+def few_descriptors(cluster: Cluster, number: int) -> Iterator[None]:
+    """Lets the node open LIMIT files for a while."""
+    process = cluster.pid(number)
+    before = resource.prlimit(process, resource.RLIMIT_NOFILE)
+    assert before[0] == before[1], "it raises its soft limit at its start"
+    resource.prlimit(process, resource.RLIMIT_NOFILE, (LIMIT, before[1]))
+    try:
+        yield
+    finally:
+        resource.prlimit(process, resource.RLIMIT_NOFILE, before)
+
+
+def is_served(client: socket.socket) -> bool:
+    """Whether the node answers this client, and does not close its connection."""
+    try:
+        return bool(client.recv(1))
+    except ConnectionResetError:
+        return False
+
+
+def is_ready(client: HTTPConnection) -> bool:
+    client.request("GET", "/readyz")
+    with client.getresponse() as answer:
+        answer.read()
+        return answer.status == 200
+
+
+def answers_health(cluster: Cluster, number: int) -> bool:
+    """False where the node has not yet dealt with all connections that came before."""
+    try:
+        return rest(cluster, number, "GET", "/readyz").status == 200
+    except ConnectionError:
+        return False
+
+
+@pytest.mark.parametrize("port", ["grpc", "rest"])
+def test_clients_leave_descriptors_for_files_and_other_nodes(cluster: Cluster, port: str) -> None:
+    leader = cluster.wait_leader()
+    other = others(cluster, leader)[0]
+    node = cluster.nodes[leader]
+    with few_descriptors(cluster, leader), ExitStack() as stack:
+        early = stack.enter_context(closing(HTTPConnection(ADDRESS, node.rest)))
+        assert is_ready(early)
+        early.auto_open = 0
+        clients = [
+            stack.enter_context(socket.create_connection((ADDRESS, getattr(node, port)), 30)) for _ in range(LIMIT)
+        ]
+        if port == "grpc":
+            for client in clients:
+                client.sendall(BEGIN)
+            served = sum(map(is_served, clients))
+            assert 0 < served < LIMIT // 2
+            with Client(node.endpoint, discover=False) as operator:
+                assert operator.cluster.status(node.endpoint).name == node.name
+            assert REFUSED in str(cluster.status(leader)["alarms"])
+        cluster.wait_until(lambda: answers_health(cluster, leader), "a new connection is answered about health")
+        assert is_ready(early), "who was served before is still served"
+        cluster.restart(other)
+        cluster.wait_until(lambda: "'connected': False" not in str(cluster.status(leader)["peers"]), "all meet again")
+        for turn in range(3):
+            cluster.put(others(cluster, leader)[turn % 2], f"descriptors/{port}", str(turn))
+            assert rest(cluster, leader, "POST", "/v1/admin/snapshot", {}).status in (200, 429)
+    cluster.wait_equal_digests()

@@ -1,0 +1,155 @@
+"""A log that is not read blocks neither a node nor an agent, and the last lines survive."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from logging_journald import JournaldTransport
+
+from rocinante import log_queue
+from rocinante.cli.agent.run import Link
+from rocinante.errors import EXIT_STORAGE
+from rocinante.log_queue import dropped_lines, queued_output
+from rocinante.server.daemon.systemd import JournalHandler
+from tests.integration.node.helpers import metrics, rest, wait_log
+from tests.support.cluster import ADDRESS, AGREE_S, Cluster
+from tests.support.log_pipe import LogPipe
+
+LINES = 20_000
+"""More than the queue holds."""
+
+
+def wait_for(reached: Callable[[], object]) -> None:
+    deadline = time.monotonic() + AGREE_S
+    while not reached():
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+
+
+@contextmanager
+def stderr_to(path: Path) -> Iterator[None]:
+    with path.open("w") as stream, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sys, "stderr", stream)
+        yield
+
+
+def test_stalled_reader_loses_oldest_lines_and_gets_their_count(tmp_path: Path) -> None:
+    log = tmp_path / "log"
+    with LogPipe(log) as pipe, stderr_to(pipe.path), queued_output("stderr"):
+        pipe.stall()
+        for number in range(LINES):
+            print("line", number, file=sys.stderr)
+        dropped = dropped_lines()
+        pipe.resume()
+        wait_for(lambda: f"line {LINES - 1}\n" in log.read_text())
+    text = log.read_text()
+    numbers = [int(number) for number in re.findall(r"^line (\d+)$", text, re.MULTILINE)]
+    assert numbers == sorted(numbers)
+    assert 0 < dropped == LINES - len(numbers)
+    assert sum(map(int, re.findall(r"(\d+) log lines were dropped", text))) == dropped
+
+
+def test_closed_reader_counts_lines_as_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+    reader, writer = os.pipe()
+    os.close(reader)
+    with os.fdopen(writer, "w") as stream:
+        monkeypatch.setattr(sys, "stderr", stream)
+        with queued_output("stderr"):
+            print("one\ntwo", file=sys.stderr)
+            wait_for(lambda: dropped_lines() == 2)
+
+
+def test_unread_journal_does_not_block_logging(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(JournaldTransport, "SOCKET_PATH", tmp_path / "socket")
+    monkeypatch.setattr(log_queue, "QUEUE_BYTES_MAX", 10_000)
+    logger = logging.Logger("rocinante.test")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as journal:
+        journal.bind(str(tmp_path / "socket"))
+        journal.settimeout(AGREE_S)
+        logger.addHandler(JournalHandler())
+        with stderr_to(tmp_path / "log"), queued_output("stderr"):
+            for _ in range(3_000):
+                logger.error("filler")
+            logger.error("the last line")
+            assert dropped_lines() > 0
+            while b"the last line" not in journal.recv(65536):
+                pass
+
+
+FATAL = """
+import logging, sys
+from pathlib import Path
+from rocinante import log_queue
+from rocinante.errors import StorageError
+from rocinante.server.node.fatal import die
+log_queue.DRAIN_S = float(sys.argv[2])
+with log_queue.queued_output("stderr"):
+    logging.basicConfig(stream=sys.stderr)
+    for number in range(20_000):
+        logging.error("line %d", number)
+    Path(sys.argv[1]).touch()
+    die(StorageError("the disk has failed"))
+"""
+
+
+@pytest.mark.parametrize("resumes", [True, False], ids=["the reader resumes", "it does not"])
+def test_fatal_exit_waits_for_the_reader_for_a_limited_time(tmp_path: Path, resumes: bool) -> None:
+    log, dying = tmp_path / "log", tmp_path / "dying"
+    with LogPipe(log) as pipe, pipe.path.open("wb") as output:
+        pipe.stall()
+        command = [sys.executable, "-c", FATAL, str(dying), str(AGREE_S if resumes else 0.1)]
+        with subprocess.Popen(command, stderr=output) as process:
+            try:
+                wait_for(dying.exists)
+                if resumes:
+                    pipe.resume()
+                    wait_for(lambda: "the disk has failed" in log.read_text())
+                assert process.wait(AGREE_S) == EXIT_STORAGE
+            finally:
+                process.kill()
+
+
+def test_agent_reports_without_blocking(tmp_path: Path) -> None:
+    class Chosen:
+        open = None
+
+    log = tmp_path / "log"
+    with (
+        LogPipe(log) as pipe,
+        stderr_to(pipe.path),
+        Link(Chosen(), lambda client, _: client, "sniff", every_s=1, quiet=False) as link,  # type: ignore[arg-type]
+    ):
+        pipe.stall()
+        link.report.say("still running")
+        pipe.resume()
+        wait_for(lambda: "still running" in log.read_text())
+
+
+def test_node_serves_while_its_log_is_not_read(tmp_path: Path) -> None:
+    with Cluster(tmp_path, nodes=1) as cluster, LogPipe(cluster.nodes[1].log) as pipe:
+        node = cluster.nodes[1]
+        node.output = pipe.path
+        cluster.start()
+        cluster.put(1, "before", "1")
+        pipe.stall()
+        with socket.create_connection((ADDRESS, node.grpc), AGREE_S) as wrong:  # the event loop logs this client
+            wrong.sendall(b"\x16\x03\x01\x00\x05hello")
+            wrong.recv(1)
+        cluster.put(1, "during", "2")
+        assert rest(cluster, 1, "POST", "/v1/admin/snapshot", {}).status == 200
+        assert cluster.get(1, "during") == "2"
+        assert metrics(cluster, 1)["log_lines_dropped_total"] == 0
+        cluster.terminate(1)
+        pipe.resume()
+        wait_log(cluster, 1, "stopped")
+        assert cluster.wait_exit(1) == 0

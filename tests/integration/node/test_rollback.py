@@ -1,0 +1,111 @@
+"""A member is put back from an old copy of its data directory, as by the rollback of a virtual machine."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import grpc
+import pytest
+
+from rocinante.errors import EXIT_STORAGE
+from rocinante.server.node.restore import left_behind
+from tests.integration.node.helpers import FAST, rest
+from tests.support.cluster import Cluster
+
+ALARM = "the committed log conflicts with the leader's"
+
+
+def copy_of(cluster: Cluster, number: int) -> Path:
+    """Copies the directory of a member that has joined, while it is stopped."""
+    cluster.wait_until(lambda: not any(each["alarms"] for each in cluster.statuses().values()), "all nodes vote")
+    cluster.stop(number)
+    copy = shutil.copytree(cluster.nodes[number].data, cluster.directory / "copy")
+    cluster.start(number)
+    return copy
+
+
+def roll_back(cluster: Cluster, number: int, copy: Path) -> None:
+    cluster.wipe(number)
+    copy.rename(cluster.nodes[number].data)
+
+
+def assert_out_of_service(cluster: Cluster, number: int, witness: int) -> None:
+    node = cluster.nodes[number]
+
+    def concerns(at: int) -> list[tuple[str, str]]:
+        found = rest(cluster, at, "GET", "/v1/status").json["headline"]["concerns"]
+        return [(each["kind"], each["level"]) for each in found if each["subject"] == node.name]
+
+    alarm = [("log-conflict", "bad")]
+    cluster.wait_until(lambda: concerns(number) == concerns(witness) == alarm, "both nodes show the alarm")
+    ready = rest(cluster, number, "GET", "/readyz")
+    assert (ready.status, ALARM.encode() in ready.body) == (503, True)
+    assert cluster.status(number)["role"] == "not_ready"
+    read = rest(cluster, number, "GET", "/v1/kv/lost/0?serializable=true")
+    assert (read.status, ALARM in read.error[1]) == (503, True)
+    with pytest.raises(grpc.RpcError):
+        cluster.get(number, "lost/0", serializable=True, timeout_s=0.5)
+
+
+@pytest.mark.parametrize("compacted", [False, True], ids=["log", "snapshot"])
+def test_log_conflict_is_reported_and_remedy_keeps_data(tmp_path: Path, compacted: bool) -> None:
+    with Cluster(tmp_path, timers=FAST, storage={"keepEntries": 0}) as cluster:
+        cluster.start()
+        a = cluster.wait_leader()
+        b, c = (number for number in cluster.nodes if number != a)
+        copy = copy_of(cluster, b)
+        cluster.stop(c)
+        for number in range(20):
+            cluster.put(a, f"lost/{number}", "acknowledged")
+        cluster.stop(a)
+        cluster.stop(b)
+        roll_back(cluster, b, copy)
+        cluster.start(b, c)
+        leader = cluster.wait_leader()
+        if compacted:
+            for number in range(40):
+                cluster.put(leader, f"new/{number}", "value")
+            assert rest(cluster, leader, "POST", "/v1/admin/snapshot", {}).status == 200
+            cluster.wait_until(lambda: int(str(cluster.status(leader)["first_index"])) > 40, "the log is compacted")
+        cluster.start(a, wait=False)
+        cluster.wait_until(lambda: f"ALARM: {ALARM}" in cluster.nodes[a].tail(), "the conflict is logged")
+        assert_out_of_service(cluster, a, leader)
+        cluster.put(leader, "later", "value")
+
+        assert cluster.stop(a) == 0
+        if compacted:
+            cluster.start(a, wait=False)
+            cluster.wait_until(lambda: cluster.nodes[a].status() is not None, "the node is up again")
+            assert_out_of_service(cluster, a, leader)
+            cluster.stop(a)
+        kept = cluster.nodes[a].data.rename(tmp_path / "kept")
+        cluster.start(a)
+        cluster.wait_until(lambda: not cluster.status(a)["alarms"], "the node has caught up")
+        assert cluster.get(a, "later") == "value"
+        cluster.wait_equal_digests()
+    with left_behind(kept, lambda _done, _total: None) as found:
+        _, versions = found.state.kv_newest([f"lost/{number}".encode() for number in range(20)])
+        assert [version and version.value for version in versions] == [b"acknowledged"] * 20
+
+
+def test_rolled_back_follower_exits_with_one_remedy(tmp_path: Path) -> None:
+    with Cluster(tmp_path, timers=FAST) as cluster:
+        cluster.start()
+        leader = cluster.wait_leader()
+        follower = leader % 3 + 1
+        node, copy = cluster.nodes[follower], copy_of(cluster, follower)
+        for number in range(20):
+            cluster.put(follower, f"key/{number}", "value")
+        cluster.stop(follower)
+        roll_back(cluster, follower, copy)
+        cluster.start(follower, wait=False)
+        assert cluster.wait_exit(follower) == EXIT_STORAGE
+        log = node.log.read_text()
+        assert "Move the directory away and start the node again." in log
+        assert not [word for word in ("Traceback", "wipe", "repaired") if word in log]
+
+        node.data.rename(tmp_path / "kept")
+        cluster.start(follower)
+        cluster.wait_until(lambda: not cluster.status(follower)["alarms"], "the node has caught up")
+        assert cluster.get(follower, "key/19") == "value"

@@ -1,0 +1,103 @@
+"""HAProxy in front of real nodes, with the configuration that docs/operations.md shows."""
+
+from __future__ import annotations
+
+import csv
+import re
+import socket
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import httpx
+import pytest
+
+from rocinante.client import Client
+from tests.integration.rest.conftest import NO_TLS
+from tests.support.cluster import Cluster
+from tests.support.ports import free_ports
+from tests.support.tools import requires
+
+DOCUMENT = Path(__file__).resolve().parents[3] / "docs" / "operations.md"
+CHECK = "option httpchk GET /readyz"
+ALL = {(proxy, f"node{number}") for proxy in ("rocinante", "rocinante-rest") for number in (1, 2, 3)}
+pytestmark = requires("haproxy")
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with Cluster(tmp_path_factory.mktemp("haproxy"), nodes=3) as cluster:
+        cluster.start()
+        cluster.wait_leader()
+        yield cluster
+
+
+def configuration(cluster: Cluster, grpc: int, rest: int) -> str:
+    """The document's, with the ports of this cluster and checks that come more often."""
+    section = re.search(r"^## Load balancers\n(.*?)^## ", DOCUMENT.read_text(), re.M | re.S)
+    assert section
+    text = "\n".join(line[4:] for line in section[1].splitlines() if line.startswith("    ") or not line)
+    for number in (1, 2, 3):
+        grpc_at, rest_at = cluster.endpoint(number), cluster.url(number).removeprefix("http://")
+        check = f"check port {rest_at.rpartition(':')[2]}"
+        text = text.replace(f"10.1.0.1{number}:35001 check port 8001", f"{grpc_at} {check}")
+        text = text.replace(f"10.1.0.1{number}:8001", rest_at)
+    assert "10.1." not in text
+    text = text.replace("bind :35001", f"bind 127.0.0.1:{grpc}").replace("bind :8001", f"bind 127.0.0.1:{rest}")
+    return text.replace("defaults\n", "defaults\n    default-server inter 50ms\n")
+
+
+class Balancer:
+    def __init__(self, control: Path, grpc: int, rest: int) -> None:
+        self.grpc, self.rest = f"127.0.0.1:{grpc}", f"http://127.0.0.1:{rest}"
+        self._control = control
+
+    def up(self) -> set[tuple[str, str]]:
+        """The servers that passed HAProxy's checks."""
+        with socket.socket(socket.AF_UNIX) as connection:
+            connection.connect(str(self._control))
+            connection.sendall(b"show stat\n")
+            lines = connection.makefile().read().removeprefix("# ").splitlines()
+        rows = list(csv.DictReader(lines))
+        return {(row["pxname"], row["svname"]) for row in rows if row["status"] == "UP" and row["check_code"] == "200"}
+
+
+@contextmanager
+def balancer(text: str, directory: Path, grpc: int, rest: int) -> Iterator[Balancer]:
+    control, file = directory / "control", directory / "haproxy.cfg"
+    file.write_text(f"global\n    stats socket {control}\n{text}\n")
+    process = subprocess.Popen(["haproxy", "-db", "-f", str(file)])
+    try:
+        yield Balancer(control, grpc, rest)
+    finally:
+        process.terminate()
+        process.wait(30)
+
+
+@pytest.mark.parametrize("check", [CHECK, "option httpchk", "option httpchk /readyz"])
+def test_who_is_ready_is_up(cluster: Cluster, tmp_path: Path, check: str) -> None:
+    ports = free_ports(2)
+    text = configuration(cluster, *ports)
+    assert CHECK in text
+    with balancer(text.replace(CHECK, check), tmp_path, *ports) as proxy:
+
+        def up(expected: set[tuple[str, str]]) -> Callable[[], bool]:
+            def reached() -> bool:
+                try:
+                    return proxy.up() == expected
+                except OSError:  # it starts
+                    return False
+
+            return reached
+
+        cluster.wait_until(up(ALL), "all are up")
+        with Client(proxy.grpc, timeout_s=60) as client:
+            client.kv.put("by", b"haproxy")
+        assert httpx.get(f"{proxy.rest}/v1/kv/by?raw", timeout=30, verify=NO_TLS).content == b"haproxy"
+        follower = cluster.wait_leader() % 3 + 1
+        switch = f"{cluster.url(follower)}/v1/admin/grpc"
+        httpx.post(switch, json={"enabled": False}, timeout=30, verify=NO_TLS).raise_for_status()
+        cluster.wait_until(up({place for place in ALL if place[1] != f"node{follower}"}), "the follower is down")
+        httpx.post(switch, json={"enabled": True}, timeout=30, verify=NO_TLS).raise_for_status()
+        cluster.wait_until(up(ALL), "all are up again")

@@ -1,0 +1,257 @@
+"""Keys and values over HTTP, and `GET /v1/snapshot`, the file that `rocinante snapshot` verifies and restores."""
+
+from __future__ import annotations
+
+import base64
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from urllib.parse import quote
+
+import httpx
+import pytest
+
+from rocinante import limits
+from rocinante.errors import StorageError
+from rocinante.formats.snapshot_file import HEADER_BYTES, read_content, read_header
+from rocinante.server.interfaces import SnapshotInfo
+from rocinante.state.machine import StateMachine
+from rocinante.state.versions import FIRST, NEWEST
+from tests.integration.rest.conftest import NO_TLS, Rest
+
+KEYS = [
+    b"a",
+    b"services/web/1",
+    b"/leading//double/",
+    b"with space+plus?query#hash%percent",
+    b"line\nend\n",
+    "ñandú/日本".encode(),
+    b"\xff\xfe\x00 not text",
+    b"..",
+    b"v1/kv/livez",
+    b"x" * limits.KEY_BYTES_MAX,
+]
+
+
+def path_of(key: bytes) -> str:
+    return "/v1/kv/" + quote(key, safe="").replace(".", "%2E")
+
+
+@pytest.mark.parametrize("key", KEYS, ids=repr)
+def test_any_key_can_be_put_read_and_deleted(rest: Rest, key: bytes) -> None:
+    path = path_of(key)
+    if key == b"..":
+        path = "/v1/kv/%2E%2E"
+    put = rest.json("PUT", path, content=b"one")
+    found = rest.json("GET", path)
+    shown = base64.b64decode(found["key"]) if found["key_encoding"] == "base64" else found["key"].encode()
+    assert shown == key
+    assert (found["value"], found["mod_revision"], found["version"]) == ("one", put["revision"], 1)
+    assert rest.json("DELETE", path)["deleted"] == 1
+    assert rest.json("DELETE", path)["deleted"] == 0
+    assert "NOT_FOUND there is no key" in rest.error("GET", path, 404)
+
+
+@pytest.mark.parametrize("value", [b"", b"text", "ñ".encode(), bytes(range(256)), b"v" * limits.VALUE_BYTES_MAX])
+def test_a_value_comes_back_as_it_was(rest: Rest, value: bytes) -> None:
+    rest.json("PUT", "/v1/kv/k", content=value)
+    assert rest.http.get("/v1/kv/k?raw").content == value
+    found = rest.json("GET", "/v1/kv/k")
+    shown = base64.b64decode(found["value"]) if found["value_encoding"] == "base64" else found["value"].encode()
+    assert shown == value
+
+
+def test_a_new_cluster_takes_a_large_value(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its nodes have yet to say that all of them do."""
+    state = rest.node.state._state
+    monkeypatch.setattr("rocinante.server.api.rest.context.sleep", lambda _: setattr(state, "rules", NEWEST))
+    for headers in ({}, {"If-None-Match": "*"}):
+        state.rules = FIRST
+        rest.json("PUT", f"/v1/kv/k{len(headers)}", content=bytes(limits.VALUE_BYTES_MAX), headers=headers)
+
+
+def test_a_chunked_body_is_a_value_too(rest: Rest) -> None:
+    rest.json("PUT", "/v1/kv/k", content=iter([b"one ", b"two"]))
+    assert rest.http.get("/v1/kv/k?raw").content == b"one two"
+
+
+def test_older_revisions_can_be_read_until_they_are_compacted(rest: Rest) -> None:
+    first = rest.json("PUT", "/v1/kv/k", content=b"1")["revision"]
+    rest.json("PUT", "/v1/kv/k", content=b"2")
+    assert rest.json("GET", f"/v1/kv/k?revision={first}")["value"] == "1"
+    assert rest.json("GET", "/v1/kv/k?serializable")["value"] == "2"
+    assert "OUT_OF_RANGE" in rest.error("GET", "/v1/kv/k?revision=99", 400)
+
+
+def test_conditional_writes_find_what_changed_meanwhile(rest: Rest) -> None:
+    absent, anything = {"If-None-Match": "*"}, {"If-Match": "*"}
+    assert "FAILED_PRECONDITION" in rest.error("PUT", "/v1/kv/k", 409, content=b"0", headers=anything)
+    put = rest.http.put("/v1/kv/k", content=b"1", headers=absent)
+    assert "FAILED_PRECONDITION" in rest.error("PUT", "/v1/kv/k", 409, content=b"x", headers=absent)
+    etag = rest.http.get("/v1/kv/k").headers["etag"]
+    assert etag == put.headers["etag"]
+    rest.json("PUT", "/v1/kv/k", content=b"2", headers={"If-Match": etag})
+    assert "FAILED_PRECONDITION" in rest.error("PUT", "/v1/kv/k", 409, content=b"3", headers={"If-Match": etag})
+    assert "FAILED_PRECONDITION" in rest.error("DELETE", "/v1/kv/k", 409, headers={"If-Match": etag})
+    assert rest.json("GET", "/v1/kv/k")["value"] == "2"
+    assert rest.json("DELETE", "/v1/kv/k", headers=anything)["deleted"] == 1
+
+
+def test_a_reader_that_has_this_version_gets_no_body(rest: Rest) -> None:
+    tag = rest.http.put("/v1/kv/k", content=b"1").headers["etag"]
+    for known in (tag, f"W/{tag}", f'"0", {tag}', "*"):
+        answer = rest.http.get("/v1/kv/k", headers={"If-None-Match": known})
+        assert (answer.status_code, answer.content, answer.headers["etag"]) == (304, b"", tag)
+    assert rest.http.get("/v1/kv/k", headers={"If-None-Match": '"0"'}).status_code == 200
+    assert "a weak tag" in rest.error("PUT", "/v1/kv/k", 409, content=b"2", headers={"If-Match": f"W/{tag}"})
+
+
+def test_a_list_is_paged_in_order_and_keeps_to_its_prefix(rest: Rest) -> None:
+    names = [f"p/{number:02}" for number in range(25)]
+    for name in [*names, "o", "p", "q", "p0"]:
+        rest.json("PUT", f"/v1/kv/{name}", content=name.encode())
+    seen: list[list[str]] = []
+    for page in rest.pages("GET", "/v1/kv", prefix="p/", limit=10):
+        seen.append([key["key"] for key in page["keys"]])
+        assert page["remaining"] == 25 - sum(map(len, seen))
+    assert seen == [names[:10], names[10:20], names[20:]]
+    everything = rest.json("GET", "/v1/kv?keys_only")
+    assert len(everything["keys"]) == 29
+    assert "value" not in everything["keys"][0]
+
+
+def test_a_write_in_a_session_applies_once(rest: Rest) -> None:
+    session = rest.json("POST", "/v1/sessions", 201, json={})["session"]
+    headers = {"Rocinante-Session": session, "Rocinante-Seq": "1"}
+    first = rest.json("PUT", "/v1/kv/k", content=b"1", headers=headers)
+    rest.json("PUT", "/v1/kv/k", content=b"2")
+    assert rest.json("PUT", "/v1/kv/k", content=b"1", headers=headers) == first
+    found = rest.json("GET", "/v1/kv/k")
+    assert (found["value"], found["version"]) == ("2", 2)
+    rest.json("DELETE", f"/v1/sessions/{session}")
+    answer = rest.error("PUT", "/v1/kv/k", 409, content=b"3", headers=headers | {"Rocinante-Seq": "2"})
+    assert "ABORTED" in answer
+
+
+BAD = [
+    # method, path, more, status, what the message names
+    ("GET", "/v1/kv/", {}, 400, "key: is missing"),
+    ("PUT", "/v1/kv/" + "x" * 1025, {"content": b""}, 400, "key"),
+    ("GET", "/v1/kv?limit=0", {}, 400, "limit: must be between 1 and 10000, not 0"),
+    ("GET", "/v1/kv?limit=ten", {}, 400, "limit: must be a whole number"),
+    ("GET", "/v1/kv?limit=1&limit=2", {}, 400, "limit: is given more than once"),
+    ("GET", "/v1/kv?limt=1", {}, 400, "limt: is not a parameter"),
+    ("GET", "/v1/kv?cursor=%21", {}, 400, "cursor: is not one"),
+    ("GET", "/v1/kv?prefix=b&cursor=YQ", {}, 400, "cursor: is of a list with another prefix"),
+    ("GET", "/v1/kv?prefix=%ff", {}, 400, "query: is not UTF-8"),
+    ("GET", "/v1/kv/k?raw=perhaps", {}, 400, "raw: is true or false"),
+    ("GET", "/v1/kv/k?revision=-1", {}, 400, "revision: must be a whole number"),
+    ("PUT", "/v1/kv/k", {"content": b"v" * (limits.VALUE_BYTES_MAX + 1)}, 413, "body: is larger than 1570816 bytes"),
+    ("PUT", "/v1/kv/k", {"content": iter([b"v" * limits.VALUE_BYTES_MAX, b"v" * 99])}, 413, "body: is larger than"),
+    ("PUT", "/v1/kv/k", {"headers": {"If-Match": "x"}}, 400, "if-match: must be a whole number"),
+    ("PUT", "/v1/kv/k", {"headers": {"If-None-Match": "5"}}, 400, "if-none-match: must be *"),
+    ("PUT", "/v1/kv/k", {"headers": {"If-Match": ""}}, 400, "if-match: is given and empty"),
+    ("DELETE", "/v1/kv/k", {"headers": {"If-None-Match": ""}}, 400, "if-none-match: is given and empty"),
+    ("PUT", "/v1/kv/k", {"headers": {"Rocinante-Session": ""}}, 400, "rocinante-session: is given and empty"),
+    ("GET", "/v1/kv/k", {"headers": {"Rocinante-Timeout-Ms": ""}}, 400, "rocinante-timeout-ms: is given and empty"),
+    ("PUT", "/v1/kv/k", {"headers": {"Rocinante-Session": "5"}}, 400, "rocinante-seq: is missing"),
+    ("GET", "/v1/kv/k", {"headers": {"Rocinante-Timeout-Ms": "0"}}, 400, "Rocinante-Timeout-Ms: must be between"),
+    ("POST", "/v1/kv/k", {}, 405, "POST is not a method of /v1/kv/k"),
+    ("DELETE", "/v1/kv", {}, 405, "DELETE is not a method"),
+]
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "more", "status", "says"), BAD, ids=[f"{b[0]} {b[1][:40]} {b[4]}" for b in BAD]
+)
+def test_bad_input_is_named_and_changes_nothing(
+    shared: Rest, method: str, path: str, more: dict, status: int, says: str
+) -> None:
+    before = shared.node.state.revision, shared.node.state.position
+    assert says in shared.error(method, path, status, **more)
+    assert (shared.node.state.revision, shared.node.state.position) == before
+    assert shared.http.get("/livez").text == "ok\n"
+
+
+def test_what_is_downloaded_is_a_saved_snapshot(rest: Rest, tmp_path: Path) -> None:
+    rest.json("PUT", "/v1/kv/k", content=b"1")
+    answer = rest.http.get("/v1/snapshot")
+    assert answer.status_code == 200
+    file = tmp_path / "a.snap"
+    file.write_bytes(answer.content)
+    saved = read_header(file)
+    assert (saved.cluster, saved.datacenter, saved.lineage) == ("test", "dc1", "")
+    assert saved.bytes == int(answer.headers["content-length"]) - HEADER_BYTES
+    assert saved.index == int(answer.headers["rocinante-index"])
+    assert abs(saved.taken_ms - time.time() * 1000) < 60_000
+    state = StateMachine()
+    assert state.restore(read_content(file, saved)) == (saved.index, saved.term)
+    assert state.keys_count() == 1
+    assert answer.headers["content-disposition"] == f'attachment; filename="test-{saved.index}.snap"'
+
+
+def test_a_download_that_breaks_off_is_seen(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
+    whole = rest.node.save
+
+    def broken() -> tuple[SnapshotInfo, Iterator[bytes]]:
+        info, chunks = whole()
+
+        def some() -> Iterator[bytes]:
+            yield next(chunks)[:10]
+            raise StorageError("the disk fails")
+
+        return info, some()
+
+    monkeypatch.setattr(rest.node, "save", broken)
+    with pytest.raises(httpx.RemoteProtocolError, match=r"closed connection without sending complete"):
+        rest.http.get("/v1/snapshot")
+    monkeypatch.undo()
+    assert rest.http.get("/v1/snapshot").status_code == 200
+
+
+def test_head_takes_no_snapshot(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rest.node, "save", lambda: pytest.fail("a snapshot was taken"))
+    assert rest.http.head("/v1/snapshot").status_code == 200
+
+
+def test_downloads_are_bounded_and_give_their_place_back(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
+    whole = rest.node.save
+
+    def large() -> tuple[SnapshotInfo, Iterator[bytes]]:
+        info, _ = whole()
+        size = 64 * limits.MIB
+        return info._replace(size_bytes=size), iter([bytes(limits.MIB)] * 64)
+
+    monkeypatch.setattr(rest.node, "save", large)
+    with httpx.Client(base_url=rest.http.base_url, timeout=30, verify=NO_TLS) as http:
+        held = [http.send(http.build_request("GET", "/v1/snapshot"), stream=True) for _ in range(16)]
+        assert "16 snapshot downloads are running" in rest.error("GET", "/v1/snapshot", 429)
+        assert rest.http.get("/livez").status_code == 200
+        for answer in held:
+            answer.close()
+    monkeypatch.undo()
+    deadline = time.monotonic() + 30
+    while rest.http.get("/v1/snapshot").status_code != 200:
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
+def test_folders_hide_no_key_behind_a_large_one(rest: Rest) -> None:
+    keys = ["a", "orders/", *(f"orders/{number:03}" for number in range(120)), "session/1", "session/deep/2", "z"]
+    for key in keys:
+        rest.json("PUT", f"/v1/kv/f/{key}", content=b"x")
+    whole = {"prefix": "f/", "delimiter": "/", "keys_only": True}
+    found = rest.json("GET", "/v1/kv", params=whole)
+    assert [each["key"] for each in found["keys"]] == ["f/a", "f/z"]
+    assert [(each["prefix"], each["keys"]) for each in found["folders"]] == [("f/orders/", 121), ("f/session/", 2)]
+    assert (found["remaining"], found["cursor"]) == (0, "")
+    listed = []
+    for page in rest.pages("GET", "/v1/kv", **whole, limit=1):
+        listed += [each["key"] for each in page["keys"]] + [each["prefix"] for each in page["folders"]]
+        assert bool(page["remaining"]) == bool(page["cursor"])
+    assert listed == ["f/a", "f/orders/", "f/session/", "f/z"]
+    below = rest.json("GET", "/v1/kv", params=whole | {"prefix": "f/session/"})
+    assert ([each["key"] for each in below["keys"]], below["folders"][0]["prefix"]) == (
+        ["f/session/1"],
+        "f/session/deep/",
+    )

@@ -1,0 +1,239 @@
+"""HTTP/1 between a client and the application: where requests and answers end, and who the client is."""
+
+from __future__ import annotations
+
+import re
+import socket
+import ssl
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+
+from rocinante import limits
+from rocinante.server.api.rest import bounds
+from rocinante.server.api.rest.app import RestApp
+from rocinante.server.api.rest.login import NAMES
+from tests.integration.rest.conftest import NO_TLS, Rest, serving, wait_until
+
+LAST = b"GET /livez HTTP/1.1\r\nConnection: close\r\n\r\n"
+PUT = b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\n"
+CHUNKED = PUT + b"Transfer-Encoding: chunked\r\n"
+INNER = b"GET /v1/nothing HTTP/1.1\r\nHost: localhost\r\n\r\n"
+
+
+def connect(rest: Rest) -> socket.socket:
+    return socket.create_connection(("127.0.0.1", rest.server.port), timeout=30)
+
+
+def exchange(rest: Rest, sent: bytes) -> bytes:
+    """All that the server sends until it closes the connection."""
+    with connect(rest) as connection, connection.makefile("rb") as answers:
+        connection.sendall(sent)
+        return answers.read()
+
+
+def statuses(answers: bytes) -> list[int]:
+    return [int(status) for status in re.findall(rb"HTTP/1\.[01] (\d{3}) ", answers)]
+
+
+ANSWERED = {
+    "a body that looks like a request": (PUT + b"Content-Length: %d\r\n\r\n%s" % (len(INNER), INNER), [200, 200]),
+    "the same in chunks": (CHUNKED + b"\r\n%x;a=b\r\n%s\r\n0\r\nT: 1\r\n\r\n" % (len(INNER), INNER), [200, 200]),
+    "empty lines between requests": (INNER + b"\r\n\r\n\r\n", [404, 200]),
+    "HEAD": (b"HEAD /livez HTTP/1.1\r\n\r\n", [200, 200]),
+    "HTTP/1.0": (b"GET /livez HTTP/1.0\r\n\r\n", [200]),
+    "HTTP/1.0, kept open": (b"GET /livez HTTP/1.0\r\nConnection: Keep-Alive\r\n\r\n", [200, 200]),
+    "no version": (b"GET /livez\r\n\r\n", [200]),
+    "a whole URL": (b"GET https://localhost/livez#a HTTP/1.1\r\n\r\n", [200, 200]),
+    "a folded header": (b"GET /livez HTTP/1.1\r\nA: b\r\n Content-Length: 5\r\n\r\n", [200, 200]),
+    "a length with an underscore": (PUT + b"Content_Length: 5\r\n\r\n", [200, 200]),
+    "a length and chunks": (CHUNKED + b"Content-Length: 3\r\n\r\n0\r\n\r\n", [200]),
+    "two lengths": (PUT + b"Content-Length: 0\r\nContent-Length: 5\r\n\r\n", [400]),
+    "a length with a sign": (PUT + b"Content-Length: +0\r\n\r\n", [400]),
+    "a space before the colon": (PUT + b"Content-Length : 0\r\n\r\n", [400]),
+    "a bare LF in a header": (PUT + b"A: b\nContent-Length: 5\r\n\r\n", [400]),
+    "a bare LF in a chunk's line": (CHUNKED + b"\r\n1;\na\r\nb\r\n0\r\n\r\n", [400]),
+    "a target that is not ASCII": (b"GET /\xff HTTP/1.1\r\n\r\n", [400]),
+    "too many chunks": (b"POST /v1/sessions HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n10000\r\n", [413]),
+    "too large, by an encoded path": (b"PUT /%761/kv/k HTTP/1.1\r\nContent-Length: 9999999\r\n\r\n", [413]),
+}
+
+
+@pytest.mark.parametrize(("sent", "expected"), ANSWERED.values(), ids=ANSWERED)
+def test_where_a_request_ends(shared: Rest, sent: bytes, expected: list[int]) -> None:
+    answers = exchange(shared, sent + LAST)
+    assert statuses(answers) == expected
+    assert answers.count(b"\r\nConnection: close\r\n") == 1
+    assert expected[-1] == 200 or b'{"error": {"code": "INVALID_ARGUMENT"' in answers
+
+
+@pytest.mark.parametrize("path", [b"/livez", b"/v1/events"])
+def test_an_answer_to_head_ends_with_its_header(shared: Rest, path: bytes) -> None:
+    answer = exchange(shared, b"HEAD %s HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n" % path)
+    assert (statuses(answer), answer.partition(b"\r\n\r\n")[1:]) == ([200], (b"\r\n\r\n", b""))
+
+
+def test_only_an_acceptable_body_is_asked_for(shared: Rest) -> None:
+    head = PUT + b"Expect: 100-continue\r\nContent-Length: %d\r\n\r\n"
+    assert statuses(exchange(shared, head % bounds.REST_BODY_BYTES_MAX)) == [413]
+    with connect(shared) as connection:
+        connection.sendall(head % 1)
+        assert connection.recv(100) == b"HTTP/1.1 100 Continue\r\n\r\n"
+        connection.sendall(b"v")
+        assert statuses(connection.recv(100)) == [200]
+
+
+def test_a_client_that_has_finished_sending_gets_its_answer(shared: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bounds, "REST_SILENCE_S", 30)
+    with connect(shared) as connection, connection.makefile("rb") as answers:
+        connection.sendall(INNER)
+        connection.shutdown(socket.SHUT_WR)
+        assert statuses(answers.read()) == [404]
+
+
+def test_half_close_keeps_slow_write(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
+    rest.node.be_slow()
+    before = rest.node.proposals
+    with connect(rest) as connection, connection.makefile("rb") as responses:
+        connection.sendall(PUT + b"\r\n")
+        wait_until(lambda: rest.node.proposals > before)
+        connection.shutdown(socket.SHUT_WR)
+        monkeypatch.setattr(bounds, "REST_SILENCE_S", 0)
+        monkeypatch.setattr(bounds, "REST_IDLE_TIMEOUT_S", 0)
+        assert exchange(rest, b"") == b"", "the front has checked its timeouts"
+        rest.node.be_normal()
+        response = responses.read()
+    assert statuses(response) == [200]
+    assert b"\r\nConnection: close\r\n" in response
+
+
+REFUSED = {
+    "raw UTF-8": ("GET /v1/kv?prefix=café HTTP/1.1\r\nHost: localhost\r\n".encode(), b"percent-encode"),
+    "control character": (PUT + b"A: \x01\r\n", b"control character"),
+    "no Host": (b"GET /v1/status HTTP/1.1\r\n", b"HTTP/1.1 requires"),
+    "foreign target": (b"GET http://other.example/v1/status HTTP/1.1\r\nHost: localhost\r\n", b"other.example"),
+    "Content-Range": (PUT + b"Content-Range: bytes 0-0/9\r\n", b"Content-Range"),
+}
+
+
+@pytest.mark.parametrize(("head", "reason"), REFUSED.values(), ids=REFUSED)
+def test_invalid_request_gets_400_with_reason(rest: Rest, head: bytes, reason: bytes) -> None:
+    response = exchange(rest, head + b"Connection: close\r\n\r\n")
+    assert statuses(response) == [400]
+    assert reason in response
+    assert rest.node.state.keys_count() == 0
+
+
+@pytest.mark.parametrize(
+    "head",
+    [
+        b"GET http://localhost/v1/status HTTP/1.1\r\nHost: other.example",
+        b"GET /v1/status HTTP/1.0",
+        b"GET /readyz HTTP/1.1",
+    ],
+)
+def test_host_header_is_ignored_or_optional(shared: Rest, head: bytes) -> None:
+    assert statuses(exchange(shared, head + b"\r\nConnection: close\r\n\r\n")) == [200]
+
+
+def test_lf_line_endings_get_400(shared: Rest) -> None:
+    assert statuses(exchange(shared, b"GET /livez HTTP/1.1\nHost: localhost\n\n")) == [400]
+
+
+def test_tls_handshake_fails_on_plain_port(shared: Rest) -> None:
+    with connect(shared) as connection, pytest.raises(ssl.SSLError):
+        NO_TLS.wrap_socket(connection, server_hostname="localhost")
+
+
+def test_large_bodies_need_no_temporary_directory(rest: Rest, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
+    value = "v" * limits.VALUE_BYTES_MAX
+    for number in range(4):
+        rest.json("PUT", f"/v1/kv/{number}", content=value)
+    assert rest.http.get("/v1/kv").text.count(value) == 4
+    rest.http.close()
+    assert statuses(exchange(rest, INNER + LAST)) == [404, 200]
+
+
+def test_large_bodies_share_memory_limit(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
+    def put(size: int) -> int:
+        return rest.http.put("/v1/kv/k", content=bytes(size)).status_code
+
+    size = limits.VALUE_BYTES_MAX
+    monkeypatch.setattr(bounds, "REST_LARGE_BODIES_BYTES_MAX", size)
+    assert [put(size), put(size)] == [200, 200], "a finished request releases its memory"
+    rest.node.be_slow()
+    before = rest.node.proposals
+    with connect(rest) as running:
+        running.sendall(PUT + b"Content-Length: %d\r\n\r\n%s" % (size, bytes(size)))
+        wait_until(lambda: rest.node.proposals > before)
+        assert put(size) == 429
+        rest.node.be_normal()
+        assert statuses(running.recv(100)) == [200]
+    assert put(size) == 200
+
+
+Seen = list[tuple[str, str, tuple[str, ...]]]
+
+
+@pytest.fixture
+def watched(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Rest, Seen]]:
+    """A server, and the address, scheme and names of each request that its application gets."""
+    seen: Seen = []
+    wsgi = RestApp.wsgi
+
+    def noting(app: RestApp, environ: dict[str, Any], start_response: Any) -> Any:
+        seen.append((environ["REMOTE_ADDR"], environ["wsgi.url_scheme"], environ[NAMES]))
+        return wsgi(app, environ, start_response)
+
+    monkeypatch.setattr(RestApp, "wsgi", noting)
+    with serving() as rest:
+        yield rest, seen
+
+
+def test_headers_do_not_change_who_the_client_is(watched: tuple[Rest, Seen]) -> None:
+    rest, seen = watched
+    ours, theirs = socket.socketpair()
+    with ours:
+        rest.server.take(theirs, ("192.0.2.1", 1), ["reader"])
+        ours.sendall(LAST)
+        assert statuses(ours.recv(100)) == [200]
+    headers = {"Rocinante-Ticket": "0", "Rocinante_Ticket": "0", "Remote-Addr": "192.0.2.1", NAMES: "reader"}
+    headers |= {"X-Forwarded-For": "192.0.2.1", "X-Forwarded-Proto": "https"}
+    assert rest.http.get("/livez", headers=headers).status_code == 200
+    assert seen == [("192.0.2.1", "https", ("reader",)), ("127.0.0.1", "http", ())]
+
+
+ASK = """
+import socket, sys
+with socket.socket(socket.AF_UNIX) as made:
+    made.connect("\\0" + sys.argv[1])
+    try:
+        made.sendall(b"GET /livez HTTP/1.0\\r\\n\\r\\n")
+        print(made.recv(12).decode(), end="")
+    except ConnectionError:
+        pass
+"""
+
+
+def test_only_the_front_reaches_the_application() -> None:
+    def inner_sockets() -> set[str]:
+        return {each.laddr[1:] for each in psutil.Process().net_connections("unix") if each.laddr[:1] == "@"}
+
+    before = inner_sockets()
+    with serving():
+        names = inner_sockets() - before
+        assert len(names) == 2
+        for name in names:
+            other = subprocess.run([sys.executable, "-c", ASK, name], capture_output=True, timeout=30, check=True)
+            assert other.stdout == b""
+            with socket.socket(socket.AF_UNIX) as own:
+                own.connect("\0" + name)
+                own.sendall(LAST)
+                assert statuses(own.recv(100)) == [403]

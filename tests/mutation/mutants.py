@@ -1,0 +1,30 @@
+"""All bugs, by name: those in the core first."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tests.mutation.mutant import Bug
+from tests.mutation.mutants_conntrack import ENDS, TAKE_OVERS
+from tests.mutation.mutants_elections import ELECTIONS
+from tests.mutation.mutants_haproxy import BALANCERS
+from tests.mutation.mutants_leader import MEMBERSHIP, READS_AND_TRANSFER
+from tests.mutation.mutants_links import LINKS
+from tests.mutation.mutants_log import REPLICATION, SNAPSHOTS
+from tests.mutation.mutants_node import NODE
+
+BUGS: Final[dict[str, Bug]] = {
+    each.name: each
+    for each in (
+        *ELECTIONS,
+        *REPLICATION,
+        *SNAPSHOTS,
+        *MEMBERSHIP,
+        *READS_AND_TRANSFER,
+        *NODE,
+        *LINKS,
+        *TAKE_OVERS,
+        *ENDS,
+        *BALANCERS,
+    )
+}

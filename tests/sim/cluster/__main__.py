@@ -1,0 +1,11 @@
+"""`python -m tests.sim.cluster`: lives of clusters; see `tests/sim/runner.py`."""
+
+from __future__ import annotations
+
+import sys
+
+from tests.sim.cluster.simulation import run
+from tests.sim.runner import main
+
+if __name__ == "__main__":
+    sys.exit(main("cluster", run))

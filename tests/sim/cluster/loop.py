@@ -1,0 +1,99 @@
+"""The event loop of one life of a host: its callbacks are events of the world, and its tasks are real asyncio.
+
+When the process ends, its tasks stand still for ever: nothing of them happens any more, not even what they would do
+at their end. `bury` ends them when the world has.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import asyncio.events
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any, Final
+
+from tests.sim.scheduler import Handle, Place, World
+
+TASKS_LOOKED_AT: Final = 64
+"""Finished tasks are dropped when there are this many tasks."""
+CLOSES_MAX: Final = 5
+"""A coroutine that waits for something at its end is closed again."""
+
+
+class VirtualLoop:
+    """The part of an asyncio loop that drivers, links and services use. A host's clock may run faster or slower than
+    the others'."""
+
+    def __init__(self, world: World, place: Place) -> None:
+        self._world = world
+        self._place, self._life = place, place.life
+        self._tasks: list[asyncio.Task[Any]] = []
+        world.loops.append(self)
+
+    def call_soon(self, callback: Callable[..., object], *arguments: Any, context: object = None) -> Handle:
+        return self._at(0.0, "turn", callback, arguments)
+
+    def call_soon_threadsafe(self, callback: Callable[..., object], *arguments: Any, context: object = None) -> Handle:
+        return self._at(self._world.chance() * 0.0005, "turn", callback, arguments)
+
+    def call_later(
+        self, delay: float, callback: Callable[..., object], *arguments: Any, context: object = None
+    ) -> Handle:
+        return self._at(delay / self._place.rate, "timer", callback, arguments)
+
+    def call_at(self, when: float, callback: Callable[..., object], *arguments: Any, context: object = None) -> Handle:
+        return self.call_later(when - self.time(), callback, *arguments)
+
+    def _at(self, delay: float, what: str, callback: Callable[..., object], arguments: tuple[Any, ...]) -> Handle:
+        if self._place.life != self._life:
+            return Handle(set(), 0)  # an object of another process still refers to this one, which has ended
+        self._world.at(delay, self._place, what, partial(_call, self, callback, arguments))
+        return self._world.handle()
+
+    # --- what asyncio asks of it
+
+    def time(self) -> float:
+        return self._world.monotonic()
+
+    def get_debug(self) -> bool:
+        return False
+
+    def is_closed(self) -> bool:
+        return False
+
+    def create_future(self) -> asyncio.Future[Any]:
+        return asyncio.Future(loop=self)  # type: ignore[arg-type]  # all that a future needs of one
+
+    def create_task(
+        self, coroutine: Coroutine[Any, Any, Any], *, name: str | None = None, context: object = None
+    ) -> asyncio.Task[Any]:
+        if len(self._tasks) >= TASKS_LOOKED_AT:
+            self._tasks = [task for task in self._tasks if not task.done()]
+        task = asyncio.Task(coroutine, loop=self, name=name)  # type: ignore[arg-type]
+        self._tasks.append(task)
+        return task
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        """Ignores the error: asyncio reports here those of futures that nobody awaits any more."""
+
+    # --- the end
+
+    def bury(self) -> None:
+        """Closes the tasks that are left, once the world has ended."""
+        for task in self._tasks:
+            coroutine: Any = task.get_coro()
+            for _ in range(CLOSES_MAX if not task.done() else 0):
+                try:
+                    coroutine.close()
+                    break
+                except RuntimeError:
+                    continue
+        self._tasks.clear()
+
+
+def _call(loop: VirtualLoop, callback: Callable[..., object], arguments: tuple[Any, ...]) -> None:
+    asyncio.events._set_running_loop(loop)  # type: ignore[arg-type]
+    try:
+        callback(*arguments)
+    finally:
+        asyncio.events._set_running_loop(None)

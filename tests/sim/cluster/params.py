@@ -1,0 +1,245 @@
+"""Draws the parameters of a run from its seed: sizes, limits (tiny ones too), options, delays."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from random import Random
+from typing import Any, Final, NamedTuple
+
+from rocinante.config import (
+    ClusterConfig,
+    Controller,
+    Datacenter,
+    IngressLimits,
+    LinkOptions,
+    StorageOptions,
+    Timers,
+)
+from rocinante.raft.options import RotationMode
+from tests.sim.cluster.replicated_key_clients import KEYS, PREFIX
+
+SIZES: Final = (1, 2, 3, 3, 3, 3, 4, 5, 5, 6, 7)
+STORMS_S: Final = (0.5, 1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0, 12.0, 25.0)
+"""How long faults go on (virtual seconds): mostly short and dense, since a seed finds more at its beginning."""
+CALM_S_MAX: Final = 2.0
+"""The longest time before the first fault."""
+LINKED_STORMS_S: Final = (3.0, 6.0, 12.0, 20.0)
+INGRESS_MIN: Final = 16
+"""The smallest limit for waiting proposals that a configuration may have."""
+CLOCKS_MS: Final = (0, 0, 3_600_000, -3_600_000)
+"""How far the clocks of a datacenter may be off."""
+ROTATION_LINKED: Final = {"rotation_min_ticks": 100, "rotation_max_ticks": 600}
+"""A whole table, in tiny pieces, needs the same leaders for some seconds."""
+
+
+@dataclass(slots=True)
+class Weather:
+    """How slow things are (seconds) and how likely (probabilities), the same for all hosts of a run."""
+
+    disk_max: float
+    apply_max: float
+    apply_aside: float
+    """The share of entries that wait for the thread `apply`, even if they are small."""
+    disk_min: float = 0.0005
+
+
+@dataclass(slots=True)
+class Drawn:
+    """See the module."""
+
+    tiny: dict[str, int]
+    """Bounds, by their names."""
+    raft: dict[str, Any]
+    """Options of the Raft core, by their names."""
+    weather: Weather
+    config: ClusterConfig
+    calm_s: float
+    storm_s: float
+    keys: int
+    key_clients: int
+    flow_clients: int
+    watchers: int
+    stick_clients: int = 0
+    lease_clients: int = 0
+    names: bool = False
+    """The nodes have host names, and another address after each start."""
+    hung_disks: bool = False
+    """Disks also stop completing writes for several election timeouts."""
+
+
+def draw(random: Random) -> Drawn:
+    choice = random.choice
+    return Drawn(
+        tiny=_limits(random),
+        raft=_options(random),
+        weather=Weather(
+            disk_max=choice((0.001, 0.003, 0.03)), apply_max=choice((0.0005, 0.01)), apply_aside=choice((0.0, 0.2, 1.0))
+        ),
+        config=_config(random),
+        calm_s=random.uniform(0.0, CALM_S_MAX),
+        storm_s=choice(STORMS_S),
+        keys=choice((1, 2, 4)),
+        key_clients=random.randint(1, 4),
+        flow_clients=choice((0, 0, 1, 2)),
+        watchers=choice((0, 1, 2)),
+    )
+
+
+def _limits(random: Random) -> dict[str, int]:
+    choice = random.choice
+    return {
+        "SNAPSHOT_CHUNK_BYTES": choice((256, 4096, 1 << 20)),
+        "ENTRY_COMMANDS_MAX": choice((1, 2, 4096)),
+        "DISK_QUEUE_READYS_MAX": choice((1, 3, 1024)),
+        "GROUP_ENTRIES": choice((1, 2, 100)),
+        "APPLY_INLINE_BYTES": choice((0, 100, 16 * 1024)),
+        "APPLY_INLINE_VALUES_BYTES": 1000,
+        "SESSIONS_MAX": choice((5, 20, 10_000)),
+        "SESSION_WINDOW_MAX": choice((2, 4096)),
+        "SESSION_IDLE_MS_MAX": choice((4_000, 20_000, 3_600_000)),
+        "SNAPSHOTS_KEPT": choice((1, 2)),
+        "FORWARDS_REMEMBERED_MAX": choice((1, 1024)),
+        "READ_ROUNDS_MAX": choice((1, 4096)),
+        "LOG_RUN_BYTES": 2048,
+        "CLOCK_INTERVAL_MS": choice((2_000, 60_000)),
+        "WATCH_HISTORY_ENTRIES_MAX": choice((1, 4096)),
+        "WATCH_PAGE_EVENTS_MAX": choice((1, 1000)),
+        "WATCH_DRAIN_ENTRIES_MAX": choice((1, 256)),
+        "KV_DELETE_AT_ONCE_KEYS": 0,  # every deletion of a range is carried out after its answer
+    }
+
+
+def _options(random: Random) -> dict[str, Any]:
+    choice = random.choice
+    options = {
+        "max_inflight_appends": choice((1, 2, 256)),
+        "max_append_bytes": choice((1, 200, 1 << 20)),
+        "max_committed_bytes": choice((1, 200, 1 << 22)),
+        "max_uncommitted_bytes": choice((500, 2_000, 1 << 26)),
+        "max_applying_bytes": choice((1, 1 << 26)),
+        "max_pending_reads": choice((1, 1 << 16)),
+        "lazy_commit": random.random() < 0.7,
+        "frugal_reads": random.random() < 0.7,
+        "rotation": choice((RotationMode.OFF, RotationMode.OFF, *RotationMode)),
+        "max_late_bytes": choice((1, 200, 1 << 16)),
+        "rotation_min_ticks": 30,
+        "rotation_max_ticks": 150,
+    }
+    # without a draw of its own, which would change the lives of all seeds
+    return options | {"spare_heartbeats": options["frugal_reads"]}
+
+
+def _config(random: Random) -> ClusterConfig:
+    choice = random.choice
+    size, compact = choice(SIZES), choice((3, 5, 20, 100, 20_000))
+    return ClusterConfig(
+        name="simulated",
+        controllers=tuple(
+            Controller(f"node{number}", "127.0.0.1", 35000 + number, 8000 + number) for number in range(1, size + 1)
+        ),
+        timers=Timers(tick_ms=choice((25, 50, 100)), heartbeat_ms=100, election_ms=500, request_timeout_ms=3000),
+        storage=StorageOptions(
+            compact_entries=compact, keep_entries=choice((0, 3, compact)), keep_revisions=choice((5, 50, 100_000))
+        ),
+        limits=IngressLimits(ingress_proposals=choice((2, 4096))),
+    )
+
+
+# --- several datacenters
+
+
+class LinkedDraw(NamedTuple):
+    """The parameters that the datacenters of one run share."""
+
+    names: tuple[str, ...]
+    via: dict[str, str]
+    """Datacenter → the hub from which it gets the flows of all others; "": it gets them from each one."""
+    clock_ms: dict[str, int]
+    """How far the clocks of each are off."""
+    moves: bool
+    """Several datacenters write the same flows, and take them over from each other."""
+    storm_s: float
+    keys: tuple[str, ...]
+    """Prefixes of the keys that travel between datacenters."""
+
+
+def draw_linked(random: Random) -> tuple[LinkedDraw, dict[str, Drawn]]:
+    """(what all have in common, each cluster's own). The limits and the core's options are the first one's."""
+    choice = random.choice
+    names = ("dc1", "dc2", "dc3")[: choice((2, 2, 3))]
+    via = dict.fromkeys(names, "")
+    shape = choice(("mesh", "hub", "ring")) if len(names) > 2 else "mesh"
+    if shape == "hub":
+        via |= {"dc2": "dc1", "dc3": "dc1"}
+    elif shape == "ring":
+        via = {"dc1": "dc2", "dc2": "dc3", "dc3": "dc1"}
+    common = LinkedDraw(
+        names,
+        via,
+        {name: choice(CLOCKS_MS) for name in names},
+        moves=random.random() < 0.4,
+        storm_s=choice(LINKED_STORMS_S),
+        keys=choice(((), (PREFIX,), (PREFIX,), tuple(key.decode() for key in KEYS))),
+    )
+    controllers = {name: _controllers(name, choice((1, 1, 2, 3, 3))) for name in names}
+    hold_s = choice((1, 5, 120))
+    clusters: dict[str, Drawn] = {}
+    tiny = {
+        **_limits(random),
+        "FLOW_BATCH_ROWS": choice((1, 3, 16_384)),
+        "EXPIRE_ROWS": choice((2, 16_384)),
+        "KV_PIECE_KEYS": choice((1, 2, 4096)),
+        "KV_TOGETHER_BYTES": 64,
+        "LINK_DELETES_MAX": choice((3, 100_000)),
+        "WATCH_HISTORY_ENTRIES_MAX": choice((20, 4096)),  # fewer, and no table ever comes whole under writes
+    }
+    for name in names:
+        drawn = draw(random)
+        others = tuple(
+            Datacenter(other, tuple(controller.endpoint for controller in controllers[other]))
+            for other in names
+            if other != name
+        )
+        drawn.config = replace(
+            drawn.config,
+            controllers=controllers[name],
+            datacenter=name,
+            datacenters=others,
+            links=LinkOptions(hold_seconds=hold_s, via=via[name], keys=common.keys),
+            limits=IngressLimits(ingress_proposals=choice((INGRESS_MIN, 4096))),
+        )
+        drawn.tiny, drawn.storm_s = tiny, common.storm_s
+        drawn.raft |= ROTATION_LINKED
+        drawn.key_clients, drawn.keys, drawn.flow_clients, drawn.watchers = 1, 1, choice((1, 2)), 0
+        clusters[name] = drawn
+    return common, clusters
+
+
+def renamed(common: LinkedDraw, old: str, new: str) -> LinkedDraw:
+    """One datacenter has another name."""
+
+    def name(known: str) -> str:
+        return new if known == old else known
+
+    return common._replace(
+        names=tuple(map(name, common.names)),
+        via={name(known): name(via) for known, via in common.via.items()},
+        clock_ms={name(known): clock_ms for known, clock_ms in common.clock_ms.items()},
+    )
+
+
+def told_of(config: ClusterConfig, old: str, new: str) -> ClusterConfig:
+    """A cluster's configuration, where one datacenter has another name."""
+    return replace(
+        config,
+        datacenter=new if config.datacenter == old else config.datacenter,
+        datacenters=tuple(replace(each, name=new) if each.name == old else each for each in config.datacenters),
+        links=replace(config.links, via=new) if config.links.via == old else config.links,
+    )
+
+
+def _controllers(datacenter: str, size: int) -> tuple[Controller, ...]:
+    place = datacenter.removeprefix("dc")
+    return tuple(
+        Controller(f"{datacenter}-{number}", f"10.{place}.0.{number}", 35001, 8001) for number in range(1, size + 1)
+    )

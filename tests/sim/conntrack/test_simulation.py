@@ -1,0 +1,57 @@
+"""Lives of gateways; a seed is a life."""
+
+from __future__ import annotations
+
+from tests.sim.conntrack.scenario import run
+from tests.sim.runner import campaign
+
+SEEDS = (
+    *range(1, 31),
+    40,
+    162,
+    613,
+    2131,
+    5052,
+    5056,
+    5244,
+    5386,
+    7915,
+    9979,
+    10921,
+    20175,
+    30871,
+    31086,
+    33441,
+    50090,
+    60217,
+    103349,
+    103479,
+    200364,
+    201449,
+    209182,
+    211364,
+    220226,
+    244200,
+    253218,
+    264215,
+    269840,
+    301372,
+    410876,
+    503414,
+    605729,
+    606368,
+    608164,
+    700645,
+    713067,
+    714308,
+    727576,
+    738440,
+)
+"""The later ones have shown faults that the first ones do not show."""
+TWICE = (3, 40)
+
+
+def test_lives() -> None:
+    total = campaign(run, SEEDS, twice=TWICE)
+    assert not total.failures, "\n\n".join(total.failures.values())
+    assert total.seeds == len(SEEDS)

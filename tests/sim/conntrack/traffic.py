@@ -1,0 +1,73 @@
+"""The hosts on both sides of the gateways, and which gateway their packets go by."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tests.sim.scheduler import World
+
+from .gateway import Box
+from .invariants import Rules
+from .kernel.packet import TCP, UDP, Packet, Tuple
+from .kernel.tcp_endpoints import Talk
+from .sessions import Session
+
+SERVER: Final = bytes((192, 0, 2, 80))
+_USERS: Final = tuple(bytes((10, 1, 0, 2 + number)) for number in range(3))
+_WAY_S: Final = 0.001
+FIRST_PORT: Final = 20_000
+_EXPECTED: Final = 0.1
+"""The share of connections that a helper waits for."""
+_SERVICES: Final = (80, 443)
+
+
+class Traffic:
+    """`inside`, `outside`: the gateway that has the virtual address for the hosts on that side."""
+
+    def __init__(self, world: World, rules: Rules) -> None:
+        self._world, self._rules = world, rules
+        self.sessions: list[Session] = []
+        self.by_key: dict[bytes, Session] = {}
+        """Key of the flow → connection; the last one of several with the same ports."""
+        self.inside: Box | None = None
+        self.outside: Box | None = None
+
+    def begin(self, instead_of: Session | None = None) -> Session:
+        """A new connection. `instead_of`: an earlier one that is over, and whose ports it gets."""
+        random, number = self._world.random, len(self.sessions)
+        protocol = random.choice((TCP, TCP, TCP, UDP))
+        user = random.choice(_USERS), FIRST_PORT + number
+        name = f"{'tcp' if protocol == TCP else 'udp'} connection {number + 1}"
+        talk = Talk(protocol, user, (SERVER, random.choice(_SERVICES)), random.getrandbits(32))
+        if instead_of is not None:
+            old, sequence = instead_of.talk, talk.user.sequence
+            talk = Talk(old.protocol, (old.user.address, old.user.port), old.user.other, sequence)
+            name = f"tcp connection {number + 1}"
+            self._world.note(f"{name} gets the ports of the {instead_of}")
+            instead_of.forget()
+        made = Session(self._world, self, name, talk)
+        self.sessions.append(made)
+        self.by_key[made.key] = made
+        self._rules.began(made)
+        if self.inside is not None and random.random() < _EXPECTED:
+            for kernel in (self.inside.netlink.kernel, self.inside.alone):
+                kernel.expected.add(talk.way)
+        made.begin()
+        return made
+
+    def name_of(self, way: Tuple) -> str:
+        """`way`: of the packets or of their answers."""
+        port = max(way[3:])
+        return next((str(each) for each in reversed(self.sessions) if each.talk.user.port == port), str(way))
+
+    def send(self, session: Session, side: str, packet: Packet) -> None:
+        """Sends a packet from one end to the other, through a gateway that may drop it."""
+        box = self.inside if side == "user" else self.outside
+        if box is None or not box.up or self.by_key[session.key] is not session:
+            return
+        self._rules.comes(session, box)
+        arrives, alone = box.forward(packet)
+        self._rules.passed(session, side, box, packet, arrives is not None, alone is not None)
+        if arrives is not None:
+            other = "server" if side == "user" else "user"
+            self._world.at(_WAY_S * self._world.chance(), None, "packet", lambda: session.receive(other, arrives))

@@ -1,0 +1,82 @@
+"""Runs a few failover scenarios, and checks that the oracle detects violations. `make simulate` runs more seeds."""
+
+from __future__ import annotations
+
+import logging
+
+import pytest
+
+from tests.sim.failover.history import Evidence, Item, ItemKind
+from tests.sim.failover.plan import Disk
+from tests.sim.failover.scenario import run
+from tests.sim.runner import campaign
+
+SEEDS = range(1, 16)
+REGRESSION_SEEDS = (
+    169,
+    213,
+    238,
+    413,
+    517,
+    523,
+    527,
+    540,
+    836,
+    1027,
+    1042,
+    1069,
+    1931,
+    1964,
+    2868,
+    3180,
+    3495,
+    4633,
+    4777,
+)
+
+
+def test_failover_scenarios_keep_invariants() -> None:
+    total = campaign(run, SEEDS, twice=SEEDS[:1])
+    assert not total.failures, "\n\n".join(total.failures.values())
+    expected = [f"disk: {disk}" for disk in Disk]
+    expected += ["topology: hub", "takeovers", "writes confirmed", "health reports checked"]
+    expected += ["requests refused by a full table", "flow: move", "key: delete", "stick: delete"]
+    assert [what for what in expected if not total.counts[what]] == []
+
+
+@pytest.mark.parametrize("seed", REGRESSION_SEEDS)
+def test_scenario_that_found_a_fault_passes(seed: int) -> None:
+    assert not run(seed).failures
+
+
+def test_reader_logs_that_its_source_is_recovering(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "rocinante.server.links.puller")
+    run(1931, verbose=True)  # dc1 returns with an older disk
+    assert "dc1 is recovering its flows" in caplog.text
+    assert "receiving the changes of dc1" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("is_end", "evidence", "shown", "invariant"),
+    [
+        (False, Evidence.CONFIRMED, 2, None),
+        (False, Evidence.CONFIRMED, 0, "flow lost"),
+        (False, Evidence.SAW, 1, "flow rolled back"),
+        (False, Evidence.HEALTHY, 1, "flow stale while healthy"),
+        (True, Evidence.SAW, 0, None),
+        (True, Evidence.SAW, 1, "flow revived"),
+    ],
+)
+def test_history_classifies_lookup(*, is_end: bool, evidence: Evidence, shown: int, invariant: str | None) -> None:
+    item = Item(ItemKind.FLOW, "flow0", b"")
+    first = item.begin_write("dc1", 0.0, 0, is_end=False, is_timed=True)
+    item.learn("dc2", item.begin_write("dc1", 0.1, first.version, is_end=is_end, is_timed=True), evidence)
+    violation = item.check("dc2", shown)
+    assert (violation and violation.invariant) == invariant
+
+
+def test_history_accepts_either_concurrent_write() -> None:
+    item = Item(ItemKind.KEY, "key0", b"")
+    for site in ("dc1", "dc2"):
+        item.learn("dc3", item.begin_write(site, 0.0, 0, is_end=False, is_timed=False), Evidence.SAW)
+    assert [item.check("dc3", shown) for shown in (1, 2)] == [None, None]

@@ -1,0 +1,12 @@
+"""`python -m tests.sim.haproxy`: lives of load balancers; see `tests/sim/runner.py`."""
+
+from __future__ import annotations
+
+import sys
+
+from tests.sim.runner import main
+
+from .scenario import run
+
+if __name__ == "__main__":
+    sys.exit(main("haproxy", run))

@@ -1,0 +1,145 @@
+"""A HAProxy of this machine, led through the steps of a script."""
+
+from __future__ import annotations
+
+import re
+import socket
+import subprocess
+import time
+from pathlib import Path
+from typing import Final
+
+from rocinante.sticks import StickTable
+from tests.integration.agents.haproxy.processes import ADDRESS, WAIT_S, LoadBalancer
+
+from .model.versions import V2_6, V3_0_0, V3_1, V3_3, Version
+from .scripts import COUNTS
+
+QUIET_S: Final = 0.08
+"""HAProxy has said everything when it has said nothing for so long."""
+TEXT: Final = """
+frontend web
+  bind {address}:{port}
+  default_backend app
+backend app
+  balance roundrobin
+  stick-table type ip size 1k expire 60s peers cluster
+  stick on src
+{servers}
+backend counts
+  stick-table type ip size 1k expire 60s store gpt0,gpc0 peers cluster
+"""
+
+
+def version() -> Version:
+    """The version of the installed HAProxy."""
+    said = subprocess.run(["haproxy", "-v"], capture_output=True, text=True, check=True).stdout
+    found = re.search(r"version (\d+)\.(\d+)(?:\.(\d+))?", said)
+    assert found is not None, said
+    major, minor, patch = int(found[1]), int(found[2]), int(found[3] or 0)
+    if (major, minor) < (3, 0):
+        return V2_6
+    if (major, minor, patch) < (3, 0, 5) or (major, minor, patch) == (3, 2, 0):
+        return V3_0_0
+    return V3_1 if (major, minor) < (3, 3) else V3_3
+
+
+class RealSubject(LoadBalancer):
+    def __init__(self, directory: Path, servers: dict[str, int]) -> None:
+        self._listener = socket.create_server((ADDRESS, 0))
+        self._listener.settimeout(WAIT_S)
+        self._connection: socket.socket | None = None
+        port = self._listener.getsockname()[1]
+        super().__init__(directory, "balancer", port, TEXT, servers)
+        text = self._config.read_text().replace("peer rocinante", "peer script")
+        self._config.write_text(text)
+        self._old: subprocess.Popen[bytes] | None = None
+
+    def start(self, *wrapper: str) -> None:
+        super().start(*wrapper)
+        self.return_()
+
+    def reload(self) -> None:
+        self._old = self._process
+        assert self._old is not None
+        command = ["haproxy", "-db", "-f", str(self._config), "-sf", str(self._old.pid)]
+        with self._log.open("ab") as log:
+            self._process = subprocess.Popen(command, stdout=log, stderr=log, stdin=subprocess.DEVNULL)
+        self.return_()
+        self._old.wait(WAIT_S)
+
+    def stop(self) -> None:
+        super().stop()
+        for each in (self._connection, self._listener):
+            if each is not None:
+                each.close()
+
+    def leave(self) -> None:
+        assert self._connection is not None
+        self._connection.close()
+
+    def return_(self) -> None:
+        while True:
+            self._connection, _ = self._listener.accept()
+            hello = b""
+            while hello.count(b"\n") < 3:
+                hello += self._connection.recv(1_024)
+            if self._is_open():  # HAProxy ends one that is not answered for 5 s
+                self._connection.sendall(b"200\n")
+                return
+
+    def _is_open(self) -> bool:
+        assert self._connection is not None
+        try:
+            return bool(self._connection.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT))
+        except BlockingIOError:
+            return True
+        except ConnectionResetError:
+            return False
+
+    def say(self, data: bytes) -> None:
+        assert self._connection is not None
+        self._connection.sendall(data)
+
+    def heard(self) -> bytes:
+        """Silence alone may be that of a busy machine: so HAProxy is asked something else, and heard once more."""
+        said = self._said()
+        while self.ask("show info") and (more := self._said()):
+            said += more
+        return said
+
+    def _said(self) -> bytes:
+        assert self._connection is not None
+        self._connection.settimeout(QUIET_S)
+        said = b""
+        try:
+            while data := self._connection.recv(65_536):
+                said += data
+        except TimeoutError:
+            pass
+        self._connection.settimeout(WAIT_S)
+        return said
+
+    def set(self, key: str, **values: int) -> None:
+        columns = " ".join(f"data.{name} {value}" for name, value in values.items())
+        assert not self.ask(f"set table {COUNTS.name} key {key} {columns}").strip()
+
+    def clear(self, key: str) -> None:
+        assert not self.ask(f"clear table {COUNTS.name} key {key}").strip()
+
+    def request(self, client: str) -> str:
+        status, server = self.get(client)
+        assert status == 200
+        return server
+
+    def shown(self, table: StickTable) -> dict[str, dict[str, int | str]]:
+        names = [column.type.name for column in table.columns]
+        return {
+            key: {
+                name: int(value) if value.isdigit() else value for name in names if (value := columns[name]) is not None
+            }
+            for key, columns in self.table(table.name).items()
+        }
+
+    def wait(self, seconds: float) -> None:
+        time.sleep(seconds)

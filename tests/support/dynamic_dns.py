@@ -1,0 +1,128 @@
+"""A cluster whose nodes have host names, and another address after each start.
+
+The names are in a file that nodes and writers see in place of /etc/hosts, each in a mount namespace of its own, which
+ends with the process. So a test that uses it needs root.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import subprocess
+import sys
+import threading
+from pathlib import Path
+from typing import Final, Self
+
+from tests.support import forkserver
+from tests.support.cluster import Cluster, NodeProcess
+
+VARIABLE: Final = "TEST_HOSTS_FILE"
+"""The environment variable with the file's path; `tests/support/forkserver.py` looks at it."""
+_CLONE_NEWNS: Final = 0x00020000
+_MS_BIND: Final = 0x1000
+_MS_REC_PRIVATE: Final = 0x4000 | 0x40000
+
+
+def see(hosts: str) -> None:
+    """Puts the file in place of /etc/hosts for this process. Before it has a second thread."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    failed = (
+        libc.unshare(_CLONE_NEWNS)
+        or libc.mount(None, b"/", None, ctypes.c_ulong(_MS_REC_PRIVATE), None)
+        or libc.mount(hosts.encode(), b"/etc/hosts", None, ctypes.c_ulong(_MS_BIND), None)
+    )
+    if failed:
+        raise OSError(ctypes.get_errno(), "cannot give this process its own /etc/hosts")
+
+
+class MovingCluster(Cluster):
+    """See the module."""
+
+    def __init__(self, directory: Path, nodes: int = 3, **options: object) -> None:
+        directory.mkdir(parents=True, exist_ok=True)
+        self.hosts = directory / "hosts"
+        self.hosts.touch()
+        self._moves = 0
+        super().__init__(directory, nodes, environment={VARIABLE: str(self.hosts)}, **options)
+
+    @staticmethod
+    def name_of(node: NodeProcess) -> str:
+        return f"{node.name}.rocinante.test"
+
+    def controller(self, node: NodeProcess) -> dict[str, object]:
+        return {**super().controller(node), "address": self.name_of(node)}
+
+    def _spawn(self, node: NodeProcess) -> None:
+        assert forkserver.enabled, "only nodes that are forked see their own /etc/hosts"
+        self._moves += 1
+        node.address = f"127.7.{self._moves}.{node.number}"
+        lines = [f"{each.address} {self.name_of(each)}\n" for each in self.nodes.values()]
+        with self.hosts.open("r+") as file:  # the file that is mounted stays the same one
+            file.write("".join(lines))
+            file.truncate()
+        super()._spawn(node)
+
+    def writer(self) -> Writer:
+        return Writer(self, [f"{self.name_of(node)}:{node.grpc}" for node in self.nodes.values()])
+
+
+class Writer:
+    """A process that writes one key after the other, with the Python client and the nodes' names."""
+
+    def __init__(self, cluster: MovingCluster, endpoints: list[str]) -> None:
+        self._cluster, self._endpoints = cluster, endpoints
+        self.acknowledged: list[str] = []
+
+    def __enter__(self) -> Self:
+        command = [
+            sys.executable,
+            "-m",
+            "tests.support.dynamic_dns",
+            str(self._cluster.hosts),
+            ",".join(self._endpoints),
+        ]
+        self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        self._reader = threading.Thread(target=self._read)
+        self._reader.start()
+        return self
+
+    def _read(self) -> None:
+        assert self._process.stdout is not None
+        for line in self._process.stdout:
+            self.acknowledged.append(line.strip())
+
+    def wait_more(self, count: int) -> None:
+        target = len(self.acknowledged) + count
+        self._cluster.wait_until(
+            lambda: len(self.acknowledged) >= target or self._process.poll() is not None, f"{count} more writes"
+        )
+        assert self._process.poll() is None, "the writer has ended"
+
+    def __exit__(self, *_: object) -> None:
+        assert self._process.stdin is not None
+        self._process.stdin.close()
+        self._process.wait()
+        self._reader.join()
+        assert self._process.stdout is not None
+        self._process.stdout.close()
+
+
+def _write(endpoints: str) -> None:
+    """Writes keys until the standard input is closed, and prints each acknowledged key as a line."""
+    from rocinante.client import Client
+
+    end = threading.Thread(target=sys.stdin.read, daemon=True)
+    end.start()
+    with Client(endpoints, timeout_s=60) as client:
+        turn = 0
+        while end.is_alive():
+            turn += 1
+            client.kv.put(f"w/{turn:06}", "x")
+            print(f"w/{turn:06}", flush=True)
+
+
+if __name__ == "__main__":
+    see(sys.argv[1])
+    os.environ.pop(VARIABLE, None)
+    _write(sys.argv[2])

@@ -1,0 +1,152 @@
+"""An ordered store in memory that behaves as the real one (`storage/leveldb.py`), power cuts included.
+
+The same tests run over both (tests/unit/state/test_disk_keys.py), and the simulator's nodes have their keys in this one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import islice
+from random import Random
+
+from sortedcontainers import SortedDict
+
+from rocinante.errors import DataDirectoryError, StorageError
+from rocinante.storage.leveldb import OrderedStores
+
+Item = tuple[bytes, bytes]
+
+
+class MemoryOrdered:
+    """Implements `rocinante.native.ordered_store.KeyStore`."""
+
+    def __init__(self, name: str = "1") -> None:
+        self.name = name
+        self.failure = ""
+        """Every call fails with this message, unless it is empty."""
+        self.is_quick = True
+        self.walks = None
+        self.on_read: Callable[[bytes], None] = lambda _place: None
+        """Called at each read, with the key or the start of the range."""
+        self._items: SortedDict[bytes, bytes] = SortedDict()
+        self._settled: dict[bytes, bytes] = {}
+        self._unsynced: list[tuple[list[Item], list[bytes]]] = []
+        self.on_write: Callable[[], None] = lambda: None
+        """Called after each write of one of the two databases."""
+
+    def _check(self) -> None:
+        if self.failure:
+            raise StorageError(self.failure)
+
+    def get(self, key: bytes) -> bytes | None:
+        self._check()
+        self.on_read(key)
+        return self._items.get(key)
+
+    def get_all(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        return [self.get(key) for key in keys]
+
+    def first_all(self, starts: Sequence[bytes], stops: Sequence[bytes]) -> list[Item | None]:
+        return [next(iter(self.scan(start, stop, 1)[0]), None) for start, stop in zip(starts, stops, strict=True)]
+
+    def scan(self, start: bytes, stop: bytes, items_max: int) -> tuple[list[Item], bool]:
+        self._check()
+        self.on_read(start)
+        names = list(islice(self._items.irange(start, stop, (True, False)), items_max + 1))
+        return [(name, self._items[name]) for name in names[:items_max]], len(names) <= items_max
+
+    def write(self, items: list[Item], removed: list[bytes] | None = None) -> None:
+        self._check()
+        for is_value in (True, False):  # the values have a database of their own
+            some = [item for item in items if item[0].startswith(b"r") == is_value]
+            gone = [key for key in removed or () if key.startswith(b"r") == is_value]
+            self._apply((some, gone))
+            self._unsynced.append((some, gone))
+            self.on_write()
+
+    def _apply(self, batch: tuple[list[Item], list[bytes]]) -> None:
+        self._items.update(batch[0])
+        for key in batch[1]:
+            self._items.pop(key, None)
+
+    def settle(self, marks: list[Item]) -> None:
+        self.write(marks)
+        self._sync()
+
+    def damaged(self, what: str) -> StorageError:
+        return StorageError(what)
+
+    def _sync(self) -> None:
+        self._check()
+        self._settled, self._unsynced = dict(self._items), []
+
+    def reclaim(self, start: bytes, stop: bytes) -> None:
+        self._check()
+
+    def power_cut(self, random: Random) -> None:
+        """Loses any of the batches that were not synced, even some in the middle."""
+        survived = [batch for batch in self._unsynced if random.random() < random.choice((0.0, 0.5, 1.0))]
+        self._items = SortedDict(self._settled)
+        for batch in survived:
+            self._apply(batch)
+        self._sync()
+
+    def after_power_cut(self, random: Random) -> MemoryOrdered:
+        """Another store with the state that LevelDB would have: of each database's unsynced writes the first ones
+        survive."""
+        left = MemoryOrdered(self.name)
+        left._items = SortedDict(self._settled)
+        for batches in (self._unsynced[::2], self._unsynced[1::2]):  # of the values, and of the others
+            for batch in batches[: random.choice((0, random.randint(0, len(batches)), len(batches)))]:
+                left._apply(batch)
+        left._sync()
+        return left
+
+    def close(self) -> None:
+        return
+
+
+class MemoryStores(OrderedStores):
+    """The directory of such stores, on one disk."""
+
+    cache_bytes = 0
+
+    def __init__(self) -> None:
+        self.on_failure: Callable[[StorageError], None] = lambda _error: None
+        self.stores: dict[str, MemoryOrdered] = {}
+        self._made = 0
+        self.on_write: Callable[[], None] = lambda: None
+
+    def make(self) -> MemoryOrdered:
+        self._made += 1
+        store = self.stores[str(self._made)] = MemoryOrdered(str(self._made))
+        store.on_write = lambda: self.on_write()
+        return store
+
+    def find(self, name: str) -> MemoryOrdered:
+        if name not in self.stores:
+            raise DataDirectoryError(f"damaged data directory: the store {name} is missing")
+        return self.stores[name]
+
+    def remove(self, name: str) -> None:
+        self.stores.pop(name, None)
+
+    def takes_files(self) -> bool:
+        return True
+
+    def leave_open(self) -> None:
+        return
+
+    def keep_only(self, name: str) -> None:
+        self.stores = {each: store for each, store in self.stores.items() if each == name}
+
+    def power_cut(self, random: Random) -> None:
+        for store in self.stores.values():
+            store.power_cut(random)
+
+    def after_power_cut(self, random: Random) -> MemoryStores:
+        """The disk after a restart, while this one goes on."""
+        left = MemoryStores()
+        left.stores = {name: store.after_power_cut(random) for name, store in list(self.stores.items())}
+        left._made = self._made
+        return left

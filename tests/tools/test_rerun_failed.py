@@ -1,0 +1,61 @@
+"""Tests that failed once get another try, and nothing else does."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.tools import ROOT
+from tests.tools.rerun_failed import FAILED_MAX, to_run_again
+
+ONCE = """
+from pathlib import Path
+
+def test_it():
+    marker = Path(__file__).with_name("seen")
+    seen = marker.exists()
+    marker.touch()
+    assert seen, "the first time it fails"
+"""
+CONFTEST = """
+from tests.tools import again
+
+_configs = []
+
+def pytest_configure(config):
+    _configs.append(config)
+    again.begin(config)
+
+def pytest_runtest_logreport(report):
+    if report.failed:
+        again.note(_configs[0], report)
+
+def pytest_sessionfinish(session, exitstatus):
+    again.end(session.config, exitstatus)
+"""
+
+
+def test_a_test_that_fails_once_is_flaky(tmp_path: Path) -> None:
+    (tmp_path / "conftest.py").write_text(CONFTEST)
+    (tmp_path / "test_it.py").write_text(ONCE)
+    for arguments, status, said in (
+        (["pytest", "-q"], 1, "the first time it fails"),
+        (["tests.tools.rerun_failed"], 0, "flaky: test_it.py::test_it"),
+    ):
+        environment = {"PYTHONPATH": str(ROOT), "PATH": "/usr/bin:/bin"}
+        command = [sys.executable, "-m", *arguments]
+        done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+        assert (done.returncode, said in done.stdout) == (status, True), done.stdout + done.stderr
+
+
+@pytest.mark.parametrize(
+    ("count", "when", "status"),
+    [(FAILED_MAX + 1, "call", 1), (1, "teardown", 1), (1, "call", 2), (1, "call", None), (0, "call", 0)],
+    ids=["too many", "behind the test", "broken off", "killed", "none"],
+)
+def test_nothing_is_run_again(count: int, when: str, status: int | None) -> None:
+    failures = [{"test": f"test_{number}", "when": when} for number in range(count)]
+    assert to_run_again(failures, status) == []

@@ -1,0 +1,257 @@
+"""Columns, objects and an encoder that was written from the document alone give the same bytes."""
+
+from __future__ import annotations
+
+import array
+from collections.abc import Sequence
+from datetime import datetime, timedelta, timezone
+from typing import Any, Final
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from rocinante.flows import (
+    Backend,
+    FlowColumns,
+    FlowError,
+    FlowRecord,
+    FlowTuple,
+    decode_batch,
+    decode_columns,
+    encode_batch,
+    encode_columns,
+)
+from tests.unit.flows import reference_encoder
+from tests.unit.flows.strategies import records
+from tests.unit.flows.test_batch import GOOD_V4, GOOD_V6, GOOD_VARIABLE, poke
+from tests.unit.flows.test_format_document import NUMBERS, plain
+
+
+def in_columns(flows: Sequence[FlowRecord]) -> FlowColumns:
+    """The same flows as lists, addresses packed and mixed. Rows without a backend or a reply have some values there."""
+    nothing = [bytes(len(flow.original.source)) for flow in flows]
+    backends = [flow.backend or Backend(none, 9) for flow, none in zip(flows, nothing, strict=True)]
+    replies = [flow.reply or FlowTuple(0, 0, none, 9, none, 8) for flow, none in zip(flows, nothing, strict=True)]
+
+    def columns(rows: Sequence[object], *names: str, front: str = "") -> dict[str, Any]:
+        return {front + name: [getattr(row, name) for row in rows] for name in names}
+
+    ends = "source", "destination", "source_port", "destination_port"
+    return FlowColumns(
+        **columns([flow.original for flow in flows], "zone", "protocol", *ends),
+        **columns(flows, "tcp_state", "flags", *NUMBERS),
+        **columns(replies, *ends, front="reply_"),
+        backend=[backend.address for backend in backends],
+        backend_port=[backend.port for backend in backends],
+        has_backend=[flow.backend is not None for flow in flows],
+        has_reply=[flow.reply is not None for flow in flows],
+    )
+
+
+@given(st.lists(records(), max_size=8))
+def test_objects_and_the_independent_encoder_agree(flows: list[FlowRecord]) -> None:
+    assert encode_batch(flows) == reference_encoder.batches([plain(flow) for flow in flows])
+
+
+@given(st.lists(records(), max_size=8))
+def test_columns_and_objects_and_the_independent_encoder_agree(flows: list[FlowRecord]) -> None:
+    fixed = [flow for flow in flows if reference_encoder.kind(plain(flow)) != 3]
+    batches = encode_columns(in_columns(fixed)) if fixed else []
+    assert batches == encode_batch(fixed) == reference_encoder.batches([plain(flow) for flow in fixed])
+    turned = [decode_columns(batch) for batch in batches]
+    assert [encode_columns(found) for found in turned] == [[batch] for batch in batches], "and back again"
+    assert sum(len(found) for found in turned) == len(fixed)
+
+
+def test_the_ways_to_write_a_column() -> None:
+    """A column may be anything that numpy takes, or one value for all rows."""
+    expected = encode_batch(
+        [
+            FlowRecord(FlowTuple.from_text("udp", f"10.0.0.{n}:{n}", "192.0.2.1:53", zone=3), updated_ms=2**64 - n)
+            for n in (1, 2, 3)
+        ]
+    )
+    sources: list[Any] = [
+        [0x0A000001, 0x0A000002, 0x0A000003],
+        np.array([0x0A000001, 0x0A000002, 0x0A000003], ">u4"),
+        array.array("I", [0x0A000001, 0x0A000002, 0x0A000003]),
+        memoryview(array.array("Q", [0x0A000001, 0x0A000002, 0x0A000003])),
+        ["10.0.0.1", b"\x0a\0\0\2", "10.0.0.3"],
+        np.array(["10.0.0.1", "10.0.0.2", "10.0.0.3"]),
+        np.array(["10.0.0.1", " 10.0.0.2", "10.0.0.3"], object),  # as pandas has text
+        np.array([[10, 0, 0, 1], [10, 0, 0, 2], [10, 0, 0, 3]], np.uint8),
+        np.frombuffer(b"\x0a\0\0\1\x0a\0\0\2\x0a\0\0\3", "V4"),
+    ]
+    ports: list[Any] = [[1, 2, 3], np.array([1, 2, 3], np.int8), array.array("H", [1, 2, 3]), (1, 2, 3)]
+    protocols: list[Any] = [17, "udp", ["udp", "UDP", "17"], np.array(["udp"] * 3), np.array(["udp", 17, 17], object)]
+    for number, source in enumerate(sources):
+        for port in ports:
+            flows = FlowColumns(
+                source=source,
+                destination="192.0.2.1",
+                protocol=protocols[number % len(protocols)],
+                source_port=port,
+                destination_port=np.uint16(53),
+                zone=3,
+                updated_ms=[2**64 - 1, 2**64 - 2, 2**64 - 3],
+            )
+            assert encode_columns(flows) == expected
+
+
+def test_columns_are_cut_into_batches_as_objects_are() -> None:
+    flows = [FlowRecord(FlowTuple.from_text("tcp", f"10.0.0.{n}:1", "10.0.0.1:2")) for n in range(2, 12)]
+    for bounds in ({"records_max": 4}, {"bytes_max": 12 + 3 * 90}, {}):
+        assert encode_columns(in_columns(flows), **bounds) == encode_batch(flows, **bounds)
+    assert encode_columns(in_columns([])) == []
+
+
+def test_numbers_may_be_text() -> None:
+    plain = columns(protocol="tcp", source_port=[1024, 80], mark=7)
+    assert encode_columns(columns(protocol="6", source_port=["1024.0", " 80"], mark="7")) == encode_columns(plain)
+
+
+def columns(**changed: Any) -> FlowColumns:
+    given = {"source": ["10.0.0.1", "10.0.0.2"], "destination": ["10.0.0.3", "10.0.0.4"], "protocol": [6, 1]}
+    return FlowColumns(**(given | changed))
+
+
+SIX = ["2001:db8::1", "2001:db8::2"]
+
+
+@pytest.mark.parametrize(
+    ("changed", "told"),
+    [
+        ({"source_port": [1, 65536], "protocol": 6}, "records[1].source_port: 65536 is not in 0 to 65535"),
+        ({"source_port": [-1, 0]}, "records[0].source_port: -1 is not in 0 to 65535"),
+        ({"source_port": [0, 7]}, "records[1].destination_port: for ICMP both ports"),
+        ({"protocol": [6, 256]}, "records[1].protocol: 256 is not in 0 to 255"),
+        ({"zone": [0, 1 << 70]}, "records[1].zone: "),
+        ({"mark": [0, 1 << 32]}, "records[1].mark: 4294967296 is not in 0 to 4294967295"),
+        ({"mark": [0, 1.5]}, "records[1].mark: 1.5 is not a whole number"),
+        ({"mark": [True, False]}, "records[0].mark: True is not a whole number"),
+        ({"mark": np.array([0.0, np.nan])}, "records[1].mark: is empty"),
+        ({"source": ["10.0.0.1", float("nan")]}, "records[1].source: is empty"),
+        ({"source": ["10.0.0.1:7", "10.0.0.2:65536"]}, "records[1].source: port '65536' is not in 0 to 65535"),
+        ({"protocol": 6, "source": ["10.0.0.1:7", "10.0.0.2"]}, "records[1].source: has no port, and other rows have"),
+        ({"mark": np.array([0.0, 1e30])}, "records[1].mark: 1e+30 is not a whole number"),
+        ({"mark": np.array(["2026-12-24", "2026-12-25"], "M8[s]")}, "records[0].mark: "),
+        ({"updated_ms": [datetime(2026, 12, 24), 0]}, "records[0].updated_ms: datetime.datetime(2026, 12, 24, 0, 0)"),
+        ({"backend": ["10.0.0.1", ""], "has_backend": True}, "records[1].backend: is empty, and has_backend is set"),
+        ({"backend": ["10.0.0.1:80", "::1:x"]}, "records[1].backend: '::1:x' is not an IP address"),
+        ({"backend": "10.0.0.1:80", "backend_port": 81}, "backend_port: is given twice"),
+        ({"mark": ["a", "b"]}, "records[0].mark: 'a' is not a whole number"),
+        ({"mark": [str(1 << 64), "2"]}, "records[0].mark: 18446744073709551616 is not in 0 to"),
+        ({"mark": [1, 2, 3]}, "mark: has the shape (3,); expected one value, or 2"),
+        ({"deadline_ms": [2**64 - 1, -1]}, "records[1].deadline_ms: -1 is not in 0 to"),
+        ({"protocol": ["tcp", "tpc"]}, "records[1].protocol: 'tpc' is neither a number nor one of icmp, tcp"),
+        ({"tcp_state": ["ESTABLISHED", "UP"]}, "records[1].tcp_state: 'UP' is not one of NONE"),
+        ({"tcp_state": [0, 10]}, "records[1].tcp_state: 10 is not in 0 to 9"),
+        ({"flags": [0, 0x200]}, "records[1].flags: 0x200 has unknown bits"),
+        ({"source": ["10.0.0.1", "10.0.0.256"]}, "records[1].source: '10.0.0.256' is not an IP address"),
+        ({"source": [b"1234", b"12345"]}, "records[1].source: b'12345' is neither text nor 4 or 16 bytes"),
+        ({"source": np.zeros((2, 5), np.uint8)}, "source: has the shape (2, 5)"),
+        ({"source": [1, 1 << 32]}, "records[1].source: 4294967296 is not in 0 to 4294967295"),
+        ({"destination": SIX}, "records[0].destination: its address is not of the family"),
+        ({"destination": ["10.0.0.1"] * 3}, "destination: has 3 addresses; the other columns have 2 rows"),
+        ({"backend": ["10.0.0.1", "::1"]}, "records[1].backend: is IPv6 behind an IPv4 flow"),
+        ({"backend": ["10.0.0.1", "::1"], "has_backend": [1, 2]}, "has_backend: is not a column of true and false"),
+        ({"has_backend": [True, False]}, "backend: is missing, and has_backend is set"),
+        ({"backend": "10.0.0.1", "backend_port": 65536}, "records[0].backend_port: 65536"),
+        ({"reply_source": "10.0.0.1"}, "reply_destination: is missing"),
+        ({"reply_source": "10.0.0.1", "reply_destination": "::1"}, "records[0].reply_destination: its address is not"),
+        ({"reply_source": SIX, "reply_destination": SIX}, "records[0].reply_source: is IPv6 behind"),
+        (
+            {"reply_source": 1, "reply_destination": 2, "reply_source_port": [1, 1]},
+            "records[1].reply_destination_port: for ICMP",
+        ),
+        (
+            {
+                "source": SIX,
+                "destination": SIX,
+                "backend": np.full((2, 16), 7, np.uint8),
+                "backend_is_v4": [False, True],
+            },
+            "records[1].backend: is said to be IPv4, and the last 12 bytes are not zero",
+        ),
+    ],
+)
+def test_a_column_that_cannot_be_encoded_is_named_with_its_row(changed: dict[str, Any], told: str) -> None:
+    with pytest.raises(FlowError) as caught:
+        encode_columns(columns(**changed))
+    assert str(caught.value).startswith(told)
+
+
+NAN: Final = float("nan")
+
+
+@pytest.mark.parametrize(
+    "backend",
+    [
+        {"backend": ["10.0.0.9:80", None]},
+        {"backend": ["10.0.0.9:80", ""]},
+        {"backend": np.array(["10.0.0.9:80", NAN], object)},  # as pandas has it
+        {"backend": ["10.0.0.9", None], "backend_port": np.array([80.0, NAN])},
+        {"backend": ["10.0.0.9", ""], "backend_port": ["80", None]},
+    ],
+)
+def test_rows_without_a_backend(backend: dict[str, Any]) -> None:
+    """A file of flows has empty cells for them."""
+    (batch,) = encode_columns(columns(**backend))
+    assert [flow.backend for flow in decode_batch(batch)] == [(b"\x0a\0\0\x09", 80), None]
+
+
+def test_no_row_has_a_backend() -> None:
+    """pandas makes floats of a column without any value."""
+    (batch,) = encode_columns(columns(backend=np.array([NAN, NAN]), backend_port=np.array([NAN, NAN])))
+    assert [flow.backend for flow in decode_batch(batch)] == [None, None]
+
+
+def test_times_are_dates_too() -> None:
+    noon = 1_798_113_600_000
+    aware = datetime(2026, 12, 24, 13, tzinfo=timezone(timedelta(hours=1)))
+    for times in (np.array(["2026-12-24T12:00"] * 2, "M8[m]"), [aware, noon], np.array([noon, noon], float)):
+        (batch,) = encode_columns(columns(updated_ms=times))
+        assert [flow.updated_ms for flow in decode_batch(batch)] == [noon, noon]
+
+
+def test_addresses_with_ports() -> None:
+    flows = FlowColumns(
+        source=["10.0.0.1:1", "[2001:db8::1]:2"], destination=["10.0.0.2:3", "[2001:db8::2]:4"], protocol="tcp"
+    )
+    found = [str(flow.original) for batch in encode_columns(flows) for flow in decode_batch(batch)]
+    assert found == ["tcp 10.0.0.1:1 > 10.0.0.2:3", "tcp [2001:db8::1]:2 > [2001:db8::2]:4"]
+
+
+def test_rows_without_a_backend_are_not_looked_at() -> None:
+    """Their backend's bytes are zero, whatever the column has for them."""
+    flows = columns(backend=["10.0.0.9", "::1"], has_backend=[True, False], backend_port=[80, 81])
+    (batch,) = encode_columns(flows)
+    first, second = decode_batch(batch)
+    assert first.backend == (b"\x0a\0\0\x09", 80)
+    assert second.backend is None
+
+
+@pytest.mark.parametrize(
+    ("batch", "field"),
+    [
+        (GOOD_V4[:-1], "batch"),
+        (GOOD_VARIABLE, "batch.kind"),
+        (poke(GOOD_V4, 12 + 4, b"\xff"), "key"),
+        (poke(GOOD_V4, 12 + 16 + 22, b"\x0a"), "tcp_state"),
+        (poke(GOOD_V6, 12 + 40 + 74, b"\1"), "reply"),
+    ],
+)
+def test_what_is_no_good_batch_is_not_decoded(batch: bytes, field: str) -> None:
+    with pytest.raises(FlowError) as caught:
+        decode_columns(batch)
+    assert caught.value.field == field
+
+
+def test_decoded_columns_are_plain_arrays_in_the_machines_own_order() -> None:
+    for batch in (GOOD_V4, GOOD_V6):
+        found = decode_columns(memoryview(batch))
+        for name in found.__slots__:
+            column = getattr(found, name)
+            assert column is None or (isinstance(column, np.ndarray) and column.dtype.isnative), name

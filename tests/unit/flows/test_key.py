@@ -1,0 +1,166 @@
+"""Keys, and endpoints as text: what could be read in two ways, or lacks its port, is refused with the right spelling. A
+group's name stands for a zone."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+
+from rocinante.errors import InvalidArgument
+from rocinante.flows import Backend, FlowError, FlowTuple, check_key, parse_endpoint, unpack_key
+from rocinante.flows.key import GROUP_ZONES, zone_of
+from rocinante.formats.flow_json import record_from_json
+from tests.unit.flows.strategies import tuples
+
+
+@given(tuples())
+def test_both_directions_have_the_same_key(flow: FlowTuple) -> None:
+    flow.check()
+    check_key(flow.key())
+    assert flow.key() == flow.turned().key()
+    assert unpack_key(flow.key(), reverse=flow.reversed) == flow
+
+
+@given(tuples(), tuples())
+def test_different_connections_have_different_keys(one: FlowTuple, other: FlowTuple) -> None:
+    assert (one.key() == other.key()) == (other in (one, one.turned()))
+
+
+@pytest.mark.parametrize(
+    ("protocol", "source", "destination", "key"),
+    [
+        ("tcp", "10.0.0.2:1234", "10.0.0.1:80", "0000 04 06 0a000001 0a000002 0050 04d2"),
+        ("tcp", "10.0.0.1:80", "10.0.0.2:1234", "0000 04 06 0a000001 0a000002 0050 04d2"),
+        ("udp", "10.0.0.1:9", "10.0.0.1:8", "0000 04 11 0a000001 0a000001 0008 0009"),
+        (
+            "sctp",
+            "[2001:db8::1]:1",
+            "[::1]:2",
+            "0000 06 84 00000000000000000000000000000001 20010db8000000000000000000000001 0002 0001",
+        ),
+        ("icmp", "10.0.0.9:7", "10.0.0.8:7", "0000 04 01 0a000008 0a000009 0007 0007"),
+    ],
+)
+def test_key_to_the_byte(protocol: str, source: str, destination: str, key: str) -> None:
+    assert FlowTuple.from_text(protocol, source, destination).key() == bytes.fromhex(key)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "field"),
+    [
+        (("tpc", "10.0.0.1:1", "10.0.0.2:1"), "protocol"),
+        (("256", "10.0.0.1:1", "10.0.0.2:1"), "protocol"),
+        ((None, "10.0.0.1:1", "10.0.0.2:1"), "protocol"),  # an empty cell of a CSV file
+        (("tcp", "10.0.0.1:65536", "10.0.0.2:1"), "source"),
+        (("tcp", "10.0.0.1:x", "10.0.0.2:1"), "source"),
+        (("tcp", "10.0.0.1:99999999999999999999", "10.0.0.2:1"), "source"),
+        (("tcp", "10.0.0.1:", "10.0.0.2:1"), "source"),
+        (("tcp", "10.0.0.1:-1", "10.0.0.2:1"), "source"),
+        (("tcp", "10.0.0.1:1", "10.0.0.256:1"), "destination"),
+        (("tcp", "10.0.0.1:1", "[::1]:1"), "destination.address"),
+        (("tcp", "[fe80::1%eth0]:1", "[::1]:1"), "source"),
+        (("tcp", "[::1:1", "[::1]:1"), "source"),
+        (("tcp", "[::1]1", "[::1]:1"), "source"),
+        (("icmp", "10.0.0.1:1", "10.0.0.2:2"), "destination.port"),
+        (("tcp", "10.0.0.1:1", "10.0.0.2:1", 65536), "zone"),
+    ],
+)
+def test_text_that_is_no_tuple_names_the_field(arguments: tuple[str, str, str], field: str) -> None:
+    with pytest.raises(FlowError) as caught:
+        FlowTuple.from_text(*arguments)
+    assert caught.value.field == field
+
+
+@pytest.mark.parametrize(
+    "key",
+    [
+        "",
+        "00",
+        "0000 06 06 0a000001 0a000002 0050 04d2",
+        "0000 04 06 0a000002 0a000001 0050 04d2",
+        "0000 04 06 0a000001 0a000001 0051 0050",
+        "0000 04 01 0a000001 0a000002 0001 0002",
+    ],
+)
+def test_bytes_that_are_no_key_are_refused(key: str) -> None:
+    with pytest.raises(FlowError):
+        check_key(bytes.fromhex(key))
+
+
+def test_a_tuple_reads_well() -> None:
+    assert str(FlowTuple.from_text("tcp", "10.0.0.2:1234", "10.0.0.1:80")) == "tcp 10.0.0.2:1234 > 10.0.0.1:80"
+    assert str(FlowTuple.from_text("99", "::1", "[::2]:3", 7)) == "99 [::1]:0 > [::2]:3 zone 7"
+    assert FlowTuple.from_text("udp", ("10.0.0.2", 5), ("10.0.0.1", 53)) == "udp 10.0.0.2:5 > 10.0.0.1:53"
+    assert FlowTuple.from_text("udp", ("10.0.0.2", 5.0), "10.0.0.1:53.0") == "udp 10.0.0.2:5 > 10.0.0.1:53", "of pandas"
+    assert FlowTuple.from_text("udp", ("::1", 5, 0, 0), ("::2", 53, 0, 0)) == "udp [::1]:5 > [::2]:53"
+
+
+WITHOUT_PORT = [
+    ("192.0.2.1", "192.0.2.1:PORT"),
+    ("2001:db8::1", "[2001:db8::1]:PORT"),
+    ("[2001:db8::1]", "[2001:db8::1]:PORT"),
+    ("2001:db8::1:443", "write [2001:db8::1]:443"),
+    ("2001:db8:1:2:3:4:5:6:443", "write [2001:db8:1:2:3:4:5:6]:443"),
+]
+
+
+def test_a_port_may_be_left_out_where_no_protocol_asks_for_one() -> None:
+    assert parse_endpoint("10.0.0.1", "x") == (b"\x0a\0\0\1", 0)
+    assert parse_endpoint("::1", "x") == (bytes(15) + b"\1", 0)
+    assert parse_endpoint("[::1]", "x") == (bytes(15) + b"\1", 0)
+    assert parse_endpoint("2001:db8::1:443", "x", 47)[0].hex() == "20010db8000000000000000000010443"
+
+
+@pytest.mark.parametrize("text", ["10.0.0.5:8443", "[2001:db8::1]:443"])
+def test_a_backend_is_printed_as_it_is_written(text: str) -> None:
+    assert str(Backend(*parse_endpoint(text, "backend"))) == text
+
+
+def test_a_backend_that_reads_in_two_ways_needs_brackets() -> None:
+    with pytest.raises(FlowError, match=r"write \[2001:db8::1\]:443"):
+        parse_endpoint("2001:db8::1:443", "backend")
+
+
+@pytest.mark.parametrize("protocol", ["tcp", "udp", "sctp", "dccp", "udplite", 6])
+@pytest.mark.parametrize(("text", "right"), WITHOUT_PORT)
+def test_a_flow_whose_port_is_not_given_is_refused(protocol: str | int, text: str, right: str) -> None:
+    other = "192.0.2.9:1" if "." in text else "[2001:db8::9]:1"
+    with pytest.raises(FlowError) as caught:
+        FlowTuple.from_text(protocol, other, text)
+    assert caught.value.field == "destination"
+    assert right in caught.value.problem
+    flow = {"protocol": protocol, "source": text, "destination": other}
+    with pytest.raises(InvalidArgument) as refused:
+        record_from_json(flow, "flow", 1)
+    assert str(refused.value).startswith("flow.source")
+    assert right in str(refused.value)
+
+
+def test_a_port_of_zero_is_one_that_was_given() -> None:
+    assert FlowTuple.from_text("tcp", "192.0.2.1:0", "192.0.2.2:80").source_port == 0
+    flow = {"protocol": "tcp", "source": {"address": "192.0.2.1", "port": 0}, "destination": "192.0.2.2:80"}
+    assert record_from_json(flow, "flow", 1).original.source_port == 0
+    with pytest.raises(InvalidArgument, match=r"flow.source.port: is missing"):
+        record_from_json(flow | {"source": {"address": "192.0.2.1"}}, "flow", 1)
+
+
+def test_protocols_without_ports_need_none() -> None:
+    assert str(FlowTuple.from_text("gre", "192.0.2.1", "192.0.2.2")) == "gre 192.0.2.1:0 > 192.0.2.2:0"
+    assert FlowTuple.from_text("icmp", "192.0.2.1", "192.0.2.2").destination_port == 0
+
+
+def test_a_name_has_the_same_zone_everywhere_and_always() -> None:
+    """The numbers are in the keys of stored flows: they never change."""
+    assert [zone_of(name) for name in ("site-a", "site-b", "0")] == [50722, 54935, 62466]
+
+
+def test_all_zones_are_those_of_groups() -> None:
+    zones = {zone_of(f"site-{number}") for number in range(1_000)}
+    assert zones <= set(GROUP_ZONES)
+    assert len(zones) > 950
+
+
+@pytest.mark.parametrize("name", ["", "two words", "-a", "a" * 64, "ä", "a/b"])
+def test_what_is_no_name_is_refused(name: str) -> None:
+    with pytest.raises(FlowError, match="is no name: letters, digits"):
+        zone_of(name)

@@ -1,0 +1,94 @@
+"""The part of the Kubernetes API that a pod asks: one StatefulSet and one ConfigMap, by TLS and with a token."""
+
+from __future__ import annotations
+
+import json
+import ssl
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Final, Self
+
+from tests.support.ca import Authority
+
+NAMESPACE: Final = "shop"
+TOKEN: Final = "a-token-of-the-service-account"
+
+
+class Api:
+    """`with Api(directory, "app") as api`: the StatefulSet `app` has `api.replicas`; `api.record` is the ConfigMap's
+    data. `account` is the directory that Kubernetes mounts into each pod."""
+
+    def __init__(
+        self, directory: Path, name: str, *, replicas: int = 1, address: str = "127.0.0.1", namespace: str = NAMESPACE
+    ) -> None:
+        directory.mkdir(parents=True, exist_ok=True)
+        self.replicas = replicas
+        self.spec: dict[str, Any] = {}
+        self.metadata: dict[str, Any] = {}
+        self.record: dict[str, str] = {}
+        self.there = True
+        self.asked: list[str] = []
+        self.account = directory / "account"
+        self.account.mkdir()
+        files = Authority(directory / "authority").files("api", addresses=(address,))
+        (self.account / "ca.crt").write_bytes(files.authority.read_bytes())
+        (self.account / "token").write_text(TOKEN)
+        (self.account / "namespace").write_text(namespace)
+        self._stateful_set = f"/apis/apps/v1/namespaces/{namespace}/statefulsets/{name}"
+        self._config_map = f"/api/v1/namespaces/{namespace}/configmaps/{name}"
+        self._server = ThreadingHTTPServer((address, 0), self._handler())
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        assert files.certificate is not None
+        context.load_cert_chain(files.certificate, files.key)
+        self._server.socket = context.wrap_socket(self._server.socket, server_side=True)
+        self.environment = {
+            "KUBERNETES_SERVICE_HOST": address,
+            "KUBERNETES_SERVICE_PORT": str(self._server.server_address[1]),
+        }
+
+    def answer(self, method: str, path: str, token: str, change: dict[str, Any]) -> tuple[int, dict[str, Any]]:
+        self.asked.append(f"{method} {path.rpartition('/')[2]}")
+        if token != f"Bearer {TOKEN}":
+            return 403, {"kind": "Status", "message": "this service account may not do that"}
+        if not self.there:
+            return 404, {"kind": "Status", "message": "not found"}
+        if (method, path) == ("GET", self._stateful_set):
+            return 200, {"metadata": self.metadata, "spec": {"replicas": self.replicas, **self.spec}}
+        if path != self._config_map:
+            return 404, {"kind": "Status", "message": "not found"}
+        if method == "PATCH":
+            self.record |= change["data"]
+        return 200, {"metadata": {}, **({"data": self.record} if self.record else {})}
+
+    def _handler(self) -> type[BaseHTTPRequestHandler]:
+        api = self
+
+        class Handler(BaseHTTPRequestHandler):
+            def _serve(self) -> None:
+                body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
+                token = self.headers.get("Authorization", "")
+                status, found = api.answer(self.command, self.path, token, json.loads(body or b"{}"))
+                said = json.dumps(found).encode()
+                self.send_response(status)
+                self.send_header("Content-Length", str(len(said)))
+                self.end_headers()
+                self.wfile.write(said)
+
+            do_GET = do_PATCH = _serve
+
+            def log_message(self, *_: Any) -> None:
+                """The test reads `asked` instead."""
+
+        return Handler
+
+    def __enter__(self) -> Self:
+        threading.Thread(target=self._server.serve_forever, kwargs={"poll_interval": 0.05}, daemon=True).start()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._server.shutdown()
+        self._server.server_close()

@@ -1,0 +1,54 @@
+"""`make sanitize`: the compiled module under the address and the undefined-behaviour sanitizer, in a copy of the tree.
+
+Its own tests, and those of what uses it, run with it. Any read or write beside what it was given ends the run with the
+place in the C source.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Final
+
+from rocinante.native import VARIABLE
+from tests.support.tools import ROOT
+
+TESTS: Final = (
+    "tests/unit/native/test_batches.py",
+    "tests/unit/native/test_checksum_module.py",
+    "tests/unit/native/test_wal_writer.py",
+    "tests/unit/native/test_index.py",
+    "tests/unit/flows/test_columnar.py",
+    "tests/unit/state/test_version_cache.py",
+    "tests/integration/grpc/test_etcd_database.py",
+    "tests/unit/state/test_snapshot_scan.py",
+    "tests/unit/state/test_single_writes.py",
+    "tests/unit/state/test_rows.py",
+    "tests/unit/state/test_flow_tables.py",
+)
+FLAGS: Final = "-fsanitize=address,undefined -fno-sanitize-recover=all -fno-omit-frame-pointer -g"
+
+
+def main() -> int:
+    compiler = os.environ.get("CC", "gcc")
+    library = subprocess.run([compiler, "-print-file-name=libasan.so"], capture_output=True, text=True, check=True)
+    with tempfile.TemporaryDirectory(prefix="rocinante-sanitized-") as directory:
+        copy = Path(directory)
+        for name in ("rocinante", "tests"):
+            shutil.copytree(ROOT / name, copy / name, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
+        for name in ("setup.py", "pyproject.toml", "README.md", "LICENSE"):
+            shutil.copy(ROOT / name, copy)
+        environment = {**os.environ, "PYTHONPATH": directory, VARIABLE: "yes"}
+        build = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"]
+        subprocess.run(build, cwd=copy, env={**environment, "CFLAGS": FLAGS, "LDFLAGS": FLAGS}, check=True)
+        environment |= {"LD_PRELOAD": library.stdout.strip(), "ASAN_OPTIONS": "detect_leaks=0:abort_on_error=1"}
+        tests = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *(sys.argv[1:] or TESTS)]
+        return subprocess.run(tests, cwd=copy, env=environment, check=False).returncode
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,54 @@
+"""Random writes of keys, and what a plain dictionary has after each of them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from random import Random
+from typing import Final
+
+from rocinante.pb.etcd import kv_pb2
+from rocinante.state.machine import StateMachine
+from tests.unit.state.harness import Driver
+
+KEYS: Final = [b"k%02d" % number for number in range(24)]
+Row = tuple[bytes, int, int, int]
+"""The value of a key, its create and mod revision, and its version."""
+
+
+def rows_of(pairs: Sequence[kv_pb2.KeyValue]) -> dict[bytes, Row]:
+    return {each.key: (each.value, each.create_revision, each.mod_revision, each.version) for each in pairs}
+
+
+class Written:
+    """Writes to an empty machine."""
+
+    def __init__(self, machine: StateMachine, random: Random) -> None:
+        self.driver, self.random = Driver(machine), random
+        self.rows: list[dict[bytes, Row]] = [{}, {}]
+        """The keys at each revision. A revision is here before the machine has it, so any thread may look it up."""
+
+    def write(self) -> None:
+        match self.random.randrange(10):
+            case 0:
+                self._delete(*sorted(self.random.sample(KEYS, 2)))
+            case 1:
+                compacted, newest = self.driver.machine.compacted_revision, self.driver.machine.revision
+                if compacted < newest:
+                    self.driver.compact(self.random.randint(compacted + 1, newest))
+            case _:
+                self._put(self.random.choice(KEYS))
+
+    def _put(self, key: bytes) -> None:
+        value = self.random.randbytes(self.random.choice((0, 3, 60)))
+        now, revision = dict(self.rows[-1]), len(self.rows)
+        _, create, _, version = now.get(key, (b"", revision, 0, 0))
+        now[key] = value, create, revision, version + 1
+        self.rows.append(now)
+        self.driver.put(key, value)
+
+    def _delete(self, first: bytes, end: bytes) -> None:
+        before = self.rows[-1]
+        left = {key: row for key, row in before.items() if not first <= key < end}
+        if len(left) < len(before):
+            self.rows.append(left)
+        assert self.driver.delete(first, end).deleted == len(before) - len(left)

@@ -1,0 +1,137 @@
+"""Keys on the disk after a power cut at any moment.
+
+Keys and values have a database each. Each keeps the first of its unsynced writes, and the two may stop at different
+places. So the node is restarted after every single write of either of them, while large deletions are carried
+out, versions are removed and a snapshot of the leader is loaded. Its keys are compared with a plain dictionary.
+"""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from rocinante.pb.etcd import rpc_pb2
+from rocinante.server.node.persistence.key_writer import DiskSource, KeyWriter
+from rocinante.state.kv.disk import DiskKeys
+from rocinante.state.machine import StateMachine
+from tests.support.memory_store import MemoryStores
+from tests.unit.state.harness import content
+from tests.unit.state.reference_model import Written, rows_of
+
+pytestmark = pytest.mark.usefixtures("small_pieces")
+
+
+class Writer(KeyWriter):
+    """Does its work when it is asked, without a thread."""
+
+    def _aside(self, keys: DiskKeys) -> None:
+        self._reclaim(keys)
+
+    def _rest(self, began: float) -> float:
+        return began
+
+    def idle(self) -> None:
+        while self.turn():
+            pass
+
+
+class Node:
+    """A node whose power is cut at each write. It goes on, and another one starts from what the disk would have."""
+
+    def __init__(self, random: Random, near_bytes_max: int) -> None:
+        self.random, self.near_bytes_max = random, near_bytes_max
+        self.stores = MemoryStores()
+        self.base = content(StateMachine())
+        """The snapshot from which a start begins."""
+        self.at = 0
+        """The number of entries in it."""
+        self.cuts = 0
+        self.machine, self.writer = self.start(self.stores, self.base)
+        self.written = Written(self.machine, random)
+        self.stores.on_write = self.wrote
+
+    def start(self, stores: MemoryStores, base: list[bytes]) -> tuple[StateMachine, Writer]:
+        source = DiskSource(stores, self.near_bytes_max)
+        machine = StateMachine(source)
+        machine.restore(base)
+        source.clear_up(machine.stored_keys)
+        return machine, Writer(machine, source)
+
+    def step(self) -> None:
+        match self.random.randrange(24):
+            case 0 | 1:
+                self.snapshot()
+            case 2 if self.random.random() < 0.5:
+                self.replace()
+            case _:
+                self.written.write()
+        for _ in range(self.random.choice((0, 0, 1, 3))):
+            self.writer.turn()
+
+    # --- snapshots
+
+    def snapshot(self) -> None:
+        at = len(self.written.driver.log)
+        self.base, self.at = saved(self.machine, self.writer), at
+
+    def replace(self) -> None:
+        """The leader sends a snapshot, which is durable before it is loaded."""
+        self.base, self.at = content(self.machine), len(self.written.driver.log)
+        self.stores.on_write = self.cut  # no entry is applied meanwhile
+        self.machine.restore(self.base)
+        self.stores.on_write = self.wrote
+
+    # --- power cuts
+
+    def wrote(self) -> None:
+        self.cut()
+        while self.random.random() < 0.2:  # entries are applied while another thread writes
+            self.written.write()
+
+    def cut(self) -> None:
+        self.cuts += 1
+        stores, base, at = self.stores, self.base, self.at
+        for _ in range(self.random.choice((1, 1, 2, 3))):
+            stores = stores.after_power_cut(self.random)
+            machine, writer = self.start(stores, base)
+            for index, data in enumerate(self.written.driver.log[at:], machine.position.index + 1):
+                machine.apply(index, 1, data)
+                if self.random.random() < 0.1:
+                    writer.turn()
+            self.compare(machine)
+            if self.random.random() < 0.5:
+                writer.idle()
+            if self.random.random() < 0.5:
+                base, at = saved(machine, writer), len(self.written.driver.log)
+            for _ in range(self.random.choice((0, 3, 1000))):
+                if not writer.turn():
+                    break
+            self.compare(machine)
+
+    def compare(self, machine: StateMachine) -> None:
+        rows = self.written.rows
+        assert machine.revision == len(rows) - 1
+        for revision in (machine.revision, self.random.randint(max(1, machine.compacted_revision), machine.revision)):
+            found = machine.kv_range(rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0", revision=revision))
+            assert rows_of(found.kvs) == rows[revision]
+        assert machine.keys_count() == len(rows[-1])
+
+
+def saved(machine: StateMachine, writer: Writer) -> list[bytes]:
+    """A snapshot as a node takes it for itself."""
+    with machine.freeze() as frozen:
+        writer.settle(frozen.revision)
+        base = [b"".join(frozen.drain())]
+    machine.keys_saved(frozen.keys_name, frozen.compacted)
+    return base
+
+
+@pytest.mark.parametrize("near", [0, 3000, 1 << 20])
+@pytest.mark.parametrize("seed", range(2))
+def test_a_node_has_all_keys_after_a_power_cut_at_any_write(seed: int, near: int) -> None:
+    node = Node(Random(seed), near)
+    for _ in range(50):
+        node.step()
+    node.compare(node.machine)
+    assert node.cuts > 30
