@@ -27,7 +27,7 @@ from time import monotonic, sleep
 from types import FrameType
 from typing import NamedTuple, NoReturn
 
-from rocinante.config import Claim, ClaimError, ClusterConfig, Controller, node_lock
+from rocinante.config import Claim, ClaimError, ClusterConfig, Controller, claim
 from rocinante.config.node_lock import is_of_this_host
 from rocinante.errors import EXIT_OK
 from rocinante.identity import endpoint, format_id, is_ip, is_loopback
@@ -55,7 +55,7 @@ def claim_patiently(
     with _ending_by_signals(), EarlyRest(own.rest if own else 0, tls, hosts=hosts) as early:
         while True:
             try:
-                claimed = node_lock(config, name, listen, free=early.close)
+                claimed = claim(config, name, listen, free=early.close)
                 break
             except ClaimError as error:
                 if not error.may_pass:

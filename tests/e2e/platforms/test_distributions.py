@@ -24,7 +24,7 @@ TESTS: Final = (
     "test_leveldb.py", "test_migrate_v3.py", "test_wheel.py", "test_wal_writer.py", "test_etcdctl.py", "test_certificate.py",
     "test_every_playbook_is_one",
 )  # fmt: skip
-"""The tests that `make test` runs here. It collects all. ROCINANTE_TEST_ARGS replaces this selection."""
+"""The tests that `make test-all` runs here. It collects all. ROCINANTE_TEST_ARGS replaces this selection."""
 NETWORK_VARIABLES: Final = ("http_proxy", "https_proxy", "no_proxy", "PIP_INDEX_URL", "UV_DEFAULT_INDEX")
 CA_BUNDLE: Final = "/etc/host-ca-certificates.crt"
 ENTER: Final = """
@@ -147,6 +147,6 @@ def test_package_installs_and_runs_node(developer_system: Callable[[str], System
 def test_make_test_installs_tools_and_passes(developer_system: Callable[[str], System], name: str) -> None:
     arguments = os.environ.get("ROCINANTE_TEST_ARGS", f"-q -k '{' or '.join(TESTS)}'")
     # CI=true: a tool that was not installed fails its tests. One process, because each would collect all tests.
-    output = developer_system(name).run(f"CI=true make -C /src test PARALLEL= ARGS={shlex.quote(arguments)}")
+    output = developer_system(name).run(f"CI=true make -C /src test-all PARALLEL= ARGS={shlex.quote(arguments)}")
     print(output[-2_000:])
     assert " passed" in output

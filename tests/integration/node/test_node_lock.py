@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.config import ClaimError, ClusterConfig, Controller, node_lock
+from rocinante.config import ClaimError, ClusterConfig, Controller, claim
 from rocinante.config.node_lock import default_interface
 from tests.unit.config.helpers import local
 
@@ -86,11 +86,11 @@ def test_a_claim_ends_with_its_process(config: ClusterConfig) -> None:
     claimers = Claimers(config, 1)
     try:
         assert claimers.go() == ["node1"]
-        with node_lock(config) as mine:
+        with claim(config) as mine:
             assert mine.controller.name == "node2"
     finally:
         claimers.end()
-    with node_lock(config) as mine:
+    with claim(config) as mine:
         assert mine.controller.name == "node1"
 
 
@@ -98,10 +98,10 @@ def test_a_claim_ends_with_its_process(config: ClusterConfig) -> None:
 def test_a_controller_whose_port_is_taken_is_passed_over(config: ClusterConfig, blocker: ExitStack, which: str) -> None:
     port = getattr(config.controllers[0], which)
     blocker.enter_context(socket.create_server(("127.0.0.1", port)))
-    with node_lock(config) as mine:
+    with claim(config) as mine:
         assert mine.controller.name == "node2"
     with pytest.raises(ClaimError, match=rf"^cannot be node1: 127.0.0.1:{port} is in use by this process$"):
-        node_lock(config, "node1")
+        claim(config, "node1")
 
 
 def test_the_process_on_a_port_is_named(config: ClusterConfig) -> None:
@@ -113,31 +113,31 @@ def test_the_process_on_a_port_is_named(config: ClusterConfig) -> None:
         other.stdout.readline()
         expected = rf"cannot be node1: {re.escape(node.rest_endpoint)} is in use by process {other.pid} \(python.*\)$"
         with pytest.raises(ClaimError, match=expected):
-            node_lock(config, "node1")
+            claim(config, "node1")
     finally:
         other.communicate()
 
 
 def test_a_failed_claim_holds_nothing(config: ClusterConfig) -> None:
     with socket.create_server(("127.0.0.1", config.controllers[0].rest)), pytest.raises(ClaimError):
-        node_lock(config, "node1")
-    with node_lock(config, "node1") as mine:
+        claim(config, "node1")
+    with claim(config, "node1") as mine:
         assert mine.controller is config.controllers[0]
 
 
 def test_an_unknown_name(config: ClusterConfig) -> None:
     expected = r"^no controller is named 'nod2' \(did you mean node2\?\): there are node1, node2, node3$"
     with pytest.raises(ClaimError, match=expected):
-        node_lock(config, "nod2")
+        claim(config, "nod2")
 
 
 def test_controllers_of_other_hosts_are_passed_over(config: ClusterConfig) -> None:
     # TEST-NET-1 and the documentation prefix (RFC 5737, RFC 3849): on nobody's interface.
     others = (Controller("far", "192.0.2.1", 7000, 7001), Controller("far6", "2001:db8::1", 7000, 7001))
-    with node_lock(ClusterConfig("test", (*others, *config.controllers))) as mine:
+    with claim(ClusterConfig("test", (*others, *config.controllers))) as mine:
         assert mine.controller.name == "node1"
     with pytest.raises(ClaimError, match=r"far: 192.0.2.1 is not an address of this host; far6: 2001:db8::1 is not an"):
-        node_lock(ClusterConfig("test", others))
+        claim(ClusterConfig("test", others))
 
 
 def test_a_port_that_needs_privilege(config: ClusterConfig) -> None:
@@ -149,7 +149,7 @@ def test_a_port_that_needs_privilege(config: ClusterConfig) -> None:
         os.seteuid(65534)
     try:
         with pytest.raises(ClaimError, match=r"cannot be low: 127.0.0.1:1 needs a privilege"):
-            node_lock(ClusterConfig("test", (node,)), "low")
+            claim(ClusterConfig("test", (node,)), "low")
     finally:
         if root:
             os.seteuid(0)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.config import ClaimError, ClusterConfig, load_config, node_lock
+from rocinante.config import ClaimError, ClusterConfig, claim, load_config
 from rocinante.config.external_checks import look_names_up
 from rocinante.config.node_lock import addresses_here
 from rocinante.config.parsers import listen_addresses
@@ -58,7 +58,7 @@ def test_an_address_for_all_covers_others() -> None:
 def test_the_name_of_this_host_is_claimed(monkeypatch: pytest.MonkeyPatch) -> None:
     # Addresses for documentation (RFC 5737) are on nobody's interface.
     fake_resolver.use(monkeypatch, far="192.0.2.1", near="203.0.113.77 127.0.0.1", here="127.0.0.1")
-    with node_lock(named(local(3), "far", "near", "here")) as mine:
+    with claim(named(local(3), "far", "near", "here")) as mine:
         assert mine.controller.address == "near"
         assert mine.listen == ("127.0.0.1",)
 
@@ -87,25 +87,25 @@ def test_a_name_without_an_address_may_get_one(monkeypatch: pytest.MonkeyPatch) 
         (None, r"^no controller of cluster test is free on this host \(node1: far is .*; node2: late has no address"),
     ):
         with pytest.raises(ClaimError, match=said) as failed:
-            node_lock(config, name)
+            claim(config, name)
         assert failed.value.may_pass
     records["late"] = ("127.0.0.1",)
-    with node_lock(config) as mine:
+    with claim(config) as mine:
         assert mine.controller.name == "node2"
 
 
 def test_who_says_where_to_listen_needs_no_address(monkeypatch: pytest.MonkeyPatch) -> None:
     fake_resolver.use(monkeypatch)
     config = named(local(1), "late", listen=("0.0.0.0",))
-    with node_lock(config, "node1") as mine:
+    with claim(config, "node1") as mine:
         assert mine.listen == ("0.0.0.0",)
-    with node_lock(config, "node1", ("127.0.0.1",)) as mine:
+    with claim(config, "node1", ("127.0.0.1",)) as mine:
         assert mine.listen == ("127.0.0.1",)
         with pytest.raises(ClaimError, match=r"late:\d+ is claimed by this process") as failed:
-            node_lock(config, "node1")
+            claim(config, "node1")
         assert not failed.value.may_pass
     with socket.create_server(("127.0.0.1", config.controllers[0].port)), pytest.raises(ClaimError, match="is in use"):
-        node_lock(config, "node1")
+        claim(config, "node1")
 
 
 def test_an_old_record_does_not_make_a_node_another_one(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -113,11 +113,11 @@ def test_an_old_record_does_not_make_a_node_another_one(monkeypatch: pytest.Monk
     fake_resolver.use(monkeypatch, first="127.0.0.1", second="192.0.2.9")
     config = named(local(2), "first", "second")
     with pytest.raises(ClaimError, match=r"node1: .* does not tell which node this is: say it by --name") as failed:
-        node_lock(config, listen=("0.0.0.0",))
+        claim(config, listen=("0.0.0.0",))
     assert not failed.value.may_pass
-    with node_lock(config, "node2", ("0.0.0.0",)) as mine:
+    with claim(config, "node2", ("0.0.0.0",)) as mine:
         assert mine.controller.address == "second"
-    with node_lock(named(local(1), "first"), listen=("0.0.0.0",)) as mine:
+    with claim(named(local(1), "first"), listen=("0.0.0.0",)) as mine:
         assert mine.controller.address == "first"
 
 

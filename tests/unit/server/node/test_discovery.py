@@ -12,7 +12,7 @@ from dataclasses import replace
 import httpx
 import pytest
 
-from rocinante.config import ClaimError, ClusterConfig, Controller, node_lock
+from rocinante.config import ClaimError, ClusterConfig, Controller, claim
 from rocinante.net.resolver import RESOLVER
 from rocinante.server.daemon import discovery, startup_probe
 from rocinante.server.daemon.discovery import Told, claim_patiently, lineage_of_the_others
@@ -123,7 +123,7 @@ def test_while_it_waits_others_on_its_host_can_begin(monkeypatch: pytest.MonkeyP
 
     class Other(Steps):
         def sleep(self, _seconds: float) -> None:
-            with node_lock(config, "node2") as other:
+            with claim(config, "node2") as other:
                 listened.append(other.listen)
             super().sleep(0)
 
