@@ -8,7 +8,7 @@ from setuptools.command.build_py import build_py
 
 PLACE = "_rocinante_client"
 PARTS = (
-    "client", "flows", "formats", "native", "pb", "net", "ratelimit", "state", "sticks",
+    "client", "flows", "formats", "native", "pb", "net", "ratelimit", "state", "sticks", "tables",
 )  # fmt: skip
 
 

@@ -56,7 +56,7 @@ from rocinante.client.types import FlowPage as FlowPage
 from rocinante.flows import Backend as Backend
 from rocinante.flows import TcpState as TcpState
 from rocinante.flows import parse_address as parse_address
-from rocinante.state.aggregation import ORDERS as ORDERS
+from rocinante.tables.aggregation import ORDERS as ORDERS
 # isort: on
 
 __all__ = ["RestClient", "RestFlows", "RestKv"]

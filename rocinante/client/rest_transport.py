@@ -46,7 +46,7 @@ from rocinante.limits import REQUEST_TIMEOUT_S_MAX
 from rocinante.net.tls import TlsFiles, client_context
 from rocinante.net.tokens import bearer
 from rocinante.pb.v1 import cluster_pb2, flow_pb2, link_pb2
-from rocinante.state.aggregation import ORDERS
+from rocinante.tables.aggregation import ORDERS
 
 try:
     import httpx

@@ -7,7 +7,7 @@ endian.
     kind 3, variable: count × (u8 key length | u16 value length | key | value)  with a wide value and its tail
 
 The records of kinds 1 and 2 have one width, so that numpy reads a batch as an array. It is checked, and
-written into a table (`state/rows.py`), without Python code for each record. If a key occurs twice, the later record
+written into a table (`tables/rows.py`), without Python code for each record. If a key occurs twice, the later record
 counts. Every batch is put together here (`joined`, `framed`).
 """
 

@@ -115,7 +115,7 @@ def write_packed(
     /,
 ) -> bytes:
     """Writes the values of a packed batch into these rows of a table: their slots and states, the `earliest` deadlines,
-    and `change` unless it is None (`state/rows.py` has the arrays). If a row is given several times, its last value
+    and `change` unless it is None (`tables/rows.py` has the arrays). If a row is given several times, its last value
     stays. Returns the rows whose deadline becomes earlier; none if `change` is None."""
 
 def write_values(
@@ -168,7 +168,7 @@ class Index:
 
     def __new__(cls, keys: Buffer, buckets: Buffer, key_bytes: int, secrets: bytes, read_only: bool = False) -> Index:
         """`keys` are the table's keys, by row; the index writes to them. `buckets` (uint32, zeros) are the index's own,
-        and have the size `words_for` of `state/mmap_array.py`. `secrets`: random bytes, twice as many as a key has."""
+        and have the size `words_for` of `tables/mmap_array.py`. `secrets`: random bytes, twice as many as a key has."""
 
     counts: Counts
     """(level, split, left, swept next, swept, rows): another index over the same arrays continues from them. An index

@@ -1,4 +1,4 @@
-/* Writes values into the rows of a table, as `state/rows.py` does. Does not depend on Python. */
+/* Writes values into the rows of a table, as `tables/rows.py` does. Does not depend on Python. */
 #ifndef ROCINANTE_ROWS_H
 #define ROCINANTE_ROWS_H
 

@@ -244,7 +244,7 @@ class LinkPoint(NamedTuple):
     incarnation: int
     index: int  # type: ignore[assignment]  # hides tuple.index
     epoch: int = 0
-    """The epoch of that log at the time (`state/links/history.py`); 0: it has none."""
+    """The epoch of that log at the time (`tables/link_history.py`); 0: it has none."""
     own_index: int = 0
     """In a hub's confirmation: the index up to which a reader needs the hub's own flows."""
 

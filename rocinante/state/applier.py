@@ -34,23 +34,23 @@ from rocinante.state.command import (
     read_as_of,
     unpack,
 )
-from rocinante.state.duplicates import Duplicates
 from rocinante.state.events import AppliedEvents, FlowChange, FlowChanges, KvChanges, KvRun
-from rocinante.state.flow_rows import FlowRows
-from rocinante.state.flows import FlowTables
 from rocinante.state.kv.mvcc import KvStore
 from rocinante.state.kv.single_key import SingleWrites
 from rocinante.state.kv.writer import KvWriter, refuse_values
 from rocinante.state.leases import Leases, read_grant, read_leases, read_uptime
 from rocinante.state.links import apply as importing
 from rocinante.state.links import recovery
-from rocinante.state.links.state import LinkPlace, read_incarnation, read_link_keys, read_link_time
-from rocinante.state.mmap_array import Entry
+from rocinante.state.links.commands import LinkPlace, read_incarnation, read_link_keys, read_link_time
 from rocinante.state.replicated_keys.keys import LinkedKeys
 from rocinante.state.sessions import Sessions
 from rocinante.state.sticks.commands import StickChange
 from rocinante.state.sticks.tables import StickTables
 from rocinante.state.versions import FIRST, Rules, decode_rules, rules_of
+from rocinante.tables.duplicates import Duplicates
+from rocinante.tables.flow_rows import FlowRows
+from rocinante.tables.flows import FlowTables
+from rocinante.tables.mmap_array import Entry
 
 _OPEN: Final = int(Kind.SESSION_OPEN)
 _CLOSE: Final = int(Kind.SESSION_CLOSE)

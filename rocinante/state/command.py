@@ -85,7 +85,7 @@ class Kind(IntEnum):
     """u64 corrections | u8 kind | body : runs the inner command, unless the time has been corrected again since"""
     LINK_INCARNATION = 48
     """Gives this cluster the number by which other datacenters know it. The LINK_* commands exist from rules 2 on;
-    links/state.py has their bodies."""
+    links/commands.py has their bodies."""
     LINK_IMPORT = 49
     """applies changes of a linked origin, and records how far they were taken over"""
     LINK_SWEEP = 50
@@ -99,7 +99,7 @@ class Kind(IntEnum):
     LINK_TIME = 54
     """the time at which the later commands of this entry were written, for the stamps of linked keys"""
     LINK_EPOCH = 55
-    """u64 id : starts an epoch of the log (links/history.py). This one and the next two exist from rules 5 on."""
+    """u64 id : starts an epoch of the log (tables/link_history.py). This one and the next two exist from rules 5 on."""
     LINK_REWIND = 56
     """gives a cluster whose log was rewound a new incarnation; links/recovery.py has this body and the next"""
     LINK_RECOVER = 57

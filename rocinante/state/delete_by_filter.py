@@ -13,8 +13,8 @@ from typing import Final
 
 from rocinante.flows import FlowFilter
 from rocinante.flows.filter import BackendMatch
-from rocinante.state.flow_commands import Rows, encode_delete_where
 from rocinante.state.machine import StateMachine
+from rocinante.tables.flow_commands import Rows, encode_delete_where
 
 PAGES_MAX: Final = 16
 """The ranges of FLOW_EXPIRE_ROWS_MAX rows that one step looks at (about 2 ms each with a filter)."""

@@ -17,12 +17,12 @@ from rocinante.flows.batch import parts_of, values_of, variable_batch
 from rocinante.flows.columnar import least, packed, unpacked
 from rocinante.flows.value import times_ms
 from rocinante.state.events import FlowChanges
-from rocinante.state.flow_commands import read_delete
-from rocinante.state.flow_rows import ReadBatch, by_width, held_rows, keys_in, later, read_batch
-from rocinante.state.flows import FlowTables
-from rocinante.state.links.state import is_copy
-from rocinante.state.mmap_array import U64
-from rocinante.state.row_snapshot import OVER, Raw
+from rocinante.state.links.commands import is_copy
+from rocinante.tables.flow_commands import read_delete
+from rocinante.tables.flow_rows import ReadBatch, by_width, held_rows, keys_in, later, read_batch
+from rocinante.tables.flows import FlowTables
+from rocinante.tables.mmap_array import U64
+from rocinante.tables.row_snapshot import OVER, Raw
 
 _NOW_BYTES: Final = 8
 

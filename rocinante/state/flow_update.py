@@ -53,12 +53,12 @@ from rocinante.flows.value import NARROW_BYTES, is_past, widened
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.state import flow_order
 from rocinante.state.events import FlowChanges
-from rocinante.state.flow_commands import read_put, read_text, write_text
-from rocinante.state.flow_lookup import IN_VARIABLE, LookUp, PackedFlows
-from rocinante.state.flow_rows import FlowEntry, later, read_batch
-from rocinante.state.flows import FlowTables
-from rocinante.state.mmap_array import I64
-from rocinante.state.rows import deadlines_of
+from rocinante.tables.flow_commands import read_put, read_text, write_text
+from rocinante.tables.flow_lookup import IN_VARIABLE, LookUp, PackedFlows
+from rocinante.tables.flow_rows import FlowEntry, later, read_batch
+from rocinante.tables.flows import FlowTables
+from rocinante.tables.mmap_array import I64
+from rocinante.tables.rows import deadlines_of
 
 _HEADER: Final = struct.Struct(">QQQQBI")
 _PORT: Final = struct.Struct(">i")

@@ -23,7 +23,6 @@ from rocinante.state.auth_store import Accounts
 from rocinante.state.command import Applied
 from rocinante.state.etcd_alarms import Alarms
 from rocinante.state.events import KvChanges
-from rocinante.state.flow_reads import FlowReads, Position
 from rocinante.state.kv import errors
 from rocinante.state.kv.backend import IN_MEMORY, KeySource
 from rocinante.state.kv.disk import DiskKeys
@@ -39,6 +38,7 @@ from rocinante.state.snapshot.encode import FrozenState
 from rocinante.state.snapshot.restore import restore_state
 from rocinante.state.sticks.reads import StickReads
 from rocinante.state.versions import Rules
+from rocinante.tables.flow_reads import FlowReads, Position
 
 
 class EventPage(NamedTuple):

@@ -23,10 +23,10 @@ import numpy as np
 
 from rocinante.errors import FailedPrecondition, InvalidArgument
 from rocinante.state.command import Kind, Result
-from rocinante.state.mmap_array import U64
-from rocinante.state.rows import NEVER, RowStore
 from rocinante.state.sticks.bounds import NOW_MS_MAX, STAMP_MAX
 from rocinante.state.sticks.rows import CLEAR_US, US
+from rocinante.tables.mmap_array import U64
+from rocinante.tables.rows import NEVER, RowStore
 
 if TYPE_CHECKING:
     from rocinante.state.applier import State

@@ -36,7 +36,7 @@ class Rules(NamedTuple):
     """If a lease expires, the deletion of its linked keys counts as old as their writes. So another datacenter's later
     write wins. This does not hold for a lease with more than LINK_BULK_KEYS keys."""
     causal_links: bool = False
-    """Writes of flows are ordered by causality (`flow_order.py`), positions have epochs (`links/history.py`), and a full
+    """Writes of flows are ordered by causality (`flow_order.py`), positions have epochs (`tables/link_history.py`), and a full
     table skips only the new flows of a link."""
 
 

@@ -106,7 +106,7 @@ def test_what_the_guided_tour_names_exists() -> None:
 
 
 def test_the_files_that_the_decisions_name_exist() -> None:
-    """`state/rows.py` is below rocinante/, `tests/...` at the top, and a name alone is in agents/ or pods/."""
+    """`tables/rows.py` is below rocinante/, `tests/...` at the top, and a name alone is in agents/ or pods/."""
     named = set(re.findall(r"`([\w/]+\.(?:py|c))`", (ROOT / "docs" / "internals" / "decisions.md").read_text()))
     assert named
     alone = {path.name for room in ("agents", "pods") for path in (ROOT / "rocinante" / room).rglob("*.py")}
@@ -116,7 +116,7 @@ def test_the_files_that_the_decisions_name_exist() -> None:
 
 
 def test_the_files_that_comments_name_exist() -> None:
-    """`state/rows.py` is below rocinante/, or below the folder of the file that names it."""
+    """`tables/rows.py` is below rocinante/, or below the folder of the file that names it."""
     sources = tracked("rocinante/*.py", "rocinante/*.pyi", "rocinante/*.c", "rocinante/*.h")
     named = [(path, name) for path in sources for name in PYTHON.findall(path.read_text())]
     assert named

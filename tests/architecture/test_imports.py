@@ -85,7 +85,7 @@ NOT_PURE = {
 PURE_EXCEPTIONS: dict[tuple[str, str], str] = {
     ("rocinante.flows.column_input", "socket"): "its function that reads an address's text; there is no socket",
     ("rocinante.state.machine", "threading"): "the lock that lets readers in between two entries; it decides nothing",
-    ("rocinante.state.mmap_array", "secrets"): "a hash that nobody outside can know; nothing replicated depends on it",
+    ("rocinante.tables.mmap_array", "secrets"): "a hash that nobody outside can know; nothing replicated depends on it",
     ("rocinante.state.kv.version_cache", "secrets"): "the same, for versions of keys",
 }
 

@@ -24,8 +24,8 @@ import psutil
 from rocinante import native
 from rocinante.flows import packed
 from rocinante.formats.flow_messages import checked_batch
-from rocinante.state.flow_rows import FlowRows, read_batch
-from rocinante.state.mmap_array import Entry
+from rocinante.tables.flow_rows import FlowRows, read_batch
+from rocinante.tables.mmap_array import Entry
 from rocinante.tools.bench.payloads import HEADER_BYTES, FlowKind, Pattern
 from rocinante.tools.bench.stats import machine
 from tests.support.native_backends import WAYS, way

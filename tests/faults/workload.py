@@ -35,8 +35,8 @@ from rocinante.server.daemon.startup_probe import EarlyRest
 from rocinante.server.node import fatal
 from rocinante.server.node.node import Node
 from rocinante.state.command import Kind
-from rocinante.state.flow_commands import encode_put
 from rocinante.storage import bounds
+from rocinante.tables.flow_commands import encode_put
 
 WAIT_S: Final = 60.0
 KEYS: Final = 6

@@ -12,9 +12,9 @@ from rocinante.pb.v1 import peer_pb2
 from rocinante.raft.types import MessageType
 from rocinante.state import command
 from rocinante.state.command import Kind
-from rocinante.state.flow_commands import Rows, encode_delete, encode_delete_where, encode_expire, encode_put
 from rocinante.state.machine import StateMachine
 from rocinante.state.versions import NEWEST
+from rocinante.tables.flow_commands import Rows, encode_delete, encode_delete_where, encode_expire, encode_put
 from rocinante.version import PROTOCOL_VERSION
 
 SESSION: Final = 9

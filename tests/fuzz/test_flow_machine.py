@@ -12,9 +12,9 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from rocinante.flows import Backend, FlowFilter, FlowRecord, FlowTuple, TcpState, encode_batch, unpack_record
 from rocinante.state.command import Kind
-from rocinante.state.flow_commands import encode_delete, encode_expire, encode_put
 from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.encode import FrozenState
+from rocinante.tables.flow_commands import encode_delete, encode_expire, encode_put
 from tests.fuzz.runs import examples
 from tests.unit.state.harness import Driver, content, copy
 

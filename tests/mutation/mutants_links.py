@@ -73,13 +73,13 @@ DELETIONS: Final = (
     linked_bug(
         "the source keeps a queue for who is away",
         "patroni #2949",
-        ("state/tombstones.py", "while trail.count > most:", "while False:"),
+        ("tables/tombstones.py", "while trail.count > most:", "while False:"),
         script="tests/unit/state/test_change_tracking.py::test_beyond_a_share_of_the_flows_nobody_knows_what_is_gone",
     ),
     linked_bug(
         "deletions do not travel",
         "cilium #24740, KeyDB #83",
-        ("state/links/state.py", "        elif change.kind is FlowChange.DELETE:\n", "        elif False:\n"),
+        ("state/links/commands.py", "        elif change.kind is FlowChange.DELETE:\n", "        elif False:\n"),
         script="tests/unit/state/test_link_import.py::test_whatever_the_log_takes_the_table_is_the_sources",
     ),
     linked_bug(
@@ -157,7 +157,7 @@ TIME: Final = (
     linked_bug(
         "flows of another datacenter end by the time here",
         "hazelcast #5457",
-        ("state/links/state.py", "if imported is None or not now_ms or not imported.source_ms:", "if True:"),
+        ("state/links/commands.py", "if imported is None or not now_ms or not imported.source_ms:", "if True:"),
         script="tests/unit/state/test_link_import.py::test_a_silent_source_stands_still_for_a_while",
     ),
     linked_bug(
@@ -199,7 +199,7 @@ FAILOVER: Final = (
     _failover_bug(
         "a flow that was taken over counts twice",
         14,
-        ("state/flows.py", " - (self.duplicates.count if self.duplicates else 0)", ""),
+        ("tables/flows.py", " - (self.duplicates.count if self.duplicates else 0)", ""),
     ),
     _failover_bug(
         "only the first datacenter that responds is recovered from",

@@ -2,7 +2,7 @@
 
 The table is that of the cluster's own state machine, with a dict of the same flows beside it. A single look-up in the
 dict takes a fraction of a microsecond and needs no lock, because the bytes that it finds never change. Methods that
-read many flows use the tables, under their lock, as a node does (`state/flow_reads.py`).
+read many flows use the tables, under their lock, as a node does (`tables/flow_reads.py`).
 
 Records are decoded only when they are used, since decoding takes longer than a look-up and most callers need only the
 backend.
@@ -43,9 +43,9 @@ from rocinante.flows.value import BACKEND_OFFSET, FLAGS_OFFSET, NARROW_BYTES, ti
 from rocinante.limits import FLOW_BATCH_RECORDS_MAX, FLOW_LOOKUP_KEYS_MAX, GRPC_MESSAGE_BYTES_MAX
 from rocinante.state.applier import State
 from rocinante.state.events import FlowChange as RowChange
-from rocinante.state.flow_reads import FlowReads, Position
-from rocinante.state.flow_rows import FlowRows, ReadBatch, by_width
-from rocinante.state.flows import FlowTables
+from rocinante.tables.flow_reads import FlowReads, Position
+from rocinante.tables.flow_rows import FlowRows, ReadBatch, by_width
+from rocinante.tables.flows import FlowTables
 
 _NARROW_BACKEND: Final = struct.Struct(">4sH")
 _LOW_FLAGS_OFFSET: Final = FLAGS_OFFSET + 1

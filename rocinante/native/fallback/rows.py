@@ -1,4 +1,4 @@
-"""Writes and searches the rows of tables (`state/rows.py` has the arrays).
+"""Writes and searches the rows of tables (`tables/rows.py` has the arrays).
 
 If numpy assigns several values to one place, the last one stays (user guide, "Indexing with arrays of indices"). So the
 last of several values for one row counts.

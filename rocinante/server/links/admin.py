@@ -18,9 +18,9 @@ from rocinante.flows import FlowFilter
 from rocinante.formats.links import KeyConflict, KeyConflicts, KeyWrite, LinkAction, LinkDone
 from rocinante.server.interfaces import NodePort, Outcome
 from rocinante.state.command import Kind
-from rocinante.state.flow_commands import Rows, encode_delete_where
-from rocinante.state.links.state import LinkSet, encode_link_keys, encode_link_set, encode_take
+from rocinante.state.links.commands import LinkSet, encode_link_keys, encode_link_set, encode_take
 from rocinante.state.replicated_keys.keys import DELETED, Side
+from rocinante.tables.flow_commands import Rows, encode_delete_where
 
 logger = logging.getLogger(__name__)
 

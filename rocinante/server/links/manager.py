@@ -30,7 +30,7 @@ from rocinante.server.links.puller import LINK_RULES, Puller
 from rocinante.server.links.recovery import Recovery
 from rocinante.server.links.subscribers import Arrivals, IndexTimes, Reader, Readers
 from rocinante.state.command import Kind
-from rocinante.state.links.state import encode_incarnation, encode_sweep
+from rocinante.state.links.commands import encode_incarnation, encode_sweep
 
 logger = logging.getLogger(__name__)
 

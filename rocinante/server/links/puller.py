@@ -27,9 +27,7 @@ from rocinante.server.links.progress import SKEW_MS_MIN, PullFigures, RoundTrips
 from rocinante.server.links.retries import End, Tries
 from rocinante.server.links.verification import Verifier
 from rocinante.state.command import Kind
-from rocinante.state.links.history import Copy
-from rocinante.state.links.history_messages import copy_from_message, copy_to_message, positions_from_messages
-from rocinante.state.links.state import (
+from rocinante.state.links.commands import (
     CHANGES_PART,
     SOURCE_LATE_MS_MAX,
     Imported,
@@ -42,6 +40,8 @@ from rocinante.state.links.state import (
     encode_link_set,
     has_values,
 )
+from rocinante.state.links.history_messages import copy_from_message, copy_to_message, positions_from_messages
+from rocinante.tables.link_history import Copy
 
 logger = logging.getLogger(__name__)
 

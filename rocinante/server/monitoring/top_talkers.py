@@ -21,8 +21,8 @@ from rocinante.flows.key import PROTOCOL_NAMES, format_address
 from rocinante.flows.record import FlowFlag
 from rocinante.flows.value import WIDE_BYTES, unpack_tail
 from rocinante.formats.health import Carrier, Client, TrafficView
-from rocinante.state.aggregation import Drawn
 from rocinante.state.machine import StateMachine
+from rocinante.tables.aggregation import Drawn
 
 EXACT_FLOWS: Final = 131_072
 SAMPLE_FLOWS: Final = 65_536

@@ -43,7 +43,7 @@ from rocinante.server.node.requests.proposer import Proposer
 from rocinante.server.node.requests.quotas import Quotas
 from rocinante.server.node.requests.read_index import AppliedIndex, Read, Reader
 from rocinante.state.command import Kind, framed
-from rocinante.state.links.state import encode_link_time
+from rocinante.state.links.commands import encode_link_time
 from rocinante.state.versions import NEWEST
 from rocinante.version import PROTOCOL_VERSION, __version__
 

@@ -1,4 +1,4 @@
-"""Carries out the LINK_* commands (`state.py`). Each takes effect completely, or raises an error and changes
+"""Carries out the LINK_* commands (`commands.py`). Each takes effect completely, or raises an error and changes
 nothing."""
 
 from __future__ import annotations
@@ -16,12 +16,8 @@ from rocinante.flows.batch import fixed_batch, parts_of, values_of, variable_bat
 from rocinante.flows.record import U64_MAX
 from rocinante.state import bounds
 from rocinante.state.events import FlowChange, FlowChanges, KvChanges
-from rocinante.state.flow_commands import WIDTHS, read_last_rows
 from rocinante.state.flow_order import end_late_records
-from rocinante.state.flow_rows import ReadBatch, are_held, by_width, held_rows, keys_in, later, read_batch
-from rocinante.state.flows import FlowTables
-from rocinante.state.links.history import EpochPosition
-from rocinante.state.links.state import (
+from rocinante.state.links.commands import (
     KEYS_KIND,
     OVER_KIND,
     SOURCE_LATE_MS_MAX,
@@ -38,12 +34,16 @@ from rocinante.state.links.state import (
     read_link_set,
     read_take,
 )
-from rocinante.state.mmap_array import I64, U64
 from rocinante.state.replicated_keys.writes import Frame, read_frame
-from rocinante.state.row_snapshot import OUTSIDE, OVER, Raw
-from rocinante.state.rows import RowStore
 from rocinante.state.sticks import link_codec
 from rocinante.state.sticks.commands import StickChange
+from rocinante.tables.flow_commands import WIDTHS, read_last_rows
+from rocinante.tables.flow_rows import ReadBatch, are_held, by_width, held_rows, keys_in, later, read_batch
+from rocinante.tables.flows import FlowTables
+from rocinante.tables.link_history import EpochPosition
+from rocinante.tables.mmap_array import I64, U64
+from rocinante.tables.row_snapshot import OUTSIDE, OVER, Raw
+from rocinante.tables.rows import RowStore
 
 if TYPE_CHECKING:  # state/applier.py needs this module
     from rocinante.state.applier import State

@@ -14,9 +14,9 @@ from typing import Final
 import numpy as np
 
 from rocinante.native import crc32
-from rocinante.state.mmap_array import U64
-from rocinante.state.row_snapshot import FREE, OVER, FrozenRows, Piece, Raw
-from rocinante.state.rows import RowStore, deadlines_of
+from rocinante.tables.mmap_array import U64
+from rocinante.tables.row_snapshot import FREE, OVER, FrozenRows, Piece, Raw
+from rocinante.tables.rows import RowStore, deadlines_of
 
 BUCKETS: Final = 1024
 STEP_ROWS: Final = 4096

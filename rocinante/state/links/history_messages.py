@@ -1,11 +1,11 @@
-"""Converts the description of a datacenter's copy (`state/links/history.py`) to and from messages."""
+"""Converts the description of a datacenter's copy (`tables/link_history.py`) to and from messages."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
 from rocinante.pb.v1 import link_pb2 as pb
-from rocinante.state.links.history import EPOCHS_MAX, Copy, EpochPosition
+from rocinante.tables.link_history import EPOCHS_MAX, Copy, EpochPosition
 
 
 def positions_to_messages(positions: Iterable[EpochPosition]) -> list[pb.LinkEpoch]:

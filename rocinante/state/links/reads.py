@@ -25,12 +25,7 @@ from rocinante.flows.columnar import is_packed
 from rocinante.native.fallback.layout import FIXED_KINDS, PACKED_KINDS
 from rocinante.state.applier import State
 from rocinante.state.events import FlowChange, FlowChanges, PackedKeys
-from rocinante.state.flow_commands import WIDTHS, Rows
-from rocinante.state.flow_reads import DuePage
-from rocinante.state.flow_rows import are_held
-from rocinante.state.flows import FlowTables
-from rocinante.state.links.history import Copy
-from rocinante.state.links.state import (
+from rocinante.state.links.commands import (
     UPDATED_BYTES,
     ExportPiece,
     Imported,
@@ -41,13 +36,18 @@ from rocinante.state.links.state import (
     encode_over,
     encode_sticks,
 )
-from rocinante.state.mmap_array import I64, changed_since
 from rocinante.state.replicated_keys.export import KeyPiece, KeyTable, Seen, seen_frames
 from rocinante.state.replicated_keys.keys import Conflict
-from rocinante.state.row_snapshot import OUTSIDE, OVER, Raw
-from rocinante.state.rows import RowStore, last_of
 from rocinante.state.sticks.commands import StickChange
 from rocinante.state.sticks.link_codec import PIECE_ROWS, as_now, is_late, last_written, table_piece
+from rocinante.tables.flow_commands import WIDTHS, Rows
+from rocinante.tables.flow_reads import DuePage
+from rocinante.tables.flow_rows import are_held
+from rocinante.tables.flows import FlowTables
+from rocinante.tables.link_history import Copy
+from rocinante.tables.mmap_array import I64, changed_since
+from rocinante.tables.row_snapshot import OUTSIDE, OVER, Raw
+from rocinante.tables.rows import RowStore, last_of
 
 
 class StickPiece(NamedTuple):

@@ -1,7 +1,7 @@
 """Merges another datacenter's copy of this datacenter's flows into the own table (LINK_REWIND, LINK_RECOVER).
 
 An empty disk, a backup and an old volume snapshot take the same path, once for each copy that this cluster's history
-does not cover (`history.py`), in any order. The copy is imported under a temporary origin. An own record is *outdated*
+does not cover (`tables/link_history.py`), in any order. The copy is imported under a temporary origin. An own record is *outdated*
 if the copy's history contains the write that made it: the copy then replaces it, or deletes it if the flow is missing.
 Between all other records the later timestamp decides. Recovered rows are marked until they are written again, so that a
 more advanced copy can replace them later.
@@ -20,15 +20,15 @@ from numpy.typing import NDArray
 
 from rocinante.errors import FailedPrecondition, InvalidArgument
 from rocinante.state.events import FlowChange, FlowChanges
-from rocinante.state.flow_commands import Rows, read_last_rows, read_origin, write_origin, write_rows
-from rocinante.state.flow_rows import are_held, held_rows
-from rocinante.state.flows import FlowTables
 from rocinante.state.links.apply import rewritten
-from rocinante.state.links.history import Copy, Epoch, EpochPosition, encode_positions, read_positions
-from rocinante.state.links.state import LATER_MS_MAX, LinkPlace, is_copy, read_incarnation
-from rocinante.state.mmap_array import I64, changed_since
-from rocinante.state.row_snapshot import Raw
-from rocinante.state.rows import RowStore
+from rocinante.state.links.commands import LATER_MS_MAX, LinkPlace, is_copy, read_incarnation
+from rocinante.tables.flow_commands import Rows, read_last_rows, read_origin, write_origin, write_rows
+from rocinante.tables.flow_rows import are_held, held_rows
+from rocinante.tables.flows import FlowTables
+from rocinante.tables.link_history import Copy, Epoch, EpochPosition, encode_positions, read_positions
+from rocinante.tables.mmap_array import I64, changed_since
+from rocinante.tables.row_snapshot import Raw
+from rocinante.tables.rows import RowStore
 
 if TYPE_CHECKING:  # state/applier.py needs this module
     from rocinante.state.applier import State

@@ -7,12 +7,12 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from rocinante.state import bounds
-from rocinante.state.flow_commands import read_origin, read_text, write_origin, write_text
 from rocinante.state.replicated_keys.keys import Conflict, LinkedKeys, Side
 from rocinante.state.replicated_keys.prefix import Bulk, Region
 from rocinante.state.replicated_keys.writes import unpack
 from rocinante.state.snapshot.format import Tag
 from rocinante.state.versions import Rules
+from rocinante.tables.flow_commands import read_origin, read_text, write_origin, write_text
 
 _HEAD: Final = struct.Struct(">QQQ")
 _PAIR: Final = struct.Struct(">QQ")

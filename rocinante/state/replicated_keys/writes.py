@@ -4,7 +4,7 @@ a key is the later one, and whether the writer of one knew of the other.
 A *writer* is a cluster, by its incarnation: the number that it got when it began or was restored. The *name* of a write
 is (writer, number), since each writer counts its own writes.
 
-This is the content of a change of kind KEYS (`state/links/state.py`), big endian:
+This is the content of a change of kind KEYS (`state/links/commands.py`), big endian:
 
     u8 kind | u16 length | prefix | u16 length | first | u16 length | stop | u64 floor | u16 writers
     | (u64 writer | u64 seen | u8 length | datacenter)… | entries
@@ -20,7 +20,7 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 from rocinante.errors import InvalidArgument, OutOfRange
-from rocinante.state.flow_commands import read_origin, read_text, write_origin, write_text
+from rocinante.tables.flow_commands import read_origin, read_text, write_origin, write_text
 
 _STAMP: Final = struct.Struct(">QQQ?")
 _STAMP_NAME: Final = struct.Struct(">QQ")

@@ -1,7 +1,7 @@
 """Encodes the state as the content of a snapshot (`format.py` has the layout).
 
 A frozen state is written while `apply` goes on. It keeps the versions of keys at its revision from being removed, and
-the stores of flows copy the rows that are overwritten (`state/row_snapshot.py`). It takes the machine's lock for one piece at a
+the stores of flows copy the rows that are overwritten (`tables/row_snapshot.py`). It takes the machine's lock for one piece at a
 time.
 
 A snapshot that a node keeps for itself refers to the keys on its disk instead of containing them: the sections STORED,
@@ -24,20 +24,20 @@ from rocinante import limits
 from rocinante.state.applier import State
 from rocinante.state.auth_store import account_items, encode_head
 from rocinante.state.etcd_alarms import ALARM_LAYOUT
-from rocinante.state.flow_commands import WIDTHS, read_origin, write_origin, write_text
 from rocinante.state.kv.backend import Keys, all_kept, all_whole
 from rocinante.state.kv.disk import DiskKeys
 from rocinante.state.kv.revision_scan import InOrder, Located, joined, located
 from rocinante.state.kv.versions import Lock, Pair
 from rocinante.state.leases import RENEWED_LAYOUT, UPTIME_LAYOUT, encode_pauses, lease_items
-from rocinante.state.links.history import History, encode_history, encode_positions
-from rocinante.state.links.state import Imported
+from rocinante.state.links.commands import Imported
 from rocinante.state.replicated_keys.snapshot_format import key_sections
-from rocinante.state.row_snapshot import FrozenRows, Piece
 from rocinante.state.snapshot.format import VERSION, VERSION_OLDEST, SnapshotError, Tag, frame, rechunk, unframe
 from rocinante.state.sticks.tables import freeze
-from rocinante.state.tombstones import FrozenTrail
 from rocinante.state.versions import FIRST, decode_rules, encode_rules
+from rocinante.tables.flow_commands import WIDTHS, read_origin, write_origin, write_text
+from rocinante.tables.link_history import History, encode_history, encode_positions
+from rocinante.tables.row_snapshot import FrozenRows, Piece
+from rocinante.tables.tombstones import FrozenTrail
 
 META_LAYOUT: Final = struct.Struct(">QQQqq")
 KEY_LAYOUT: Final = struct.Struct(">H")

@@ -109,7 +109,7 @@ class Tag(IntEnum):
     ROWS = 7
     """u64 first row | u32 n | n × u8 state | keys | slots | (u32 length | value)…  keys and slots of the rows with a
     flow, values of those whose value does not fit its slot; if there is a section CHANGES, n × u32 follows: when the
-    rows with a flow changed last (state/mmap_array.py)"""
+    rows with a flow changed last (tables/mmap_array.py)"""
     FREE_ROWS = 8
     """u32 row…  the row that was freed last is the last"""
     MARKS = 12

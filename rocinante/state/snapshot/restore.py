@@ -16,24 +16,24 @@ from rocinante.state import bounds
 from rocinante.state.applier import State
 from rocinante.state.auth_store import read_head, read_items
 from rocinante.state.command import decode_outcome
-from rocinante.state.duplicates import Duplicates
 from rocinante.state.etcd_alarms import ALARM_LAYOUT
-from rocinante.state.flow_commands import WIDTHS, read_origin, read_text
-from rocinante.state.flow_rows import ROWS_MAX, FlowTable
 from rocinante.state.kv.backend import IN_MEMORY, Keys, KeySource, Recoverable
 from rocinante.state.kv.index import Counts
 from rocinante.state.kv.versions import Version
 from rocinante.state.leases import LEASE_LAYOUT, RENEWED_LAYOUT, UPTIME_LAYOUT, Lease, read_pauses
-from rocinante.state.links.history import EpochPosition, read_history, read_positions
-from rocinante.state.links.state import Imported, LinkPlace
+from rocinante.state.links.commands import Imported, LinkPlace
 from rocinante.state.replicated_keys.snapshot_format import KeysLoader
-from rocinante.state.row_snapshot import OUTSIDE, OVER, Piece
-from rocinante.state.rows import RowStore
 from rocinante.state.sessions import KeptOutcome, KeptSession, Sessions
 from rocinante.state.snapshot import encode
 from rocinante.state.snapshot.format import SnapshotError, Tag, takers, unframe
 from rocinante.state.sticks.tables import read_header
 from rocinante.state.versions import decode_rules, rules_of
+from rocinante.tables.duplicates import Duplicates
+from rocinante.tables.flow_commands import WIDTHS, read_origin, read_text
+from rocinante.tables.flow_rows import ROWS_MAX, FlowTable
+from rocinante.tables.link_history import EpochPosition, read_history, read_positions
+from rocinante.tables.row_snapshot import OUTSIDE, OVER, Piece
+from rocinante.tables.rows import RowStore
 
 _BESIDE_META: Final = frozenset(tag for tag in Tag if tag > Tag.END) - {Tag.MARKS, Tag.STICK}
 

@@ -16,11 +16,11 @@ from typing import Final, NamedTuple
 
 from rocinante.errors import InvalidArgument
 from rocinante.state import bounds as state_bounds
-from rocinante.state.flow_commands import read_text, write_text
 from rocinante.state.sticks import bounds
 from rocinante.sticks import StickError, StickTable, read_table, table_bytes
 from rocinante.sticks import bounds as stick_bounds
 from rocinante.sticks.batch import Buffer
+from rocinante.tables.flow_commands import read_text, write_text
 
 _NOW: Final = struct.Struct(">Q")
 _ROWS: Final = struct.Struct(">QII")

@@ -1,4 +1,4 @@
-"""Changes of stick tables for other datacenters. This is the content of a change of kind STICKS (`state/links/state.py`), big
+"""Changes of stick tables for other datacenters. This is the content of a change of kind STICKS (`state/links/commands.py`), big
 endian:
 
     u64 stamp | definition | source | writer | batch      names as in `commands.py`; no batch: the table was cleared
@@ -16,15 +16,15 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from rocinante.errors import InvalidArgument, ResourceExhausted, RocinanteError
-from rocinante.state.flow_commands import read_text, write_text
-from rocinante.state.mmap_array import I64, U64, changed_since
-from rocinante.state.row_snapshot import Raw
-from rocinante.state.rows import last_of
 from rocinante.state.sticks import bounds
 from rocinante.state.sticks.commands import StickChange, read_name, table_of
 from rocinante.state.sticks.rows import padded_keys
 from rocinante.state.sticks.tables import StickStore, StickTables, joined, read_stamped
 from rocinante.sticks.batch import batch_count
+from rocinante.tables.flow_commands import read_text, write_text
+from rocinante.tables.mmap_array import I64, U64, changed_since
+from rocinante.tables.row_snapshot import Raw
+from rocinante.tables.rows import last_of
 
 _STAMP: Final = struct.Struct(">Q")
 _FIRST_STAMP: Final = slice(5, 13)

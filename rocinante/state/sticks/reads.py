@@ -16,8 +16,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from rocinante.errors import InvalidArgument
-from rocinante.state.mmap_array import I64
-from rocinante.state.row_snapshot import OUTSIDE, OVER
 from rocinante.state.sticks import bounds
 from rocinante.state.sticks.commands import StickChange
 from rocinante.state.sticks.rows import HEAD_BYTES, StickRows, ahead_from, clears_of, remembered_ms
@@ -26,6 +24,8 @@ from rocinante.sticks import StickError, StickTable
 from rocinante.sticks.batch import write_columns
 from rocinante.sticks.values import Selection, read_server
 from rocinante.sticks.varint import BYTES_MAX, ONE_BYTE, varint
+from rocinante.tables.mmap_array import I64
+from rocinante.tables.row_snapshot import OUTSIDE, OVER
 
 if TYPE_CHECKING:
     from rocinante.state.applier import State

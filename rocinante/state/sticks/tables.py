@@ -13,9 +13,6 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from rocinante.errors import InvalidArgument, ResourceExhausted
-from rocinante.state.mmap_array import I64, NO_ENTRY, U64, Entry
-from rocinante.state.row_snapshot import OVER, FrozenRows, Raw
-from rocinante.state.rows import RowStore
 from rocinante.state.sticks import bounds
 from rocinante.state.sticks.commands import StickChange, StickPut, read_clear, read_expire, read_put, table_of
 from rocinante.state.sticks.rows import (
@@ -35,6 +32,9 @@ from rocinante.state.sticks.rows import (
 from rocinante.state.versions import NEWEST, Rules
 from rocinante.sticks import StickError, StickTable
 from rocinante.sticks.batch import AS_TABLE, GONE, Buffer, Columns, read_columns, write_columns
+from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, Entry
+from rocinante.tables.row_snapshot import OVER, FrozenRows, Raw
+from rocinante.tables.rows import RowStore
 
 Name = tuple[bytes, str]
 """The definition and the source of a table."""

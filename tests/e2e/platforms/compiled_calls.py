@@ -28,9 +28,9 @@ from rocinante.raft.types import Entry, EntryKind, MessageType
 from rocinante.server.peers.codec import _CLASSES
 from rocinante.state.command import Kind, framed
 from rocinante.state.kv.versions import UNREAD, Change, Version
-from rocinante.state.mmap_array import words_for
 from rocinante.storage.leveldb import _address_of
 from rocinante.storage.wal_format import State
+from rocinante.tables.mmap_array import words_for
 
 ROUNDS: Final = 20
 ROWS: Final = 64

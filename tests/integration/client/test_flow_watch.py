@@ -13,7 +13,7 @@ from rocinante.client import Client, FlowChange, FlowSelection, FlowWatch, log_w
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch
 from rocinante.server.api.grpc import bounds
 from rocinante.state.command import Kind
-from rocinante.state.flow_commands import encode_put
+from rocinante.tables.flow_commands import encode_put
 from tests.integration.client.servers import PATIENCE_S, Cluster
 from tests.integration.client.test_flows import tcp
 

@@ -17,7 +17,7 @@ from rocinante.server.api.grpc.call import Calls
 from rocinante.server.api.handlers.flows import INLINE_RECORDS_MAX
 from rocinante.state import bounds
 from rocinante.state.command import Kind
-from rocinante.state.flow_commands import encode_put
+from rocinante.tables.flow_commands import encode_put
 from tests.integration.grpc.raw_client import Wire
 from tests.support.local_node import LocalNode
 

@@ -13,7 +13,7 @@ from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc import bounds
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.state.command import Kind
-from rocinante.state.flow_commands import Rows, encode_expire
+from rocinante.tables.flow_commands import Rows, encode_expire
 from tests.integration.grpc.raw_client import WAIT_S, Wire
 from tests.integration.grpc.test_flow import DELETE, PUT, put_batch, put_objects, record, record_v6
 from tests.support.local_node import LocalNode

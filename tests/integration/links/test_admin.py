@@ -14,7 +14,7 @@ from rocinante.server.links.admin import act
 from rocinante.state import bounds
 from rocinante.state.command import Kind
 from rocinante.state.events import FlowChange, FlowChanges
-from rocinante.state.links.state import ImportFlags, LinkPlace, encode_changes, encode_import
+from rocinante.state.links.commands import ImportFlags, LinkPlace, encode_changes, encode_import
 from tests.support.local_node import LocalNode
 
 FLOWS = 300

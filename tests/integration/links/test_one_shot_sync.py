@@ -20,7 +20,7 @@ from rocinante.server.links.progress import PullFigures
 from rocinante.server.links.puller import PULL, Puller
 from rocinante.state.command import Kind
 from rocinante.state.events import FlowChange, FlowChanges
-from rocinante.state.links.state import (
+from rocinante.state.links.commands import (
     ImportFlags,
     LinkPlace,
     LinkSet,

@@ -14,7 +14,7 @@ from rocinante.formats.links import LinkState, LinkView
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.links.dialer import REACHED, Dialer, Reaching
 from rocinante.state.command import Kind
-from rocinante.state.links.state import encode_incarnation
+from rocinante.state.links.commands import encode_incarnation
 from tests.support.local_node import LocalNode
 
 VIEW = LinkView("dc2", "dc2", LinkState.LIVE, out_state=LinkState.LIVE)

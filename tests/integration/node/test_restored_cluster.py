@@ -25,7 +25,7 @@ from rocinante.pb.v1 import flow_pb2
 from rocinante.raft.types import Config
 from rocinante.server.node.persistence.snapshot_stream import snapshot_head
 from rocinante.state.command import Kind
-from rocinante.state.flow_commands import encode_put
+from rocinante.tables.flow_commands import encode_put
 from tests.integration.node.helpers import rest, rocinante
 from tests.support.cluster import Cluster
 from tests.support.tools import requires

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from rocinante.flows import iter_pairs, validate_batch
 from rocinante.server.interfaces import ReadPoint
-from rocinante.state.flow_commands import read_origin
+from rocinante.tables.flow_commands import read_origin
 from tests.sim.cluster.link_invariants import BATCH_MAX, LinkRules
 from tests.sim.scheduler import SimulationFailure
 

@@ -19,11 +19,11 @@ from rocinante.server.node.persistence.apply import Act, Apply, Committed, Resto
 from rocinante.server.node.persistence.key_writer import DiskSource, KeyWriter
 from rocinante.server.node.persistence.snapshotter import Snapshotter
 from rocinante.state.command import Applied, Command, CommandError, decoded, unpack
-from rocinante.state.flow_reads import Position
 from rocinante.state.kv.backend import KeySource
 from rocinante.state.kv.disk import DiskKeys
 from rocinante.state.machine import StateMachine
 from rocinante.storage.types import Identity
+from rocinante.tables.flow_reads import Position
 from tests.sim.cluster.disk import SimDisk, SimMarker, Storage
 from tests.sim.cluster.network import SimTransport
 from tests.sim.cluster.state_invariants import Carried

@@ -16,10 +16,10 @@ from rocinante.flows.field_mask import FieldMask
 from rocinante.flows.filter import BackendMatch
 from rocinante.server.interfaces import Outcome
 from rocinante.state.command import Kind
-from rocinante.state.flow_commands import encode_delete, encode_put
-from rocinante.state.flow_rows import FlowEntry
 from rocinante.state.flow_update import Existence, FlowUpdate, encode_update
 from rocinante.state.machine import StateMachine
+from rocinante.tables.flow_commands import encode_delete, encode_put
+from rocinante.tables.flow_rows import FlowEntry
 from tests.sim.cluster.base_client import Attempt, Caller, read_then
 from tests.sim.cluster.clients import History
 from tests.sim.cluster.oracle import Oracle

@@ -14,8 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
 from rocinante.flows import iter_pairs, times_ms, unpacked, validate_batch
 from rocinante.state.command import Kind
 from rocinante.state.events import AppliedEvents, FlowChange
-from rocinante.state.flow_commands import read_expire
-from rocinante.state.links.state import (
+from rocinante.state.links.commands import (
     ImportCommand,
     Imported,
     ImportFlags,
@@ -26,6 +25,7 @@ from rocinante.state.links.state import (
     read_link_set,
 )
 from rocinante.state.machine import StateMachine
+from rocinante.tables.flow_commands import read_expire
 from tests.sim.cluster.key_invariants import KeyRules, Pasts
 from tests.sim.scheduler import SimulationFailure, World
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from rocinante.errors import ResourceExhausted
 from rocinante.state.command import Applied, Kind
 from rocinante.state.events import AppliedEvents, FlowChange
-from rocinante.state.flow_reads import Position
+from rocinante.tables.flow_reads import Position
 from tests.sim.cluster.flow_model import FlowModel
 from tests.sim.cluster.lease_model import LeaseModel
 from tests.sim.cluster.stick_model import StickModel

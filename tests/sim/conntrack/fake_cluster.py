@@ -55,7 +55,7 @@ class Site:
 
     def get(self, key: bytes) -> bytes | None:
         """The newest record that has not ended. Of equally new ones, it is that of the datacenter whose name
-        sorts first, as in `state/flows.py`."""
+        sorts first, as in `tables/flows.py`."""
         found = [table[key] for _, table in sorted(self.tables.items()) if key in table]
         newest = max(found, key=updated_ms, default=None)
         return None if newest is None or deadline_ms(newest) <= self.now_ms() else newest

@@ -21,7 +21,7 @@ from rocinante.flows.timeouts import TIMEOUT_NAMES, Timeouts
 from rocinante.server.api.handlers.context import Asking
 from rocinante.server.api.handlers.flows import prepared
 from rocinante.server.auth.principal import ANYBODY
-from rocinante.state.flow_commands import encode_put
+from rocinante.tables.flow_commands import encode_put
 from tests.support.native_backends import both
 from tests.unit.flows.strategies import records
 from tests.unit.flows.test_columnar import batch_of

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rocinante import native
-from rocinante.state.mmap_array import PAGE_ROWS, PAGE_WORDS, reserve, words_for
+from rocinante.tables.mmap_array import PAGE_ROWS, PAGE_WORDS, reserve, words_for
 
 pytestmark = pytest.mark.usefixtures("each_way")
 CAPACITY = 60_000

@@ -9,8 +9,8 @@ import pytest
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch
 from rocinante.state import bounds
 from rocinante.state.command import Kind
-from rocinante.state.flow_commands import encode_put
 from rocinante.state.machine import StateMachine
+from rocinante.tables.flow_commands import encode_put
 from tests.support.native_backends import both
 from tests.unit.state.harness import Driver
 

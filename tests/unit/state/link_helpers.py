@@ -9,9 +9,7 @@ from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch
 from rocinante.state.command import Applied, Kind
 from rocinante.state.delete_by_filter import Deletion
 from rocinante.state.events import AppliedEvents, FlowChange, FlowChanges, PackedKeys
-from rocinante.state.flow_commands import encode_delete, encode_put
-from rocinante.state.links.reads import merged
-from rocinante.state.links.state import (
+from rocinante.state.links.commands import (
     CHANGES_PART,
     ExportPiece,
     Imported,
@@ -22,8 +20,10 @@ from rocinante.state.links.state import (
     encode_incarnation,
     encode_sweep,
 )
+from rocinante.state.links.reads import merged
 from rocinante.state.machine import StateMachine
 from rocinante.state.versions import NEWEST, encode_rules
+from rocinante.tables.flow_commands import encode_delete, encode_put
 from tests.unit.state.harness import Driver
 
 

@@ -8,7 +8,7 @@ from random import Random
 
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state.command import Kind
-from rocinante.state.links.state import (
+from rocinante.state.links.commands import (
     ImportFlags,
     LinkPlace,
     encode_import,

@@ -15,9 +15,8 @@ from rocinante.state import command
 from rocinante.state.auth_store import encode_change
 from rocinante.state.command import Kind, as_of
 from rocinante.state.events import FlowChange, FlowChanges, PackedKeys
-from rocinante.state.flow_commands import Rows, encode_delete, encode_delete_where, encode_expire, encode_put
 from rocinante.state.leases import Uptime, encode_lease, encode_leases, encode_uptime
-from rocinante.state.links.state import (
+from rocinante.state.links.commands import (
     Imported,
     ImportFlags,
     LinkPlace,
@@ -30,6 +29,7 @@ from rocinante.state.links.state import (
     encode_take,
 )
 from rocinante.state.machine import StateMachine
+from rocinante.tables.flow_commands import Rows, encode_delete, encode_delete_where, encode_expire, encode_put
 from tests.unit.state.requests import Requests
 
 

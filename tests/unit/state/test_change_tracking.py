@@ -12,9 +12,9 @@ from rocinante.errors import OutOfRange
 from rocinante.flows import times_ms
 from rocinante.state import bounds
 from rocinante.state.command import Kind
-from rocinante.state.flow_commands import Rows, encode_expire
 from rocinante.state.machine import StateMachine
-from rocinante.state.mmap_array import changed_since
+from rocinante.tables.flow_commands import Rows, encode_expire
+from rocinante.tables.mmap_array import changed_since
 from tests.unit.state.harness import content, copy, digest
 from tests.unit.state.link_helpers import Cluster, Link, delete, driver, flow, linked, place, put, table
 

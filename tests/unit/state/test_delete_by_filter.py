@@ -12,8 +12,8 @@ from rocinante.state import bounds
 from rocinante.state.command import Kind
 from rocinante.state.delete_by_filter import Deletion
 from rocinante.state.events import FlowChange
-from rocinante.state.flow_commands import Rows, encode_delete_where
 from rocinante.state.machine import StateMachine
+from rocinante.tables.flow_commands import Rows, encode_delete_where
 from tests.unit.state.harness import Driver, copy, digest
 from tests.unit.state.link_helpers import delete_where, put
 

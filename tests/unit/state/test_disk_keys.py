@@ -27,7 +27,7 @@ from rocinante.state.kv.records import Records
 from rocinante.state.kv.versions import NO_LOCK, Change, Span, Version, versions_between
 from rocinante.state.kv.view import PinnedView
 from rocinante.state.leases import encode_lease
-from rocinante.state.links.state import encode_link_keys
+from rocinante.state.links.commands import encode_link_keys
 from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.encode import whole_content
 from rocinante.state.versions import encode_rules

@@ -12,9 +12,9 @@ from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, decode_batch, enc
 from rocinante.state import bounds
 from rocinante.state.command import Kind
 from rocinante.state.events import FlowChange, FlowChanges, PackedKeys
-from rocinante.state.flow_commands import Rows, encode_delete, encode_expire, encode_put
-from rocinante.state.flow_reads import DuePage
 from rocinante.state.machine import StateMachine
+from rocinante.tables.flow_commands import Rows, encode_delete, encode_expire, encode_put
+from rocinante.tables.flow_reads import DuePage
 from tests.unit.state.harness import Driver, copy
 from tests.unit.state.link_helpers import put
 

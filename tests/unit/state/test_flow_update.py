@@ -16,9 +16,9 @@ from rocinante.flows.ipv4_mapped import widened, with_mapped
 from rocinante.server.api.handlers.flow_updates import live_entries
 from rocinante.state import flow_update
 from rocinante.state.command import Kind
-from rocinante.state.flow_commands import encode_put
 from rocinante.state.flow_update import Existence, FlowUpdate, encode_update
 from rocinante.state.versions import encode_rules
+from rocinante.tables.flow_commands import encode_put
 from tests.unit.state.harness import digest
 from tests.unit.state.link_helpers import Cluster, driver, flow, imports, linked, put, puts
 

@@ -18,8 +18,7 @@ from rocinante.errors import FailedPrecondition, InvalidArgument, ResourceExhaus
 from rocinante.flows import FlowFilter, encode_batch, packed, times_ms
 from rocinante.state.command import Kind
 from rocinante.state.events import FlowChange, FlowChanges
-from rocinante.state.flow_commands import Rows, encode_expire, encode_put
-from rocinante.state.links.state import (
+from rocinante.state.links.commands import (
     CHANGES_PART,
     Imported,
     ImportFlags,
@@ -30,6 +29,7 @@ from rocinante.state.links.state import (
     encode_incarnation,
 )
 from rocinante.state.machine import StateMachine
+from rocinante.tables.flow_commands import Rows, encode_expire, encode_put
 from tests.unit.state.harness import Driver, content, digest
 from tests.unit.state.link_helpers import (
     Cluster,

@@ -13,8 +13,7 @@ from rocinante.errors import FailedPrecondition, InvalidArgument
 from rocinante.flows import FlowFilter, FlowRecord, unpack_record
 from rocinante.flows.record import U64_MAX
 from rocinante.state.command import Kind
-from rocinante.state.flow_commands import Rows, encode_delete, encode_expire
-from rocinante.state.links.state import (
+from rocinante.state.links.commands import (
     ImportFlags,
     LinkPlace,
     LinkSet,
@@ -26,6 +25,7 @@ from rocinante.state.links.state import (
 from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.encode import FrozenState
 from rocinante.state.snapshot.format import SnapshotError
+from rocinante.tables.flow_commands import Rows, encode_delete, encode_expire
 from tests.unit.state.harness import content, copy, digest
 from tests.unit.state.link_helpers import (
     Cluster,

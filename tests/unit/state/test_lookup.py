@@ -25,8 +25,8 @@ from rocinante.flows.batch import fixed_batch, payload, split
 from rocinante.flows.ipv4_mapped import plain_batch, widened, with_mapped
 from rocinante.flows.key import twin
 from rocinante.state.command import Kind
-from rocinante.state.flow_commands import encode_delete, encode_put
-from rocinante.state.flow_lookup import IN_VARIABLE, PackedFlows
+from rocinante.tables.flow_commands import encode_delete, encode_put
+from rocinante.tables.flow_lookup import IN_VARIABLE, PackedFlows
 from tests.unit.state.harness import Driver
 from tests.unit.state.link_helpers import delete_where, put
 

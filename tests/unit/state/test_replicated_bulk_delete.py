@@ -12,7 +12,7 @@ from rocinante.state import bounds
 from rocinante.state.command import Applied, Kind
 from rocinante.state.kv import mvcc
 from rocinante.state.leases import encode_lease
-from rocinante.state.links.state import encode_incarnation, encode_link_keys
+from rocinante.state.links.commands import encode_incarnation, encode_link_keys
 from rocinante.state.machine import StateMachine
 from rocinante.state.replicated_keys.keys import DELETED
 from rocinante.state.versions import encode_rules

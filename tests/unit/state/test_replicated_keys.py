@@ -12,7 +12,7 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import bounds
 from rocinante.state.command import Kind
 from rocinante.state.leases import Uptime, encode_lease, encode_uptime
-from rocinante.state.links.state import KEYS_KIND, encode_keys, encode_link_keys
+from rocinante.state.links.commands import KEYS_KIND, encode_keys, encode_link_keys
 from rocinante.state.machine import StateMachine
 from rocinante.state.replicated_keys.keys import Side
 from rocinante.state.replicated_keys.writes import Frame, KeyEntry, Stamp, Told, encode_frame

@@ -18,7 +18,7 @@ from rocinante.state import command
 from rocinante.state.command import Kind, decode_outcome, encode_outcome
 from rocinante.state.kv.versions import NO_LOCK
 from rocinante.state.leases import encode_lease
-from rocinante.state.links.state import encode_incarnation, encode_link_keys, encode_link_time
+from rocinante.state.links.commands import encode_incarnation, encode_link_keys, encode_link_time
 from rocinante.state.machine import StateMachine
 from rocinante.state.versions import FIRST, NEWEST, encode_rules
 from tests.support.memory_store import MemoryStores

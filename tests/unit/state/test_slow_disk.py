@@ -13,7 +13,7 @@ from rocinante.state import bounds
 from rocinante.state.command import Kind
 from rocinante.state.kv import mvcc
 from rocinante.state.leases import encode_lease
-from rocinante.state.links.state import encode_link_keys
+from rocinante.state.links.commands import encode_link_keys
 from rocinante.state.machine import StateMachine
 from rocinante.state.versions import encode_rules
 from tests.support.memory_store import MemoryOrdered, MemoryStores

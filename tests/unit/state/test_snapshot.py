@@ -16,10 +16,10 @@ from rocinante.flows import FlowFilter
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import bounds
 from rocinante.state.command import Kind
-from rocinante.state.flow_commands import encode_delete
-from rocinante.state.flow_reads import FlowPage, Position
 from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.format import VERSION_OLDEST, SnapshotError, frame
+from rocinante.tables.flow_commands import encode_delete
+from rocinante.tables.flow_reads import FlowPage, Position
 from tests.unit.state.harness import Driver, content, copy, digest
 from tests.unit.state.link_helpers import flow, put
 from tests.unit.state.scenario import History

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from rocinante.state.links.state import LinkPlace, encode_sticks, read_changes
+from rocinante.state.links.commands import LinkPlace, encode_sticks, read_changes
 from rocinante.state.sticks import bounds
 from rocinante.state.sticks.commands import StickChange
 from rocinante.state.sticks.link_codec import read_change

@@ -8,7 +8,6 @@ from rocinante.errors import FailedPrecondition, InvalidArgument
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch, unpack_record
 from rocinante.flows.timeouts import NO_DEADLINE
 from rocinante.state.command import Kind
-from rocinante.state.flow_commands import Rows, encode_expire, encode_put
 from rocinante.state.machine import StateMachine
 from rocinante.state.sticks import commands as stick_bodies
 from rocinante.state.time_correction import RULES, TimeCorrection, fenced
@@ -16,6 +15,7 @@ from rocinante.state.versions import encode_rules
 from rocinante.sticks import TYPES, Column, KeyType, StickTable
 from rocinante.sticks.batch import StickEntry, encode_entries
 from rocinante.sticks.table import table_bytes
+from rocinante.tables.flow_commands import Rows, encode_expire, encode_put
 from tests.unit.state.harness import Driver, copy, digest
 
 NOW_MS = 1_800_000_000_000

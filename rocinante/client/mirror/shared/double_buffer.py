@@ -22,11 +22,11 @@ from rocinante.errors import RocinanteError, Unavailable
 from rocinante.flows import FlowFilter
 from rocinante.flows.key import KEY_V4_BYTES
 from rocinante.flows.value import NARROW_BYTES
-from rocinante.state.flow_reads import Position
-from rocinante.state.flow_rows import FlowTable
-from rocinante.state.flows import FlowTables
-from rocinante.state.mmap_array import index_over
-from rocinante.state.row_snapshot import HELD
+from rocinante.tables.flow_reads import Position
+from rocinante.tables.flow_rows import FlowTable
+from rocinante.tables.flows import FlowTables
+from rocinante.tables.mmap_array import index_over
+from rocinante.tables.row_snapshot import HELD
 
 _SIDES: Final = 2
 Change = Callable[["Side"], object]

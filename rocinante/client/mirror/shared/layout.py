@@ -1,6 +1,6 @@
 """The file of a shared table: a header, a *plate* for each side, and extents with the arrays of the stores.
 
-Address space is laid out for the largest possible table, as in `state/mmap_array.py`; the file takes memory only where it
+Address space is laid out for the largest possible table, as in `tables/mmap_array.py`; the file takes memory only where it
 was written. Memory is allocated before a write (`Extent.need`), because a write to a full file system would kill the
 process. An allocation may fail in the middle of a change. Then that side is unusable, and the shown one is as it was.
 
@@ -31,9 +31,9 @@ from rocinante.errors import ResourceExhausted
 from rocinante.flows.batch import SLOT_BYTES
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX, MIB
 from rocinante.state.bounds import FLOW_OUTSIDE_BYTES_MAX
-from rocinante.state.flow_rows import ROWS_MAX, FlowRows
-from rocinante.state.mmap_array import I64, PAGE_ROWS, PAGE_WORDS, reserve
-from rocinante.state.rows import ROW_BYTES_BESIDE
+from rocinante.tables.flow_rows import ROWS_MAX, FlowRows
+from rocinante.tables.mmap_array import I64, PAGE_ROWS, PAGE_WORDS, reserve
+from rocinante.tables.rows import ROW_BYTES_BESIDE
 
 Raw = NDArray[Any]
 _ARRAY_ALIGN_BYTES: Final = 4096
@@ -70,7 +70,7 @@ class Extent:
         return _address(array) - self._begins
 
     def reserve(self, items: int, dtype: DTypeLike) -> NDArray[Any]:
-        """As `reserve` of `state/mmap_array.py`."""
+        """As `reserve` of `tables/mmap_array.py`."""
         kind = np.dtype(dtype)
         assert self.space is not None
         return np.frombuffer(self.space, kind, items, self._place(items * kind.itemsize))

@@ -23,11 +23,11 @@ from rocinante.server.api.grpc.request import entries_checked
 from rocinante.server.api.handlers import cluster, flow_updates, flows
 from rocinante.server.auth.permissions import KNOWN, READ_FLOWS, WRITE_FLOWS
 from rocinante.server.interfaces import ReadPoint
-from rocinante.state.aggregation import Group, grouped
 from rocinante.state.events import AppliedEvents, FlowChange, FlowChanges
-from rocinante.state.flow_commands import read_put
-from rocinante.state.flow_lookup import packed_keys_array
-from rocinante.state.flow_rows import FlowEntry
+from rocinante.tables.aggregation import Group, grouped
+from rocinante.tables.flow_commands import read_put
+from rocinante.tables.flow_lookup import packed_keys_array
+from rocinante.tables.flow_rows import FlowEntry
 
 _INLINE_KEYS_BYTES_MAX: Final = 2_048 * KEY_V4_BYTES
 """Up to this many packed keys are looked up at once (about 0.5 ms)."""

@@ -23,7 +23,7 @@ from rocinante.server.api.grpc.call import Call, Calls
 from rocinante.server.api.grpc.log_watch import LogWatch
 from rocinante.server.api.handlers.flows import INLINE_BYTES_MAX
 from rocinante.state.events import AppliedEvents, FlowChange, FlowChanges
-from rocinante.state.flow_rows import FlowEntry
+from rocinante.tables.flow_rows import FlowEntry
 
 
 class FlowWatch(LogWatch[AppliedEvents]):

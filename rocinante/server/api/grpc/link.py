@@ -17,8 +17,8 @@ from rocinante.server.api.grpc.link_annotations import Annotator
 from rocinante.server.api.grpc.link_export import Export
 from rocinante.server.auth.permissions import ADMIN, KNOWN, LINK, READ_ALL_KEYS
 from rocinante.server.interfaces import LinkPoint
-from rocinante.state.links.history import EpochPosition
 from rocinante.state.versions import FIRST
+from rocinante.tables.link_history import EpochPosition
 
 VERSION: Final = 1
 """The version of the messages of `Pull`."""

@@ -11,8 +11,8 @@ from rocinante.formats.links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.api.grpc.call import Calls
 from rocinante.state.links.digest import FlowDigest
-from rocinante.state.links.history import History
 from rocinante.state.links.history_messages import copy_to_message, positions_to_messages
+from rocinante.tables.link_history import History
 from rocinante.version import __version__
 
 _STATUS_S: Final = 0.5

@@ -29,13 +29,13 @@ from rocinante.server.api.grpc.futures import Wake
 from rocinante.server.api.grpc.link_annotations import Annotator, Checkpoints
 from rocinante.server.interfaces import LinkReader, Watch
 from rocinante.state.events import FlowChanges
-from rocinante.state.links.history import Copy, EpochPosition
+from rocinante.state.links.commands import Imported, LinkPlace, encode_changes, encode_keys
 from rocinante.state.links.history_messages import copy_from_message
 from rocinante.state.links.reads import merged
-from rocinante.state.links.state import Imported, LinkPlace, encode_changes, encode_keys
 from rocinante.state.replicated_keys.export import Rest, Seen, frames_of, merge_seen
 from rocinante.state.replicated_keys.writes import KeyWrites
 from rocinante.state.sticks.commands import StickChange
+from rocinante.tables.link_history import Copy, EpochPosition
 
 PART_BYTES_MAX: Final = 4 << 20
 """Changes are collected up to about this size. Only the last change of each flow is sent."""

@@ -16,10 +16,10 @@ from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.handlers.context import Asking, until_known
 from rocinante.server.api.handlers.flows import INLINE_BYTES_MAX, is_quick, prepared
 from rocinante.state.command import Kind
-from rocinante.state.flow_commands import read_put
-from rocinante.state.flow_lookup import IN_VARIABLE
-from rocinante.state.flow_rows import FlowEntry
 from rocinante.state.flow_update import Existence, FlowUpdate, encode_update
+from rocinante.tables.flow_commands import read_put
+from rocinante.tables.flow_lookup import IN_VARIABLE
+from rocinante.tables.flow_rows import FlowEntry
 
 _RULES: Final = 5
 Given = Buffer | Callable[[], Sequence[FlowRecord]]

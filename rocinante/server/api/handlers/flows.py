@@ -26,11 +26,11 @@ from rocinante.formats import flow_messages
 from rocinante.identity import NAME, is_name
 from rocinante.server.api.handlers.context import Asking
 from rocinante.server.interfaces import Outcome, ReadPoint
-from rocinante.state.aggregation import Group
 from rocinante.state.command import Kind
 from rocinante.state.delete_by_filter import Deletion
-from rocinante.state.flow_commands import encode_delete, encode_end, encode_put, write_origin
-from rocinante.state.flow_rows import FlowEntry
+from rocinante.tables.aggregation import Group
+from rocinante.tables.flow_commands import encode_delete, encode_end, encode_put, write_origin
+from rocinante.tables.flow_rows import FlowEntry
 
 T = TypeVar("T")
 _EVERY_ORIGIN: Final = "*"

@@ -46,9 +46,9 @@ from rocinante.server.api.rest.routing import (
 )
 from rocinante.server.auth.permissions import READ_FLOWS, WRITE_FLOWS
 from rocinante.server.interfaces import ReadPoint
-from rocinante.state.aggregation import ORDERS as RANKS
-from rocinante.state.aggregation import Group, grouped
-from rocinante.state.flow_rows import FlowEntry
+from rocinante.tables.aggregation import ORDERS as RANKS
+from rocinante.tables.aggregation import Group, grouped
+from rocinante.tables.flow_rows import FlowEntry
 
 routes = Routes("flows")
 

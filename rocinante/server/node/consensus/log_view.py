@@ -20,16 +20,16 @@ from rocinante.server.node import bounds
 from rocinante.state import command, etcd_alarms
 from rocinante.state.auth_store import read_change
 from rocinante.state.command import Command, Kind
-from rocinante.state.flow_commands import Rows, read_delete, read_delete_where, read_expire, read_last_rows, read_put
 from rocinante.state.flow_update import read_update
 from rocinante.state.leases import read_grant, read_leases, read_uptime
+from rocinante.state.links.commands import read_import, read_link_keys, read_link_set, read_take
 from rocinante.state.links.recovery import RecoveryStep
-from rocinante.state.links.state import read_import, read_link_keys, read_link_set, read_take
 from rocinante.state.sticks.commands import read_clear, table_of
 from rocinante.state.sticks.commands import read_expire as read_expire_stick
 from rocinante.state.sticks.commands import read_put as read_put_stick
 from rocinante.state.time_correction import TimeCorrection, read_fence
 from rocinante.sticks.batch import batch_count
+from rocinante.tables.flow_commands import Rows, read_delete, read_delete_where, read_expire, read_last_rows, read_put
 
 _COMMANDS_SHOWN_MAX: Final = 8
 _TEXT_MAX: Final = 80

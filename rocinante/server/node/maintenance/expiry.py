@@ -18,11 +18,11 @@ from rocinante.server.interfaces import Outcome
 from rocinante.server.node import bounds
 from rocinante.state.bounds import LEASE_PAUSE_MS
 from rocinante.state.command import Kind
-from rocinante.state.flow_commands import encode_expire as encode_expire_flows
 from rocinante.state.leases import Uptime, encode_leases, encode_uptime
 from rocinante.state.machine import StateMachine
 from rocinante.state.sticks.commands import StickExpire, encode_expire
 from rocinante.state.sticks.tables import StickDue
+from rocinante.tables.flow_commands import encode_expire as encode_expire_flows
 
 _AT_ONCE_MAX: Final = 2_000
 """Leases that one command ends."""

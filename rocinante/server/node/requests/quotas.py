@@ -23,12 +23,12 @@ from rocinante.server.node.requests.admission import Admission
 from rocinante.state import command
 from rocinante.state.command import Kind
 from rocinante.state.etcd_alarms import NO_SPACE
-from rocinante.state.flow_commands import read_put
 from rocinante.state.flow_update import Existence, read_update
 from rocinante.state.machine import StateMachine
-from rocinante.state.rows import OUTSIDE_BYTES_BESIDE, ROW_BYTES_BESIDE
 from rocinante.state.sticks.bounds import ENTRIES_MAX as STICK_ENTRIES_MAX
 from rocinante.storage import Engine
+from rocinante.tables.flow_commands import read_put
+from rocinante.tables.rows import OUTSIDE_BYTES_BESIDE, ROW_BYTES_BESIDE
 
 logger = logging.getLogger(__name__)
 

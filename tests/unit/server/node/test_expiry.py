@@ -18,9 +18,9 @@ from rocinante.server.node.maintenance.expiry import UptimeCounter
 from rocinante.server.node.maintenance.housekeeping import Housekeeping
 from rocinante.state import command
 from rocinante.state.command import Kind
-from rocinante.state.flow_commands import encode_put
 from rocinante.state.leases import Uptime, read_uptime
 from rocinante.state.machine import StateMachine
+from rocinante.tables.flow_commands import encode_put
 from tests.unit.state.harness import copy
 from tests.unit.state.test_leases import TERM, Leases
 

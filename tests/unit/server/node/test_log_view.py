@@ -10,8 +10,7 @@ from rocinante.server.node import bounds
 from rocinante.server.node.consensus.log_view import Tail, describe
 from rocinante.state import command
 from rocinante.state.command import Kind
-from rocinante.state.flow_commands import Rows, encode_delete, encode_delete_where, encode_expire, encode_put
-from rocinante.state.links.state import (
+from rocinante.state.links.commands import (
     ImportFlags,
     LinkPlace,
     LinkSet,
@@ -21,6 +20,7 @@ from rocinante.state.links.state import (
     encode_sweep,
     encode_take,
 )
+from rocinante.tables.flow_commands import Rows, encode_delete, encode_delete_where, encode_expire, encode_put
 
 
 def line_of(kind: Kind, body: bytes) -> str:

@@ -19,10 +19,10 @@ from rocinante.server.node.requests.admission import Admission
 from rocinante.server.node.requests.quotas import Quotas
 from rocinante.state import command
 from rocinante.state.command import Kind
-from rocinante.state.flow_commands import encode_put
 from rocinante.state.machine import StateMachine
 from rocinante.storage import Engine
 from rocinante.storage.engine import MemoryLog, MemorySnapshots
+from rocinante.tables.flow_commands import encode_put
 from rocinante.tools.bench.payloads import FlowKind, Pattern
 
 CONFIG = ClusterConfig("test", (Controller("node1", "127.0.0.1", 35001, 8001),))

@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rocinante.state.mmap_array import FreeRows, reserve
-from rocinante.state.row_snapshot import FREE, FrozenRows
-from rocinante.state.rows import NEVER, RowStore, deadlines_of
+from rocinante.tables.mmap_array import FreeRows, reserve
+from rocinante.tables.row_snapshot import FREE, FrozenRows
+from rocinante.tables.rows import NEVER, RowStore, deadlines_of
 from tests.support.native_backends import WAYS, way
 
 KEY, SLOT = 16, 74

@@ -19,14 +19,14 @@ from rocinante.flows import FlowFilter
 from rocinante.flows.batch import SLOT_BYTES
 from rocinante.flows.key import plain_key, twin
 from rocinante.state import bounds
-from rocinante.state.aggregation import ORDERS, Drawn, Group, Ranked, count, draw, places, ranked, stretch, tally
 from rocinante.state.applier import State
-from rocinante.state.flow_commands import Rows
-from rocinante.state.flow_lookup import LookUp, PackedFlows, packed_keys_array
-from rocinante.state.flow_rows import FlowEntry, by_width, is_search
-from rocinante.state.flows import FlowTables, place_behind
-from rocinante.state.row_snapshot import Raw
-from rocinante.state.rows import ROW_BYTES_BESIDE
+from rocinante.tables.aggregation import ORDERS, Drawn, Group, Ranked, count, draw, places, ranked, stretch, tally
+from rocinante.tables.flow_commands import Rows
+from rocinante.tables.flow_lookup import LookUp, PackedFlows, packed_keys_array
+from rocinante.tables.flow_rows import FlowEntry, by_width, is_search
+from rocinante.tables.flows import FlowTables, place_behind
+from rocinante.tables.row_snapshot import Raw
+from rocinante.tables.rows import ROW_BYTES_BESIDE
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -5,7 +5,7 @@ told of expired flows. But it must be told of deleted flows, and of flows that g
 expired since. Both leave a *trace* here: the key, the update time of the record, and the log index of the change
 (`mmap_array.py`). The traces of one origin's flows with keys of one length are a *trail*.
 
-From rules 5 on, traces also serve as tombstones (`flow_order.py`): they have the timestamp of the deletion.
+From rules 5 on, traces also serve as tombstones (`state/flow_order.py`): they have the timestamp of the deletion.
 
 The number of traces is limited to a part of the number of flows, and the oldest are dropped first. A datacenter that
 was away for longer than the traces reach back gets the whole table, which costs no more then.
@@ -22,9 +22,9 @@ import numpy as np
 
 from rocinante import limits
 from rocinante.state import bounds
-from rocinante.state.mmap_array import ENTRIES_MAX, I64, U64, Entry, changed_since
-from rocinante.state.row_snapshot import Raw
-from rocinante.state.rows import RowStore
+from rocinante.tables.mmap_array import ENTRIES_MAX, I64, U64, Entry, changed_since
+from rocinante.tables.row_snapshot import Raw
+from rocinante.tables.rows import RowStore
 
 Name = tuple[str, int]
 """The name of a trail: the origin, and the length of the keys."""

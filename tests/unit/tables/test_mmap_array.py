@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from rocinante.state import mmap_array
+from rocinante.tables import mmap_array
 
 
 def test_reserve_uses_no_linux_constants_on_macos(monkeypatch: pytest.MonkeyPatch) -> None:

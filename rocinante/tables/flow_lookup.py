@@ -20,11 +20,11 @@ from rocinante.flows.batch import SLOT_BYTES, fixed_batch, suspect_keys, values_
 from rocinante.flows.ipv4_mapped import are_mapped, narrowed, widened, with_mapped, without_mapped
 from rocinante.flows.key import FAMILY_V4, FAMILY_V6, KEY_V4_BYTES, KEY_V6_BYTES
 from rocinante.state import bounds
-from rocinante.state.flow_rows import FlowEntry, FlowTable
-from rocinante.state.links.state import Links
-from rocinante.state.mmap_array import I64
-from rocinante.state.row_snapshot import OUTSIDE, OVER, Raw
-from rocinante.state.rows import RowStore, deadlines_of
+from rocinante.state.links.commands import Links
+from rocinante.tables.flow_rows import FlowEntry, FlowTable
+from rocinante.tables.mmap_array import I64
+from rocinante.tables.row_snapshot import OUTSIDE, OVER, Raw
+from rocinante.tables.rows import RowStore, deadlines_of
 
 IN_VARIABLE: Final = 0x80
 """Set in a byte of `found` if the record is of the variable kind."""

@@ -13,10 +13,10 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from rocinante import native
-from rocinante.state.mmap_array import I64, U32, large_pages, reserve
+from rocinante.tables.mmap_array import I64, U32, large_pages, reserve
 
 if TYPE_CHECKING:
-    from rocinante.state.rows import RowStore
+    from rocinante.tables.rows import RowStore
 
 FREE: Final = 0
 HELD: Final = 1

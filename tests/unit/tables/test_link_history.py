@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rocinante.state.links.history import Copy, Epoch, EpochPosition, History, encode_history, read_history
+from rocinante.tables.link_history import Copy, Epoch, EpochPosition, History, encode_history, read_history
 
 INCARNATION = 7
 REWOUND = History(30, (Epoch(10, 100, INCARNATION, 4, is_local=True), Epoch(20, 150, INCARNATION, 9, is_local=True)))

@@ -22,10 +22,12 @@ from rocinante.flows import FlowError, FlowFilter, TcpState, iter_pairs, payload
 from rocinante.flows.batch import split, values_of
 from rocinante.native.fallback.layout import FIXED_KINDS
 from rocinante.state import bounds
-from rocinante.state.duplicates import Duplicates
 from rocinante.state.events import FlowChange, FlowChanges, PackedKeys
-from rocinante.state.flow_commands import WIDTHS, Rows, read_delete, read_delete_where, read_expire, read_put
-from rocinante.state.flow_rows import (
+from rocinante.state.links.commands import Links, is_copy
+from rocinante.state.versions import FIRST
+from rocinante.tables.duplicates import Duplicates
+from rocinante.tables.flow_commands import WIDTHS, Rows, read_delete, read_delete_where, read_expire, read_put
+from rocinante.tables.flow_rows import (
     FlowEntry,
     FlowRows,
     FlowTable,
@@ -40,12 +42,10 @@ from rocinante.state.flow_rows import (
     meant,
     read_batch,
 )
-from rocinante.state.links.state import Links, is_copy
-from rocinante.state.mmap_array import I64, NO_ENTRY, U64, Entry
-from rocinante.state.row_snapshot import OVER, Raw
-from rocinante.state.rows import RowStore
-from rocinante.state.tombstones import Traces
-from rocinante.state.versions import FIRST
+from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, Entry
+from rocinante.tables.row_snapshot import OVER, Raw
+from rocinante.tables.rows import RowStore
+from rocinante.tables.tombstones import Traces
 
 _CURSOR: Final = struct.Struct(">BBQ")
 _CURSOR_VERSION: Final = 2

@@ -22,12 +22,12 @@ from rocinante.flows.filter import backend_of
 from rocinante.flows.key import plain_address
 from rocinante.flows.record import FlowFlag
 from rocinante.flows.value import NARROW_BYTES, STATE_OFFSET, unpack_tail
-from rocinante.state.flow_commands import Rows
-from rocinante.state.flow_rows import held_rows, matching
-from rocinante.state.flows import FlowTables
-from rocinante.state.mmap_array import I64
-from rocinante.state.row_snapshot import HELD, OUTSIDE, Raw
-from rocinante.state.rows import RowStore
+from rocinante.tables.flow_commands import Rows
+from rocinante.tables.flow_rows import held_rows, matching
+from rocinante.tables.flows import FlowTables
+from rocinante.tables.mmap_array import I64
+from rocinante.tables.row_snapshot import HELD, OUTSIDE, Raw
+from rocinante.tables.rows import RowStore
 
 _HAS_BACKEND: Final = int(FlowFlag.HAS_BACKEND)
 _BACKEND_V4: Final = int(FlowFlag.BACKEND_V4)

@@ -1,4 +1,4 @@
-"""Encodes and decodes the bodies of the commands that change flows. `command.py` has their layout."""
+"""Encodes and decodes the bodies of the commands that change flows. `state/command.py` has their layout."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from rocinante import native
-from rocinante.state.mmap_array import (
+from rocinante.tables.mmap_array import (
     BLOCK_ROWS,
     I64,
     NO_ENTRY,
@@ -37,7 +37,7 @@ from rocinante.state.mmap_array import (
     populate,
     reserve,
 )
-from rocinante.state.row_snapshot import FREE, HELD, OUTSIDE, OVER, FrozenRows, Piece, Raw, States
+from rocinante.tables.row_snapshot import FREE, HELD, OUTSIDE, OVER, FrozenRows, Piece, Raw, States
 
 NEVER: Final = np.uint64(0xFFFFFFFFFFFFFFFF)
 """The deadline of a flow without one, and of a row without a flow."""

@@ -13,10 +13,10 @@ import numpy as np
 
 from rocinante import limits
 from rocinante.flows.batch import SLOT_BYTES
-from rocinante.state.flow_rows import are_held
-from rocinante.state.mmap_array import I64
-from rocinante.state.row_snapshot import Raw
-from rocinante.state.rows import RowStore
+from rocinante.tables.flow_rows import are_held
+from rocinante.tables.mmap_array import I64
+from rocinante.tables.row_snapshot import Raw
+from rocinante.tables.rows import RowStore
 
 
 class Duplicates:

@@ -31,11 +31,11 @@ from rocinante.flows import FlowError, check_records, validate_batch
 from rocinante.flows.batch import HEADER
 from rocinante.flows.columnar import columns_of
 from rocinante.state.events import FlowChange, FlowChanges
-from rocinante.state.flow_commands import Rows, read_origin, read_rows, write_origin, write_rows, write_text
-from rocinante.state.links.history import Copy, EpochPosition, History, encode_positions, read_positions
 from rocinante.state.replicated_keys.writes import STAMP_MS_MAX, Frame, encode_frame, read_frame
 from rocinante.state.sticks.commands import StickChange
 from rocinante.state.sticks.link_codec import encode_change
+from rocinante.tables.flow_commands import Rows, read_origin, read_rows, write_origin, write_rows, write_text
+from rocinante.tables.link_history import Copy, EpochPosition, History, encode_positions, read_positions
 
 _FRAME: Final = struct.Struct(">BI")
 _IMPORT: Final = struct.Struct(">QQIQQIQQB")
