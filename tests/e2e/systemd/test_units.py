@@ -6,7 +6,6 @@ import json
 import os
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -20,6 +19,7 @@ from tests.e2e.hosts.load import in_words
 from tests.e2e.hosts.machine import Machine
 from tests.e2e.hosts.names import LabError
 from tests.e2e.packaging.debian_package import build
+from tests.support.polling import wait_until
 from tests.support.tools import ROOT
 
 pytestmark = [pytest.mark.extended, pytest.mark.root, pytest.mark.timeout(600)]
@@ -59,10 +59,10 @@ class Host:
         return [json.loads(line) for line in lines]
 
     def wait(self, reached: Callable[[], bool], what: str) -> None:
-        end = time.monotonic() + EVENT_S
-        while not reached():
-            assert time.monotonic() < end, f"{what} did not come: {self.sh(f'systemctl status -n20 {UNIT} || true')}"
-            time.sleep(0.2)
+        def describe() -> str:
+            return f"{what}: {self.sh(f'systemctl status -n20 {UNIT} || true')}"
+
+        wait_until(reached, describe, timeout_s=EVENT_S, poll_s=0.2)
 
     def wait_restart(self, pid: str) -> None:
         self.wait(

@@ -10,9 +10,9 @@ import pytest
 from rocinante.agents.health import Health, Telling
 from rocinante.client import AgentState, AgentView, Client, RestClient
 from rocinante.errors import InvalidArgument
-from tests.integration.agents.haproxy.processes import wait_until
 from tests.integration.cli.conftest import Run, cli
 from tests.integration.client.servers import PATIENCE_S, Cluster, serving
+from tests.support.polling import wait_until
 
 __all__ = ["cli"]
 GOOD = Health(True, "", "3 flows", 0, 0.012, 0.5)

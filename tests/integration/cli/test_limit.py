@@ -11,7 +11,7 @@ from tests.integration.cli.conftest import Run
 from tests.integration.cli.test_commands import columns
 from tests.integration.cli.test_flow_top import Terminal
 from tests.integration.client.servers import Cluster, serving
-from tests.integration.client.test_flow_watch import until
+from tests.support.polling import wait_until
 
 
 def limited(cluster: Cluster) -> None:
@@ -19,7 +19,7 @@ def limited(cluster: Cluster) -> None:
         client.limits.front_end = "lb1"
         for _ in range(7):
             client.limits.take("shop.user", "ann", limit=0, window_s=60)
-        until(lambda: bool(client.limits.limited()))
+        wait_until(lambda: bool(client.limits.limited()))
 
 
 def test_who_is_limited_is_listed(on: Run, cluster: Cluster) -> None:
@@ -58,11 +58,11 @@ def test_the_same_clear_by_rest() -> None:
         client.limits.wait()
         for _ in range(2):
             assert client.limits.take("shop/user", "ann", limit=3, window_s=86_400, units=3)
-            until(lambda: client.limits.exchange.counts.waiting == 0)
+            wait_until(lambda: client.limits.exchange.counts.waiting == 0)
             url = f"{cluster.urls[0]}/v1/limits?name=shop.user&key=user%3Dann"
             with urllib.request.urlopen(urllib.request.Request(url, method="DELETE"), timeout=30) as answer:
                 assert json.load(answer) == {"given_back": 3}
-            until(lambda: client.limits.take("shop/user", "ann", limit=3, window_s=86_400, units=0).left == 3)
+            wait_until(lambda: client.limits.take("shop/user", "ann", limit=3, window_s=86_400, units=0).left == 3)
 
 
 def test_live_in_a_terminal_also_while_the_cluster_is_away(cluster: Cluster) -> None:
@@ -96,13 +96,13 @@ def test_get_shows_remaining_quota(on: Run, cluster: Cluster, tmp_path: Path) ->
     assert quota("shop.user", "user=bob", "--limits", str(file)) == (0, 10, 10)
     with Client(cluster.endpoints) as client:
         assert client.limits.take("login", "ann", limit=5, window_s=YEAR_S, units=4)
-        until(
+        wait_until(
             lambda: (
                 not client.limits.take("login", "ann", limit=5, window_s=YEAR_S, units=2)
                 and bool(client.limits.limited())
             )
         )
-        until(lambda: client.limits.exchange.counts.waiting == 0)
+        wait_until(lambda: client.limits.exchange.counts.waiting == 0)
         assert quota("login", "ann") == (4, 5, 1)
 
 

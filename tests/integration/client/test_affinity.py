@@ -22,7 +22,7 @@ from rocinante.flows import FlowRecord, FlowTuple
 from rocinante.server.interfaces import Outcome
 from rocinante.state.command import Kind
 from tests.integration.client.servers import PATIENCE_S, Cluster
-from tests.integration.client.test_flow_watch import until
+from tests.support.polling import wait_until
 
 A, B, C = "10.0.0.1:80", "10.0.0.2:80", "10.0.0.3:80"
 SHORT_S = 0.2
@@ -50,7 +50,7 @@ def wait_mirror(client: Client, affinity: FlowAffinity) -> None:
     """Waits until the affinity has seen all earlier writes."""
     marker = FlowTuple.from_text("udp", f"192.0.2.2:{next(_markers)}", "198.51.100.7:443")
     client.flows.put(FlowRecord(marker, backend=A, deadline_ms=2**64 - 1))
-    until(lambda: affinity.get(marker) is not None)
+    wait_until(lambda: affinity.get(marker) is not None)
 
 
 _markers = itertools.count(1)
@@ -174,7 +174,7 @@ def test_affinity_falls_back_and_reconciles(client: Client, one: Cluster, outage
         assert affinity.get_or_assign(flow(1), choose=never) == A
         assert (affinity.stats.fallbacks, affinity.stats.pending) == (500, 500)
         one.node.be_normal() if outage == "hanging" else one.open(0)
-        until(lambda: affinity.stats.pending == 0 and bool(conflicts))
+        wait_until(lambda: affinity.stats.pending == 0 and bool(conflicts))
         assert [(c.flow, c.local, c.winner) for c in conflicts] == [(flow(1), A, B)]
         assert affinity.get(flow(1)) == B
         assert client.flows.count(protocol="tcp", backend=A).flows == 499
@@ -184,7 +184,7 @@ def test_affinity_falls_back_and_reconciles(client: Client, one: Cluster, outage
             affinity.get_or_assign(flow(next(numbers)), choose=lambda: A)
             return affinity.stats.fallbacks == fallbacks
 
-        until(waits_for_claims)
+        wait_until(waits_for_claims)
 
 
 @pytest.mark.parametrize("error", [FailedPrecondition("a node is older"), ResourceExhausted("larger than max")])
@@ -195,9 +195,9 @@ def test_affinity_falls_back_while_claims_are_rejected(client: Client, one: Clus
             assert [affinity.get_or_assign(flow(n), choose=lambda: A) for n in range(2)] == [A, A]
             assert isinstance(affinity.problem, type(error))
             client.flows.put(FlowRecord(flow(1), backend=B))  # a load balancer that does not claim
-            until(lambda: bool(conflicts))
+            wait_until(lambda: bool(conflicts))
             assert affinity.get(flow(1)) == B
-        until(lambda: stored(client) == A and affinity.problem is None)
+        wait_until(lambda: stored(client) == A and affinity.problem is None)
         assert (stored(client, 1), len(conflicts)) == (B, 1)
 
 
@@ -206,7 +206,7 @@ def test_affinity_renews_only_flows_in_use(client: Client) -> None:
     with patient(client, ttl=3) as affinity:
         wait_mirror(client, affinity)
         client.flows.put(FlowRecord(flow(2), backend=B, mark=7), ttl=3)
-        until(lambda: affinity.get(flow(2)) == B)
+        wait_until(lambda: affinity.get(flow(2)) == B)
         for number in (0, 1):
             affinity.get_or_assign(flow(number), choose=lambda: A)
         deadline_ms = client.flows.get(flow(1)).record.deadline_ms
@@ -215,7 +215,7 @@ def test_affinity_renews_only_flows_in_use(client: Client) -> None:
             assert [affinity.get(flow(n)) for n in (0, 2, 3)] == [A, B, B]
             return time.time() * 1000 > deadline_ms + 500 and stored(client, 1) is None
 
-        until(use)
+        wait_until(use)
         own, adopted, forever = (entry.record for entry in client.flows.get([flow(0), flow(2), flow(3)]))
         assert (own.backend, adopted.mark, forever.deadline_ms) == (A, 7, 2**64 - 1)
         assert affinity.stats.renewals >= 2
@@ -224,7 +224,7 @@ def test_affinity_renews_only_flows_in_use(client: Client) -> None:
 def test_affinity_frees_idle_flows(client: Client) -> None:
     with patient(client, ttl=1) as affinity:
         affinity.get_or_assign(flow(), choose=lambda: A)
-        until(lambda: affinity.stats.flows == 0 and stored(client) is None)
+        wait_until(lambda: affinity.stats.flows == 0 and stored(client) is None)
         assert affinity.stats.renewals == 0
 
 
@@ -233,15 +233,15 @@ def test_affinity_claims_vanished_flow_again(client: Client, selection: dict[str
     with patient(client, ttl=2, **selection) as affinity:
         affinity.get_or_assign(flow(), choose=lambda: A)
         client.flows.put(FlowRecord(flow(), backend=A, deadline_ms=1))
-        until(lambda: affinity.get_or_assign(flow(), choose=never) == A and stored(client) == A)
+        wait_until(lambda: affinity.get_or_assign(flow(), choose=never) == A and stored(client) == A)
 
 
 def test_affinity_claims_flow_again_that_expired_during_outage(client: Client, one: Cluster) -> None:
     with patient(client, ttl=1) as affinity:
         affinity.get_or_assign(flow(), choose=lambda: A)
         with rejecting_updates(one, FailedPrecondition("not now")):
-            until(lambda: affinity.get_or_assign(flow(), choose=never) == A and stored(client) is None)
-        until(lambda: affinity.get_or_assign(flow(), choose=never) == A and stored(client) == A)
+            wait_until(lambda: affinity.get_or_assign(flow(), choose=never) == A and stored(client) is None)
+        wait_until(lambda: affinity.get_or_assign(flow(), choose=never) == A and stored(client) == A)
 
 
 def test_affinity_reassignments_agree(client: Client) -> None:
@@ -268,9 +268,9 @@ def test_affinity_reports_reassignment_by_another_balancer(client: Client) -> No
     with patient(client) as first, patient(client, on_conflict=note_and_fail) as second:
         second.get_or_assign(flow(), choose=lambda: A)
         first.reassign(flow(), failed=A, choose=lambda: B)
-        until(lambda: len(conflicts) == 1)
+        wait_until(lambda: len(conflicts) == 1)
         first.reassign(flow(), failed=B, choose=lambda: C)
-        until(lambda: len(conflicts) == 2)
+        wait_until(lambda: len(conflicts) == 2)
         assert [(c.local, c.winner) for c in conflicts] == [(A, B), (B, C)]
         assert (second.get(flow()), first.stats.conflicts) == (C, 0)
 
@@ -299,8 +299,10 @@ def test_affinity_late_renewal_undoes_nothing(client: Client) -> None:
         with stale_mirrors():
             first.release(flow(0))
             first.reassign(flow(1), failed=A, choose=lambda: B)
-            until(lambda: second.get(flow(0)) == A and second.get(flow(1)) == B)  # a renewal has found both changes
-        until(lambda: second.get(flow(0)) is None)
+            wait_until(
+                lambda: second.get(flow(0)) == A and second.get(flow(1)) == B
+            )  # a renewal has found both changes
+        wait_until(lambda: second.get(flow(0)) is None)
         assert (stored(client, 0), stored(client, 1)) == (None, B)
 
 
@@ -319,7 +321,7 @@ def test_affinity_keeps_order_of_changes_during_outage(client: Client, one: Clus
         expected = [None, C, B, A, None]
         assert [affinity.get(flow(n)) for n in (0, 1, 2, 3, 9)] == expected
         one.node.be_normal()
-        until(lambda: affinity.stats.pending == 0)
+        wait_until(lambda: affinity.stats.pending == 0)
         wait_mirror(client, affinity)
         assert [stored(client, n) for n in (0, 1, 2, 3, 9)] == expected
         assert [affinity.get(flow(n)) for n in (0, 1, 2, 3, 9)] == expected
@@ -342,8 +344,8 @@ def test_affinity_delayed_release_spares_new_assignment(client: Client, one: Clu
             patch.setattr(one.node, "propose", reject_deletes)
             one.node.be_normal()
             client.flows.put(FlowRecord(flow(), backend=B))
-            until(lambda: time.monotonic() - released_s > SHORT_S and affinity.stats.pending == 0)
-        until(lambda: affinity.get(flow()) == B)
+            wait_until(lambda: time.monotonic() - released_s > SHORT_S and affinity.stats.pending == 0)
+        wait_until(lambda: affinity.get(flow()) == B)
         assert stored(client) == B
 
 
@@ -374,7 +376,7 @@ def test_affinity_memory_is_bounded(client: Client, one: Cluster) -> None:
 def test_affinity_works_when_its_mirror_exceeds_bytes_max(client: Client) -> None:
     client.flows.put(FlowRecord(flow(), backend=B))
     affinity = patient(client, bytes_max=1)
-    until(lambda: isinstance(affinity.problem, ResourceExhausted))
+    wait_until(lambda: isinstance(affinity.problem, ResourceExhausted))
     assert [affinity.get_or_assign(flow(n), choose=lambda: A) for n in range(2)] == [B, A]
     client.close()
     with pytest.raises(Closed):

@@ -20,7 +20,7 @@ import pytest
 from rocinante.client import Client
 from rocinante.flows import FlowRecord, TcpState
 from tests.integration.client.servers import PATIENCE_S, Cluster, serving
-from tests.integration.client.test_flow_watch import until
+from tests.support.polling import wait_until
 from tests.support.ports import free_port
 from tests.support.tools import requires
 
@@ -118,7 +118,7 @@ def test_the_web_application_knows_the_servers_of_a_client(cluster: Cluster, cli
     client.flows.put([FlowRecord(FLOW, backend="10.0.0.5:8443"), FlowRecord("tcp 192.0.2.1:2 > 198.51.100.7:443")])
     port = free_port()
     with running(cluster, "servers_of.py", port):
-        until(lambda: listens(port))
+        wait_until(lambda: listens(port))
         with urllib.request.urlopen(f"http://127.0.0.1:{port}/192.0.2.1", timeout=PATIENCE_S) as answer:
             assert json.load(answer)["servers"] == ["10.0.0.5:8443"]
         with pytest.raises(urllib.error.HTTPError, match="400"):

@@ -20,9 +20,10 @@ from rocinante.flows import Backend, FlowColumns, FlowFilter, FlowRecord, FlowTu
 from rocinante.pb.v1 import flow_pb2
 from rocinante.server.api.grpc.bounds import FLOW_WATCH_RESPONSE_BYTES_MAX
 from tests.integration.client.servers import PATIENCE_S, WHILE_S, Cluster
-from tests.integration.client.test_flow_watch import until, write
+from tests.integration.client.test_flow_watch import write
 from tests.integration.client.test_flows import FULL, NOW_MS, tcp
 from tests.support.forwarder import Network
+from tests.support.polling import wait_until
 
 V6 = FlowTuple.from_text("tcp", "[2001:db8::1]:1024", "[2001:db8::2]:443")
 MAPPED = FlowTuple(0, 6, bytes(10) + b"\xff\xff\xc0\0\2\7", 7, bytes(10) + b"\xff\xff\xc0\0\2\1", 443)
@@ -79,7 +80,7 @@ def test_it_begins_with_the_table_and_tells_each_change_once(one: Cluster, clien
         client.flows.delete([tcp(5), tcp(6)])
         index = client.flows.put(tcp(5, mark=2)).index
         mirror.wait(index)
-        until(lambda: bool(changes) and changes[-1].index == index)
+        wait_until(lambda: bool(changes) and changes[-1].index == index)
         assert replayed(changes) == {entry.id: entry.record for entry in client.flows.list()}
     kinds = [change.kind for change in changes]
     assert kinds[0] is EventKind.RESET
@@ -109,7 +110,7 @@ def test_flows_that_stop_to_meet_the_selection_go(client: Client) -> None:
         mirror.wait(index)
         assert rows(mirror) == rows(client, chosen)
         assert sorted(entry.record.original.source_port for entry in mirror) == [40001, 40004]
-        until(lambda: changes[-1].index == index)
+        wait_until(lambda: changes[-1].index == index)
         assert replayed(changes).keys() == {entry.id for entry in mirror}
         assert sum(len(change.keys) for change in changes) == 5, "only what was there goes"
 
@@ -257,14 +258,14 @@ def test_it_goes_on_over_the_death_of_nodes_and_says_how_old_it_is(three: Cluste
             three.shut(door)
         began_s = time.monotonic()
         index = write(three, tcp(2))
-        until(lambda: mirror.age_s > 1 and mirror.problem is not None)
+        wait_until(lambda: mirror.age_s > 1 and mirror.problem is not None)
         assert mirror.get(tcp(1)) is not None, "it serves what it has"
         with pytest.raises(Unavailable, match=f"has not come to {index}"):
             mirror.wait(index, timeout_s=0.1)
         three.open(2)
         mirror.wait(index)
         assert tcp(2) in mirror
-        until(lambda: mirror.age_s < time.monotonic() - began_s - 1)
+        wait_until(lambda: mirror.age_s < time.monotonic() - began_s - 1)
         assert mirror.problem is None
 
 
@@ -286,7 +287,7 @@ def test_where_no_node_keeps_what_follows_the_table_is_read_anew(three: Cluster)
         index = client.flows.delete(tcp(1)).index
         mirror.wait(index)
         assert rows(mirror) == rows(client)
-        until(lambda: replayed(changes).keys() == {entry.id for entry in mirror})
+        wait_until(lambda: replayed(changes).keys() == {entry.id for entry in mirror})
 
 
 def test_a_cluster_that_was_restored_is_read_anew(one: Cluster) -> None:
@@ -295,7 +296,7 @@ def test_a_cluster_that_was_restored_is_read_anew(one: Cluster) -> None:
     with Client(one.endpoints, timeout_s=PATIENCE_S) as client, client.flows.mirror(on_change=changes.append) as mirror:
         mirror.wait(client.flows.put(tcp(1)))
         mirror._known = mirror._position = 1 << 40  # type: ignore[attr-defined]
-        until(lambda: sum(change.kind is EventKind.SYNCED for change in changes) == 2)
+        wait_until(lambda: sum(change.kind is EventKind.SYNCED for change in changes) == 2)
         index = client.flows.put(tcp(2)).index
         assert mirror.wait(index) == index
         assert rows(mirror) == rows(client)
@@ -314,7 +315,7 @@ def test_a_callback_cannot_wait_for_its_own_mirror(one: Cluster) -> None:
         Client(one.endpoints, timeout_s=PATIENCE_S) as client,
         client.flows.mirror(timeout_s=0, on_change=wait) as mirror,
     ):
-        until(lambda: bool(raised))
+        wait_until(lambda: bool(raised))
         assert isinstance(raised[0], FailedPrecondition)
 
 
@@ -362,9 +363,9 @@ def test_its_memory_is_bounded(client: Client, monkeypatch: pytest.MonkeyPatch) 
     with client.flows.mirror(FlowSelection(address="192.0.2.1"), bytes_max=10_000) as mirror:
         more = [FlowRecord(FlowTuple.from_text("tcp", f"192.0.2.1:{port}", "192.0.2.9:1")) for port in range(1, 100)]
         client.flows.put(more)
-        until(lambda: isinstance(mirror.problem, ResourceExhausted))
+        wait_until(lambda: isinstance(mirror.problem, ResourceExhausted))
         client.flows.delete(more)
-        until(lambda: mirror.problem is None)
+        wait_until(lambda: mirror.problem is None)
         mirror.wait(client.flows.put(tcp(0)))
         assert len(mirror) == 1
 

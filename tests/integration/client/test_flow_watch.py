@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
@@ -16,14 +15,9 @@ from rocinante.state.command import Kind
 from rocinante.tables.flow_commands import encode_put
 from tests.integration.client.servers import PATIENCE_S, Cluster
 from tests.integration.client.test_flows import tcp
+from tests.support.polling import wait_until
 
 MANY = 60_000
-
-
-def until(holds: Callable[[], bool]) -> None:
-    """The test's own timeout is the limit."""
-    while not holds():
-        time.sleep(0.01)
 
 
 def write(cluster: Cluster, *records: FlowRecord) -> int:
@@ -55,7 +49,7 @@ def number_of(change: FlowChange) -> int:
 def test_a_watch_from_now_on_misses_nothing_though_it_was_told_nothing(one: Cluster, client: Client) -> None:
     before = write(one, tcp(0))
     with client.flows.watch() as changes, reading(changes, 10) as found:
-        until(lambda: changes.index >= before)
+        wait_until(lambda: changes.index >= before)
         one.shut(0)
         for number in range(1, 11):
             write(one, tcp(number))
@@ -67,7 +61,7 @@ def test_a_watch_for_which_there_was_nothing_goes_on_where_its_node_was(one: Clu
     with client.flows.watch(FlowSelection(port=[40002])) as changes, reading(changes, 1) as found:
         for _ in range(20):
             last = write(one, tcp(1))
-        until(lambda: changes.index >= last)
+        wait_until(lambda: changes.index >= last)
         one.shut(0)
         one.node.forget_history()
         write(one, tcp(1), tcp(2))
@@ -119,7 +113,7 @@ def test_an_early_watch_moves_to_each_new_leader_and_misses_and_repeats_nothing(
     numbers: list[int] = []
     with Client(three.endpoints, timeout_s=PATIENCE_S) as client, client.flows.watch(early=True) as changes:
         threading.Thread(target=lambda: numbers.extend(map(number_of, changes)), daemon=True).start()
-        until(lambda: changes.index)
+        wait_until(lambda: changes.index)
         written = 0
 
         def is_at(door: int) -> bool:
@@ -130,12 +124,12 @@ def test_an_early_watch_moves_to_each_new_leader_and_misses_and_repeats_nothing(
 
         for door in (1, 2, 0, 1):
             three.lead(door)
-            until(lambda: is_at(door))  # noqa: B023 - it is called before the next round
+            wait_until(lambda: is_at(door))  # noqa: B023 - it is called before the next round
             if door == 2:
                 three.shut(door)
                 three.lead(0)
                 three.open(door)
-        until(lambda: len(numbers) >= written)
+        wait_until(lambda: len(numbers) >= written)
     assert numbers == list(range(written))
 
 

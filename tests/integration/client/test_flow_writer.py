@@ -36,7 +36,7 @@ from rocinante.state.command import Kind
 from rocinante.state.events import FlowChange, FlowChanges
 from tests.integration.client.chaos_proxy import ChaosProxy, Cut
 from tests.integration.client.servers import PATIENCE_S, WHILE_S, Cluster
-from tests.integration.client.test_flow_watch import until
+from tests.support.polling import wait_until
 
 
 def record(at: int, count: int = 1, **more: Any) -> FlowRecord:
@@ -125,12 +125,12 @@ def test_the_first_goes_at_once_and_the_next_are_collected(client: Client, one: 
         writer.put(record(0), until="committed", timeout_s=PATIENCE_S)
         one.node.be_slow()
         writer.put(record(1))
-        until(lambda: writer.under_way == 1)
+        wait_until(lambda: writer.under_way == 1)
         for at in range(2, 11):
             writer.put(record(at))
         assert (writer.under_way, writer.waiting) == (1, 9), "the others wait for a full batch"
         writer.put(record(11))
-        until(lambda: writer.under_way == 11)
+        wait_until(lambda: writer.under_way == 11)
         one.node.be_normal()
         writer.flush()
     assert [len(batch) for batch in batches(one)] == [1, 1, 10]
@@ -154,7 +154,7 @@ def test_one_batch_that_takes_long_stops_no_others_answers(
     monkeypatch.setattr(one.node, "propose", hold)
     with client.flows.writer(timeout_s=PATIENCE_S, linger_s=0) as writer:
         slow = writer.submit(record(0))
-        until(lambda: bool(held))
+        wait_until(lambda: bool(held))
         for at in range(1, 4):
             writer.put(record(at), until="committed")
         with pytest.raises(OutcomeUnknown, match="goes on trying"):
@@ -174,10 +174,10 @@ def test_updates_of_a_flow_coalesce_and_the_last_one_counts(client: Client, one:
         writer.put(record(0), until="committed")
         one.node.be_slow()
         writer.put(record(1))
-        until(lambda: writer.under_way == 1)
+        wait_until(lambda: writer.under_way == 1)
         for count in range(1, 50):
             writer.put([record(1, count), record(2, count)])
-        until(lambda: writer.under_way == 2)
+        wait_until(lambda: writer.under_way == 2)
         # The second flow left at some update of the loop: later ones of it wait as those of the first do.
         assert writer.waiting in (1, 2), "a later update of a flow that is on its way waits for it"
         for count in range(50, 100):
@@ -212,7 +212,7 @@ def test_a_waiter_is_served_by_the_record_that_replaced_its_own(client: Client, 
         writer.put(record(1), until="committed")
         one.node.be_slow()
         writer.put(record(1, 2))
-        until(lambda: writer.under_way == 1)
+        wait_until(lambda: writer.under_way == 1)
         early = writer.submit([record(1, 3), record(2, 3)])
         late = writer.submit(record(1, 4))
         assert not early.done()
@@ -279,7 +279,7 @@ def test_a_busy_cluster_slows_it_down_and_fails_nothing(client: Client, one: Clu
         one.node.be_refusing(ResourceExhausted("too many requests wait"))
         for at in range(100):
             writer.put(record(at))
-        until(lambda: any(flight.slowed > 3 for flight in writer._flights))
+        wait_until(lambda: any(flight.slowed > 3 for flight in writer._flights))
         one.node.be_normal()
         writer.flush()
         assert (writer.counters.failed_batches, writer.counters.slowed > 3) == (0, True)
@@ -306,7 +306,7 @@ def test_a_failure_that_nobody_was_told_of_is_raised_by_the_next_flush(client: C
     writer.put(record(0), until="committed")
     one.node.be_without_leader()
     writer.put(record(1))
-    until(lambda: writer.counters.failed_batches == 1)
+    wait_until(lambda: writer.counters.failed_batches == 1)
     one.node.be_normal()
     with pytest.raises(Unavailable):
         writer.flush()
@@ -321,7 +321,7 @@ def test_closing_a_writer_whose_cluster_is_away_ends_in_time(one: Cluster) -> No
         writer.put(record(0), until="committed")
         one.node.be_slow()
         sent = writer.submit(record(1))
-        until(lambda: writer.under_way == 1)
+        wait_until(lambda: writer.under_way == 1)
         waits = writer.submit(record(1, 2))
         with pytest.raises(RocinanteError):
             writer.close(timeout_s=0.2)
@@ -336,7 +336,7 @@ def test_a_client_closes_its_writer_and_says_what_it_could_not_write(one: Cluste
     writer.put(record(0), until="committed")
     one.node.be_slow()
     writer.put(record(1))
-    until(lambda: writer.under_way == 1)
+    wait_until(lambda: writer.under_way == 1)
     with pytest.raises(OutcomeUnknown):
         client.close()
     with pytest.raises(Unavailable, match="closed"):

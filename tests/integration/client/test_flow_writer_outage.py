@@ -13,8 +13,8 @@ from rocinante.flows import decode_batch
 from rocinante.server.interfaces import Outcome
 from rocinante.state.command import Kind
 from tests.integration.client.servers import PATIENCE_S, Cluster
-from tests.integration.client.test_flow_watch import until
 from tests.integration.client.test_flow_writer import batches, counts, record
+from tests.support.polling import wait_until
 
 SHORT_S = 0.3
 
@@ -55,7 +55,7 @@ def test_writer_applies_batch_once_when_responses_are_lost(
     writer = client.flows.writer(timeout_s=SHORT_S)
     monkeypatch.setattr(one.node, "propose", lose_response)
     assert isinstance(writer.submit(record(1)).exception(PATIENCE_S), OutcomeUnknown)
-    until(lambda: counts(client) == {1: 1})
+    wait_until(lambda: counts(client) == {1: 1})
     assert isinstance(writer.submit(record(1, 2)).exception(PATIENCE_S), OutcomeUnknown)
     monkeypatch.undo()
     writer.close(timeout_s=PATIENCE_S)
@@ -80,7 +80,7 @@ def test_writer_close_returns_all_unwritten_records_to_on_batch(client: Client, 
     writer.put([record(at) for at in range(30)])
     with pytest.raises(RocinanteError):
         writer.close()
-    until(lambda: sum(report.records for report in reports) == 30)
+    wait_until(lambda: sum(report.records for report in reports) == 30)
     returned = {flow.key for report in reports for flow in decode_batch(report.batch)}
     assert returned == {record(at).key for at in range(30)}
     assert writer.counters.failed_records == 30

@@ -13,7 +13,7 @@ from rocinante.errors import Closed, InvalidArgument, ResourceExhausted, Unavail
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state.command import Kind
 from tests.integration.client.servers import PATIENCE_S, Cluster
-from tests.integration.client.test_flow_watch import until
+from tests.support.polling import wait_until
 
 
 def test_it_is_equal_to_the_keys_at_each_revision(client: Client) -> None:
@@ -42,7 +42,7 @@ def test_it_is_equal_to_the_keys_at_each_revision(client: Client) -> None:
                 assert list(mirror) == list(client.kv.prefix("a/"))
         last = client.kv.put("a/last", "z")
         mirror.wait(last)
-        until(lambda: bool(events) and events[-1].item.mod_revision == last.revision)
+        wait_until(lambda: bool(events) and events[-1].item.mod_revision == last.revision)
         table = {b"a/first": b"1"}
         for event in events:
             table.pop(event.item.key, None)
@@ -57,7 +57,7 @@ def test_it_ends_at_once_while_the_cluster_is_away(one: Cluster) -> None:
     one.shut(0)
     with Client(one.endpoints, timeout_s=PATIENCE_S) as client:
         mirror = client.kv.mirror(timeout_s=0)
-        until(lambda: mirror.problem is not None)
+        wait_until(lambda: mirror.problem is not None)
         mirror.close()
         assert "mirror" not in [thread.name for thread in threading.enumerate()]
 
@@ -69,10 +69,10 @@ def test_it_goes_on_over_the_death_of_nodes_and_a_compaction(three: Cluster) -> 
         mirror.wait(client.kv.put("a/2", "2"))
         assert list(mirror) == list(client.kv.prefix("a/"))
         client.kv.put("b/1", "1")
-        until(lambda: mirror.age_s < 0.4)
+        wait_until(lambda: mirror.age_s < 0.4)
         for door in (1, 2):
             three.shut(door)
-        until(lambda: mirror.age_s > 1)
+        wait_until(lambda: mirror.age_s > 1)
         found = mirror.get("a/1")
         assert found is not None
         assert found.value == b"1"
@@ -102,7 +102,7 @@ def test_a_compaction_while_it_is_away_makes_it_read_the_keys_anew(one: Cluster,
         one.open(0)
         mirror.wait(revision)
         assert [item.value for item in mirror] == [b"2"] * 3
-        until(lambda: len(events) == 6)
+        wait_until(lambda: len(events) == 6)
         told = [(event.kind, event.item.key) for event in events[2:]]
         assert told == [*[(EventKind.PUT, b"a/%d" % number) for number in range(3)], (EventKind.DELETE, b"a/9")]
 

@@ -15,7 +15,7 @@ from rocinante.errors import FailedPrecondition, InvalidArgument, OutOfRange, Re
 from rocinante.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from rocinante.pb.etcd.rpc_pb2 import LeaseRevokeRequest
 from tests.integration.client.servers import PATIENCE_S, Cluster
-from tests.integration.client.test_flow_watch import until
+from tests.support.polling import wait_until
 
 HARD_KEYS = [
     b"plain",
@@ -210,7 +210,7 @@ def test_a_lock_has_one_holder_at_a_time(client: Client, one: Cluster) -> None:
         assert own.then(put("done", "1")).commit().succeeded
         with ThreadPoolExecutor() as pool:
             waiting = pool.submit(other.acquire)
-            until(lambda: client.kv.range("import/", prefix=True, count_only=True).count == 2)
+            wait_until(lambda: client.kv.range("import/", prefix=True, count_only=True).count == 2)
             assert not waiting.done()
             lock.release()
             assert waiting.result(PATIENCE_S)

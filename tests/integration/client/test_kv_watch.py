@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from rocinante.client import Client, EventKind
 from rocinante.client.txn import put
 from tests.integration.client.servers import PATIENCE_S, Cluster
-from tests.integration.client.test_flow_watch import until
+from tests.support.polling import wait_until
 
 
 def test_a_watch_sees_every_change_in_order(client: Client) -> None:
@@ -69,10 +69,10 @@ def test_a_watch_without_events_goes_on_behind_a_compaction(three: Cluster) -> N
     with Client(three.endpoints) as client, ThreadPoolExecutor() as threads:
         events = client.kv.watch("quiet")
         found = threads.submit(next, events)
-        until(lambda: events.next_revision == 2)
+        wait_until(lambda: events.next_revision == 2)
         last = [client.kv.put("other", "").revision for _ in range(5)][-1]
         client.kv.compact(last)
-        until(lambda: events.next_revision == last + 1)
+        wait_until(lambda: events.next_revision == last + 1)
         for door in (0, 1, 2):
             three.shut(door)
             three.open(door)

@@ -23,7 +23,7 @@ from rocinante.ratelimit.entries import encode_count, entry_key
 from rocinante.sticks import StickEntry, table_bytes
 from rocinante.sticks.batch import encode_pairs, read_columns
 from tests.integration.client.servers import PATIENCE_S, Cluster
-from tests.integration.client.test_flow_watch import until
+from tests.support.polling import wait_until
 from tests.support.tools import ROOT
 
 DAY_S = 86_400
@@ -47,15 +47,15 @@ def test_all_processes_together_get_so_much(client: Client, other: Client) -> No
     assert taken
     assert (taken.left, taken.limit, taken.units) == (40, 100, 60)
     assert 0 < taken.resets_s <= DAY_S
-    until(lambda: left(other) == 40)
+    wait_until(lambda: left(other) == 40)
     assert not other.limits.take("login", "ann", limit=100, window_s=DAY_S, units=41)
     assert other.limits.take("login", "ann", limit=100, window_s=DAY_S, units=40).left == 0
-    until(lambda: left(client) == 0)
+    wait_until(lambda: left(client) == 0)
     refused = client.limits.take("login", "ann", limit=100, window_s=DAY_S)
     assert not refused
     assert client.limits.give_back(refused) == 0
     assert client.limits.give_back(taken, 10) == 10
-    until(lambda: left(other) == 10)
+    wait_until(lambda: left(other) == 10)
     for name, key, window_s in (("login", "bob", DAY_S), ("logout", "ann", DAY_S), ("login", "ann", 2 * DAY_S)):
         assert client.limits.take(name, key, limit=1, window_s=window_s), "another one"
 
@@ -67,10 +67,10 @@ def test_a_budget_that_is_charged_afterwards(client: Client, other: Client) -> N
     assert client.limits.take("tokens", "ann", **budget, units=400, already_used=True).left == 100
     used = client.limits.take("tokens", "ann", **budget, units=200, already_used=True)
     assert (used.allowed, used.left) == (False, 0)
-    until(lambda: not other.limits.take("tokens", "ann", **budget, units=0))
-    until(lambda: [each.key for each in client.limits.limited()] == ["ann"])
+    wait_until(lambda: not other.limits.take("tokens", "ann", **budget, units=0))
+    wait_until(lambda: [each.key for each in client.limits.limited()] == ["ann"])
     assert client.limits.give_back(used) == 200
-    until(lambda: other.limits.take("tokens", "ann", **budget, units=0).left == 100)
+    wait_until(lambda: other.limits.take("tokens", "ann", **budget, units=0).left == 100)
 
 
 def test_counts_are_read_from_the_leader(three: Cluster) -> None:
@@ -89,26 +89,26 @@ def test_counts_are_read_from_the_leader(three: Cluster) -> None:
         for each in (client, other):
             each.limits.wait()
         three.lead(2)
-        until(lambda: endpoint_of(client) == three.endpoints[2])
+        wait_until(lambda: endpoint_of(client) == three.endpoints[2])
         assert other.limits.take("login", "ann", limit=100, window_s=DAY_S, units=60)
-        until(lambda: left(client) == 40)
+        wait_until(lambda: left(client) == 40)
 
 
 def test_urgent_counts_are_known_before_they_are_committed(client: Client, other: Client, one: Cluster) -> None:
     for each in (client, other):
         each.limits.wait()
     assert client.limits.take("login", "ann", limit=100, window_s=DAY_S)
-    until(lambda: left(other) == 99)
+    wait_until(lambda: left(other) == 99)
     one.node.be_slow()
     try:
         assert client.limits.take("login", "ann", limit=100, window_s=DAY_S, units=59)
-        until(lambda: left(other) == 40)
+        wait_until(lambda: left(other) == 40)
         (found,) = one.node.state_machine.sticks_list(COUNTS.name, None, 10, b"", one.node.now_ms(), None)[0]
         assert [data for _, data in zip(*read_columns(found.batch).pairs(), strict=True)] == [encode_count(1, 0)]
     finally:
         one.node.be_normal()
     assert client.limits.take("login", "ann", limit=100, window_s=DAY_S, units=30)
-    until(lambda: left(other) == 10)
+    wait_until(lambda: left(other) == 10)
 
 
 def test_an_early_count_that_the_cluster_ignores_is_forgotten(client: Client, other: Client) -> None:
@@ -116,16 +116,16 @@ def test_an_early_count_that_the_cluster_ignores_is_forgotten(client: Client, ot
     for each in (client, other):
         each.limits.wait()
     assert client.limits.take("login", "ann", limit=100, window_s=DAY_S, units=60)
-    until(lambda: left(other) == 40)
+    wait_until(lambda: left(other) == 40)
     (found,) = client.sticks.list(COUNTS.name)
     client.sticks.clear(COUNTS.name)
-    until(lambda: left(client) == left(other) == 100)
+    wait_until(lambda: left(client) == left(other) == 100)
     batch = encode_pairs([found.key], [encode_count(70, 0)])
     late = stick_pb2.PutSticksRequest(batch=batch, definition=table_bytes(COUNTS), seen=1, early=True)
     assert client.limits.exchange.sticks._connection.write(STICK_PUT, late).entries == 0
     assert other.limits.take("login", "bob", limit=1, window_s=DAY_S)
-    until(lambda: left(client, "bob") == 99)
-    until(lambda: left(other) == 100)
+    wait_until(lambda: left(client, "bob") == 99)
+    wait_until(lambda: left(other) == 100)
 
 
 def test_keys_of_any_bytes_and_length_are_counted(client: Client, other: Client) -> None:
@@ -137,7 +137,7 @@ def test_keys_of_any_bytes_and_length_are_counted(client: Client, other: Client)
         def counted(key: str | bytes = key) -> int:
             return 100 - other.limits.take(b"\xff", key, limit=100, window_s=DAY_S, units=0).left
 
-        until(lambda units=units, counted=counted: counted() == units)  # type: ignore[misc]  # it is called at once
+        wait_until(lambda units=units, counted=counted: counted() == units)  # type: ignore[misc]  # it is called at once
 
 
 def test_counts_outlive_the_process(client: Client, one: Cluster) -> None:
@@ -154,15 +154,15 @@ def test_decisions_go_on_without_a_cluster_and_are_counted_afterwards(
     for each in (client, other):
         each.limits.wait()
     assert client.limits.take("login", "ann", limit=100, window_s=DAY_S, units=10)
-    until(lambda: left(other) == 90)
+    wait_until(lambda: left(other) == 90)
     one.shut(0)
     for _ in range(20):
         assert client.limits.take("login", "ann", limit=100, window_s=DAY_S)
     assert left(client) == 70
     assert left(other) == 90, "it goes on with the last counts"
     one.open(0)
-    until(lambda: left(other) == 70)
-    until(lambda: client.limits.problem is None)
+    wait_until(lambda: left(other) == 70)
+    wait_until(lambda: client.limits.problem is None)
 
 
 def test_nothing_is_lost_or_counted_twice_while_nodes_come_and_go(three: Cluster) -> None:
@@ -179,7 +179,7 @@ def test_nothing_is_lost_or_counted_twice_while_nodes_come_and_go(three: Cluster
         def used(client: Client) -> int:
             return 10_000 - client.limits.take("login", "ann", limit=10_000, window_s=DAY_S, units=0).left
 
-        until(lambda: used(one) == used(other) == 808)
+        wait_until(lambda: used(one) == used(other) == 808)
         with Client(three.endpoints, timeout_s=PATIENCE_S) as third:
             third.limits.wait()
             assert used(third) == 808
@@ -188,11 +188,11 @@ def test_nothing_is_lost_or_counted_twice_while_nodes_come_and_go(three: Cluster
 def test_cleared_counts_begin_anew(client: Client, other: Client) -> None:
     for each in (client, other):
         assert each.limits.take("login", "ann", limit=100, window_s=DAY_S, units=50)
-    until(lambda: left(client) == left(other) == 0)
+    wait_until(lambda: left(client) == left(other) == 0)
     other.sticks.clear("rocinante/limits")
-    until(lambda: left(client) == left(other) == 100)
+    wait_until(lambda: left(client) == left(other) == 100)
     assert client.limits.take("login", "ann", limit=100, window_s=DAY_S, units=30)
-    until(lambda: left(other) == 70)
+    wait_until(lambda: left(other) == 70)
 
 
 def test_a_forked_child_counts_for_itself(client: Client, one: Cluster) -> None:
@@ -223,7 +223,7 @@ def test_counts_of_a_year_outlive_their_entries(client: Client, monkeypatch: pyt
     monkeypatch.setattr(bounds, "RENEWED_MS", 7_200_000)  # the present year may end soon
     client.limits.wait()
     assert client.limits.take("login", "ann", limit=100, window_s=YEAR_S, units=0).left == 40
-    until(lambda: (client.sticks.get(COUNTS.name, key.hex())[0].left_ms or 0) > 3_600_000)
+    wait_until(lambda: (client.sticks.get(COUNTS.name, key.hex())[0].left_ms or 0) > 3_600_000)
 
 
 def test_it_is_seen_who_is_limited(client: Client, other: Client) -> None:
@@ -232,7 +232,7 @@ def test_it_is_seen_who_is_limited(client: Client, other: Client) -> None:
         assert not client.limits.take("login", "ann", limit=0, window_s=DAY_S)
         assert not other.limits.take("login", b"\xff", limit=0, window_s=DAY_S)
     assert not other.limits.take("login", "ann", limit=0, window_s=DAY_S, units=2)
-    until(lambda: len(client.limits.limited()) == 2 and len(client.limits.limited()[0].front_ends) == 2)
+    wait_until(lambda: len(client.limits.limited()) == 2 and len(client.limits.limited()[0].front_ends) == 2)
     found = {each.key: each for each in client.limits.limited()}
     assert found["ann"].front_ends == {"lb1": 3, "lb2": 2}
     assert (found["ann"].name, found["ann"].limit, found["ann"].window_s, found["ann"].refused) == (
@@ -268,7 +268,7 @@ def test_the_last_counts_before_a_limit_come_before_its_refusals(
     assert client.limits.take("login", "ann", limit=2, window_s=DAY_S)
     assert not client.limits.take("login", "ann", limit=2, window_s=DAY_S)
     go_on.set()
-    until(lambda: "refusals" in written)
+    wait_until(lambda: "refusals" in written)
     assert written[:3] == ["counts", "counts", "refusals"]
 
 
@@ -276,13 +276,13 @@ def test_somebody_who_is_limited_begins_anew(client: Client, other: Client) -> N
     for each in (client, other):
         assert each.limits.take("login", "ann", limit=10, window_s=DAY_S, units=5)
         assert each.limits.take("login", "bob", limit=10, window_s=DAY_S, units=1)
-    until(lambda: left(client) == left(other) == 90)
+    wait_until(lambda: left(client) == left(other) == 90)
     assert not client.limits.take("login", "ann", limit=10, window_s=DAY_S)
-    until(lambda: bool(client.limits.limited()))
+    wait_until(lambda: bool(client.limits.limited()))
     assert other.limits.clear("login", "ann") == 10
-    until(lambda: left(client) == left(other) == 100)
+    wait_until(lambda: left(client) == left(other) == 100)
     assert left(client, "bob") == 98
-    until(lambda: other.limits.exchange.counts.keys == 2)
+    wait_until(lambda: other.limits.exchange.counts.keys == 2)
     assert other.limits.clear("login", "bob") == 2, "also without a refusal"
     with pytest.raises(NotFound, match="nothing is counted"):
         other.limits.clear("login", "cid")
@@ -297,25 +297,25 @@ def test_a_clear_holds_for_a_front_end_that_was_cut_off(three: Cluster, is_every
         for each in (here, away):
             each.limits.wait()
             assert each.limits.take("login", "ann", limit=100, window_s=DAY_S, units=30)
-        until(lambda: left(here) == left(away) == 40)
+        wait_until(lambda: left(here) == left(away) == 40)
         three.shut(1)
         assert away.limits.take("login", "ann", limit=100, window_s=DAY_S, units=40), "it does not know the clear"
         assert not here.limits.take("login", "ann", limit=100, window_s=DAY_S, units=50)
-        until(lambda: bool(here.limits.limited()))
+        wait_until(lambda: bool(here.limits.limited()))
         if is_everybody:
             here.sticks.clear(COUNTS.name)
         else:
             assert here.limits.clear("login", "ann") == 60
-        until(lambda: left(here) == 100)
+        wait_until(lambda: left(here) == 100)
         if is_read_anew:  # as after a long time, when the nodes have forgotten what came first
             watch = away.limits.exchange.reader.watch
             assert watch is not None
             watch.close()
         three.open(1)
-        until(lambda: left(away) == 100)
+        wait_until(lambda: left(away) == 100)
         assert away.limits.take("login", "ann", limit=100, window_s=DAY_S, units=5)
         assert here.limits.take("login", "ann", limit=100, window_s=DAY_S, units=6)
-        until(lambda: left(here) == left(away) == 89)
+        wait_until(lambda: left(here) == left(away) == 89)
         with Client(three.endpoints[0], timeout_s=PATIENCE_S) as third:
             third.limits.wait()
             assert left(third) == 89

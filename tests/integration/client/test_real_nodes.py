@@ -22,9 +22,9 @@ from rocinante.errors import RocinanteError
 from rocinante.flows import FlowColumns, TcpState, decode_columns
 from tests.integration.client.servers import PATIENCE_S
 from tests.integration.client.test_flow_mirror import rows
-from tests.integration.client.test_flow_watch import until
 from tests.integration.client.test_flows import tcp
 from tests.support.cluster import Cluster
+from tests.support.polling import wait_until
 
 FLOWS = 300
 
@@ -115,7 +115,9 @@ def test_leaders_are_killed_and_stopped_under_load(
 
     def let_work() -> None:
         wanted = {name: count + 10 for name, count in done.items() if not name.startswith("node")}
-        until(lambda: any(work.done() for work in works) or all(done[name] >= count for name, count in wanted.items()))
+        wait_until(
+            lambda: any(work.done() for work in works) or all(done[name] >= count for name, count in wanted.items())
+        )
         assert not any(work.done() for work in works), "one has failed: see below"
 
     with (
@@ -136,7 +138,7 @@ def test_leaders_are_killed_and_stopped_under_load(
             *(threads.submit(put_key, by, name) for by, name in ((client, "1"), (client, "2"), (rest, "rest"))),
         ]
         try:
-            until(lambda: len(done) == len(works))
+            wait_until(lambda: len(done) == len(works))
             for fault in ("kill", "stop", "kill"):
                 let_work()
                 leader = cluster.wait_leader()
@@ -144,7 +146,7 @@ def test_leaders_are_killed_and_stopped_under_load(
                 let_work()
                 cluster.resume(leader) if fault == "stop" else cluster.start(leader)
             there = Counter(done)
-            until(lambda: all(done[node.name] > there[node.name] + 3 for node in cluster.nodes.values()))
+            wait_until(lambda: all(done[node.name] > there[node.name] + 3 for node in cluster.nodes.values()))
         finally:
             over.set()
             for work in works:
@@ -157,7 +159,7 @@ def test_leaders_are_killed_and_stopped_under_load(
         assert list(keys) == list(client.kv.prefix("a/"))
         versions = {item.key.decode(): item.version for item in keys}
         assert versions == {name: done[name] for name in done if "/" in name} | {"a/last": 1}, "each was applied once"
-        until(lambda: told[-1].index == index <= watch.index and events[-1].item.mod_revision == revision)
+        wait_until(lambda: told[-1].index == index <= watch.index and events[-1].item.mod_revision == revision)
         watch.close()
     assert sum(change.kind is EventKind.RESET for change in told) == 1, "it went on where it was"
     check_order(told[:-1])

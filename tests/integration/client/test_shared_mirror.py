@@ -27,8 +27,8 @@ from rocinante.tables.flows import FlowTables
 from tests.integration.client.servers import PATIENCE_S, Cluster
 from tests.integration.client.shared_mirror_writer import FLOWS, keys_of
 from tests.integration.client.test_flow_mirror import rows
-from tests.integration.client.test_flow_watch import until
 from tests.integration.client.test_flows import FULL, tcp
+from tests.support.polling import wait_until
 
 SHARES = """
 import sys
@@ -76,12 +76,12 @@ def test_it_outlives_the_process_that_follows_for_all(one: Cluster, client: Clie
         thread = threading.Thread(target=write)
         thread.start()
         try:
-            until(lambda: written[0] > 20)
+            wait_until(lambda: written[0] > 20)
             other.kill()  # in the midst of it
             other.wait()
             assert tcp(7) in mirror
             before = mirror.index
-            until(lambda: mirror.index > before + 20)
+            wait_until(lambda: mirror.index > before + 20)
         finally:
             over.set()
             thread.join()
@@ -252,9 +252,9 @@ def test_where_there_is_no_room_it_says_so(
         assert len(mirror) == 5000
         room[0] = 0
         client.flows.put([tcp(number) for number in range(5000, 9000)])
-        until(lambda: isinstance(mirror.problem, ResourceExhausted))
+        wait_until(lambda: isinstance(mirror.problem, ResourceExhausted))
         room[0] = 1 << 40
-        until(lambda: mirror.problem is None)
+        wait_until(lambda: mirror.problem is None)
         assert len(mirror) == 9000
     with pytest.raises(ResourceExhausted, match="raise bytes_max, or select fewer"):
         client.flows.mirror(shared=tmp_path, bytes_max=100_000)

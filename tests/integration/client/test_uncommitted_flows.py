@@ -9,8 +9,9 @@ import pytest
 from rocinante.client import Client, EventKind, FlowWatch
 from rocinante.client.writer.writer import FlowWriter
 from tests.integration.client.servers import PATIENCE_S, Cluster
-from tests.integration.client.test_flow_watch import ports, until
+from tests.integration.client.test_flow_watch import ports
 from tests.integration.client.test_flows import tcp
+from tests.support.polling import wait_until
 
 
 @pytest.fixture
@@ -55,7 +56,7 @@ def test_a_flow_comes_early_only_to_other_clients_that_ask(one: Cluster, client:
         for watch in (own, asks, does_not):
             change = next(watch)
             assert (change.index, change.is_early, ports([change])) == (index, False, [40001])
-        until(lambda: mirror.index >= index)
+        wait_until(lambda: mirror.index >= index)
         assert mirror.get(tcp(1)) is not None
 
 
@@ -64,7 +65,7 @@ def test_writers_pass_nothing_on_unless_they_are_told_to(one: Cluster, client: C
         begun(asks)
         one.node.be_slow()
         written = writer.submit(tcp(1))
-        until(lambda: writer.under_way == 1)
+        wait_until(lambda: writer.under_way == 1)
         one.node.be_normal()
         written.result(PATIENCE_S)
         assert not next(asks).is_early
@@ -81,7 +82,7 @@ def test_a_batch_that_is_sent_again_is_not_passed_on_again(one: Cluster, other: 
         one.node.be_slow()
         written = writer.submit(tcp(1))
         assert next(asks).is_early
-        until(lambda: any(flight.tries > 2 for flight in writer._flights))
+        wait_until(lambda: any(flight.tries > 2 for flight in writer._flights))
         one.node.be_normal()
         written.result(PATIENCE_S)
         assert not next(asks).is_early

@@ -17,8 +17,9 @@ from rocinante.flows import FlowRecord, FlowTuple
 from rocinante.sticks import TYPES, Column, KeyType, StickTable
 from rocinante.sticks.batch import StickEntry
 from tests.integration.client.servers import PATIENCE_S, Cluster
-from tests.integration.client.test_flow_watch import number_of, until
+from tests.integration.client.test_flow_watch import number_of
 from tests.integration.client.test_flows import tcp
+from tests.support.polling import wait_until
 
 Begin = Callable[[Client], Iterator[Any]]
 WATCHES = [
@@ -108,7 +109,7 @@ def test_a_watch_waits_while_the_cluster_is_away(one: Cluster, kind: str, caplog
         for _ in range(2):
             with pytest.raises(Unavailable, match=r"could not be opened again within 0\.1 s"):
                 next(impatient)
-        until(lambda: "it waits for one" in caplog.text)
+        wait_until(lambda: "it waits for one" in caplog.text)
         one.open(0)
         write(2)
         assert [number_of(later.result(PATIENCE_S)), number_of(next(impatient))] == [2, 2]

@@ -18,11 +18,12 @@ from rocinante.sticks import TYPES, Column, KeyType, StickTable
 from rocinante.sticks.batch import StickEntry
 from tests.integration.client.servers import WHILE_S
 from tests.integration.client.servers import Cluster as Doors
-from tests.integration.client.test_flow_watch import number_of, until
+from tests.integration.client.test_flow_watch import number_of
 from tests.integration.client.test_flows import tcp
 from tests.integration.node.helpers import others
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.forwarder import Forwarder, Network
+from tests.support.polling import wait_until
 from tests.support.ports import free_port
 
 BEHIND: Final = "127.0.0.2"
@@ -126,9 +127,9 @@ def test_a_watch_waits_while_no_node_has_a_leader(three: Doors, monkeypatch: pyt
         with client.flows.watch(snapshot=True) as changes:
             monkeypatch.setattr(changes.stream, "_open_call", begin)
             read = numbers(map(number_of, filter(lambda change: change.flows, changes)))
-            until(lambda: len(begun) * 0.3 > 2 * WHILE_S)
+            wait_until(lambda: len(begun) * 0.3 > 2 * WHILE_S)
             assert read == [0]
             three.node.be_normal()
             client.flows.put([tcp(1)])
-            until(lambda: len(read) > 1)
+            wait_until(lambda: len(read) > 1)
     assert (read, set(begun)) == ([0, 1], set(three.endpoints))

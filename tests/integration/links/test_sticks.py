@@ -8,8 +8,8 @@ from pathlib import Path
 from rocinante.client import Client
 from rocinante.sticks import TYPES, Column, KeyType, StickTable
 from rocinante.sticks.batch import StickEntry
-from tests.integration.client.test_flow_watch import until
 from tests.support.datacenters import Datacenters
+from tests.support.polling import wait_until
 
 WEB = StickTable("web", KeyType.IPV4, 4, 3_600_000, (Column(TYPES[4]), Column(TYPES[19])))
 
@@ -41,7 +41,7 @@ def test_each_has_what_the_other_wrote_and_the_last_write_counts(tmp_path: Path)
             assert (change.datacenter, change.writer, change.entries[0].data) == ("dc1", "lb1", entry(7, "s2").data)
 
         assert here.limits.take("login", "ann", limit=100, window_s=86_400, units=30)
-        until(lambda: left(there) == 70)
+        wait_until(lambda: left(there) == 70)
         datacenters.cut("dc1", "dc2")
         assert here.limits.take("login", "ann", limit=100, window_s=86_400, units=5)
         assert there.limits.take("login", "ann", limit=100, window_s=86_400, units=20)
@@ -53,7 +53,7 @@ def test_each_has_what_the_other_wrote_and_the_last_write_counts(tmp_path: Path)
         datacenters.wait_links()
         here.sticks.put(WEB, [entry(101, "s1")], until="applied:dc2")
         there.sticks.put(WEB, [entry(102, "s1")], until="applied:dc1")
-        until(lambda: left(here) == left(there) == 45)
+        wait_until(lambda: left(here) == left(there) == 45)
         assert table(here) == table(there)
         assert len(table(here)) == 102
         assert [table(here)[number.to_bytes(4)][2:] for number in (1, 2, 3)] == [b"s3", b"s4", b"s4"]

@@ -8,8 +8,7 @@ import re
 import socket
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -24,16 +23,10 @@ from rocinante.server.daemon.systemd import JournalHandler
 from tests.integration.node.helpers import metrics, rest, wait_log
 from tests.support.cluster import ADDRESS, AGREE_S, Cluster
 from tests.support.log_pipe import LogPipe
+from tests.support.polling import wait_until
 
 LINES = 20_000
 """More than the queue holds."""
-
-
-def wait_for(reached: Callable[[], object]) -> None:
-    deadline = time.monotonic() + AGREE_S
-    while not reached():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
 
 
 @contextmanager
@@ -51,7 +44,7 @@ def test_stalled_reader_loses_oldest_lines_and_gets_their_count(tmp_path: Path) 
             print("line", number, file=sys.stderr)
         dropped = dropped_lines()
         pipe.resume()
-        wait_for(lambda: f"line {LINES - 1}\n" in log.read_text())
+        wait_until(lambda: f"line {LINES - 1}\n" in log.read_text())
     text = log.read_text()
     numbers = [int(number) for number in re.findall(r"^line (\d+)$", text, re.MULTILINE)]
     assert numbers == sorted(numbers)
@@ -66,7 +59,7 @@ def test_closed_reader_counts_lines_as_dropped(monkeypatch: pytest.MonkeyPatch) 
         monkeypatch.setattr(sys, "stderr", stream)
         with queued_output("stderr"):
             print("one\ntwo", file=sys.stderr)
-            wait_for(lambda: dropped_lines() == 2)
+            wait_until(lambda: dropped_lines() == 2)
 
 
 def test_unread_journal_does_not_block_logging(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -110,10 +103,10 @@ def test_fatal_exit_waits_for_the_reader_for_a_limited_time(tmp_path: Path, resu
         command = [sys.executable, "-c", FATAL, str(dying), str(AGREE_S if resumes else 0.1)]
         with subprocess.Popen(command, stderr=output) as process:
             try:
-                wait_for(dying.exists)
+                wait_until(dying.exists)
                 if resumes:
                     pipe.resume()
-                    wait_for(lambda: "the disk has failed" in log.read_text())
+                    wait_until(lambda: "the disk has failed" in log.read_text())
                 assert process.wait(AGREE_S) == EXIT_STORAGE
             finally:
                 process.kill()
@@ -132,7 +125,7 @@ def test_agent_reports_without_blocking(tmp_path: Path) -> None:
         pipe.stall()
         link.report.say("still running")
         pipe.resume()
-        wait_for(lambda: "still running" in log.read_text())
+        wait_until(lambda: "still running" in log.read_text())
 
 
 def test_node_serves_while_its_log_is_not_read(tmp_path: Path) -> None:

@@ -18,8 +18,9 @@ import pytest
 from rocinante import limits
 from rocinante.net.listen import Descriptors
 from rocinante.server.api.rest import RestServer, bounds
-from tests.integration.rest.conftest import NO_TLS, Rest, serving, wait_until
+from tests.integration.rest.conftest import NO_TLS, Rest, serving
 from tests.support.local_node import LocalNode
+from tests.support.polling import wait_until
 
 MOST = 20
 SLOW_BODY = b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: 10\r\n\r\n12345"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -191,12 +191,6 @@ def test_stop_ends_the_streams(rest: Rest) -> None:
         rest.server.stop()
         assert list(stream) == []
     assert rest.node.watchers == 0
-
-
-def _until(condition: Callable[[], bool]) -> None:
-    """The condition comes true soon (the test's own timeout is the limit)."""
-    while not condition():
-        pass
 
 
 def test_a_node_that_is_not_ready_streams_its_role_and_status_and_counts_once_it_is(rest: Rest) -> None:

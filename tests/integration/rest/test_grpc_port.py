@@ -28,9 +28,9 @@ from rocinante.server.api.rest.security import OwnNames
 from rocinante.server.auth.permissions import Kind, Right
 from rocinante.server.auth.policy import Listed
 from rocinante.server.auth.policy_store import AccessKeyring
-from tests.integration.rest.conftest import wait_until
 from tests.support.ca import Authority
 from tests.support.local_node import LocalNode
+from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 from tests.support.tools import requires
 

@@ -19,7 +19,8 @@ from rocinante import limits
 from rocinante.server.api.rest import bounds
 from rocinante.server.api.rest.app import RestApp
 from rocinante.server.api.rest.login import NAMES
-from tests.integration.rest.conftest import NO_TLS, Rest, serving, wait_until
+from tests.integration.rest.conftest import NO_TLS, Rest, serving
+from tests.support.polling import wait_until
 
 LAST = b"GET /livez HTTP/1.1\r\nConnection: close\r\n\r\n"
 PUT = b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\n"

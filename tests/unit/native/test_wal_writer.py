@@ -14,7 +14,7 @@ from rocinante.errors import StorageError
 from rocinante.server.node.persistence.wal_writer import Handover
 from rocinante.storage.wal import Placed
 from rocinante.storage.wal_files import File, Mark
-from tests.integration.client.test_flow_watch import until
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.usefixtures("compiled")
 
@@ -37,7 +37,7 @@ class Waiting:
                 self.seen.put(error)
 
     def claim(self) -> None:
-        until(lambda: self.handover.claim() is not None)
+        wait_until(lambda: self.handover.claim() is not None)
 
     def stop(self) -> None:
         self.stops = True

@@ -13,7 +13,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -54,17 +54,11 @@ from rocinante.tools.netns.gateway import SERVER, SERVER_V6
 from rocinante.tools.netns.network import Host
 from tests.e2e.demo import transfer
 from tests.integration.agents.sniffer_process import Served
+from tests.support.polling import wait_until
 from tests.support.tools import requires
 from tests.unit.agents.conntrack.test_local_flows import entry
 
 WAIT_S = 30.0
-
-
-def wait(what: str, holds: Callable[[], object]) -> None:
-    until = time.monotonic() + WAIT_S
-    while not holds():
-        assert time.monotonic() < until, what
-        time.sleep(0.01)
 
 
 class Running:
@@ -125,7 +119,7 @@ def running(
     made = Running(served, directory, install, scope or Scope(), timeout_s, hold)
     made.thread.start()
     try:
-        wait("the agent is ready", lambda: made.ready)
+        wait_until(lambda: made.ready, "the agent is ready")
         yield made
     finally:
         made.frame.stop()
@@ -173,7 +167,7 @@ def test_a_take_over_installs_what_the_others_have(served: Served, other: Instal
         gone = record(several(5)[4], deadline_ms=1)
         closed = record(several(5)[3], tcp_state=TcpState.TIME_WAIT)
         served.client.flows.put([*map(record, several(3)), closed, gone])
-        wait("it has them", lambda: agent.others == 4)
+        wait_until(lambda: agent.others == 4, "it has them")
         other.delete([handshake])
         assert len(table()) == 1, "it stands by, but what is here follows the others"
         status, answer = ask(agent.control, "POST", "/takeover", WAIT_S)
@@ -190,19 +184,19 @@ def test_all_gateways_follow_each_other(served: Served, other: Installer, tmp_pa
     flow = entry(tcp_state=2)
     with running(served, tmp_path, Install.ALWAYS):
         served.client.flows.put(record(flow))
-        wait("it is installed", lambda: [each.tcp_state for each in table()] == [2])
+        wait_until(lambda: [each.tcp_state for each in table()] == [2], "it is installed")
         served.client.flows.put(record(flow._replace(tcp_state=3)))
-        wait("it follows", lambda: [each.tcp_state for each in table()] == [3])
+        wait_until(lambda: [each.tcp_state for each in table()] == [3], "it follows")
         served.client.flows.put(record(flow._replace(tcp_state=1, mark=7)))
         served.client.flows.put(record(flow._replace(tcp_state=3, mark=9)))
-        wait("it is not set back", lambda: [(each.tcp_state, each.mark) for each in table()] == [(3, 9)])
+        wait_until(lambda: [(each.tcp_state, each.mark) for each in table()] == [(3, 9)], "it is not set back")
 
         def has_a_last_time() -> bool:
             if served.flows():  # a write of the agent may have been on its way
                 served.client.flows.delete(record(flow))
             return [each.timeout_s <= 30 for each in table()] == [True]
 
-        wait("it has a last time", has_a_last_time)
+        wait_until(has_a_last_time, "it has a last time")
 
 
 def test_a_connection_that_a_program_deletes_stays_cut_off(served: Served, other: Installer, tmp_path: Path) -> None:
@@ -211,17 +205,17 @@ def test_a_connection_that_a_program_deletes_stays_cut_off(served: Served, other
     with running(served, tmp_path, Install.ALWAYS) as agent:
         other.create([here])
         served.client.flows.put(record(elsewhere))
-        wait("both are there", lambda: len(table()) == 2)
+        wait_until(lambda: len(table()) == 2, "both are there")
         served.wait_for(lambda texts: len(texts) == 2)
         other.delete([here, elsewhere])
         served.wait_for(lambda texts: all("CLOSE" in text for text in texts))
         surveyed = agent.gateway._table._survey
-        wait("the next surveys", lambda: agent.gateway._table._survey > surveyed + 3)
+        wait_until(lambda: agent.gateway._table._survey > surveyed + 3, "the next surveys")
         assert not table()
         other.create([here])
         served.wait_for(lambda texts: sum("ESTABLISHED" in text for text in texts) == 1)
         served.client.flows.put(cut_off(record(here)))
-        wait("another gateway has cut it off", lambda: not table())
+        wait_until(lambda: not table(), "another gateway has cut it off")
         assert agent.cut == 1
 
 
@@ -234,15 +228,15 @@ def test_an_agent_that_starts_again_leaves_the_kernel_alone_and_ends_what_ended_
         other.create([*lasting, *ending])
         served.wait_for(lambda texts: len(texts) == 4)
         gateway = agent.gateway
-        wait("all is written", lambda: not agent.waiting)
-        wait("this kernel has all flows", lambda: gateway._is_surveyed and not gateway._installing.under_way)
+        wait_until(lambda: not agent.waiting, "all is written")
+        wait_until(lambda: gateway._is_surveyed and not gateway._installing.under_way, "this kernel has all flows")
     other.delete(ending)
     made, gone = list[Entry](), list[Entry]()
     events = Events(0)
     with running(served, tmp_path, Install.ALWAYS, scope=scope) as agent:
         served.wait_for(lambda texts: len(texts) == 2)
         surveyed = agent.gateway._table._survey
-        wait("the next surveys", lambda: agent.gateway._table._survey > surveyed + 3)
+        wait_until(lambda: agent.gateway._table._survey > surveyed + 3, "the next surveys")
         events.read(made.append, lambda entry, _by: gone.append(entry))
     events.close()
     assert not gone
@@ -268,7 +262,7 @@ def test_the_figure_says_when_the_cluster_lacks_flows(
     with running(served, tmp_path) as agent:
         other.create(several(40))
         served.wait_for(lambda texts: len(texts) == 40)
-        wait("all are covered", lambda: agent.coverage == 1.0 and agent.gateway._audit.found.asked == 40)
+        wait_until(lambda: agent.coverage == 1.0 and agent.gateway._audit.found.asked == 40, "all are covered")
         shares = []
         end = audit.Audit.end
 
@@ -279,9 +273,9 @@ def test_the_figure_says_when_the_cluster_lacks_flows(
         monkeypatch.setattr(audit.Audit, "end", noted)
         monkeypatch.setattr(Table, "deleted", lambda _self, _keys: set())  # else they are written again at once
         served.client.flows.delete([record(each) for each in several(10)])
-        wait("the figure falls", lambda: 0.75 in shares)
+        wait_until(lambda: 0.75 in shares, "the figure falls")
         served.wait_for(lambda texts: len(texts) == 40)
-        wait("all are covered again", lambda: agent.coverage == 1.0)
+        wait_until(lambda: agent.coverage == 1.0, "all are covered again")
 
 
 def test_events_that_were_lost_are_made_up_for(
@@ -290,10 +284,10 @@ def test_events_that_were_lost_are_made_up_for(
     monkeypatch.setattr(ctnetlink, "EVENTS_BUFFER_BYTES", 4_096)
     with running(served, tmp_path) as agent:
         monkeypatch.setattr(bounds, "SURVEY_S", 1000.0)
-        wait("the long pause", lambda: agent.gateway._survey_at > time.monotonic() + 500)
+        wait_until(lambda: agent.gateway._survey_at > time.monotonic() + 500, "the long pause")
         other.create(several(2_000))
-        wait("the overrun", lambda: agent.overruns)
-        wait("all are written", lambda: served.client.flows.count().flows == 2_000)
+        wait_until(lambda: agent.overruns, "the overrun")
+        wait_until(lambda: served.client.flows.count().flows == 2_000, "all are written")
         assert "more events than there was room for" in agent.said.getvalue()
 
 
@@ -344,9 +338,9 @@ def test_what_the_kernel_refuses_is_counted_and_named_once_and_the_others_are_in
             [each._replace(mark=mark) for each, mark in zip(several(5)[3:], errors, strict=True)],
         )
         served.client.flows.put([record(each) for each in (*good, *bad)])
-        wait("it has them", lambda: agent.others == 5)
+        wait_until(lambda: agent.others == 5, "it has them")
         assert ask(agent.control, "POST", "/takeover", WAIT_S)[1]["installed"] == 3
-        wait("they are offered again", lambda: agent.refused >= 4)
+        wait_until(lambda: agent.refused >= 4, "they are offered again")
         other.create([entry("192.0.2.99:1 > 203.0.113.9:443")])
         served.wait_for(lambda texts: len(texts) == 6)
         said = agent.said.getvalue()
@@ -368,7 +362,7 @@ def test_a_cluster_without_room_gets_the_rest_once_it_has_some(
         other.create(several(5))
         served.wait_for(lambda texts: len(texts) == 5)
         other.create(several(8)[5:])
-        wait("it is said", lambda: "the cluster takes no flows now, traffic and the agent go on" in caplog.text)
+        wait_until(lambda: "the cluster takes no flows now, traffic and the agent go on" in caplog.text, "it is said")
         assert "at most 6 flows" in caplog.text
         assert agent.failures
         other.change([several(1)[0]._replace(mark=7)])
@@ -385,16 +379,16 @@ def test_while_the_cluster_is_away_what_changed_is_kept_and_merged(
         served.server.stop(0.1)
         for mark in range(20):
             other.create([entry()]) if not mark else other.change([entry(mark=mark)])
-        wait("it waits", lambda: agent.waiting == 1 and agent.failures)
+        wait_until(lambda: agent.waiting == 1 and agent.failures, "it waits")
         assert agent.coverage == 0.0
-        wait("it is not ready", lambda: not agent.ready)
+        wait_until(lambda: not agent.ready, "it is not ready")
         again = GrpcServer(served.node, host="127.0.0.1", port=served.server.port)
         again.start()
         again.set_serving(True)
         try:
             served.wait_for(lambda texts: len(texts) == 1)
             assert served.flows()[0].mark == 19
-            wait("it is ready again", lambda: agent.ready and agent.coverage == 1.0)
+            wait_until(lambda: agent.ready and agent.coverage == 1.0, "it is ready again")
         finally:
             again.stop(0.5)
 
@@ -455,7 +449,7 @@ def test_the_first_answer_waits_until_the_cluster_has_the_flow(
                 Queue(QUEUE)
             served.server.set_serving(False)
             served.server.stop(0.1)
-            wait("it is seen", lambda: not agent.ready)
+            wait_until(lambda: not agent.ready, "it is seen")
             assert connected(), "nobody waits for a cluster that is away"
         assert connected(), "nobody waits for an agent that has ended"
     finally:

@@ -9,8 +9,8 @@ import re
 import socket
 import subprocess
 import threading
-import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
@@ -22,6 +22,7 @@ from rocinante.agents.haproxy.peer import this_host
 from rocinante.agents.health import Health
 from rocinante.agents.progress import Report
 from rocinante.agents.runner import Frame
+from tests.support import polling
 from tests.support.ports import free_ports
 
 ADDRESS: Final = "127.0.0.1"
@@ -66,11 +67,8 @@ backend everywhere
 """A client with more than 20 requests in a minute is refused, over all load balancers together."""
 
 
-def wait_until(reached: Callable[[], object], what: str, timeout_s: float = WAIT_S) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not reached():
-        assert time.monotonic() < deadline, f"not within {timeout_s} s: {what}"
-        time.sleep(POLL_S)
+wait_until = partial(polling.wait_until, timeout_s=WAIT_S, poll_s=POLL_S)
+"""The timeout is shorter than the agent's 30 s timers, so their expiry cannot make a test pass."""
 
 
 class Process:

@@ -29,7 +29,7 @@ from rocinante.errors import EXIT_FAILED, ConfigError
 from rocinante.tools.bench.ratelimit_envoy import envoy_program
 from rocinante.tools.dev.process import Child
 from tests.integration.client.servers import PATIENCE_S, Cluster, serving
-from tests.integration.client.test_flow_watch import until
+from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 from tests.support.tools import ROOT, requires
 
@@ -63,7 +63,7 @@ def running(cluster: Cluster, limits: Path, name: str) -> Iterator[Running]:
     thread = threading.Thread(target=lambda: asyncio.run(agent.frame.serve()), name="test-agent")
     thread.start()
     try:
-        until(lambda: agent.port != 0 and asked(agent.port, "/healthcheck") == 200)
+        wait_until(lambda: agent.port != 0 and asked(agent.port, "/healthcheck") == 200)
         yield agent
     finally:
         agent.stop()
@@ -105,17 +105,17 @@ def test_all_front_ends_have_one_limit_and_take_changed_files(cluster: Cluster, 
     limits.write_text(FILE % 5)
     with running(cluster, limits, "lb1") as one, running(cluster, limits, "lb2") as other:
         assert [asked(one.port, "/limit/shop?user=ann") for _ in range(3)] == [200] * 3
-        until(lambda: left(other) == 2)
+        wait_until(lambda: left(other) == 2)
         assert [asked(other.port, "/limit/shop?user=ann") for _ in range(3)] == [200, 200, 429]
-        until(lambda: left(one) == 0)
+        wait_until(lambda: left(one) == 0)
         assert asked(one.port, "/limit/shop?user=ann") == 429
-        until(lambda: asked(one.port, "/ready") == 200)
+        wait_until(lambda: asked(one.port, "/ready") == 200)
         limits.write_text(FILE % "many")
-        until(lambda: asked(one.port, "/ready") == 503)
+        wait_until(lambda: asked(one.port, "/ready") == 503)
         assert "requests_per_unit" in one.figures().why
         assert asked(one.port, "/limit/shop?user=ann") == 429, "the old limits hold on"
         limits.write_text(FILE % 6)
-        until(lambda: left(one) == 1)
+        wait_until(lambda: left(one) == 1)
         assert asked(one.port, "/limit/shop?user=ann") == 200
         figures = one.figures()
         assert (figures.ready, figures.limits, figures.domains, figures.mistakes) == (True, 1, ("shop",), 1)
@@ -131,7 +131,7 @@ def test_all_front_ends_have_one_limit_and_take_changed_files(cluster: Cluster, 
                 shown = {name for each in client.limits.limited() for name in each.front_ends}
                 return (statuses, shown) == ([429, 429], {"lb1", "lb2"})  # lb2 may not know the last request yet
 
-            until(are_both_shown)
+            wait_until(are_both_shown)
             taken = client.limits.take("shop/user", "ann", limit=6, window_s=86_400, units=0)
             client.limits.wait()
             taken = client.limits.take("shop/user", "ann", limit=6, window_s=86_400, units=0)
@@ -201,8 +201,8 @@ def test_a_stock_envoy_is_limited_by_the_configuration_of_the_docs(cluster: Clus
         envoy = Child("envoy", command, tmp_path / "envoy.log", envoy_program() or "envoy")
         envoy.start()
         try:
-            until(lambda: asked(port, "/", **{"x-user": "bob"}) == 200)
-            until(lambda: asked(port, "/", **{"x-user": "bob"}) == 429)
+            wait_until(lambda: asked(port, "/", **{"x-user": "bob"}) == 200)
+            wait_until(lambda: asked(port, "/", **{"x-user": "bob"}) == 429)
             assert agent.figures().refused > 0
             assert [asked(port, "/", **{"x-user": "ann"}) for _ in range(5)] == [200] * 3 + [429] * 2
             assert send_repeated_header(port, "ann", "new").status == 429
@@ -214,13 +214,13 @@ def test_a_stock_envoy_is_limited_by_the_configuration_of_the_docs(cluster: Clus
             tokens = {"x-user": "tim", "x-tokens": "yes"}
             for used in (2, 4):
                 assert asked(port, "/", **tokens) == 200
-                until(lambda used=used: left(agent, "tim") == max(0, 3 - used))  # type: ignore[misc]
+                wait_until(lambda used=used: left(agent, "tim") == max(0, 3 - used))  # type: ignore[misc]
             assert asked(port, "/", **tokens) == 429, "a budget is charged after the response"
             agent.stop()
-            until(lambda: asked(agent.port, "/healthcheck") == 0)
-            until(lambda: asked(port, "/", **{"x-user": "ann"}) == 429 and spare.figures().refused > 0)
+            wait_until(lambda: asked(agent.port, "/healthcheck") == 0)
+            wait_until(lambda: asked(port, "/", **{"x-user": "ann"}) == 429 and spare.figures().refused > 0)
             spare.stop()
-            until(lambda: asked(port, "/", **{"x-user": "ann"}) == 200)  # without any agent requests pass
+            wait_until(lambda: asked(port, "/", **{"x-user": "ann"}) == 200)  # without any agent requests pass
         finally:
             envoy.kill()
             app.shutdown()
@@ -245,7 +245,7 @@ def test_nginx_counts_a_network_of_ipv6_as_one_client_by_the_map_of_the_docs(tmp
         f"server {{ listen 127.0.0.1:{port}; set_real_ip_from 127.0.0.1; real_ip_header X-From; return 200 $client; }}"
     )
     with serve_by_nginx(tmp_path, f"{text} {asking}"):
-        until(lambda: asked(port, "/") == 200)
+        wait_until(lambda: asked(port, "/") == 200)
         for address, network in ADDRESSES.items():
             request = urllib.request.Request(f"http://127.0.0.1:{port}/", headers={"X-From": address})
             with urllib.request.urlopen(request, timeout=PATIENCE_S) as answer:
@@ -280,7 +280,7 @@ def test_nginx_is_limited_by_the_configuration_of_the_docs(cluster: Cluster, tmp
         backend = f"server {{ listen 127.0.0.1:{app}; return 200 hello; }}"
         text = text.replace("    location / {\n", "    location / {\n        deny 127.0.0.9;\n")
         with serve_by_nginx(tmp_path, f"{text} {backend}"):
-            until(lambda: asked(port, "/") == 200)
+            wait_until(lambda: asked(port, "/") == 200)
             assert [asked(port, "/", **{"x-user": "ann"}) for _ in range(5)] == [200] * 3 + [429] * 2
             with urllib.request.urlopen(f"http://127.0.0.1:{port}/", timeout=PATIENCE_S) as answer:
                 assert answer.read() == b"hello"
@@ -296,5 +296,5 @@ def test_nginx_is_limited_by_the_configuration_of_the_docs(cluster: Cluster, tmp
             assert banned.getresponse().status == 403, "nginx refuses it for another reason"
             banned.close()
             agent.stop()
-            until(lambda: asked(agent.port, "/healthcheck") == 0)
+            wait_until(lambda: asked(agent.port, "/healthcheck") == 0)
             assert asked(port, "/", **{"x-user": "ann"}) == 200, "without the agent requests pass"

@@ -10,7 +10,7 @@ import pytest
 
 from tests.integration.agents.ratelimit.test_agent import FILE, asked, documented, running, serve_by_nginx
 from tests.integration.client.servers import PATIENCE_S, serving
-from tests.integration.client.test_flow_watch import until
+from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 from tests.support.tools import requires
 
@@ -56,13 +56,13 @@ def test_nginx_recipe_enforces_access_rules_and_limit(tmp_path: Path, rules: str
         text = text.replace("location = /_limit", f"{LOGIN_LOCATION}\nlocation = /_limit")
         text += f'server {{ listen 127.0.0.1:{app}; return 200 "$request_method $request_uri $content_length"; }}'
         with serve_by_nginx(tmp_path, text):
-            until(lambda: asked(port, "/") != 0)
+            wait_until(lambda: asked(port, "/") != 0)
             for number, (source, credentials) in enumerate(admitted):
                 user = {"x-user": f"user{number}"}
                 assert [post(port, "127.0.0.1", user)[0] for _ in range(3)] == [401] * 3
                 assert [post(port, source, user | credentials) for _ in range(2)] == [(200, b"POST /a%2Fb?c=d 4")] * 2
                 assert post(port, source, user | credentials)[0] == 429
             agent.stop()
-            until(lambda: asked(agent.port, "/healthcheck") == 0)
+            wait_until(lambda: asked(agent.port, "/healthcheck") == 0)
             assert post(port, "127.0.0.1", user)[0] == 401, "a stopped agent grants no access"
             assert post(port, source, user | credentials)[0] == 200

@@ -17,7 +17,7 @@ from rocinante.ratelimit.entries import digest_of_entries, text_of_entries
 from rocinante.ratelimit.redaction import is_secret
 from tests.integration.agents.ratelimit.test_agent import asked, running
 from tests.integration.client.servers import PATIENCE_S, serving
-from tests.integration.client.test_flow_watch import until
+from tests.support.polling import wait_until
 
 LIMITS = """
 domain: shop
@@ -92,7 +92,7 @@ def test_secret_keys_are_hidden_and_can_be_cleared(tmp_path: Path) -> None:
             return len(client.limits.limited()) == len(REQUESTS) + 1
 
         assert statuses() == [200] * len(REQUESTS)
-        until(are_all_listed)
+        wait_until(are_all_listed)
         listed = fetch(url)
         stored = repr([entry.data for entry in client.sticks.list(REFUSALS.name)])
         metrics, rules = (fetch(f"http://127.0.0.1:{agent.port}/{path}") for path in ("metrics", "rlconfig"))
@@ -101,13 +101,13 @@ def test_secret_keys_are_hidden_and_can_be_cleared(tmp_path: Path) -> None:
             assert "opensesame" not in text
         assert ", route=/cart" in listed
 
-        until(lambda: agent.figures().waiting == 0)
+        wait_until(lambda: agent.figures().waiting == 0)
         for row in json.loads(listed)["limited"]:
             fetch(f"{url}?{urllib.parse.urlencode({'name': row['name'], 'key': row['key']})}", "DELETE")
         for query, headers in REQUESTS:
-            until(lambda: asked(agent.port, f"/limit/shop?{query}", **headers) == 200)  # noqa: B023
-        until(lambda: agent.figures().waiting == 0)
-        until(lambda: client.limits.clear("shop.user", f"user={LONG_TOKEN}") == 1)
+            wait_until(lambda: asked(agent.port, f"/limit/shop?{query}", **headers) == 200)  # noqa: B023
+        wait_until(lambda: agent.figures().waiting == 0)
+        wait_until(lambda: client.limits.clear("shop.user", f"user={LONG_TOKEN}") == 1)
 
         with pytest.raises(NotFound, match="'user=hidden'"):
             client.limits.clear("shop.user", "user=Bearer unknown")
