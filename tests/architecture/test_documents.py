@@ -5,12 +5,12 @@ from __future__ import annotations
 import fnmatch
 import re
 import subprocess
-from functools import cache
 from pathlib import Path
 from typing import Final
 
 from tests.architecture.source import ROOT
 from tests.faults.registry import all_faults
+from tests.support.markdown import anchors
 
 LINK: Final = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 NAMED: Final = re.compile(r"\b((?:docs/[\w/-]+|ARCHITECTURE|DESIGN|CHANGELOG|CONTRIBUTING)\.md)(?:#([\w-]+))?")
@@ -28,18 +28,6 @@ def tracked(*patterns: str) -> list[Path]:
         text=True,
     )
     return [ROOT / name for name in listed.stdout.splitlines() if (ROOT / name).is_file()]
-
-
-@cache
-def anchors(page: Path) -> set[str]:
-    """The anchors that GitHub gives to headings: small letters, no punctuation, hyphens for spaces, numbered
-    repetitions."""
-    found: list[str] = []
-    text = re.sub(r"^(```|~~~).*?^\1", "", page.read_text(), flags=re.M | re.S)
-    for heading in re.findall(r"^#{1,6} (.+?)\s*$", text, re.M):
-        shown = re.sub(r"\[([^\]]*)\]\([^)]*\)", r"\1", heading)
-        found.append(re.sub(r"[^\w\- ]", "", shown.lower()).replace(" ", "-"))
-    return {f"{name}-{found[:at].count(name)}" if name in found[:at] else name for at, name in enumerate(found)}
 
 
 def wrong(page: Path, target: str) -> str:

@@ -23,8 +23,8 @@ from typing import Final
 from rocinante.client import Client
 from rocinante.errors import OutcomeUnknown, ResourceExhausted, Unavailable
 from rocinante.flows import FlowRecord, FlowTuple, TcpState
-from tests.integration.node.test_resource_bounds import MIB, sizes
 from tests.support.cluster import Cluster
+from tests.support.resource_usage import MIB, sizes
 
 ENTRIES: Final = 180_000
 """An hour at 50 writes a second, each an entry of its own."""

@@ -13,8 +13,8 @@ from rocinante.flows import FlowRecord
 from rocinante.state.versions import NEWEST
 from tests.compatibility.released import released
 from tests.integration.node.helpers import FAST
-from tests.integration.node.test_versions import use
 from tests.support.cluster import Cluster
+from tests.support.node_versions import use
 
 OLD, NEW = 1, 2
 FLOW = "tcp 192.0.2.1:1000 > 198.51.100.7:443"

@@ -14,8 +14,8 @@ from rocinante.sticks import TYPES, Column, KeyType, StickTable, encode_data
 from rocinante.sticks.batch import StickEntry
 from tests.compatibility.released import released
 from tests.integration.node.helpers import FAST
-from tests.integration.node.test_versions import use
 from tests.support.cluster import Cluster
+from tests.support.node_versions import use
 
 OLD, NEW = 1, 3
 """A node of 0.2.0, and that of this version."""

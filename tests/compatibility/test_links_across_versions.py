@@ -23,11 +23,9 @@ from tests.integration.links.sites import (
     wait_equal,
     wait_link,
 )
-from tests.integration.links.test_e2e_partition import flow
-from tests.integration.links.test_failover import keys
-from tests.integration.links.test_sticks import WEB, entry, table
-from tests.integration.node.test_versions import use
 from tests.support.datacenters import Datacenters
+from tests.support.link_data import WEB, entry, flow, keys, table
+from tests.support.node_versions import use
 
 RELEASE: Final = "0.4.0"
 OLD, NEW = "dc1", "dc2"

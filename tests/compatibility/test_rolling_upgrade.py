@@ -15,11 +15,11 @@ from rocinante.sticks import KeyType, StickTable
 from rocinante.sticks.batch import StickEntry
 from rocinante.storage.directory import SEGMENTS_FORMAT
 from tests.compatibility.released import released
-from tests.integration.links.test_e2e_partition import flow
 from tests.integration.node.helpers import FAST, Writers, lead, wait_log
-from tests.integration.node.test_versions import use
 from tests.support.cluster import Cluster
 from tests.support.datacenters import Datacenters
+from tests.support.link_data import flow
+from tests.support.node_versions import use
 
 LARGE = "v" * (FIRST.value_bytes_max + 1)
 LONG = 1_000

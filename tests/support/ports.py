@@ -12,6 +12,8 @@ from __future__ import annotations
 import itertools
 import os
 import socket
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 FIRST: Final = 20_000
@@ -74,3 +76,11 @@ def _can_bind(host: str, port: int) -> bool:
             except OSError:
                 return False
     return True
+
+
+@contextmanager
+def refusing() -> Iterator[str]:
+    """IP:PORT of a port that refuses connections. It is bound, so no other process can listen there."""
+    with socket.socket() as held:
+        held.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{held.getsockname()[1]}"

@@ -14,8 +14,9 @@ from typing import Any, Final
 import yaml
 
 from rocinante.client import Client
-from tests.e2e.ansible.test_collection import BIN, ROOT, call
+from tests.e2e.ansible.commands import BIN, call
 from tests.support.ports import free_ports
+from tests.support.tools import ROOT
 
 FAULTS: Final = """
 for fault in {root}/faults/*; do

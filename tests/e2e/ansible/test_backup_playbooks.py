@@ -14,7 +14,7 @@ import yaml
 from rocinante.formats.snapshot_file import read_header
 from rocinante.storage import found_identity
 from tests.e2e.ansible.local_hosts import LocalHosts
-from tests.integration.cli.conftest import refusing
+from tests.support.ports import refusing
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 DC1: Final = ("a", "b", "c")

@@ -13,8 +13,8 @@ from typing import Any, Final
 import pytest
 import yaml
 
-from tests.e2e.ansible.test_collection import BIN, INTERPRETER, call, loaded
-from tests.e2e.ansible.test_identity import ADDRESSES, write_data, write_yaml
+from tests.e2e.ansible.commands import BIN, INTERPRETER, call, loaded
+from tests.e2e.ansible.node_files import ADDRESSES, write_data, write_yaml
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 

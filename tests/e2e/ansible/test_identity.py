@@ -9,40 +9,19 @@ from pathlib import Path
 from typing import Any, Final
 
 import pytest
-import yaml
 
-from rocinante.config import ClusterConfig, Controller
-from rocinante.server.node.bootstrap import open_node
-from rocinante.server.node.persistence.data_directory import settle
 from rocinante.storage import found_identity
-from tests.e2e.ansible.test_collection import COLLECTION
+from tests.e2e.ansible.commands import COLLECTION
+from tests.e2e.ansible.node_files import ADDRESSES, write_data, write_yaml
 
 READ: Final = COLLECTION / "roles/facts/files/read_identity.py"
 COMPARE: Final = COLLECTION / "roles/facts/files/compare_identity.py"
 MOVE: Final = COLLECTION / "roles/membership/files/move_aside.py"
-ADDRESSES: Final = {"a": "127.0.0.1", "b": "fd00::2", "c": "c.example.net"}
 
 
 def run(script: Path, *arguments: object, stdin: str = "") -> str:
     command = [sys.executable, "-I", str(script), *map(str, arguments)]
     return subprocess.run(command, input=stdin, capture_output=True, text=True, check=True).stdout
-
-
-def write_yaml(root: Path, cluster: str = "shop", port: int = 7400, names: str = "ab") -> None:
-    controllers = [{"name": name, "address": ADDRESSES[name], "port": port, "rest": 7401} for name in names]
-    content = {"artifact": {"cluster": {"name": cluster, "datacenter": "dc1", "controllers": controllers}}}
-    (root / "etc").mkdir(parents=True, exist_ok=True)
-    (root / "etc/rocinante.yaml").write_text(yaml.safe_dump(content))
-
-
-def write_data(root: Path, name: str, cluster: str = "shop") -> Path:
-    """Makes a data directory as the first start of a node does."""
-    controller = Controller(name, ADDRESSES[name], 7400, 7401)
-    config = ClusterConfig(cluster, (controller,), datacenter="dc1")
-    place = settle(config, controller, root / "data" / name)
-    open_node(config, controller, place.path, join=False, progress=lambda *_: None).engine.close()
-    place.remember()
-    return place.path
 
 
 def node(root: Path, host: str, units: list[str] | None = None, **changes: object) -> dict[str, Any]:

@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from rocinante.config import AuditTarget, AuthOptions, LinkOptions, load_config
-from tests.e2e.ansible.test_collection import BIN, COLLECTION, INTERPRETER, call, loaded, render
+from tests.e2e.ansible.commands import BIN, COLLECTION, INTERPRETER, call, loaded, render
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(1200)]
 

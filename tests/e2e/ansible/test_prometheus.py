@@ -15,7 +15,7 @@ import yaml
 
 from rocinante.net.tls import TlsFiles, client_context
 from rocinante.server.auth.policy import hash_of
-from tests.e2e.ansible.test_collection import BIN, INTERPRETER, call
+from tests.e2e.ansible.commands import BIN, INTERPRETER, call
 from tests.support.ca import Authority
 from tests.support.cluster import Cluster
 from tests.support.ports import free_ports

@@ -15,7 +15,7 @@ import pytest
 from rocinante.errors import FailedPrecondition
 from rocinante.storage.directory import contents, locked
 from rocinante.storage.replacement import replacing
-from tests.e2e.ansible.test_collection import COLLECTION
+from tests.e2e.ansible.commands import COLLECTION
 
 SCRIPT: Final = COLLECTION / "roles" / "backup" / "files" / "rollback.sh"
 

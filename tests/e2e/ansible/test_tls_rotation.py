@@ -18,8 +18,8 @@ import yaml
 
 from rocinante.config import load_config
 from rocinante.net.tls import Tls, TlsFiles
+from tests.e2e.ansible.commands import BIN, call, render
 from tests.e2e.ansible.pki import OperatorPki
-from tests.e2e.ansible.test_collection import BIN, call, render
 from tests.e2e.ansible.tls_site import DAMAGES, NAMES, Refused, Site, certificates
 from tests.support.cluster import Cluster
 

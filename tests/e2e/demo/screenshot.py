@@ -19,7 +19,7 @@ from selenium.webdriver.chrome.service import Service
 from rocinante.client import Client
 from rocinante.flows import FlowRecord, TcpState
 from tests.e2e.demo.loopback import ROOT, start_datacenters
-from tests.integration.browser.conftest import CHROMEDRIVER, CHROMIUM, OPTIONS, Browser
+from tests.support.browser import CHROMEDRIVER, CHROMIUM, OPTIONS, Browser
 
 TARGET: Final = ROOT / "docs" / "page.png"
 SIZE: Final = {"width": 1320, "height": 644, "deviceScaleFactor": 1, "mobile": False}

@@ -9,7 +9,7 @@ import pytest
 
 from rocinante.client import Client
 from tests.integration.client.servers import serving
-from tests.integration.client.test_examples import PASTED
+from tests.support.doc_examples import PASTED
 
 
 def test_sharding_example_stores_each_flow_in_one_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

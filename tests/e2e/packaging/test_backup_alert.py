@@ -7,7 +7,7 @@ from typing import Final
 
 import yaml
 
-from tests.e2e.packaging.test_monitoring import alerts, promtool
+from tests.e2e.packaging.alert_rules import alerts, promtool
 from tests.support.tools import requires
 
 ALERT: Final = "RocinanteBackupOverdue"

@@ -14,8 +14,9 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from tests.e2e.packaging.test_wheel import ROOT, call
+from tests.e2e.packaging.commands import call
 from tests.support.cluster import Cluster
+from tests.support.tools import ROOT
 
 PROJECT = ROOT / "packaging" / "client" / "pyproject.toml"
 LIBRARIES = [Path(sysconfig.get_path("purelib"))]

@@ -19,11 +19,11 @@ import yaml
 from rocinante.client import Client
 from rocinante.flows import FlowRecord, FlowTuple
 from rocinante.tools.bench.worker_pool import until
+from tests.e2e.packaging.alert_rules import RULES, alerts, promtool
 from tests.support.cluster import Cluster
 from tests.support.ports import free_ports
 from tests.support.tools import ROOT, requires
 
-RULES: Final = ROOT / "packaging" / "prometheus" / "rocinante.rules.yml"
 SCRAPE: Final = ROOT / "packaging" / "prometheus" / "scrape.example.yml"
 DASHBOARD: Final = ROOT / "packaging" / "grafana" / "rocinante.json"
 OPERATIONS: Final = ROOT / "docs" / "operations.md"
@@ -37,20 +37,8 @@ VARIABLES: Final = {
 }
 
 
-def alerts() -> dict[str, dict[str, Any]]:
-    (group,) = yaml.safe_load(RULES.read_text())["groups"]
-    return {rule["alert"]: rule for rule in group["rules"]}
-
-
 def panels() -> list[dict[str, Any]]:
     return [panel for panel in json.loads(DASHBOARD.read_text())["panels"] if panel["type"] != "row"]
-
-
-def promtool(*arguments: str, text: str | None = None) -> tuple[int, str]:
-    done = subprocess.run(
-        ["promtool", *arguments], input=text, text=True, capture_output=True, timeout=300, check=False
-    )
-    return done.returncode, done.stdout + done.stderr
 
 
 @pytest.fixture(scope="module")

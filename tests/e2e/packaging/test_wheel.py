@@ -16,9 +16,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.packaging.commands import call
 from tests.support import tools
+from tests.support.tools import ROOT
 
-ROOT = Path(__file__).resolve().parents[3]
 IN_SDIST = (
     *("pyproject.toml", "setup.py", "MANIFEST.in", "LICENSE", "README.md", "CHANGELOG.md", "ARCHITECTURE.md"),
     *("rocinante", "www", "proto", "docs", "systemd", "packaging"),
@@ -47,11 +48,6 @@ def wheel(sdist: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "wheel", "--no-index", "--no-deps"]
     call([*pip, "--no-build-isolation", "--wheel-dir", str(out), str(sdist)], out)
     return next(out.glob("rocinante-*.whl"))
-
-
-def call(command: list[str], directory: Path) -> None:
-    done = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
 
 
 @pytest.fixture(scope="module")

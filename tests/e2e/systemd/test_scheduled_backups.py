@@ -10,12 +10,11 @@ import pytest
 import yaml
 
 from rocinante.formats.snapshot_file import read_header
-from tests.e2e.ansible.test_collection import BIN, call
+from tests.e2e.ansible.commands import BIN, call
 from tests.e2e.hosts.lab import Lab
 from tests.e2e.hosts.names import LabError
-from tests.e2e.systemd.test_units import UNIT, Host, host, lab
+from tests.e2e.systemd.systemd_host import UNIT, Host
 
-__all__ = ["host", "lab"]
 pytestmark = [pytest.mark.extended, pytest.mark.root, pytest.mark.timeout(900)]
 
 TOKEN: Final = "backup-0123456789abcdef"

@@ -3,90 +3,26 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 from rocinante.errors import EXIT_DATA, EXIT_STORAGE
-from tests.e2e.ansible.test_collection import BIN, call
+from tests.e2e.ansible.commands import BIN, call
 from tests.e2e.hosts.lab import Lab
 from tests.e2e.hosts.load import in_words
-from tests.e2e.hosts.machine import Machine
 from tests.e2e.hosts.names import LabError
-from tests.e2e.packaging.debian_package import build
-from tests.support.polling import wait_until
+from tests.e2e.systemd.systemd_host import CONFIG, EVENT_S, UNIT, Host
 from tests.support.tools import ROOT
 
 pytestmark = [pytest.mark.extended, pytest.mark.root, pytest.mark.timeout(600)]
-UNIT = "rocinante@node1"
 DATA = "/var/lib/rocinante/node1"
-EVENT_S = 60.0
 WRITES_BEFORE = 200
 TRIES = 5
-CONFIG = """
-artifact:
-  cluster:
-    name: test
-    {options}
-    controllers:
-      - {{address: 127.0.0.1, port: 25001, rest: 8001}}
-"""
-
-
-class Host:
-    """The host, and what systemd says there of the unit."""
-
-    def __init__(self, machine: Machine) -> None:
-        self.machine = machine
-
-    def sh(self, script: str) -> str:
-        return self.machine.run("/bin/sh", "-euc", script, timeout_s=300.0).strip()
-
-    def show(self, key: str, unit: str = UNIT) -> str:
-        return self.sh(f"systemctl show -P {key} {unit}")
-
-    def configure(self, options: str = "") -> None:
-        text = CONFIG.format(options=options)
-        self.machine.run("tee", "/etc/rocinante/rocinante.yaml", stdin=text)
-
-    def journal(self, *matches: str) -> list[dict[str, str]]:
-        lines = self.sh(f"journalctl --sync; journalctl --no-pager -o json {' '.join(matches)}").splitlines()
-        return [json.loads(line) for line in lines]
-
-    def wait(self, reached: Callable[[], bool], what: str) -> None:
-        def describe() -> str:
-            return f"{what}: {self.sh(f'systemctl status -n20 {UNIT} || true')}"
-
-        wait_until(reached, describe, timeout_s=EVENT_S, poll_s=0.2)
-
-    def wait_restart(self, pid: str) -> None:
-        self.wait(
-            lambda: self.show("ActiveState") == "active" and self.show("MainPID") not in ("0", pid), "another process"
-        )
-
-
-@pytest.fixture(scope="module")
-def lab() -> Iterator[Lab]:
-    with Lab("systemd", {"dc1": ["dc1a"]}) as found:
-        yield found
-
-
-@pytest.fixture(scope="module")
-def host(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Host:
-    """With the package, which is built for it; ROCINANTE_PACKAGE names one that was built already."""
-    named = os.environ.get("ROCINANTE_PACKAGE")
-    package = Path(named) if named else build(tmp_path_factory.mktemp("package"))
-    found = Host(lab.machine("dc1a"))
-    into = Path("/proc", str(found.machine.leader()), "root", "var/tmp/rocinante.deb")
-    into.write_bytes(package.read_bytes())
-    found.sh("dpkg --install /var/tmp/rocinante.deb; rm /var/tmp/rocinante.deb")
-    found.configure()
-    return found
 
 
 def test_start_returns_when_the_node_is_ready_and_status_says_what_it_is(host: Host) -> None:

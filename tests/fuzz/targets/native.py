@@ -13,8 +13,8 @@ from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.state.command import Kind, framed
 from tests.fuzz.samples import batches, packed_batches
 from tests.fuzz.targets import Target
+from tests.support.index_model import Indexed
 from tests.support.native_backends import both
-from tests.unit.native.test_index import Indexed
 from tests.unit.state.requests import KINDS
 from tests.unit.state.single_writes import write
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
 from io import StringIO
 
 import pytest
@@ -11,25 +10,15 @@ import pytest
 from rocinante.agents.clock import HostClock, PacketClock
 from rocinante.agents.progress import Report
 from rocinante.agents.runner import Frame
-from rocinante.agents.sniffer.capture import Endpoint, Sink, Tally
 from rocinante.agents.sniffer.cluster import SnifferCluster
-from rocinante.agents.sniffer.packet import decoder
 from rocinante.agents.sniffer.sniffer import Options, Sniffer
 from rocinante.agents.sniffer.tracker import FlowTracker
 from rocinante.agents.writer import ClusterWriter
 from rocinante.client import Client
+from tests.integration.agents.fakes import Given, Host
 from tests.integration.agents.sniffer_process import Served
-from tests.unit.agents.sniffer.packets import ip_packet
 
 HOUR_MS = 3_600_000
-
-
-class Host:
-    """A host whose wall clock is set: `set_by_ms` changes, `passed_ms` goes on."""
-
-    def __init__(self) -> None:
-        self.passed_ms, self.set_by_ms = 50_000, 1_700_000_000_000
-        self.clock = HostClock(lambda: self.passed_ms, lambda: self.passed_ms + self.set_by_ms)
 
 
 def test_the_host_s_clock_is_set_back_and_time_goes_on() -> None:
@@ -74,38 +63,6 @@ def test_what_the_cluster_says_counts_more_than_the_host_s_clock() -> None:
 def test_a_file_s_time(given: list[int], expected: list[int]) -> None:
     clock = PacketClock()
     assert [clock.at(when) for when in given] == expected
-
-
-class Given:
-    """A capture whose packets come one at each read, and then what the test wants to happen."""
-
-    can_wait = False
-
-    def __init__(self, host: Host, steps: Iterable[str | int]) -> None:
-        self._host, self._steps = host, iter(steps)
-        self.ended = False
-        self.tally = Tally()
-
-    def read(self, sink: Sink, timeout_s: float) -> int:
-        """Takes the next step: a text is a packet, a number sets the clock by so many milliseconds."""
-        self._host.passed_ms += 10
-        step = next(self._steps, None)
-        if isinstance(step, int):
-            self._host.set_by_ms += step
-        elif step is not None:
-            data = bytes(ip_packet(step))
-            packet = decoder(101)(data, len(data))
-            assert packet is not None
-            sink(packet, self._host.clock.now_ms())
-        self.ended = step is None
-        return 1
-
-    def leave_out(self, endpoints: Iterable[Endpoint]) -> None: ...
-
-    def dropped(self) -> int:
-        return 0
-
-    def close(self) -> None: ...
 
 
 @pytest.mark.parametrize("jumps", [[-HOUR_MS], [HOUR_MS, -HOUR_MS], [-HOUR_MS, HOUR_MS]])

@@ -10,7 +10,7 @@ import pytest
 from rocinante.agents.health import Health, Telling
 from rocinante.client import AgentState, AgentView, Client, RestClient
 from rocinante.errors import InvalidArgument
-from tests.integration.cli.conftest import Run, cli
+from tests.integration.cli.runner import Run, cli
 from tests.integration.client.servers import PATIENCE_S, Cluster, serving
 from tests.support.polling import wait_until
 

@@ -13,7 +13,7 @@ from rocinante.agents.sniffer.tracker import FlowTracker
 from rocinante.agents.writer import ClusterWriter
 from rocinante.client import Client
 from rocinante.flows import FlowFlag, FlowRecord
-from tests.integration.agents.test_clock import Given, Host
+from tests.integration.agents.fakes import Given, Host
 
 BALANCED = FlowRecord(
     "udp 10.0.0.1:5000 > 10.0.0.2:5001",

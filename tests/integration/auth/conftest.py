@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from tests.integration.grpc.conftest import lean, node, serve
-from tests.integration.rest.conftest import rest
+from tests.integration.grpc.fixtures import lean, node, serve
+from tests.integration.rest.harness import rest
 
 __all__ = ["lean", "node", "rest", "serve"]

@@ -23,10 +23,10 @@ from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.api.rest import RestServer
 from rocinante.server.auth.policy_store import AccessKeyring
 from tests.integration.auth.principals import ADMIN, TOKENS, keyring
-from tests.integration.auth.test_scoped_permissions import flow, txn
+from tests.integration.auth.sample_requests import flow, txn
 from tests.integration.grpc.raw_client import Wire
 from tests.integration.grpc.transports import either_transport
-from tests.integration.rest.conftest import NO_TLS
+from tests.integration.rest.harness import NO_TLS
 from tests.support.local_node import LocalNode
 
 SECRET = b"a value that nobody else may see"

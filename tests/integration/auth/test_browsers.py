@@ -14,7 +14,7 @@ from rocinante.server.auth import bounds
 from rocinante.server.auth.browser_sessions import Sessions
 from rocinante.server.auth.policy import hash_of
 from tests.integration.auth.principals import ADMIN, TOKENS, keyring
-from tests.integration.rest.conftest import NO_TLS, Rest
+from tests.integration.rest.harness import NO_TLS, Rest
 from tests.support.local_node import LocalNode
 from tests.support.policy_stores import NEW
 

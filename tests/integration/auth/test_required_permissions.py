@@ -23,7 +23,7 @@ from rocinante.server.api.rest.routing import all_routes
 from rocinante.server.auth.permissions import NEEDS, Need
 from rocinante.state.command import Kind
 from tests.integration.auth.principals import ADMIN, RIGHTS, STRANGERS, TOKENS, keyring
-from tests.integration.rest.conftest import NO_TLS
+from tests.integration.rest.harness import NO_TLS
 from tests.support.local_node import LocalNode
 
 EVERYBODY: Final = {*RIGHTS, *STRANGERS}

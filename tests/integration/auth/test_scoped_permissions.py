@@ -12,7 +12,7 @@ import grpc
 import httpx
 import pytest
 
-from rocinante.flows import FlowRecord, FlowTuple, encode_batch, packed
+from rocinante.flows import FlowRecord, encode_batch, packed
 from rocinante.formats import flow_messages
 from rocinante.formats.flow_json import record_to_json
 from rocinante.formats.health import BUSIEST, GROWN
@@ -26,9 +26,10 @@ from rocinante.server.auth.policy import Listed, hash_of
 from rocinante.server.auth.policy_store import AccessKeyring
 from rocinante.server.monitoring.anomalies import Grown
 from tests.integration.auth.principals import ADMIN, TOKENS, keyring
+from tests.integration.auth.sample_requests import flow, txn
 from tests.integration.grpc.raw_client import Wire, failure
 from tests.integration.grpc.watch_client import WatchClient
-from tests.integration.rest.conftest import NO_TLS
+from tests.integration.rest.harness import NO_TLS
 from tests.support.ca import Authority
 from tests.support.local_node import LocalNode
 
@@ -68,10 +69,6 @@ def callers(node: LocalNode, serve: Callable[..., GrpcServer]) -> Iterator[Calla
     yield caller
     for each in made:
         each.close()
-
-
-def txn(*operations: etcd.RequestOp, compare: bytes = b"/b/c") -> etcd.TxnRequest:
-    return etcd.TxnRequest(compare=[etcd.Compare(key=compare)], failure=operations)
 
 
 def get_op(key: bytes, end: bytes = b"") -> etcd.RequestOp:
@@ -132,10 +129,6 @@ def test_watches_of_keys(callers: Callable[[str], ByName]) -> None:
         assert refused.canceled
         assert "it needs `keys: read" in refused.cancel_reason
     client.end()
-
-
-def flow(zone: int, source: str = "192.0.2.1:1") -> FlowRecord:
-    return FlowRecord(FlowTuple.from_text("tcp", source, "[2001:db8::1]:2" if "[" in source else "192.0.2.2:2", zone))
 
 
 def batch(*records: FlowRecord) -> bytes:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.bench.harness import QUICK, bench, flows_left, measured, nodes, shown
-from tests.integration.cli.conftest import nobody
+from tests.integration.cli.runner import nobody
 from tests.support.cluster import Cluster
 
 __all__ = ["nobody", "nodes"]

@@ -13,7 +13,7 @@ import pytest
 from rocinante.cli.main import run
 from tests.benchmarks import compare, goals
 from tests.benchmarks.harness import FIGURES, Turn, take_turns
-from tests.integration.cli.conftest import nobody
+from tests.integration.cli.runner import nobody
 
 __all__ = ["nobody"]
 ROWS = {row.name: row for row in goals.ROWS}

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tests.integration.browser.conftest import Page
 from tests.integration.browser.demo_node import HOSTILE, tell_of_agents
+from tests.integration.browser.pages import Page
 from tests.support.tools import requires
 
 pytestmark = requires("chromium", "chromedriver")

@@ -2,23 +2,11 @@
 
 from __future__ import annotations
 
-from selenium.webdriver.common.keys import Keys
-
-from tests.integration.browser.conftest import Page
 from tests.integration.browser.demo_node import make_flows, refuse
+from tests.integration.browser.pages import PLACE, Page, search
 from tests.support.tools import requires
 
 pytestmark = requires("chromium", "chromedriver")
-
-PLACE = "return decodeURIComponent(location.hash)"
-
-
-def search(page: Page, text: str) -> None:
-    """Types `/` anywhere on the page, and then the text."""
-    page.run("document.activeElement.blur()")
-    page.find("body").send_keys("/")
-    page.until(lambda: page.run("return document.activeElement.name") == "text", "the field has the focus")
-    page.driver.switch_to.active_element.send_keys(text + Keys.ENTER)
 
 
 def test_an_address_gives_its_flows_its_servers_and_its_limits(page: Page) -> None:

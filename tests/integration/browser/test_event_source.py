@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from rocinante.pb.etcd.rpc_pb2 import PutRequest
 from rocinante.state.command import Kind
-from tests.integration.browser.conftest import PATIENCE_S, Page
+from tests.integration.browser.pages import Page
+from tests.support.browser import PATIENCE_S
 from tests.support.tools import requires
 
 pytestmark = requires("chromium", "chromedriver")

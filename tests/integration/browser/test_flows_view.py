@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from tests.integration.browser.conftest import Page
 from tests.integration.browser.demo_node import FLOWS, make_flows
+from tests.integration.browser.pages import Page
 from tests.support.tools import requires
 
 pytestmark = requires("chromium", "chromedriver")

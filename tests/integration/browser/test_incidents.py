@@ -15,8 +15,8 @@ from rocinante.formats.health import Concern, Level
 from rocinante.server.interfaces import LinkState, LinkView
 from rocinante.server.monitoring import bounds, health_checks
 from rocinante.server.monitoring.alert_catalog import alarm_concern
-from tests.integration.browser.conftest import Page
 from tests.integration.browser.demo_node import FLOWS, HOSTILE, DemoNode, flood, make_flows
+from tests.integration.browser.pages import Page
 from tests.support.tools import requires
 
 pytestmark = requires("chromium", "chromedriver")

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.browser.conftest import Page
+from tests.integration.browser.pages import Page
 from tests.support.tools import requires
 
 pytestmark = requires("chromium", "chromedriver")

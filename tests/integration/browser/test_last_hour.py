@@ -7,8 +7,8 @@ from selenium import webdriver
 
 from rocinante.formats.health import Episode, Incident, Level
 from rocinante.server.monitoring.alert_catalog import alarm_concern
-from tests.integration.browser.conftest import Page, serving
 from tests.integration.browser.demo_node import DemoNode
+from tests.integration.browser.pages import Page, serving
 from tests.support.tools import requires
 
 pytestmark = requires("chromium", "chromedriver")

@@ -13,10 +13,10 @@ import yaml
 from selenium import webdriver
 
 from tests.compatibility.released import released
-from tests.integration.browser.conftest import Browser
 from tests.integration.browser.demo_node import WWW
-from tests.integration.node.test_versions import use
+from tests.support.browser import Browser
 from tests.support.cluster import Cluster
+from tests.support.node_versions import use
 from tests.support.tools import requires
 
 pytestmark = requires("chromium", "chromedriver")

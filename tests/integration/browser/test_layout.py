@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.integration.browser.conftest import Page
+from tests.integration.browser.pages import Page
 from tests.support.tools import requires
 
 pytestmark = requires("chromium", "chromedriver")

@@ -5,24 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 
 from rocinante.server.interfaces import LinkAction, LinkState, LinkView
-from tests.integration.browser.conftest import Page
 from tests.integration.browser.demo_node import HOSTILE
+from tests.integration.browser.pages import Page
+from tests.integration.browser.sample_links import DC2
 from tests.support.tools import requires
 
 pytestmark = requires("chromium", "chromedriver")
-DC2 = LinkView(
-    "dc2",
-    "dc2",
-    LinkState.LIVE,
-    endpoint="192.0.2.20:35001",
-    lag_ms=1240,
-    lag_records=34,
-    flows=5678,
-    records_per_second=90.0,
-    since_ms=7000,
-    out_state=LinkState.LIVE,
-    out_lag_ms=2510,
-)
 
 
 def test_there_is_a_card_and_an_arrow_each_way_where_there_are_other_datacenters(page: Page) -> None:

@@ -11,8 +11,8 @@ from rocinante.formats.agents import AgentView
 from rocinante.identity import server_id
 from rocinante.net.tokens import Tokens
 from rocinante.server.interfaces import LinkState, LinkView, Member
-from tests.integration.browser.conftest import Page
 from tests.integration.browser.demo_node import FLOWS, HOSTILE, DemoNode, flood, make_flows, refuse, tell_of_agents
+from tests.integration.browser.pages import Page
 from tests.support.policy_stores import NEW, OLD
 from tests.support.tools import requires
 

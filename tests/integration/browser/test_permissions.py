@@ -7,8 +7,8 @@ from rocinante.net.tokens import Tokens
 from rocinante.server.auth.permissions import Kind, Right
 from rocinante.server.auth.policy import Listed
 from rocinante.server.interfaces import LinkState, LinkView
-from tests.integration.browser.conftest import Page
 from tests.integration.browser.demo_node import FLOWS, make_flows, tell_of_agents
+from tests.integration.browser.pages import Page
 from tests.support.tools import requires
 
 pytestmark = requires("chromium", "chromedriver")

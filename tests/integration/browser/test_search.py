@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from tests.integration.browser.conftest import Page
 from tests.integration.browser.demo_node import HOSTILE, make_flows, refuse
-from tests.integration.browser.test_client_view import PLACE, search
-from tests.integration.browser.test_links_view import DC2
+from tests.integration.browser.pages import PLACE, Page, search
+from tests.integration.browser.sample_links import DC2
 from tests.support.tools import requires
 
 pytestmark = requires("chromium", "chromedriver")

@@ -6,8 +6,8 @@ import csv
 from pathlib import Path
 
 from rocinante.flows import TcpState
-from tests.integration.browser.conftest import Page
 from tests.integration.browser.demo_node import FLOWS
+from tests.integration.browser.pages import Page
 from tests.support.tools import requires
 
 pytestmark = requires("chromium", "chromedriver")

@@ -10,7 +10,7 @@ import pytest
 
 from rocinante.server.auth.access_file import read_callers
 from rocinante.server.auth.policy import hash_of
-from tests.integration.cli.conftest import Run
+from tests.integration.cli.runner import Run
 from tests.support.policy_stores import OLD
 
 CLUSTER = """\

@@ -16,7 +16,7 @@ from rocinante.config import external_checks, load_config
 from rocinante.config.external_checks import check_tls_files
 from rocinante.errors import ConfigError
 from rocinante.net.tls import Tls
-from tests.integration.cli.conftest import Run
+from tests.integration.cli.runner import Run
 
 
 def cluster_yaml(path: Path, address: str = "127.0.0.1", **tls: object) -> Path:

@@ -14,15 +14,10 @@ import yaml
 from rocinante.cli import status
 from rocinante.errors import ResourceExhausted
 from rocinante.identity import format_id
-from tests.integration.cli.conftest import Run
+from tests.integration.cli.runner import TUPLE, Run, columns
 from tests.integration.client.servers import Cluster, serving
 
-TUPLE = ("--protocol", "tcp", "--source", "192.0.2.1:41234", "--destination", "198.51.100.7:443")
 FLOW_ID = "00000406c0000201c6336407a11201bb"
-
-
-def columns(line: str) -> list[str]:
-    return re.split(r"\s{2,}", line.strip())
 
 
 def test_keys_in_tables(on: Run) -> None:

@@ -11,8 +11,7 @@ from rocinante.client import Client
 from rocinante.formats.links import LinkAction, LinkState, LinkView
 from rocinante.sticks import KeyType, StickTable
 from rocinante.sticks.batch import StickEntry
-from tests.integration.cli.conftest import Ran, Run
-from tests.integration.cli.test_commands import TUPLE
+from tests.integration.cli.runner import TUPLE, Ran, Run
 from tests.integration.client.servers import Cluster
 
 WEB = StickTable("web", KeyType.INT, 4, 0, ())

@@ -10,8 +10,9 @@ import pytest
 
 from rocinante.cli.csv_format import csv_line
 from rocinante.client import Client
-from tests.integration.cli.conftest import ROOT, Ran, Run
+from tests.integration.cli.runner import Ran, Run
 from tests.integration.client.servers import Cluster
+from tests.support.tools import ROOT
 
 FLOW = ("tcp", "192.0.2.1:1000", "[::ffff:198.51.100.7]:443")
 FORMULAS = [

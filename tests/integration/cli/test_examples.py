@@ -19,9 +19,9 @@ import pytest
 
 from rocinante.client import Client
 from rocinante.sticks import TYPES, Column, KeyType, StickEntry, StickTable, encode_data
-from tests.integration.cli.conftest import ROOT, Run
+from tests.integration.cli.runner import Run
 from tests.support.cluster import Cluster
-from tests.support.tools import requires
+from tests.support.tools import ROOT, requires
 
 ELSEWHERE: Final = re.compile(
     r"rocinante (?:-c \S+ )?(?:bench|dev|node|agent|link|members|snapshot restore|snapshot save left)\b"

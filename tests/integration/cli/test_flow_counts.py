@@ -9,7 +9,7 @@ from dataclasses import replace
 from rocinante.cli.flow.format import FLOW_COLUMNS, flow_row
 from rocinante.client import Client, FlowEntry, FlowSelection
 from rocinante.flows import Backend, FlowRecord, FlowTuple, TcpState
-from tests.integration.cli.conftest import Run
+from tests.integration.cli.runner import Run
 from tests.integration.client.servers import Cluster
 
 NOW_MS = int(time.time() * 1000)

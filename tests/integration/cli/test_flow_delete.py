@@ -11,7 +11,7 @@ from rocinante.client import Client, DeleteProgress, FlowSelection, RestClient
 from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowRecord, FlowTuple
 from rocinante.formats.agents import SILENT_MS, AgentView, connected_gateways
-from tests.integration.cli.conftest import Run
+from tests.integration.cli.runner import Run
 from tests.integration.client.servers import Cluster, serving
 
 GATEWAY = AgentView("conntrack", "gateway1", instance=1)

@@ -13,7 +13,7 @@ from rocinante.cli.flow.input import flows_of
 from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowFlag
 from rocinante.formats.flow_json import record_from_json
-from tests.integration.cli.conftest import Run
+from tests.integration.cli.runner import Run
 
 A = {"protocol": "tcp", "source": "192.0.2.1:41234", "destination": "198.51.100.7:443"}
 B = {"protocol": "udp", "source": "192.0.2.1:53", "destination": "[2001:db8::1]:53", "backend_name": 'a"}{'}

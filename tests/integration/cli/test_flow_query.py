@@ -12,7 +12,7 @@ from rocinante.cli.flow.options import selection
 from rocinante.cli.flow.top import FlowRates
 from rocinante.client import Client
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch, validate_batch
-from tests.integration.cli.conftest import Run
+from tests.integration.cli.runner import Run
 from tests.integration.client.servers import Cluster
 
 ENDS = {

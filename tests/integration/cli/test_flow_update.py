@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.integration.cli.conftest import Run
+from tests.integration.cli.runner import Run
 from tests.integration.client.servers import Cluster
 
 FLOW = ("tcp", "203.0.113.1:41234", "198.51.100.7:443")

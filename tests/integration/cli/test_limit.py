@@ -7,9 +7,8 @@ import urllib.request
 from pathlib import Path
 
 from rocinante.client import Client
-from tests.integration.cli.conftest import Run
-from tests.integration.cli.test_commands import columns
-from tests.integration.cli.test_flow_top import Terminal
+from tests.integration.cli.runner import Run, columns
+from tests.integration.cli.terminal import Terminal
 from tests.integration.client.servers import Cluster, serving
 from tests.support.polling import wait_until
 

@@ -18,8 +18,7 @@ from rocinante.formats.links import (
     LinkView,
     link_to_json,
 )
-from tests.integration.cli.conftest import Run
-from tests.integration.cli.test_commands import TUPLE, columns
+from tests.integration.cli.runner import TUPLE, Run, columns
 from tests.integration.client.servers import Cluster
 
 DC2 = LinkView("dc2", "dc2", LinkState.LIVE, "", "192.0.2.20:35001", 1200, 34, 5, records_per_second=12.4, since_ms=90)

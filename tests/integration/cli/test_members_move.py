@@ -10,7 +10,7 @@ import pytest
 from rocinante.cli.members import _check, steps
 from rocinante.client.types import Member, Members
 from rocinante.errors import FailedPrecondition
-from tests.integration.cli.conftest import Run
+from tests.integration.cli.runner import Run
 
 PLACE = "node3.example:1"
 

@@ -13,8 +13,9 @@ import pytest
 
 from rocinante.cli import output
 from rocinante.client import Client
-from tests.integration.cli.conftest import COMMAND, ROOT
+from tests.integration.cli.runner import COMMAND
 from tests.integration.client.servers import Cluster
+from tests.support.tools import ROOT
 
 WAIT_S = 60.0
 Spawn = Callable[..., "subprocess.Popen[bytes]"]

@@ -28,7 +28,7 @@ from rocinante.server.node.bootstrap import open_node
 from rocinante.server.node.persistence.snapshot_stream import snapshot_head
 from rocinante.sticks import KeyType, StickEntry, StickTable
 from rocinante.storage import found_identity
-from tests.integration.cli.conftest import Run
+from tests.integration.cli.runner import Run
 from tests.integration.client.servers import Cluster
 
 YAML = """\

@@ -14,7 +14,7 @@ from rocinante.cli.backup_directory import open_backups
 from rocinante.client import Client
 from rocinante.formats.snapshot_file import SavedSnapshot, SnapshotWriter, read_header
 from rocinante.server.node.backup_metrics import backup_metrics
-from tests.integration.cli.conftest import Ran, Run
+from tests.integration.cli.runner import Ran, Run
 from tests.support.cluster import Cluster
 
 

@@ -9,7 +9,7 @@ import subprocess
 import time
 
 from rocinante.server.interfaces import LinkState, LinkView
-from tests.integration.cli.conftest import COMMAND, Run
+from tests.integration.cli.runner import COMMAND, Run
 from tests.integration.client.servers import Cluster
 
 

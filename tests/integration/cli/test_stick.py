@@ -11,8 +11,7 @@ import pytest
 from rocinante.client import Client
 from rocinante.sticks import TYPES, Column, KeyType, Rate, StickTable, Value, encode_data
 from rocinante.sticks.batch import StickEntry
-from tests.integration.cli.conftest import Run
-from tests.integration.cli.test_commands import columns
+from tests.integration.cli.runner import Run, columns
 from tests.integration.client.servers import Cluster
 
 COLUMNS = (Column(TYPES[4]), Column(TYPES[10], period_ms=10_000), Column(TYPES[19]))

@@ -13,7 +13,7 @@ from rocinante.agents.haproxy.cluster import ClientCluster
 from rocinante.client import Client
 from rocinante.sticks import TYPES, Column, KeyType, Rate, StickEntry, StickTable, encode_data
 from tests.integration.agents.haproxy.processes import Agent, LoadBalancer, wait_until
-from tests.integration.cli.conftest import Run
+from tests.integration.cli.runner import Run
 from tests.integration.client.servers import Cluster
 from tests.support.tools import requires
 

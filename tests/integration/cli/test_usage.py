@@ -14,7 +14,8 @@ import pytest
 
 from rocinante.cli import common
 from rocinante.cli.main import VERBS, load_verb
-from tests.integration.cli.conftest import COMMAND, ROOT, Run
+from tests.integration.cli.runner import COMMAND, Run
+from tests.support.tools import ROOT
 
 WRONG = [
     (["nonsense"], "no such verb 'nonsense'; see `rocinante --help`"),

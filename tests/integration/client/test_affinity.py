@@ -21,24 +21,15 @@ from rocinante.errors import Closed, FailedPrecondition, InvalidArgument, Resour
 from rocinante.flows import FlowRecord, FlowTuple
 from rocinante.server.interfaces import Outcome
 from rocinante.state.command import Kind
+from tests.integration.client.affinity_helpers import A, B, C, flow, stored
 from tests.integration.client.servers import PATIENCE_S, Cluster
 from tests.support.polling import wait_until
 
-A, B, C = "10.0.0.1:80", "10.0.0.2:80", "10.0.0.3:80"
 SHORT_S = 0.2
-
-
-def flow(number: int = 0) -> FlowTuple:
-    return FlowTuple.from_text("tcp", f"192.0.2.1:{1000 + number}", "198.51.100.7:443")
 
 
 def never() -> str:
     raise AssertionError("a known flow needs no choice")
-
-
-def stored(client: Client, number: int = 0) -> str | None:
-    entry = client.flows.get(flow(number))
-    return None if entry is None else str(entry.backend)
 
 
 def patient(client: Client, **options: Any) -> FlowAffinity:
@@ -299,9 +290,8 @@ def test_affinity_late_renewal_undoes_nothing(client: Client) -> None:
         with stale_mirrors():
             first.release(flow(0))
             first.reassign(flow(1), failed=A, choose=lambda: B)
-            wait_until(
-                lambda: second.get(flow(0)) == A and second.get(flow(1)) == B
-            )  # a renewal has found both changes
+            # a renewal has found both changes
+            wait_until(lambda: second.get(flow(0)) == A and second.get(flow(1)) == B)
         wait_until(lambda: second.get(flow(0)) is None)
         assert (stored(client, 0), stored(client, 1)) == (None, B)
 

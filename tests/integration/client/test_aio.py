@@ -16,8 +16,8 @@ from rocinante.client.aio import Client
 from rocinante.client.txn import put, version
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.limits import SESSION_WINDOW_MAX
+from tests.integration.client.flow_helpers import tcp
 from tests.integration.client.servers import PATIENCE_S, Cluster
-from tests.integration.client.test_flows import tcp
 
 PARTS = ("kv", "flows", "cluster", "admin", "sticks", "limits")
 ONLY_THREADS = {("Limits", name) for name in ("after_fork", "finish", "now_ms", "decide", "credit", "refused")}

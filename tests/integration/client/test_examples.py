@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import socket
 import subprocess
@@ -13,44 +12,19 @@ import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
 
 import pytest
 
 from rocinante.client import Client
 from rocinante.flows import FlowRecord, TcpState
-from tests.integration.client.servers import PATIENCE_S, Cluster, serving
+from tests.integration.client.example_runner import FLOW, check, client, cluster, environment, run
+from tests.integration.client.servers import PATIENCE_S, Cluster
+from tests.support.doc_examples import PASTED, PROGRAMS
 from tests.support.polling import wait_until
 from tests.support.ports import free_port
-from tests.support.tools import requires
+from tests.support.tools import ROOT, requires
 
-ROOT: Final = Path(__file__).parents[3]
-PROGRAMS: Final = ROOT / "docs" / "examples"
-PASTED: Final = {
-    f"{page.name}:{text[: found.start()].count(chr(10)) + 2}": found[1]
-    for page in (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")))
-    for text in [page.read_text()]
-    for found in re.finditer(r"^```python\n(.*?)^```", text, re.M | re.S)
-}
-FLOW: Final = "tcp 192.0.2.1:41234 > 198.51.100.7:443"
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
-    with serving(doors=2, rest=True) as cluster:
-        yield cluster
-
-
-@pytest.fixture
-def client(cluster: Cluster) -> Iterator[Client]:
-    with Client(cluster.endpoints, timeout_s=PATIENCE_S) as client:
-        client.flows.delete_where(everything=True)
-        client.kv.delete("", prefix=True)
-        yield client
-
-
-def environment(cluster: Cluster) -> dict[str, str]:
-    return {**os.environ, "PYTHONPATH": str(ROOT), "ROCINANTE_CLUSTER": ",".join(cluster.endpoints)}
+__all__ = ["client", "cluster"]
 
 
 def test_the_page_names_each_program() -> None:
@@ -135,26 +109,6 @@ def test_the_dashboard_shows_what_flows(cluster: Cluster, client: Client) -> Non
 
 
 # --- programs in other languages
-
-
-def run(cluster: Cluster, *command: object, given: bytes = b"") -> str:
-    done = subprocess.run(
-        list(map(str, command)),
-        input=given,
-        capture_output=True,
-        cwd=ROOT,
-        env=environment(cluster),
-        timeout=600,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr.decode()
-    return done.stdout.decode()
-
-
-def check(client: Client) -> None:
-    found = client.flows.get(FLOW)
-    assert found is not None
-    assert found.backend == "10.0.0.5:8443"
 
 
 @requires("curl")

@@ -8,7 +8,7 @@ from rocinante.client import Client, FlowSelection, RestClient
 from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowRecord, TcpState
 from rocinante.flows.extensions import CUT_BY_COMMAND_MS, is_cut_off
-from tests.integration.client.test_flows import FULL, NOW_MS, tcp
+from tests.integration.client.flow_helpers import FULL, NOW_MS, tcp
 
 WITH_REPLY = [tcp(number, reply=tcp(number).original.turned(), deadline_ms=NOW_MS + 9_000_000) for number in range(30)]
 

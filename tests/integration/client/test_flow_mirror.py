@@ -19,9 +19,8 @@ from rocinante.errors import Closed, FailedPrecondition, InvalidArgument, Resour
 from rocinante.flows import Backend, FlowColumns, FlowFilter, FlowRecord, FlowTuple, TcpState, encode_batch, encode_keys
 from rocinante.pb.v1 import flow_pb2
 from rocinante.server.api.grpc.bounds import FLOW_WATCH_RESPONSE_BYTES_MAX
+from tests.integration.client.flow_helpers import FULL, NOW_MS, rows, tcp, write
 from tests.integration.client.servers import PATIENCE_S, WHILE_S, Cluster
-from tests.integration.client.test_flow_watch import write
-from tests.integration.client.test_flows import FULL, NOW_MS, tcp
 from tests.support.forwarder import Network
 from tests.support.polling import wait_until
 
@@ -34,12 +33,6 @@ def mirror(request: pytest.FixtureRequest, client: Client, tmp_path: Path) -> It
     shared = tmp_path if request.param == "shared" else False
     with client.flows.mirror(columns_only=request.param == "columns only", shared=shared) as mirror:
         yield mirror
-
-
-def rows(client: Client | FlowMirror, selection: FlowSelection | None = None) -> list[tuple[str, str, object]]:
-    """All that there is, in an order of its own."""
-    flows = client.flows if hasattr(client, "flows") else client
-    return sorted((entry.origin, entry.id, repr(entry.record)) for entry in flows.list(selection))
 
 
 def replayed(changes: list[FlowChange]) -> dict[str, FlowRecord]:

@@ -9,21 +9,13 @@ from contextlib import contextmanager
 import pytest
 
 from rocinante.client import Client, FlowChange, FlowSelection, FlowWatch, log_watch
-from rocinante.flows import FlowRecord, FlowTuple, encode_batch
+from rocinante.flows import FlowRecord, FlowTuple
 from rocinante.server.api.grpc import bounds
-from rocinante.state.command import Kind
-from rocinante.tables.flow_commands import encode_put
+from tests.integration.client.flow_helpers import number_of, ports, tcp, write
 from tests.integration.client.servers import PATIENCE_S, Cluster
-from tests.integration.client.test_flows import tcp
 from tests.support.polling import wait_until
 
 MANY = 60_000
-
-
-def write(cluster: Cluster, *records: FlowRecord) -> int:
-    """Writes directly to the node's state, because its servers may be closed."""
-    (batch,) = encode_batch(records)
-    return cluster.node.propose(Kind.FLOW_PUT, encode_put("dc1", batch)).result(PATIENCE_S).index
 
 
 @contextmanager
@@ -35,15 +27,6 @@ def reading(changes: FlowWatch, count: int) -> Iterator[list[FlowChange]]:
     yield found
     reader.join(PATIENCE_S)
     assert len(found) == count
-
-
-def ports(changes: list[FlowChange]) -> list[int]:
-    return [entry.record.original.source_port for change in changes for entry in change.flows]
-
-
-def number_of(change: FlowChange) -> int:
-    (port,) = ports([change])
-    return port - 40000
 
 
 def test_a_watch_from_now_on_misses_nothing_though_it_was_told_nothing(one: Cluster, client: Client) -> None:

@@ -24,7 +24,6 @@ from rocinante.flows import (
     FlowColumns,
     FlowRecord,
     FlowTuple,
-    decode_batch,
     encode_batch,
     encode_columns,
     packed,
@@ -33,32 +32,11 @@ from rocinante.identity import format_id
 from rocinante.limits import WRITER_PACK_RECORDS_MIN
 from rocinante.server.interfaces import Outcome, ReadPoint, SessionRef
 from rocinante.state.command import Kind
-from rocinante.state.events import FlowChange, FlowChanges
+from rocinante.state.events import FlowChanges
 from tests.integration.client.chaos_proxy import ChaosProxy, Cut
 from tests.integration.client.servers import PATIENCE_S, WHILE_S, Cluster
+from tests.integration.client.writer_helpers import batches, counts, record
 from tests.support.polling import wait_until
-
-
-def record(at: int, count: int = 1, **more: Any) -> FlowRecord:
-    flow = FlowTuple.from_text("tcp", f"10.0.{at // 256}.{at % 256}:7", "192.0.2.1:443")
-    return FlowRecord(flow, packets_original=count, updated_ms=1, **more)
-
-
-def counts(client: Client) -> dict[int, int]:
-    """Host number → its counter, as the cluster has it."""
-    found = client.flows.list()
-    return {int.from_bytes(e.record.original.source[2:]): e.record.packets_original for e in found}
-
-
-def batches(cluster: Cluster) -> list[list[FlowRecord]]:
-    """All that was written, in the order of the log."""
-    found, watch, last = [], cluster.node.watch(1), cluster.node.status().applied
-    while (events := watch.get(0.2)) is not None:
-        found += [decode_batch(change.batch) for change in events.flows if change.kind is FlowChange.PUT]
-        if events.index >= last:
-            break
-    return found
-
 
 WAYS: list[tuple[str, Any, int]] = [
     ("one record", record(1), 1),

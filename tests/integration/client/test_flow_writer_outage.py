@@ -13,7 +13,7 @@ from rocinante.flows import decode_batch
 from rocinante.server.interfaces import Outcome
 from rocinante.state.command import Kind
 from tests.integration.client.servers import PATIENCE_S, Cluster
-from tests.integration.client.test_flow_writer import batches, counts, record
+from tests.integration.client.writer_helpers import batches, counts, record
 from tests.support.polling import wait_until
 
 SHORT_S = 0.3

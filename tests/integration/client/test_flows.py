@@ -2,46 +2,15 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
 
 from rocinante.client import Client, EventKind, FlowSelection
 from rocinante.client.flow_messages import entry_from_json, entry_to_json
 from rocinante.errors import InvalidArgument, OutOfRange
-from rocinante.flows import Backend, FlowFlag, FlowRecord, FlowTuple, TcpState, decode_batch, encode_batch
+from rocinante.flows import FlowRecord, FlowTuple, decode_batch, encode_batch
 from rocinante.formats.flow_json import record_from_json, record_to_json
+from tests.integration.client.flow_helpers import FULL, NOW_MS, same, tcp
 from tests.integration.client.servers import Cluster
-
-NOW_MS = int(time.time() * 1000)
-
-
-def tcp(number: int, **fields: object) -> FlowRecord:
-    original = FlowTuple.from_text("tcp", f"192.0.2.{number % 250 + 1}:{40000 + number}", "198.51.100.7:443")
-    return FlowRecord(original, updated_ms=NOW_MS, **{"tcp_state": TcpState.ESTABLISHED, **fields})  # type: ignore[arg-type]
-
-
-FULL = FlowRecord(
-    FlowTuple.from_text("udp", "[2001:db8::2]:5353", "[2001:db8::1]:53", zone=7),
-    tcp_state=TcpState.NONE,
-    flags=FlowFlag.SEEN_REPLY | FlowFlag.ASSURED,
-    deadline_ms=NOW_MS + 3_600_000,
-    updated_ms=NOW_MS,
-    mark=0xFFFF_FFFF,
-    backend=Backend(bytes([10, 0, 0, 5]), 8443),
-    backend_name="web-1",
-    reply=FlowTuple.from_text("udp", "[2001:db8::1]:53", "[2001:db8::9]:999", zone=7),
-    packets_original=1,
-    bytes_original=2**63,
-    packets_reply=3,
-    bytes_reply=4,
-    application_data=b"\0\xff data",
-)
-
-
-def same(found: FlowRecord, wanted: FlowRecord) -> bool:
-    """Apart from the flags that describe the layout only."""
-    return record_to_json(found, "") == record_to_json(wanted, "")
 
 
 def test_records_of_every_kind_come_back_as_they_were(client: Client) -> None:

@@ -13,8 +13,9 @@ from pathlib import Path
 import pytest
 
 from rocinante.client import Client
+from tests.integration.client.example_runner import check, client, cluster, run
 from tests.integration.client.servers import Cluster
-from tests.integration.client.test_examples import PROGRAMS, check, client, cluster, run
+from tests.support.doc_examples import PROGRAMS
 
 pytestmark = pytest.mark.extended
 

@@ -14,19 +14,9 @@ from rocinante.client.txn import create_revision, delete, get, mod_revision, nes
 from rocinante.errors import FailedPrecondition, InvalidArgument, OutOfRange, ResourceExhausted, Unavailable
 from rocinante.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from rocinante.pb.etcd.rpc_pb2 import LeaseRevokeRequest
+from tests.integration.client.sample_keys import HARD_KEYS
 from tests.integration.client.servers import PATIENCE_S, Cluster
 from tests.support.polling import wait_until
-
-HARD_KEYS = [
-    b"plain",
-    "grün".encode(),
-    b"\x00",
-    b"\xff\xfe",
-    b"a/b/c",
-    b"with space",
-    b"\n\x1b[31m",
-    b"x" * KEY_BYTES_MAX,
-]
 
 
 @pytest.mark.parametrize("key", HARD_KEYS)

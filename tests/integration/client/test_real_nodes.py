@@ -20,9 +20,8 @@ from rocinante.cli.main import run
 from rocinante.client import Client, EventKind, FlowChange, KvEvent, RestClient
 from rocinante.errors import RocinanteError
 from rocinante.flows import FlowColumns, TcpState, decode_columns
+from tests.integration.client.flow_helpers import rows, tcp
 from tests.integration.client.servers import PATIENCE_S
-from tests.integration.client.test_flow_mirror import rows
-from tests.integration.client.test_flows import tcp
 from tests.support.cluster import Cluster
 from tests.support.polling import wait_until
 

@@ -22,9 +22,9 @@ from rocinante.errors import (
 )
 from rocinante.flows import Backend, TcpState, encode_batch
 from rocinante.limits import VALUE_BYTES_MAX
+from tests.integration.client.flow_helpers import FULL, same, tcp
+from tests.integration.client.sample_keys import HARD_KEYS
 from tests.integration.client.servers import HOST, WHILE_S, Cluster
-from tests.integration.client.test_flows import FULL, same, tcp
-from tests.integration.client.test_kv import HARD_KEYS
 from tests.support.ports import free_port
 
 

@@ -24,10 +24,9 @@ from rocinante.client.mirror.shared.mirror import SharedFiles
 from rocinante.errors import Closed, FailedPrecondition, InvalidArgument, ResourceExhausted, Unavailable
 from rocinante.flows import FlowFilter, FlowRecord, encode_batch, unpack_record
 from rocinante.tables.flows import FlowTables
+from tests.integration.client.flow_helpers import FULL, rows, tcp
 from tests.integration.client.servers import PATIENCE_S, Cluster
 from tests.integration.client.shared_mirror_writer import FLOWS, keys_of
-from tests.integration.client.test_flow_mirror import rows
-from tests.integration.client.test_flows import FULL, tcp
 from tests.support.polling import wait_until
 
 SHARES = """

@@ -8,9 +8,8 @@ import pytest
 
 from rocinante.client import Client, EventKind, FlowWatch
 from rocinante.client.writer.writer import FlowWriter
+from tests.integration.client.flow_helpers import ports, tcp
 from tests.integration.client.servers import PATIENCE_S, Cluster
-from tests.integration.client.test_flow_watch import ports
-from tests.integration.client.test_flows import tcp
 from tests.support.polling import wait_until
 
 

@@ -13,7 +13,7 @@ from rocinante.errors import InvalidArgument, NotApplied, Unavailable
 from rocinante.pb.v1 import flow_pb2
 from rocinante.server.interfaces import LinkView, ReadPoint
 from tests.integration.client.servers import PATIENCE_S, Cluster
-from tests.integration.client.test_flow_writer import counts, record
+from tests.integration.client.writer_helpers import counts, record
 from tests.support.local_links import LocalLinks
 
 HERE = "dc1"

@@ -16,9 +16,8 @@ from rocinante.errors import Closed, Unavailable
 from rocinante.flows import FlowRecord, FlowTuple
 from rocinante.sticks import TYPES, Column, KeyType, StickTable
 from rocinante.sticks.batch import StickEntry
+from tests.integration.client.flow_helpers import number_of, tcp
 from tests.integration.client.servers import PATIENCE_S, Cluster
-from tests.integration.client.test_flow_watch import number_of
-from tests.integration.client.test_flows import tcp
 from tests.support.polling import wait_until
 
 Begin = Callable[[Client], Iterator[Any]]

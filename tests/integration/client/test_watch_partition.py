@@ -16,10 +16,9 @@ from rocinante.client import Client, streams
 from rocinante.server.api.grpc import bounds
 from rocinante.sticks import TYPES, Column, KeyType, StickTable
 from rocinante.sticks.batch import StickEntry
+from tests.integration.client.flow_helpers import number_of, tcp
 from tests.integration.client.servers import WHILE_S
 from tests.integration.client.servers import Cluster as Doors
-from tests.integration.client.test_flow_watch import number_of
-from tests.integration.client.test_flows import tcp
 from tests.integration.node.helpers import others
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.forwarder import Forwarder, Network

@@ -25,8 +25,8 @@ from rocinante.server.api.grpc.etcd.service import Headers
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.interfaces import Outcome, ReadPoint
 from rocinante.state.command import Kind
+from tests.integration.grpc.kv_calls import RANGE, get, put
 from tests.integration.grpc.raw_client import WAIT_S, Wire
-from tests.integration.grpc.test_kv import RANGE, get, put
 from tests.integration.grpc.transports import FALLBACK
 from tests.support.local_node import LocalNode
 

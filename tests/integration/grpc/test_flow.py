@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from rocinante import limits
-from rocinante.flows import FlowRecord, FlowTuple, TcpState, encode_batch, packed
+from rocinante.flows import FlowRecord, FlowTuple, encode_batch, packed
 from rocinante.formats import flow_messages
 from rocinante.pb.v1 import cluster_pb2
 from rocinante.pb.v1 import flow_pb2 as pb
@@ -18,29 +18,9 @@ from rocinante.server.api.handlers.flows import INLINE_RECORDS_MAX
 from rocinante.state import bounds
 from rocinante.state.command import Kind
 from rocinante.tables.flow_commands import encode_put
+from tests.integration.grpc.flow_calls import DELETE, GET, LIST, PUT, put_batch, put_objects, record, record_v6
 from tests.integration.grpc.raw_client import Wire
 from tests.support.local_node import LocalNode
-
-PUT, GET, LIST, DELETE = (f"/rocinante.v1.Flow/{name}" for name in ("Put", "Get", "List", "Delete"))
-
-
-def record(number: int, **more: object) -> FlowRecord:
-    original = FlowTuple.from_text("tcp", f"192.0.2.{number}:1234", "198.51.100.7:443")
-    return FlowRecord(original, TcpState.ESTABLISHED, updated_ms=1000 + number, **more)  # type: ignore[arg-type]
-
-
-def record_v6(number: int) -> FlowRecord:
-    return FlowRecord(FlowTuple.from_text("udp", f"[2001:db8::{number:x}]:53", "[2001:db8::1:1]:53"), updated_ms=5)
-
-
-def put_batch(wire: Wire, *records: FlowRecord, origin: str = "") -> pb.PutFlowsResponse:
-    (batch,) = encode_batch(records)
-    return wire.call(PUT, pb.PutFlowsRequest(batch=batch, origin=origin), pb.PutFlowsResponse)
-
-
-def put_objects(wire: Wire, *records: FlowRecord) -> pb.PutFlowsResponse:
-    request = pb.PutFlowsRequest(flows=[flow_messages.record_to_message(one) for one in records])
-    return wire.call(PUT, request, pb.PutFlowsResponse)
 
 
 def get(wire: Wire, *tuples: FlowTuple, **more: object) -> pb.GetFlowsResponse:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 import pytest
 
@@ -14,38 +13,19 @@ from rocinante.server.api.grpc import bounds
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.state.command import Kind
 from rocinante.tables.flow_commands import Rows, encode_expire
+from tests.integration.grpc.flow_calls import DELETE, PUT, put_batch, put_objects, record, record_v6
+from tests.integration.grpc.flow_watch_client import (
+    EVENTS,
+    FELL_BEHIND,
+    PATH,
+    SNAPSHOT,
+    SNAPSHOT_DONE,
+    FlowWatch,
+)
 from tests.integration.grpc.raw_client import WAIT_S, Wire
-from tests.integration.grpc.test_flow import DELETE, PUT, put_batch, put_objects, record, record_v6
 from tests.support.local_node import LocalNode
 
-PATH = "/rocinante.v1.Flow/Watch"
-Answer = pb.WatchFlowsResponse
 FAR_MS = 1 << 50
-EVENTS, SNAPSHOT, SNAPSHOT_DONE, FELL_BEHIND = 0, 1, 2, 3
-
-
-class FlowWatch:
-    def __init__(self, wire: Wire, **what: object) -> None:
-        self.answers: Any = wire.stream(PATH, pb.WatchFlowsRequest(**what), Answer, 30)  # type: ignore[arg-type]
-        self.began_at = 0
-        if not what.get("from_index") and not what.get("snapshot"):
-            begun = self.next()
-            assert (begun.state, len(begun.events)) == (EVENTS, 0)
-            self.began_at = begun.index
-
-    def next(self) -> pb.WatchFlowsResponse:
-        answer: pb.WatchFlowsResponse = next(self.answers)
-        return answer
-
-    def flows(self, count: int) -> list[FlowRecord]:
-        """The next flows that were put, from as many answers as it takes."""
-        found: list[FlowRecord] = []
-        while len(found) < count:
-            for event in self.next().events:
-                assert event.type == pb.FlowEvent.PUT
-                found.extend(decode_batch(event.batch) if event.batch else [])
-                found.extend(flow_messages.record_from_message(flow) for flow in event.flows)
-        return found
 
 
 def delete(wire: Wire, *records: FlowRecord) -> pb.DeleteFlowsResponse:

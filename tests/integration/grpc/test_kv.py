@@ -13,29 +13,10 @@ from rocinante.pb.v1 import cluster_pb2
 from rocinante.server.api.grpc.call import Call
 from rocinante.server.api.grpc.etcd.service import TIMED_OUT
 from rocinante.state.versions import FIRST, NEWEST
+from tests.integration.grpc.kv_calls import PUT, RANGE, TXN, get, put, put_op, range_op
 from tests.integration.grpc.raw_client import Wire
 from tests.integration.grpc.transports import either_transport
 from tests.support.local_node import TERM, LocalNode
-
-RANGE, PUT, DELETE, TXN, COMPACT = (
-    f"/etcdserverpb.KV/{name}" for name in ("Range", "Put", "DeleteRange", "Txn", "Compact")
-)
-
-
-def put(wire: Wire, key: bytes, value: bytes = b"v", **more: object) -> pb.PutResponse:
-    return wire.call(PUT, pb.PutRequest(key=key, value=value, **more), pb.PutResponse)  # type: ignore[arg-type]
-
-
-def get(wire: Wire, key: bytes, **more: object) -> pb.RangeResponse:
-    return wire.call(RANGE, pb.RangeRequest(key=key, **more), pb.RangeResponse)  # type: ignore[arg-type]
-
-
-def put_op(key: bytes, value: bytes = b"v") -> pb.RequestOp:
-    return pb.RequestOp(request_put=pb.PutRequest(key=key, value=value))
-
-
-def range_op(key: bytes, **more: object) -> pb.RequestOp:
-    return pb.RequestOp(request_range=pb.RangeRequest(key=key, **more))  # type: ignore[arg-type]
 
 
 def test_put_then_range_gives_the_value_and_a_full_header(wire: Wire, node: LocalNode) -> None:

@@ -14,9 +14,9 @@ from rocinante.client import Client
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.state import bounds
+from tests.integration.grpc.kv_calls import RANGE, get, put
 from tests.integration.grpc.raw_client import Wire
-from tests.integration.grpc.test_kv import RANGE, get, put
-from tests.integration.rest.conftest import serving
+from tests.integration.rest.harness import serving
 from tests.support.local_node import LocalNode
 
 KEYS = 40

@@ -16,8 +16,8 @@ from rocinante.state.command import Applied
 from rocinante.state.kv.prev_kv import DeletedValues
 from rocinante.state.machine import StateMachine
 from rocinante.state.versions import rules_of
+from tests.integration.grpc.kv_calls import COMPACT, DELETE, TXN, get, put, put_op
 from tests.integration.grpc.raw_client import Failure, Metadata, Wire
-from tests.integration.grpc.test_kv import COMPACT, DELETE, TXN, get, put, put_op
 from tests.support.local_node import LocalNode
 from tests.support.memory_store import MemoryStores
 

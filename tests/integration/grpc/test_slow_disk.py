@@ -13,8 +13,8 @@ from rocinante.pb.etcd import election_pb2
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.node.persistence.key_writer import DiskSource
+from tests.integration.grpc.kv_calls import TXN, get, put, range_op
 from tests.integration.grpc.raw_client import WAIT_S, Wire
-from tests.integration.grpc.test_kv import TXN, get, put, range_op
 from tests.integration.grpc.watch_client import WatchClient
 from tests.support.local_node import LocalNode
 from tests.support.memory_store import MemoryOrdered, MemoryStores

@@ -19,9 +19,9 @@ from rocinante.server.api.grpc.log_watch import EarlyChanges
 from rocinante.server.api.grpc.stick import _StickWatch
 from rocinante.state.events import AppliedEvents
 from rocinante.state.sticks.commands import StickChange
+from tests.integration.grpc.flow_calls import PUT, put_batch, record
+from tests.integration.grpc.flow_watch_client import FlowWatch
 from tests.integration.grpc.raw_client import WAIT_S, Wire
-from tests.integration.grpc.test_flow import PUT, put_batch, record
-from tests.integration.grpc.test_flow_watch import FlowWatch
 from tests.support.local_node import LocalNode
 
 

@@ -29,8 +29,8 @@ from tests.integration.links.sites import (
     wait_equal,
     wait_flows,
 )
-from tests.integration.links.test_e2e_partition import flow
 from tests.support.cluster import Cluster, NodeProcess
+from tests.support.link_data import flow
 
 HOSTS: Final = {"dc1": 1, "dc2": 2, "dc3": 3}
 ROUND_TRIP_MS: Final = 80

@@ -17,9 +17,10 @@ from typing import Any, Final
 from rocinante.cli.main import run
 from rocinante.client import Client, EventKind
 from rocinante.flows import FlowRecord, FlowTuple
-from tests.integration.links.test_e2e_partition import flow, id_of, read
+from tests.integration.links.traffic import id_of, read
 from tests.support.cluster import Cluster
 from tests.support.datacenters import Datacenters, Link
+from tests.support.link_data import flow
 
 CONVERGE_S: Final = 30.0
 POLL_S: Final = 0.05

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from rocinante.client import AffinityConflict
+from tests.integration.client.affinity_helpers import A, B, C, flow, stored
 from tests.integration.client.servers import PATIENCE_S
-from tests.integration.client.test_affinity import A, B, C, flow, stored
 from tests.integration.links.sites import linked, wait_equal
 
 

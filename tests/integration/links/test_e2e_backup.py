@@ -6,8 +6,9 @@ from pathlib import Path
 
 from rocinante.cli.main import run
 from rocinante.client import Client
-from tests.integration.links.test_e2e_partition import APPLIED, flow
+from tests.integration.links.traffic import APPLIED
 from tests.support.datacenters import Datacenters, table_of
+from tests.support.link_data import flow
 
 FLOWS = 500
 

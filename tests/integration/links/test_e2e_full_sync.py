@@ -10,9 +10,10 @@ from collections.abc import Iterator
 import pytest
 
 from rocinante.client import Client
-from tests.integration.links.test_e2e_partition import APPLIED, Beside, flow
+from tests.integration.links.traffic import APPLIED, Beside
 from tests.integration.node.helpers import rest
 from tests.support.datacenters import Datacenters, table_of
+from tests.support.link_data import flow
 
 FLOWS = 24_000
 """Their table comes in several parts, …"""

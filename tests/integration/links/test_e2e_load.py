@@ -6,8 +6,9 @@ from pathlib import Path
 from typing import Final
 
 from rocinante.client import Client, EventKind
-from tests.integration.links.test_e2e_partition import APPLIED, Beside, flow
+from tests.integration.links.traffic import APPLIED, Beside
 from tests.support.datacenters import Datacenters, table_of
+from tests.support.link_data import flow
 
 FLOWS: Final = 500
 BATCH: Final = 50

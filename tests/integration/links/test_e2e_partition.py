@@ -2,68 +2,22 @@
 
 from __future__ import annotations
 
-import threading
 import time
-from collections import defaultdict
 from collections.abc import Iterator
-from typing import Self
 
 import pytest
 
-from rocinante.client import Client, EventKind, FlowWatch
+from rocinante.client import Client, EventKind
 from rocinante.errors import NotApplied
-from rocinante.flows import FlowRecord, FlowTuple
+from rocinante.flows import FlowRecord
 from rocinante.flows.columnar import is_packed
 from rocinante.tools.bench.flows import FlowPlan, fresh
+from tests.integration.links.traffic import APPLIED, id_of, read
 from tests.support.datacenters import Datacenters, table_of
+from tests.support.link_data import flow
 
 UPDATES = 100
 LIFE_S = 3.0
-APPLIED = "applied:dc2"
-Seen = dict[str, list[tuple[EventKind, int]]]
-"""Flow → its events, each with the flow's counter."""
-
-
-def flow(number: int, packets: int = 1, life_s: float = 3600) -> FlowRecord:
-    original = FlowTuple(0, 6, b"\x0a" + number.to_bytes(3), 40_000, bytes((192, 0, 2, 1)), 443)
-    now_ms = time.time_ns() // 1_000_000
-    return FlowRecord(original, packets_original=packets, updated_ms=now_ms, deadline_ms=now_ms + int(life_s * 1000))
-
-
-class Beside:
-    """Does something again and again beside the test."""
-
-    def __init__(self) -> None:
-        self._stop = threading.Event()
-        self._thread = threading.Thread(target=self.run)
-
-    def run(self) -> None:
-        raise NotImplementedError
-
-    def __enter__(self) -> Self:
-        self._thread.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._stop.set()
-        self._thread.join()
-
-
-def id_of(number: int) -> str:
-    return flow(number).key.hex()
-
-
-def read(changes: FlowWatch, last: int) -> Seen:
-    """Up to the first change of flow `last`."""
-    seen: Seen = defaultdict(list)
-    for change in changes:
-        for entry in change.flows:
-            seen[entry.id].append((change.kind, entry.record.packets_original))
-        for key in change.keys:
-            seen[key.hex()].append((change.kind, 0))
-        if id_of(last) in seen:
-            break
-    return seen
 
 
 def mend(datacenters: Datacenters) -> None:

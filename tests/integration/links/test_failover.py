@@ -10,7 +10,6 @@ from typing import Final
 
 import pytest
 
-from rocinante.client import Client
 from rocinante.flows import FlowColumns
 from tests.integration.links.sites import (
     THREE,
@@ -28,9 +27,8 @@ from tests.integration.links.sites import (
     wait_in_sync,
     wait_link,
 )
-from tests.integration.links.test_e2e_partition import flow
-from tests.integration.links.test_sticks import WEB, entry, table
 from tests.support.datacenters import Datacenters
+from tests.support.link_data import WEB, entry, flow, keys, table
 
 SKEW_MS: Final = 180_000
 CAPACITY: Final = {"max": 1_000}
@@ -44,10 +42,6 @@ def lose(sites: Datacenters, name: str) -> None:
     sites[name].kill(1)
     for other in set(sites) - {name}:
         wait_link(sites, other, name, state="down")
-
-
-def keys(client: Client) -> dict[bytes, bytes]:
-    return {item.key: item.value for item in client.kv.prefix("shared/")}
 
 
 def updates(count: int, rng: random.Random) -> FlowColumns:

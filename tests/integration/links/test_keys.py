@@ -9,8 +9,8 @@ import pytest
 from rocinante.client import Client, EventKind
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import bounds
-from tests.integration.links.test_e2e_partition import flow
 from tests.support.datacenters import Datacenters, table_of
+from tests.support.link_data import flow
 from tests.support.polling import wait_until
 
 

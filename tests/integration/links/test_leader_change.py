@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from rocinante.server.links import Dialer, Links
-from tests.integration.links.test_source_selection import CONFIG, SOURCE
+from tests.integration.links.sample_config import CONFIG, SOURCE
 from tests.support.local_node import LocalNode
 
 

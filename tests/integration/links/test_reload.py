@@ -7,10 +7,10 @@ import signal
 from pathlib import Path
 
 from rocinante.client import Client
-from tests.integration.links.test_e2e_partition import flow
 from tests.integration.node.helpers import FAST, log_since, log_size, rest, wait_log
 from tests.support.cluster import Cluster
 from tests.support.datacenters import table_of
+from tests.support.link_data import flow
 
 
 def readiness(cluster: Cluster, number: int) -> tuple[int, str]:

@@ -9,17 +9,15 @@ from typing import Any, Final
 
 import pytest
 
-from rocinante.config import ClusterConfig, Controller, Datacenter
 from rocinante.formats.links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.interfaces import Outcome, ReadPoint
 from rocinante.server.links.dialer import Dialer
 from rocinante.server.links.progress import PullFigures
 from rocinante.server.links.puller import Puller
+from tests.integration.links.sample_config import CONFIG, SOURCE
 from tests.support.local_node import LocalNode
 
-CONFIG: Final = ClusterConfig("test", (Controller("node1", "127.0.0.1", 35001, 8001),))
-SOURCE: Final = Datacenter("dc2", ("10.0.0.1:35001", "10.0.0.2:35001"))
 LONG_S: Final = 3600.0
 
 

@@ -6,9 +6,9 @@ import http.client
 from pathlib import Path
 
 from rocinante.client import FlowSelection
-from tests.integration.links.test_e2e_partition import flow
 from tests.support.cluster import ADDRESS
 from tests.support.datacenters import Datacenters, table_of
+from tests.support.link_data import flow
 
 
 def readiness(datacenters: Datacenters, name: str, path: str = "/readyz?links") -> tuple[int, str]:

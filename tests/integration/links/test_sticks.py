@@ -6,20 +6,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from rocinante.client import Client
-from rocinante.sticks import TYPES, Column, KeyType, StickTable
-from rocinante.sticks.batch import StickEntry
 from tests.support.datacenters import Datacenters
+from tests.support.link_data import WEB, entry, table
 from tests.support.polling import wait_until
-
-WEB = StickTable("web", KeyType.IPV4, 4, 3_600_000, (Column(TYPES[4]), Column(TYPES[19])))
-
-
-def entry(number: int, server: str) -> StickEntry:
-    return StickEntry(number.to_bytes(4), b"\x01\x02" + server.encode())
-
-
-def table(client: Client) -> dict[bytes, bytes]:
-    return {found.key: found.data for found in client.sticks.list("web")}
 
 
 def left(client: Client) -> int:

@@ -10,8 +10,8 @@ from typing import Final
 import pytest
 
 from tests.integration.links.sites import linked, records, tuples, versions, wait_equal, wait_in_sync, wait_link
-from tests.integration.links.test_e2e_partition import flow
 from tests.support.datacenters import Datacenters, table_of
+from tests.support.link_data import flow
 
 PATTERN: Final = b"\x5a\xc3\x96\x0f"
 CORRUPTED: Final = b"\x5a\xc3\x96\x1f"

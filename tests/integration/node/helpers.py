@@ -5,13 +5,15 @@ from __future__ import annotations
 import http.client
 import json
 import os
+import signal
 import subprocess
 import sys
 import threading
 import time
+import urllib.request
 from collections.abc import Mapping, Sequence
 from types import TracebackType
-from typing import Any, Final, Self
+from typing import Any, Final, Self, cast
 
 import grpc
 import pytest
@@ -21,7 +23,7 @@ from rocinante.errors import RocinanteError
 from rocinante.flows import FlowRecord, encode_batch
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import flow_pb2
-from tests.support.cluster import ADDRESS, AGREE_S, Cluster, ClusterFailure
+from tests.support.cluster import ADDRESS, AGREE_S, Cluster, ClusterFailure, Status
 
 FAST: Final = {"tickMs": 10, "heartbeatMs": 50, "electionMs": 1000}
 """Quick to notice what happens, and not so quick that a node which gets no processor for a while is taken for a dead
@@ -303,3 +305,35 @@ def write_as(cluster: Cluster, number: int, key: str, value: str, session: int, 
     answer.header.ClearField("member_id")
     answer.header.ClearField("raft_term")
     return answer
+
+
+def ask(cluster: Cluster, number: int, path: str) -> dict[str, Any]:
+    with urllib.request.urlopen(f"{cluster.url(number)}{path}", timeout=10) as answer:
+        found: dict[str, Any] = json.load(answer)
+    return found
+
+
+def texts(cluster: Cluster, number: int) -> list[str]:
+    return [event["text"] for event in ask(cluster, number, "/v1/history/events")["events"]]
+
+
+def number(cluster: Cluster, node: int, key: str) -> int:
+    return int(str(cluster.status(node)[key]))
+
+
+def reload(cluster: Cluster, number: int, expected: str) -> None:
+    """SIGHUP, and wait until the node has said that it did it."""
+    log = cluster.nodes[number].log
+    before = log.read_text().count(expected)
+    os.kill(cluster.pid(number), signal.SIGHUP)
+    cluster.wait_until(lambda: log.read_text().count(expected) > before, f"node{number}: {expected}")
+
+
+def are_connected(cluster: Cluster) -> bool:
+    """Whether all nodes are connected with one another; each of them must let this test in."""
+    statuses = [node.status() for node in cluster.nodes.values()]
+    return all(status is not None and are_peers_connected(status) for status in statuses)
+
+
+def are_peers_connected(status: Status) -> bool:
+    return all(peer["connected"] for peer in cast(list[dict[str, bool]], status["peers"]))

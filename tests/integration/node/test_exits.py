@@ -12,8 +12,18 @@ import pytest
 
 from rocinante.errors import EXIT_DATA, EXIT_FAILED, EXIT_STORAGE, EXIT_TEMPORARY, EXIT_USAGE
 from rocinante.storage.wal_format import HEADER_BYTES
-from tests.integration.node.helpers import FAST, Writers, lead, log_since, log_size, others, put_entries, rest
-from tests.integration.node.test_monitoring import ask, texts
+from tests.integration.node.helpers import (
+    FAST,
+    Writers,
+    ask,
+    lead,
+    log_since,
+    log_size,
+    others,
+    put_entries,
+    rest,
+    texts,
+)
 from tests.support.cluster import ADDRESS, Cluster
 
 FILE_BYTES = 512 * 1024

@@ -33,8 +33,8 @@ from rocinante.storage import bounds as storage_bounds
 from rocinante.storage.directory import KEYS_FORMAT, SEGMENTS_FORMAT
 from tests.compatibility.released import released
 from tests.integration.node.helpers import FAST
-from tests.integration.node.test_versions import use
 from tests.support.cluster import Cluster
+from tests.support.node_versions import use
 from tests.support.tools import ROOT
 from tests.unit.state.harness import Driver, content
 

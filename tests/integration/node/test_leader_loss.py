@@ -23,7 +23,7 @@ from tests.integration.node.helpers import (
     wait_log,
     write_as,
 )
-from tests.integration.node.test_membership import change, identity
+from tests.integration.node.membership import change, identity
 from tests.support.cluster import ADDRESS, Cluster
 
 GIVEN_UP_S = 45.0

@@ -7,8 +7,7 @@ from typing import Final
 
 from rocinante import limits
 from rocinante.server.node.restore import left_behind
-from tests.integration.node.helpers import FAST, put_entries
-from tests.integration.node.test_snapshots import number
+from tests.integration.node.helpers import FAST, number, put_entries
 from tests.support.cluster import Cluster
 
 HELD_BYTES: Final = limits.MIB

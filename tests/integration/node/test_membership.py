@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from rocinante.client import Client
-from rocinante.errors import AlreadyExists, FailedPrecondition, NotFound, OutcomeUnknown, RocinanteError, Unavailable
+from rocinante.errors import AlreadyExists, FailedPrecondition, NotFound, RocinanteError, Unavailable
 from rocinante.raft.types import Config, ConfigChange, ProposalDropped, Role
 from rocinante.server.interfaces import Member
 from rocinante.server.node.consensus.membership import Membership
 from tests.integration.node.helpers import FAST, RAN, Writers, log_since, log_size, others, put_entries, rest, wait_log
+from tests.integration.node.membership import change, identity, members, wait_members
 from tests.support.cluster import ADDRESS, Cluster
 
 
@@ -24,37 +25,6 @@ def growing(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(tmp_path_factory.mktemp("growing"), storage=storage) as cluster:
         cluster.start()
         yield cluster
-
-
-def identity(cluster: Cluster, number: int) -> int:
-    return int(str(cluster.status(number)["id"]), 16)
-
-
-def members(cluster: Cluster, number: int) -> dict[str, str]:
-    """The members by this node's own view: name → voter or learner."""
-    rows = rest(cluster, number, "GET", "/v1/members").json["members"]
-    return {row["name"]: "learner" if row["learner"] else "voter" for row in rows}
-
-
-def wait_members(cluster: Cluster, expected: dict[str, str], numbers: list[int]) -> None:
-    cluster.wait_until(
-        lambda: all(members(cluster, number) == expected for number in numbers), f"{numbers} know {expected}"
-    )
-
-
-def change(cluster: Cluster, act: Callable[[Client], object], expected: dict[str, str], numbers: list[int]) -> None:
-    """Ask for a change until these nodes know it: on a busy machine a leader may be lost in the middle of it."""
-
-    def asked() -> bool:
-        with Client([cluster.endpoint(number) for number in numbers]) as client:
-            try:
-                act(client)
-            except (Unavailable, OutcomeUnknown, AlreadyExists, NotFound, FailedPrecondition):
-                pass
-        return members(cluster, numbers[0]) == expected
-
-    cluster.wait_until(asked, f"the change to {expected}")
-    wait_members(cluster, expected, numbers)
 
 
 def test_a_node_joins_as_a_learner_and_catches_up(growing: Cluster) -> None:

@@ -2,26 +2,13 @@
 
 from __future__ import annotations
 
-import json
-import urllib.request
-from typing import Any
-
 from rocinante.version import __version__
+from tests.integration.node.helpers import ask, texts
 from tests.support.cluster import Cluster
-
-
-def ask(cluster: Cluster, number: int, path: str) -> dict[str, Any]:
-    with urllib.request.urlopen(f"{cluster.url(number)}{path}", timeout=10) as answer:
-        found: dict[str, Any] = json.load(answer)
-    return found
 
 
 def level(cluster: Cluster, number: int) -> str:
     return str(ask(cluster, number, "/v1/status")["headline"]["level"])
-
-
-def texts(cluster: Cluster, number: int) -> list[str]:
-    return [event["text"] for event in ask(cluster, number, "/v1/history/events")["events"]]
 
 
 def was_silent(cluster: Cluster, number: int) -> bool:

@@ -19,7 +19,7 @@ from tests.integration.node.helpers import (
     rest,
     wait_log,
 )
-from tests.integration.node.test_membership import change, identity, wait_members
+from tests.integration.node.membership import change, identity, wait_members
 from tests.support.cluster import ADDRESS, Cluster
 
 ALARM = "started without data"

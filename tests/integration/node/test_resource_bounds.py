@@ -5,12 +5,11 @@ from __future__ import annotations
 import threading
 from pathlib import Path
 
-import psutil
-
 from rocinante.client import Client
 from rocinante.client.txn import put
 from tests.integration.node.helpers import FAST, metrics, wait_drained
 from tests.support.cluster import Cluster
+from tests.support.resource_usage import MIB, sizes
 
 PUTS = 6_000
 """The writes in each of three rounds …"""
@@ -19,15 +18,6 @@ PUTS_AT_ONCE = 10
 KEYS = 500
 WRITERS = 8
 COMPACT_ENTRIES = 100
-MIB = 1024 * 1024
-
-
-def sizes(cluster: Cluster) -> tuple[int, int]:
-    """The largest resident memory of a node, and the largest data directory; bytes."""
-    memory = max(psutil.Process(cluster.pid(number)).memory_info().rss for number in cluster.nodes)
-    directories = [cluster.nodes[number].data for number in cluster.nodes]
-    disk = max(sum(path.stat().st_size for path in data.rglob("*") if path.is_file()) for data in directories)
-    return memory, disk
 
 
 def test_many_puts_of_the_same_keys_leave_memory_and_disk_flat(tmp_path: Path) -> None:

@@ -18,6 +18,7 @@ from tests.integration.node.helpers import (
     log_since,
     log_size,
     metrics,
+    number,
     others,
     put_beyond,
     put_entries,
@@ -45,10 +46,6 @@ def compacting(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 def small_log(compacting: Cluster) -> Cluster:
     settle(compacting)
     return compacting
-
-
-def number(cluster: Cluster, node: int, key: str) -> int:
-    return int(str(cluster.status(node)[key]))
 
 
 def data_bytes(cluster: Cluster, node: int) -> int:

@@ -14,8 +14,7 @@ from rocinante.client import Client
 from rocinante.client.rest import RestClient
 from rocinante.errors import RocinanteError, Unauthenticated, Unavailable
 from rocinante.net.tls import client_context
-from tests.integration.node.helpers import FAST
-from tests.integration.node.test_tokens import are_connected, reload
+from tests.integration.node.helpers import FAST, are_connected, reload
 from tests.support.ca import Authority
 from tests.support.cluster import Cluster
 

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import base64
-import os
 import shutil
-import signal
 import threading
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import cast
 
 import grpc
 import httpx
@@ -20,22 +17,14 @@ from rocinante.client.rest import RestClient
 from rocinante.errors import EXIT_TEMPORARY, ConfigError, RocinanteError, Unauthenticated
 from rocinante.flows import FlowRecord, FlowTuple
 from rocinante.net.tokens import VARIABLE, bearer, read_tokens
-from tests.integration.node.helpers import FAST, rocinante
-from tests.support.cluster import Cluster, Status
+from tests.integration.node.helpers import FAST, are_connected, reload, rocinante
+from tests.support.cluster import Cluster
 from tests.support.policy_stores import NEW, OLD
 
 
 def write_tokens(path: Path, *lines: str) -> None:
     path.touch(mode=0o600)
     path.write_text("".join(f"{line}\n" for line in lines))
-
-
-def reload(cluster: Cluster, number: int, expected: str) -> None:
-    """SIGHUP, and wait until the node has said that it did it."""
-    log = cluster.nodes[number].log
-    before = log.read_text().count(expected)
-    os.kill(cluster.pid(number), signal.SIGHUP)
-    cluster.wait_until(lambda: log.read_text().count(expected) > before, f"node{number}: {expected}")
 
 
 def change(cluster: Cluster, path: Path, *lines: str) -> None:
@@ -47,16 +36,6 @@ def change(cluster: Cluster, path: Path, *lines: str) -> None:
             node.headers = bearer(tokens[0] if tokens else "")
         reload(cluster, number, "configuration reloaded: the access tokens")
         cluster.wait_until(lambda: are_connected(cluster), "all peers are connected")
-
-
-def are_connected(cluster: Cluster) -> bool:
-    """Whether all nodes are connected with one another; each of them must let this test in."""
-    statuses = [node.status() for node in cluster.nodes.values()]
-    return all(status is not None and are_peers_connected(status) for status in statuses)
-
-
-def are_peers_connected(status: Status) -> bool:
-    return all(peer["connected"] for peer in cast(list[dict[str, bool]], status["peers"]))
 
 
 @pytest.fixture(autouse=True)

@@ -12,6 +12,7 @@ from rocinante.state.versions import NEWEST
 from rocinante.version import DATA_FORMAT, PROTOCOL_VERSION, __version__
 from tests.integration.node.helpers import FAST, Writers, wait_log
 from tests.support.cluster import Cluster
+from tests.support.node_versions import use
 from tests.support.tools import ROOT
 
 NEXT = "99.0.0"
@@ -33,12 +34,6 @@ def next_version(tmp_path_factory: pytest.TempPathFactory) -> Path:
         text = text.replace(old, new)
     path.write_text(text)
     return place
-
-
-def use(cluster: Cluster, number: int, place: Path | None) -> None:
-    """Has a node run the software at `place`, or this one, from its next start on."""
-    # PYTHONSAFEPATH: not what lies in the directory in which the tests run.
-    cluster.nodes[number].environment = {"PYTHONPATH": str(place), "PYTHONSAFEPATH": "1"} if place else {}
 
 
 def test_a_cluster_rolls_to_the_next_version_and_back_under_writes(tmp_path: Path, next_version: Path) -> None:

@@ -13,8 +13,8 @@ from rocinante.client import Client, EventKind, FlowChange
 from rocinante.errors import OutOfRange
 from rocinante.flows import FlowRecord, FlowTuple, format_address
 from tests.integration.node.helpers import lead, metrics, others
-from tests.integration.rest.conftest import NO_TLS
-from tests.integration.rest.test_events import Event, parse_events
+from tests.integration.rest.event_stream import Event, parse_events
+from tests.integration.rest.harness import NO_TLS
 from tests.support.cluster import Cluster
 
 MANY = 60_000

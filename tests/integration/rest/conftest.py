@@ -1,69 +1,12 @@
 from __future__ import annotations
 
-import ssl
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
-from typing import Any
 
-import httpx
 import pytest
 
-from rocinante.server.api.rest import RestServer
-from tests.support.local_node import LocalNode
+from tests.integration.rest.harness import Rest, rest, serving
 
-NO_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-"""Making httpx's own context takes longer than most tests here."""
-
-
-@dataclass
-class Rest:
-    """A node, its REST server on a free port, and a client of it."""
-
-    node: LocalNode
-    server: RestServer
-    http: httpx.Client
-
-    def json(self, method: str, path: str, status: int = 200, **more: Any) -> Any:
-        answer = self.http.request(method, path, **more)
-        assert answer.status_code == status, answer.text
-        return answer.json()
-
-    def error(self, method: str, path: str, status: int, **more: Any) -> str:
-        """The message of an error with this status, whose form is checked."""
-        answer = self.http.request(method, path, **more)
-        assert answer.status_code == status, answer.text
-        error = answer.json()["error"]
-        assert set(error) <= {"code", "message", "leader"}
-        return f"{error['code']} {error['message']}"
-
-    def pages(self, method: str, path: str, **query: Any) -> Iterator[Any]:
-        """The answers to a request that is repeated with the last answer's cursor, to the last one."""
-        cursor = ""
-        while True:
-            page = self.json(method, path, params=query | {"cursor": cursor})
-            yield page
-            cursor = page["cursor"]
-            if not cursor:
-                return
-
-
-@contextmanager
-def serving(node: LocalNode | None = None, **options: Any) -> Iterator[Rest]:
-    """`options`: of the server."""
-    with ExitStack() as running:
-        made = running.enter_context(LocalNode()) if node is None else node
-        server = RestServer(made, host="127.0.0.1", port=0, **{"threads": 8, **options})
-        server.start()
-        running.callback(server.stop)
-        client = httpx.Client(base_url=f"http://127.0.0.1:{server.port}", timeout=30, verify=NO_TLS)
-        yield Rest(made, server, running.enter_context(client))
-
-
-@pytest.fixture
-def rest() -> Iterator[Rest]:
-    with serving(allowed_hosts=["rocinante.example"]) as made:
-        yield made
+__all__ = ["rest"]
 
 
 @pytest.fixture(scope="module")

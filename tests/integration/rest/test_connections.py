@@ -18,7 +18,7 @@ import pytest
 from rocinante import limits
 from rocinante.net.listen import Descriptors
 from rocinante.server.api.rest import RestServer, bounds
-from tests.integration.rest.conftest import NO_TLS, Rest, serving
+from tests.integration.rest.harness import NO_TLS, Rest, serving
 from tests.support.local_node import LocalNode
 from tests.support.polling import wait_until
 

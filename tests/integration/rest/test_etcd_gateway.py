@@ -18,7 +18,7 @@ import pytest
 from rocinante import limits
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.api.rest import bounds
-from tests.integration.rest.conftest import NO_TLS, serving
+from tests.integration.rest.harness import NO_TLS, serving
 from tests.support.local_node import LocalNode
 from tests.support.polling import wait_until
 

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import SimpleNamespace
-from typing import Any, NamedTuple
+from typing import Any
 
 import pytest
 
@@ -15,16 +14,11 @@ from rocinante.server.api.rest import bounds
 from rocinante.server.api.rest.context import Ask, RestContext
 from rocinante.server.api.rest.events import EventStream, Wanted
 from rocinante.server.auth.principal import ANYBODY
-from tests.integration.rest.conftest import Rest, serving
-from tests.integration.rest.test_flows import flow
+from tests.integration.rest.event_stream import Event, Events, parse_events
+from tests.integration.rest.flow_helpers import flow
+from tests.integration.rest.harness import Rest, serving
 from tests.support.local_node import LocalNode
 from tests.support.policy_stores import OLD, ChangesInBetween
-
-
-class Event(NamedTuple):
-    name: str
-    data: dict[str, Any]
-    id: str
 
 
 @contextmanager
@@ -33,35 +27,6 @@ def events(rest: Rest, query: str = "", headers: dict[str, str] | None = None) -
         assert answer.status_code == 200
         assert answer.headers["content-type"] == "text/event-stream"
         yield parse_events(answer.iter_lines())
-
-
-class Events:
-    """The events of a stream, read as the standard says; `last_id` is what a browser would go on from."""
-
-    def __init__(self, lines: Iterator[str]) -> None:
-        self._lines = lines
-        self.last_id = ""
-
-    def __iter__(self) -> Iterator[Event]:
-        return self
-
-    def __next__(self) -> Event:
-        fields: dict[str, str] = {}
-        for line in self._lines:
-            if line and not line.startswith(":"):
-                name, _, value = line.partition(": ")
-                assert name not in fields, "a field stands twice in one event"
-                fields[name] = value
-            elif not line:
-                self.last_id = fields.get("id", self.last_id)
-                if "data" in fields:
-                    return Event(fields["event"], json.loads(fields["data"]), fields.get("id", ""))
-                fields = {}
-        raise StopIteration
-
-
-def parse_events(lines: Iterator[str]) -> Events:
-    return Events(lines)
 
 
 def test_role_first_then_changes_with_their_index(rest: Rest) -> None:

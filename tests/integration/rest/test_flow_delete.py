@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from rocinante import limits
 from rocinante.client.rest import RestClient
-from rocinante.errors import Unavailable
 from rocinante.server.api.handlers import flows
 from rocinante.state import bounds
 from rocinante.state.command import Kind
-from tests.integration.rest.conftest import Rest
-from tests.integration.rest.test_flows import flow
+from tests.integration.rest.flow_helpers import flow
+from tests.integration.rest.harness import Rest, interrupt
 
 
 def write(rest: Rest, *flows: object, origin: str = "") -> None:
@@ -44,20 +41,6 @@ def test_what_cannot_be_names_the_parameter_and_deletes_nothing(shared: Rest, qu
     write(shared, flow())
     assert text in shared.error("DELETE", f"/v1/flows{query}", 400)
     assert shared.node.state.flows_count() == 1
-
-
-def interrupt(rest: Rest, monkeypatch: pytest.MonkeyPatch, kind: Kind, after: int = 1) -> None:
-    """The node takes `after` commands of this kind, refuses one, and takes all others."""
-    propose, seen = rest.node.propose, []
-
-    def refusing(asked: Kind, *arguments: Any, **more: Any) -> Any:
-        if asked is kind:
-            seen.append(asked)
-            if len(seen) == after + 1:
-                raise Unavailable("the leader has changed")
-        return propose(asked, *arguments, **more)
-
-    monkeypatch.setattr(rest.node, "propose", refusing)
 
 
 def test_a_deletion_that_is_interrupted_says_how_far_it_came(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,8 +19,8 @@ from rocinante.formats.flow_messages import record_from_message
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc.server import GrpcServer
 from tests.integration.grpc.raw_client import Wire, failure
-from tests.integration.rest.conftest import Rest
-from tests.integration.rest.test_flows import flow
+from tests.integration.rest.flow_helpers import flow
+from tests.integration.rest.harness import Rest
 
 PUT, GET, LIST, DELETE, COUNT, RANK = (
     f"/rocinante.v1.Flow/{name}" for name in ("Put", "Get", "List", "Delete", "Count", "Rank")

@@ -14,7 +14,7 @@ import httpx
 import pytest
 
 from rocinante.client import Client
-from tests.integration.rest.conftest import NO_TLS
+from tests.integration.rest.harness import NO_TLS
 from tests.support.cluster import Cluster
 from tests.support.ports import free_ports
 from tests.support.tools import requires

@@ -17,7 +17,7 @@ from rocinante.formats.snapshot_file import HEADER_BYTES, read_content, read_hea
 from rocinante.server.interfaces import SnapshotInfo
 from rocinante.state.machine import StateMachine
 from rocinante.state.versions import FIRST, NEWEST
-from tests.integration.rest.conftest import NO_TLS, Rest
+from tests.integration.rest.harness import NO_TLS, Rest
 
 KEYS = [
     b"a",

@@ -12,8 +12,8 @@ from rocinante.errors import FailedPrecondition, ResourceExhausted, Unavailable
 from rocinante.server.api.rest.context import RestContext
 from rocinante.server.api.rest.openapi.schemas import LINK
 from rocinante.server.interfaces import LinkAction, LinkState, LinkView
-from tests.integration.rest.conftest import Rest
-from tests.integration.rest.test_flows import flow
+from tests.integration.rest.flow_helpers import flow
+from tests.integration.rest.harness import Rest
 
 DC2 = LinkView(
     "dc2",

@@ -19,7 +19,7 @@ from rocinante import limits
 from rocinante.server.api.rest import bounds
 from rocinante.server.api.rest.app import RestApp
 from rocinante.server.api.rest.login import NAMES
-from tests.integration.rest.conftest import NO_TLS, Rest, serving
+from tests.integration.rest.harness import NO_TLS, Rest, serving
 from tests.support.polling import wait_until
 
 LAST = b"GET /livez HTTP/1.1\r\nConnection: close\r\n\r\n"

@@ -10,7 +10,7 @@ import pytest
 from rocinante.net.tokens import Tokens
 from rocinante.server.api.rest.routing import all_routes
 from rocinante.server.auth.policy_store import AccessKeyring
-from tests.integration.rest.conftest import Rest, serving
+from tests.integration.rest.harness import Rest, serving
 
 TOKEN = "a-token-of-enough-letters"
 

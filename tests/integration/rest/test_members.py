@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rocinante.identity import format_id, server_id
-from tests.integration.rest.conftest import Rest
+from tests.integration.rest.harness import Rest
 
 NEW = {"address": "2001:DB8:0::14", "port": 35002, "name": "node2", "rest": 8002}
 NEW_ID = format_id(server_id("2001:db8::14", 35002))

@@ -11,7 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from rocinante.identity import server_id
 from rocinante.server.api.rest.metrics import parse_sample
 from rocinante.server.interfaces import LinkState, LinkView, Member
-from tests.integration.rest.conftest import Rest, serving
+from tests.integration.rest.harness import Rest, serving
 from tests.support.local_node import LocalNode
 from tests.support.tools import requires
 

@@ -16,9 +16,9 @@ from rocinante.server.auth.permissions import EVERYBODY
 from rocinante.server.interfaces import LinkState, LinkView
 from rocinante.sticks import Rate
 from rocinante.sticks.batch import StickEntry
-from tests.integration.rest.conftest import Rest
-from tests.integration.rest.test_flows import FULL, flow
-from tests.integration.rest.test_sticks import WEB, entry, put
+from tests.integration.rest.flow_helpers import FULL, flow
+from tests.integration.rest.harness import Rest
+from tests.integration.rest.stick_helpers import WEB, entry, put
 
 DOCUMENT = build_document()
 

@@ -13,9 +13,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from rocinante.client import Client
 from rocinante.server.api.rest.metrics import HELP
-from tests.integration.rest.conftest import NO_TLS
-from tests.integration.rest.test_events import parse_events
-from tests.integration.rest.test_flows import flow
+from tests.integration.rest.event_stream import parse_events
+from tests.integration.rest.flow_helpers import flow
+from tests.integration.rest.harness import NO_TLS
 from tests.support.cluster import Cluster
 from tests.support.etcd import EtcdProcess
 from tests.support.ports import free_ports

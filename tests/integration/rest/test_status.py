@@ -20,7 +20,7 @@ from rocinante.identity import format_id, server_id
 from rocinante.server.api.rest import RestServer, bounds
 from rocinante.server.api.rest.server import consensus_slots
 from rocinante.server.interfaces import Member, NodeStatus, PeerView
-from tests.integration.rest.conftest import NO_TLS, Rest, serving
+from tests.integration.rest.harness import NO_TLS, Rest, serving
 from tests.support.local_node import LocalNode
 from tests.support.polling import wait_until
 

@@ -7,26 +7,15 @@ from urllib.parse import quote
 
 import pytest
 
-from rocinante.server.api.handlers.sticks import clear_bodies, put_body
+from rocinante.server.api.handlers.sticks import clear_bodies
 from rocinante.state.command import Kind
-from rocinante.sticks import TYPES, Column, KeyType, Rate, StickTable, Value, encode_data, table_bytes
-from rocinante.sticks.batch import StickEntry, encode_entries
-from tests.integration.rest.conftest import Rest
-from tests.integration.rest.test_flow_delete import interrupt
+from rocinante.sticks import TYPES, Column, KeyType, Rate, StickTable
+from rocinante.sticks.batch import StickEntry
+from tests.integration.rest.harness import Rest, interrupt
+from tests.integration.rest.stick_helpers import WEB, entry, put
 
-COLUMNS = (Column(TYPES[4]), Column(TYPES[10], period_ms=10_000), Column(TYPES[19]), Column(TYPES[23], items=2))
-WEB = StickTable("mypeers/wéb <b>", KeyType.IPV4, 4, 3_600_000, COLUMNS)
 TEXTS = StickTable("texts", KeyType.STRING, 33, 0, (Column(TYPES[4]),))
 PATH = f"/v1/stick/{quote(WEB.name, safe='')}"
-
-
-def entry(address: str, **values: Value) -> StickEntry:
-    return StickEntry(WEB.key(address), encode_data(WEB, values))
-
-
-def put(rest: Rest, table: StickTable, *entries: StickEntry, source: str = "") -> None:
-    body = put_body(rest.node, table_bytes(table), source, "", encode_entries(entries))
-    rest.node.propose(Kind.STICK_PUT, body).result(30)
 
 
 def test_tables_and_their_entries(rest: Rest) -> None:

@@ -16,7 +16,7 @@ import pytest
 
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.api.rest import bounds
-from tests.integration.rest.conftest import Rest, serving
+from tests.integration.rest.harness import Rest, serving
 from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 from tests.support.tools import requires

@@ -11,8 +11,8 @@ from rocinante.agents.conntrack.metrics import ConntrackFigures
 from rocinante.agents.conntrack.roles import Install
 
 from .gateway import Box
+from .gateway_pair import QUICK, two_gateways
 from .kernel.table import Settings
-from .test_vip_failover import QUICK, two_gateways
 
 
 def figures(box: Box) -> ConntrackFigures:

@@ -15,33 +15,15 @@ from tests.sim.conntrack import client as client_module
 from tests.sim.scheduler import World
 
 from .actions import Operators
-from .fake_cluster import Site
 from .gateway import Box, Options
-from .invariants import Rules
+from .gateway_pair import QUICK, two_gateways
 from .kernel import messages
 from .kernel.packet import TCP, UDP
 from .kernel.table import Entry, Settings
-from .scenario import OUTSIDE
 from .sessions import Session
 from .traffic import Traffic
 
 SESSIONS = 4
-QUICK = Options(Install.ON_TAKEOVER, 0.0, 0.002, (0,))
-
-
-def two_gateways(settings: Settings, options: Options = QUICK) -> tuple[World, Operators, Traffic]:
-    """Their agents run, and the first one has the traffic."""
-    world = World(1)
-    site, rules = Site(world, "dc1", 0), Rules(world)
-    boxes = [Box(world, name, site, OUTSIDE, settings, options) for name in ("one", "two")]
-    traffic = Traffic(world, rules)
-    operators = Operators(world, boxes, [site], traffic, rules)
-    rules.boxes, rules.sessions = boxes, lambda: traffic.sessions
-    for box in boxes:
-        box.boot()
-        box.agent.start()
-    operators.give(boxes[0])
-    return world, operators, traffic
 
 
 def one_of(traffic: Traffic, protocol: int) -> Session:

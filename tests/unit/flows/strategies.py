@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from typing import Any
+
 from hypothesis import strategies as st
 
-from rocinante.flows import Backend, FlowFlag, FlowRecord, FlowTuple, TcpState
+from rocinante.flows import Backend, FlowFilter, FlowFlag, FlowRecord, FlowTuple, TcpState
+from rocinante.flows.filter import BackendMatch
 
 V4 = st.sampled_from([bytes(4), b"\x0a\x00\x00\x01", b"\x0a\x00\x00\x02", b"\xff" * 4]) | st.binary(
     min_size=4, max_size=4
@@ -13,6 +17,13 @@ V6 = st.sampled_from([bytes(16), b"\xfe\x80" + bytes(13) + b"\x01", b"\xff" * 16
 PORTS = st.sampled_from([0, 1, 80, 443, 65535]) | st.integers(0, 65535)
 U64 = st.sampled_from([0, 1, 2**64 - 1]) | st.integers(0, 2**64 - 1)
 USER_FLAGS = [FlowFlag.SEEN_REPLY, FlowFlag.ASSURED, FlowFlag.NAT_SRC, FlowFlag.NAT_DST]
+BACKENDS = [
+    BackendMatch(bytes((10, 0, 0, 1))),
+    BackendMatch(bytes((10, 0, 0, 1)), 80),
+    BackendMatch(bytes(16), 0),
+    BackendMatch(name=b"web-1"),
+    BackendMatch(name="ü".encode() * 100),
+]
 
 
 @st.composite
@@ -48,3 +59,18 @@ def records(draw: st.DrawFn) -> FlowRecord:
         bytes_reply=draw(U64),
         application_data=draw(st.just(b"") | st.binary(max_size=200)),
     )
+
+
+def built(backend: BackendMatch | None, **conditions: Any) -> FlowFilter:
+    return replace(FlowFilter.parse(**conditions), backend=backend)
+
+
+FILTERS = st.builds(
+    built,
+    address=st.lists(st.sampled_from(["10.0.0.0/8", "192.0.2.1", "2001:db8::/32", "::1", "0.0.0.0/0"]), unique=True),
+    port=st.lists(st.integers(0, 65_535), max_size=5),
+    protocol=st.lists(st.integers(0, 255), max_size=5),
+    tcp_state=st.lists(st.integers(0, 9), max_size=5),
+    backend=st.none() | st.sampled_from(BACKENDS),
+    zone=st.none() | st.integers(0, 65_535),
+)

@@ -14,17 +14,14 @@ from rocinante.flows import (
     FlowFlag,
     FlowRecord,
     FlowTuple,
-    TcpState,
     check_records,
     decode_batch,
     encode_batch,
     validate_batch,
 )
 from rocinante.flows.batch import encode_together
+from tests.unit.flows.sample_batches import GOOD_V4, GOOD_V6, GOOD_VARIABLE, V4, V6, one, poke
 from tests.unit.flows.strategies import records
-
-V4 = FlowTuple.from_text("tcp", "10.0.0.2:1234", "10.0.0.1:80")
-V6 = FlowTuple.from_text("tcp", "[::2]:1234", "[::1]:80")
 
 
 def validate(batch: bytes) -> BatchInfo:
@@ -33,11 +30,6 @@ def validate(batch: bytes) -> BatchInfo:
 
 def check(batch: bytes) -> None:
     check_records(batch, validate(batch), backend_name_bytes_max=255, application_data_bytes_max=1024)
-
-
-def one(record: FlowRecord) -> bytes:
-    (batch,) = encode_batch([record])
-    return batch
 
 
 @given(st.lists(records(), max_size=8))
@@ -123,15 +115,6 @@ def test_a_record_that_cannot_be_encoded_is_named(record: FlowRecord, field: str
         encode_batch([FlowRecord(V4), record])
     assert (caught.value.field, caught.value.index) == (field, 1)
     assert str(caught.value).startswith(f"records[1].{field}: ")
-
-
-GOOD_V4 = one(FlowRecord(V4, backend=Backend(b"\1\2\3\4", 5)))
-GOOD_V6 = one(FlowRecord(V6, tcp_state=TcpState.ESTABLISHED))
-GOOD_VARIABLE = one(FlowRecord(V4, backend_name="web", application_data=b"data"))
-
-
-def poke(batch: bytes, at: int, new: bytes) -> bytes:
-    return batch[:at] + new + batch[at + len(new) :]
 
 
 @pytest.mark.parametrize(

@@ -25,30 +25,11 @@ from rocinante.flows.batch import payload, split
 from rocinante.flows.columnar import columns_of, is_packed, least
 from rocinante.native.fallback.batches import RATIO_MAX
 from tests.unit.flows import reference_encoder
+from tests.unit.flows.random_batches import batch_of, widths_of
 from tests.unit.flows.strategies import records
 
-COLUMNS = {1: [2, 1, 1, 4, 4, 2, 2], 2: [2, 1, 1, 8, 8, 8, 8, 2, 2]}
-COMMON = [8, 8, 4, 2, 1, 1, 8, 8, 8, 8]
-REST = {1: [4, 2, 4, 4, 2, 2], 2: [8, 8, 2, 8, 8, 8, 8, 2, 2]}
 DEADLINE_AT = {1: 16, 2: 40}
 """Kind of batch → the deadline's place in a record."""
-
-
-def widths_of(kind: int) -> list[int]:
-    return [*COLUMNS[kind], *COMMON, *REST[kind]]
-
-
-def batch_of(kind: int, count: int, spans: list[int], seed: int) -> bytes:
-    """Records of numbers: what is in them is not looked at. `spans`: how many bytes of each field differ."""
-    random = np.random.default_rng(seed)
-    rows = np.zeros((count, sum(widths_of(kind))), np.uint8)
-    at = 0
-    for width, span in zip(widths_of(kind), spans, strict=False):
-        rows[:, at : at + width] = random.integers(0, 256, width)
-        differing = min(span, width)
-        rows[:, at + width - differing : at + width] = random.integers(0, 256, (count, differing))
-        at += width
-    return struct.pack(">4sBBHI", b"RFB1", 1, kind, 0, count) + rows.tobytes()
 
 
 @given(

@@ -24,9 +24,9 @@ from rocinante.flows import (
     encode_columns,
 )
 from tests.unit.flows import reference_encoder
+from tests.unit.flows.reference_flows import NUMBERS, plain
+from tests.unit.flows.sample_batches import GOOD_V4, GOOD_V6, GOOD_VARIABLE, poke
 from tests.unit.flows.strategies import records
-from tests.unit.flows.test_batch import GOOD_V4, GOOD_V6, GOOD_VARIABLE, poke
-from tests.unit.flows.test_format_document import NUMBERS, plain
 
 
 def in_columns(flows: Sequence[FlowRecord]) -> FlowColumns:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ipaddress
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -21,8 +20,8 @@ from rocinante.flows import (
     iter_pairs,
     validate_batch,
 )
-from rocinante.flows.filter import BackendMatch, decode_filter, encode_filter
-from tests.unit.flows.strategies import records
+from rocinante.flows.filter import decode_filter, encode_filter
+from tests.unit.flows.strategies import FILTERS, records
 
 
 def packed(record: FlowRecord) -> tuple[bytes, bytes]:
@@ -131,30 +130,6 @@ def test_packed_conditions_mean_what_they_mean_of_the_record(record: FlowRecord,
         address, port = ipaddress.ip_address(other.backend.address), other.backend.port
         text = f"[{address}]:{port}" if address.version == 6 else f"{address}:{port}"
         assert FlowFilter.parse(backend=text).matches(*key_value, "x") == (record.backend == other.backend)
-
-
-BACKENDS = [
-    BackendMatch(bytes((10, 0, 0, 1))),
-    BackendMatch(bytes((10, 0, 0, 1)), 80),
-    BackendMatch(bytes(16), 0),
-    BackendMatch(name=b"web-1"),
-    BackendMatch(name="ü".encode() * 100),
-]
-
-
-def built(backend: BackendMatch | None, **conditions: Any) -> FlowFilter:
-    return replace(FlowFilter.parse(**conditions), backend=backend)
-
-
-FILTERS = st.builds(
-    built,
-    address=st.lists(st.sampled_from(["10.0.0.0/8", "192.0.2.1", "2001:db8::/32", "::1", "0.0.0.0/0"]), unique=True),
-    port=st.lists(st.integers(0, 65_535), max_size=5),
-    protocol=st.lists(st.integers(0, 255), max_size=5),
-    tcp_state=st.lists(st.integers(0, 9), max_size=5),
-    backend=st.none() | st.sampled_from(BACKENDS),
-    zone=st.none() | st.integers(0, 65_535),
-)
 
 
 def sorted_networks(asked: FlowFilter) -> set[object]:

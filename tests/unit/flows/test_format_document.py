@@ -24,10 +24,10 @@ from rocinante.flows import (
 from rocinante.flows.key import parse_endpoint
 from rocinante.flows.value import NARROW_BYTES, WIDE_BYTES
 from tests.unit.flows import reference_encoder
+from tests.unit.flows.reference_flows import NUMBERS, plain
 
 DOCUMENT = (Path(__file__).parents[3] / "docs" / "internals" / "flow-format.md").read_text()
 VECTORS = re.findall(r"### (.+?)\n+```json\n(.+?)```\n+```hex\n(.+?)```", DOCUMENT, flags=re.S)
-NUMBERS = ("deadline_ms", "updated_ms", "mark", "packets_original", "bytes_original", "packets_reply", "bytes_reply")
 
 
 def record(written: dict[str, Any]) -> FlowRecord:
@@ -53,29 +53,6 @@ def record(written: dict[str, Any]) -> FlowRecord:
     made.application_data = bytes.fromhex(written.pop("application_data", ""))
     assert not written, f"the vector has unknown fields: {written}"
     return made
-
-
-def plain(record: FlowRecord) -> reference_encoder.Flow:
-    """The same flow for the independent encoder."""
-    original, reply = record.original, record.reply
-    return reference_encoder.Flow(
-        zone=original.zone,
-        protocol=original.protocol,
-        source=(original.source, original.source_port),
-        destination=(original.destination, original.destination_port),
-        state=int(record.tcp_state),
-        flags=int(record.flags),
-        deadline_ms=record.deadline_ms,
-        updated_ms=record.updated_ms,
-        mark=record.mark,
-        counters=(record.packets_original, record.bytes_original, record.packets_reply, record.bytes_reply),
-        backend=None if record.backend is None else (record.backend.address, record.backend.port),
-        reply=None
-        if reply is None
-        else ((reply.source, reply.source_port), (reply.destination, reply.destination_port)),
-        name=record.backend_name,
-        data=record.application_data,
-    )
 
 
 def test_there_is_a_vector_of_every_kind() -> None:

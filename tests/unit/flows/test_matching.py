@@ -9,8 +9,7 @@ from hypothesis import strategies as st
 from rocinante.flows import FlowFilter, FlowRecord, decode_batch, encode_batch, iter_pairs, validate_batch
 from rocinante.flows.batch import fixed_batch, variable_batch
 from rocinante.flows.matching import select_batch, select_keys
-from tests.unit.flows.strategies import records
-from tests.unit.flows.test_filter import FILTERS
+from tests.unit.flows.strategies import FILTERS, records
 
 
 def info_of(batch: bytes):  # type: ignore[no-untyped-def]

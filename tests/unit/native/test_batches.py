@@ -23,8 +23,8 @@ from rocinante.server.api.handlers.flows import prepared
 from rocinante.server.auth.principal import ANYBODY
 from rocinante.tables.flow_commands import encode_put
 from tests.support.native_backends import both
+from tests.unit.flows.random_batches import batch_of
 from tests.unit.flows.strategies import records
-from tests.unit.flows.test_columnar import batch_of
 
 SPANS = st.lists(st.sampled_from([0, 0, 1, 2, 3, 4, 5, 8]), min_size=28, max_size=28)
 

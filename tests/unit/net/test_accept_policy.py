@@ -19,7 +19,7 @@ from rocinante.net.http2 import Broken
 from rocinante.net.protocol_detect import Door, is_of_rocinante
 from rocinante.net.server import Server
 from tests.support.ca import Authority
-from tests.unit.net.test_server import WAIT_S, eventually, run, serving
+from tests.unit.net.echo_server import WAIT_S, eventually, run, serving
 
 OF_GO = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\0\0\0\4\0\0\0\0\0"
 """The first bytes of a client in Go: no settings."""

@@ -20,7 +20,7 @@ from rocinante.net.keepalive import Keepalive
 from rocinante.net.listen import bound_socket
 from tests.support.ca import Authority
 from tests.support.ports import free_ports
-from tests.unit.net.test_server import WAIT_S, eventually, run, serving
+from tests.unit.net.echo_server import WAIT_S, eventually, run, serving
 
 HOST = "127.0.0.1"
 

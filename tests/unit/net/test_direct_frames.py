@@ -29,7 +29,7 @@ from rocinante.net.server_call import IncomingCall, Requests
 from rocinante.net.server_connection import ServerConnection
 from rocinante.net.tls import Tls
 from tests.support.ca import Authority
-from tests.unit.net.test_server import WAIT_S, eventually, run
+from tests.unit.net.echo_server import WAIT_S, eventually, run
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 PING = b"\0\0\x08\x06\0\0\0\0\0" + b"12345678"

@@ -15,9 +15,9 @@ from rocinante.net.client import CallFailed, ClientCarrier
 from rocinante.net.codes import Status
 from rocinante.net.dial import dial
 from rocinante.net.server import Server
+from tests.unit.net.echo_server import WAIT_S, eventually, run
 from tests.unit.net.grpcio_client import StockCall, StockChannel
 from tests.unit.net.interop_service import ECHO_INITIAL, ECHO_TRAILING, MESSAGES, SERVICE, TestService, taking
-from tests.unit.net.test_server import WAIT_S, eventually, run
 
 HOST: Final = "127.0.0.1"
 LARGE_REQUEST, LARGE_ANSWER = 271_828, 314_159

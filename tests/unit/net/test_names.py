@@ -15,7 +15,7 @@ from rocinante.net.dial import Race, address_of, dial, why
 from rocinante.net.resolver import Addresses, Resolver
 from tests.support.ca import Authority
 from tests.support.fake_resolver import Names
-from tests.unit.net.test_server import WAIT_S, run, serving
+from tests.unit.net.echo_server import WAIT_S, run, serving
 
 Connect = Callable[[str], Awaitable[str]]
 

@@ -12,6 +12,7 @@ from rocinante.state import command
 from rocinante.state.command import Applied, Kind, Result
 from rocinante.state.events import AppliedEvents
 from rocinante.state.machine import StateMachine
+from rocinante.state.versions import NEWEST, encode_rules
 
 
 class Driver:
@@ -109,3 +110,8 @@ def copy(machine: StateMachine) -> StateMachine:
     made = StateMachine()
     made.restore(content(machine))
     return made
+
+
+def moved_on(driver: Driver, number: int = NEWEST.number) -> None:
+    machine = driver.machine
+    machine.move_on(next(driver._indexes), 1, encode_rules(number))

@@ -10,8 +10,7 @@ from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.state import bounds
 from rocinante.state.auth_store import Accounts, Grant, User, encode_change
 from rocinante.state.command import Kind, as_of
-from tests.unit.state.harness import Driver, copy, digest
-from tests.unit.state.test_versions import moved_on
+from tests.unit.state.harness import Driver, copy, digest, moved_on
 
 READ = auth_pb2.Permission.READ
 

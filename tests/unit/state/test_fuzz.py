@@ -39,8 +39,8 @@ from rocinante.tables.flow_commands import Rows, encode_delete, encode_expire, e
 from tests.unit.state.harness import Driver, content, digest
 from tests.unit.state.link_helpers import driver as moved_on
 from tests.unit.state.link_helpers import flow, gone, imports, put, puts
-from tests.unit.state.test_sticks import TABLES, clear
-from tests.unit.state.test_sticks import put as put_sticks
+from tests.unit.state.stick_helpers import TABLES, clear
+from tests.unit.state.stick_helpers import put as put_sticks
 
 SESSION = 9
 

@@ -26,8 +26,8 @@ from rocinante.storage.leveldb import OrderedStores
 from rocinante.storage.types import KeysError
 from tests.support.memory_store import MemoryStores
 from tests.unit.state.harness import content
+from tests.unit.state.manual_writer import Writer, saved
 from tests.unit.state.reference_model import Row, Written, rows_of
-from tests.unit.state.test_power_cuts import Writer, saved
 
 
 class Running:

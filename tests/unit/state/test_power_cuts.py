@@ -12,28 +12,14 @@ from random import Random
 import pytest
 
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.server.node.persistence.key_writer import DiskSource, KeyWriter
-from rocinante.state.kv.disk import DiskKeys
+from rocinante.server.node.persistence.key_writer import DiskSource
 from rocinante.state.machine import StateMachine
 from tests.support.memory_store import MemoryStores
 from tests.unit.state.harness import content
+from tests.unit.state.manual_writer import Writer, saved
 from tests.unit.state.reference_model import Written, rows_of
 
 pytestmark = pytest.mark.usefixtures("small_pieces")
-
-
-class Writer(KeyWriter):
-    """Does its work when it is asked, without a thread."""
-
-    def _aside(self, keys: DiskKeys) -> None:
-        self._reclaim(keys)
-
-    def _rest(self, began: float) -> float:
-        return began
-
-    def idle(self) -> None:
-        while self.turn():
-            pass
 
 
 class Node:
@@ -116,15 +102,6 @@ class Node:
             found = machine.kv_range(rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0", revision=revision))
             assert rows_of(found.kvs) == rows[revision]
         assert machine.keys_count() == len(rows[-1])
-
-
-def saved(machine: StateMachine, writer: Writer) -> list[bytes]:
-    """A snapshot as a node takes it for itself."""
-    with machine.freeze() as frozen:
-        writer.settle(frozen.revision)
-        base = [b"".join(frozen.drain())]
-    machine.keys_saved(frozen.keys_name, frozen.compacted)
-    return base
 
 
 @pytest.mark.parametrize("near", [0, 3000, 1 << 20])

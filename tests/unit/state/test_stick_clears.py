@@ -18,8 +18,8 @@ from rocinante.sticks import TYPES, Column, KeyType, Rate, Shape, StickError, St
 from rocinante.sticks.batch import StickEntry, encode_entries, read_columns
 from rocinante.sticks.values import Selection
 from tests.unit.state.harness import Driver, copy
-from tests.unit.state.test_stick_links import KEYS, TABLE, Datacenter
-from tests.unit.state.test_sticks import NOW_MS, clear, driver, listed, put
+from tests.unit.state.stick_datacenters import KEYS, TABLE, Datacenter
+from tests.unit.state.stick_helpers import NOW_MS, clear, driver, listed, put
 
 OLD, NEW, NEXT = (StickEntry(KEYS[0], data) for data in (b"old", b"new", b"next"))
 OTHER = StickEntry(KEYS[1], b"other")

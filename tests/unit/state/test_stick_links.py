@@ -7,66 +7,15 @@ from typing import NamedTuple
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from rocinante.state.links.commands import LinkPlace, encode_sticks, read_changes
+from rocinante.state.links.commands import encode_sticks, read_changes
 from rocinante.state.sticks import bounds
 from rocinante.state.sticks.commands import StickChange
 from rocinante.state.sticks.link_codec import read_change
 from rocinante.sticks.batch import StickEntry, read_columns
 from tests.unit.state.harness import Driver, copy, digest
-from tests.unit.state.link_helpers import imports, place
-from tests.unit.state.test_sticks import NOW_MS, TABLES, clear, driver, expire, listed, put
-
-TABLE = TABLES[0]
-KEYS = [number.to_bytes(4) for number in range(4)]
-
-
-class Linked:
-    """One that takes the changes of others."""
-
-    def __init__(self, name: str, rules: int = 2) -> None:
-        self.name = name
-        self.driver: Driver = driver(rules=rules)
-        self.told: list[StickChange] = []
-        self.reached: dict[str, int] = {}
-        """Datacenter → how many of its changes were taken over."""
-
-    def imports(self, origin: str, source: str, changes: bytes, here_ms: int, part: int = 0) -> None:
-        after = LinkPlace(7, place(self.driver, origin).index + 1, part)
-        assert imports(self.driver, changes, after, origin=origin, source=source, here_ms=here_ms) == 1
-        assert self.driver.machine.imports[origin].refused == 0
-
-
-class Datacenter(Linked):
-    """Its clock is wrong by some seconds."""
-
-    def __init__(self, name: str, ahead_ms: int, rules: int = 2) -> None:
-        super().__init__(name, rules)
-        self.ahead_ms = ahead_ms
-
-    def keep(self) -> None:
-        """Keeps the changes of the last entry that began in this datacenter: other datacenters ask only for these."""
-        if self.driver.events is not None:
-            self.told += [change for change in self.driver.events.sticks if not change.via]
-
-    def take(self, other: Datacenter, changes: bytes, now_ms: int) -> None:
-        self.imports(other.name, other.name, changes, now_ms + self.ahead_ms)
-
-    def follow(self, other: Datacenter, now_ms: int, most: int, again: int) -> None:
-        """The next changes of another one, and some that it has had already."""
-        at = self.reached.get(other.name, 0)
-        changes = other.told[max(0, at - again) : at + most]
-        self.take(other, other.driver.machine.encode_sticks(changes, now_ms + other.ahead_ms), now_ms)
-        self.reached[other.name] = min(len(other.told), at + most)
-
-    def take_all(self, other: Datacenter, now_ms: int) -> None:
-        """The whole table of another one."""
-        place = None
-        while True:
-            piece = other.driver.machine.stick_piece(place, now_ms + other.ahead_ms)
-            self.take(other, piece.changes, now_ms)
-            place = piece.place
-            if place is None:
-                return
+from tests.unit.state.link_helpers import imports
+from tests.unit.state.stick_datacenters import KEYS, TABLE, Datacenter, Linked
+from tests.unit.state.stick_helpers import NOW_MS, clear, driver, expire, listed, put
 
 
 class Write(NamedTuple):

@@ -11,14 +11,9 @@ from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.format import SnapshotError
 from rocinante.state.versions import FIRST, NEWEST, encode_rules
 from rocinante.version import DATA_FORMAT, PROTOCOL_VERSION_NEWEST
-from tests.unit.state.harness import Driver, content, copy, digest
+from tests.unit.state.harness import Driver, content, copy, digest, moved_on
 
 LARGE = bytes(FIRST.value_bytes_max + 1)
-
-
-def moved_on(driver: Driver, number: int = NEWEST.number) -> None:
-    machine = driver.machine
-    machine.move_on(next(driver._indexes), 1, encode_rules(number))
 
 
 def test_a_larger_value_is_taken_only_behind_the_entry_that_allows_it() -> None:

@@ -54,9 +54,9 @@ from rocinante.tools.netns.gateway import SERVER, SERVER_V6
 from rocinante.tools.netns.network import Host
 from tests.e2e.demo import transfer
 from tests.integration.agents.sniffer_process import Served
+from tests.support.conntrack_entries import entry
 from tests.support.polling import wait_until
 from tests.support.tools import requires
-from tests.unit.agents.conntrack.test_local_flows import entry
 
 WAIT_S = 30.0
 

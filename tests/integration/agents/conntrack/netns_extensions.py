@@ -18,7 +18,7 @@ from rocinante.agents.conntrack.netlink_requests import creating
 from rocinante.agents.conntrack.sysctl import shortcomings, usual_timeouts
 from rocinante.agents.conntrack.timeout_refresh import Keeper
 from rocinante.flows.extensions import Extra, pack_extras, unpack_extras
-from tests.unit.agents.conntrack.test_local_flows import entry
+from tests.support.conntrack_entries import entry
 
 UDP = {"protocol": 17, "tcp_state": 0xFF}
 

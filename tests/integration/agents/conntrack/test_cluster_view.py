@@ -32,10 +32,8 @@ from rocinante.server.auth.permissions import parse_right
 from rocinante.server.auth.policy import Listed, hash_of
 from rocinante.server.auth.policy_store import AccessKeyring
 from tests.integration.agents.sniffer_process import WAIT_S, Served
+from tests.support.conntrack_entries import NOW, V6, entries, entry
 from tests.support.local_node import LocalNode
-from tests.unit.agents.conntrack.test_convert import V6
-from tests.unit.agents.conntrack.test_local_flows import NOW, entry
-from tests.unit.agents.conntrack.test_messages import entries
 
 HELPED = pack_extras({Extra.HELPER: b"ftp"})
 KINDS = [entry(), entry(**V6), entry()._replace(extras=HELPED)]

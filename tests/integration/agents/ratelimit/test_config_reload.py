@@ -20,7 +20,7 @@ from rocinante.agents.ratelimit.metrics import RatelimitTally
 from rocinante.agents.ratelimit.rules import LimitRules
 from rocinante.agents.ratelimit.service import Decider
 from rocinante.errors import ConfigError
-from tests.integration.agents.ratelimit.test_rules import SHOP
+from tests.integration.agents.ratelimit.sample_rules import SHOP
 
 
 @pytest.fixture

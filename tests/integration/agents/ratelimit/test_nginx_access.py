@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.agents.ratelimit.test_agent import FILE, asked, documented, running, serve_by_nginx
+from tests.integration.agents.ratelimit.harness import FILE, asked, documented, running, serve_by_nginx
 from tests.integration.client.servers import PATIENCE_S, serving
 from tests.support.polling import wait_until
 from tests.support.ports import free_ports

@@ -15,7 +15,7 @@ from rocinante.errors import NotFound
 from rocinante.ratelimit import REFUSALS, Refusals, digests_of_text, limited_of, rejections, window_at
 from rocinante.ratelimit.entries import digest_of_entries, text_of_entries
 from rocinante.ratelimit.redaction import is_secret
-from tests.integration.agents.ratelimit.test_agent import asked, running
+from tests.integration.agents.ratelimit.harness import asked, running
 from tests.integration.client.servers import PATIENCE_S, serving
 from tests.support.polling import wait_until
 

@@ -23,18 +23,12 @@ from rocinante.agents.conntrack.convert import (
 )
 from rocinante.agents.conntrack.entry import Entry
 from rocinante.agents.conntrack.flow import Flow
-from rocinante.flows import BatchKind, FlowRecord, FlowTuple, decode_batch, encode_batch, parse_address
+from rocinante.flows import BatchKind, FlowRecord, FlowTuple, decode_batch, encode_batch
 from rocinante.flows.extensions import Extra, extras_of, pack_extras, unpack_extras
 from rocinante.flows.value import times_ms
-from tests.unit.agents.conntrack.test_local_flows import NOW, entry
+from tests.support.conntrack_entries import NOW, V6, entry
 
 SHIFTED = pack_extras({Extra.ADJUSTED: bytes(12) + b"\0\0\0\x01\0\0\0\x02\0\0\0\x03"})
-V6 = {
-    "source": parse_address("2001:db8::7", ""),
-    "destination": parse_address("2001:db8::9", ""),
-    "reply_source": parse_address("2001:db8::9", ""),
-    "reply_destination": parse_address("2001:db8::7", ""),
-}
 
 
 def value_of(given: Entry, **fields: Any) -> bytes:

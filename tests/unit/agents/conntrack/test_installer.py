@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import cast
 
 import pytest
@@ -17,7 +17,8 @@ from rocinante.agents.conntrack.installer import Installing
 from rocinante.agents.conntrack.roles import Role
 from rocinante.agents.conntrack.scope import Scope
 from rocinante.flows import unpack_record
-from tests.unit.agents.conntrack.test_local_flows import NOW, Gateway, entry
+from tests.support.conntrack_entries import NOW, entry
+from tests.unit.agents.conntrack.fakes import Gateway, Kernel, taken_over
 
 
 class Full:
@@ -57,34 +58,6 @@ def test_a_full_table(monkeypatch: pytest.MonkeyPatch) -> None:
     kernel.room = 100
     take_over()
     assert (len(heir.table), work.lacks) == (20, False)
-
-
-class Kernel:
-    """A kernel whose table has these entries in the way. It notes the requests that it gets."""
-
-    def __init__(self, *there: Entry) -> None:
-        self.there = there
-        self.told: list[tuple[str, int]] = []
-        self.failed: Counter[int] = Counter()
-
-    def __getattr__(self, name: str) -> Callable[[Sequence[Entry]], dict[int, int]]:
-        def take(entries: Sequence[Entry]) -> dict[int, int]:
-            self.told += [(name, entry.source[-1]) for entry in entries]
-            return dict.fromkeys(range(len(entries)), errno.EEXIST) if name == "create" and self.there else {}
-
-        return take
-
-    def find(self, _: Entry) -> list[Entry]:
-        return list(self.there)
-
-
-def taken_over(gateway: Gateway, kernel: Kernel) -> list[tuple[str, int]]:
-    work = Installing(gateway.table, gateway.others, Scope(), cast(Installer, kernel), cast(Installer, kernel))
-    work.loosen()
-    work.begin()
-    while work.is_busy:
-        work.go_on()
-    return kernel.told
 
 
 def two_that_were_active() -> tuple[Gateway, Gateway]:

@@ -22,7 +22,7 @@ from rocinante.agents.conntrack.netlink_requests import (
 )
 from rocinante.agents.conntrack.sysctl import Troubles
 from rocinante.flows.extensions import Extra, pack_extras
-from tests.unit.agents.conntrack.test_local_flows import entry
+from tests.support.conntrack_entries import entry
 
 TUPLE, ZONE, HELP, NAT_SRC = 1, 18, 5, 6
 

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import struct
-from typing import Any
 
 import pytest
 from hypothesis import given
 
 from rocinante.agents.conntrack.convert import entry_of, is_carried, record_of
 from rocinante.agents.conntrack.entry import NO_STATE, Entry
-from rocinante.agents.conntrack.local_flows import Table
-from rocinante.agents.conntrack.remote_flows import Others
 from rocinante.agents.conntrack.roles import Role
 from rocinante.agents.conntrack.scope import Scope
 from rocinante.flows import (
@@ -26,59 +23,8 @@ from rocinante.flows import (
     unpack_record,
 )
 from rocinante.flows.extensions import Extra, pack_extras, unpack_extras
-from tests.unit.agents.conntrack.test_messages import entries
-
-NOW = 1_700_000_000_000
-OPEN = 0x0E
-"""Status: confirmed, answered, assured."""
-
-
-def entry(text: str = "192.0.2.7:41000 > 203.0.113.9:443", /, **fields: Any) -> Entry:
-    """A TCP connection whose source is translated to 198.51.100.1."""
-    (source, source_port), (destination, destination_port) = (end.rsplit(":", 1) for end in text.split(" > "))
-    user, server, outside = (parse_address(each, "address") for each in (source, destination, "198.51.100.1"))
-    port, its_port = int(source_port), int(destination_port)
-    plain = Entry(user, server, port, its_port, server, outside, its_port, port, 6, status=OPEN | 0x10, timeout_s=300)
-    return plain._replace(tcp_state=3)._replace(**fields)
-
-
-class Gateway:
-    """A table with the other gateways' flows, as the agent combines them."""
-
-    def __init__(self, scope: Scope | None = None) -> None:
-        self.others = Others()
-        self.table = Table(scope or Scope(), self.others)
-        self.table.now_ms = NOW
-
-    def written(self) -> list[FlowRecord]:
-        """The records that are written now; the cluster tells them to all gateways, this one too."""
-        records = []
-        for _, batch in self.table.take(100):
-            records += decode_batch(batch)
-            self.others.put("dc1", batch, self.table.now_ms)
-        return records
-
-    def tells(self, other: Gateway, connection: Entry) -> None:
-        """The other gateway hears of a connection that this one forwards."""
-        self.table.seen(connection)
-        other.hears(*self.written())
-
-    def installs(self) -> bytes:
-        """Installs the only flow of other gateways, and returns its key."""
-        ((key, value),) = self.others.items()
-        self.table.installed(key, value)
-        return key
-
-    def survey(self, *entries: Entry) -> int:
-        """A survey finds these entries."""
-        self.table.begin_survey()
-        for each in entries:
-            self.table.found(each)
-        return self.table.end_survey()
-
-    def hears(self, *records: FlowRecord, origin: str = "dc1") -> None:
-        for batch in encode_batch(records):
-            self.others.put(origin, batch, self.table.now_ms)
+from tests.support.conntrack_entries import NOW, entries, entry
+from tests.unit.agents.conntrack.fakes import Gateway
 
 
 def test_a_connection_is_written_with_its_translation() -> None:

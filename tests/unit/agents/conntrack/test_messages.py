@@ -12,10 +12,11 @@ from hypothesis import strategies as st
 
 from rocinante.agents.conntrack import addresses, netlink
 from rocinante.agents.conntrack.ctnetlink import Dump
-from rocinante.agents.conntrack.entry import ICMP, NEW, PORTS, Entry, Reader
+from rocinante.agents.conntrack.entry import NEW, Entry, Reader
 from rocinante.agents.conntrack.netlink import MalformedMessage
 from rocinante.agents.conntrack.netlink_requests import DELETE, FIND, LOOSEN, changing, creating
 from rocinante.flows import parse_address
+from tests.support.conntrack_entries import entries
 
 CREATED = bytes.fromhex(
     "e80000000001000600000000b34e000002000000340001801400018008000100c633640708000200cb0071091c00028005000100060000000600"
@@ -50,29 +51,6 @@ def test_an_event_is_read() -> None:
 def test_several_messages_come_in_one_datagram() -> None:
     kinds = [header.kind for header in netlink.split(CREATED + DELETED + CREATED)]
     assert kinds == [0x100, 0x102, 0x100]
-
-
-PROTOCOLS = st.sampled_from([1, 6, 17, 47, 50, 58, 136])
-
-
-@st.composite
-def entries(draw: st.DrawFn) -> Entry:
-    """Entries that a kernel's table can have, translated or not."""
-    width = draw(st.sampled_from([4, 16]))
-    protocol = draw(PROTOCOLS)
-    addresses = st.binary(min_size=width, max_size=width)
-    ports = st.integers(0, 0xFFFF) if protocol in PORTS else st.just(0)
-    source, destination = draw(addresses), draw(addresses)
-    source_port, destination_port = draw(ports), draw(ports)
-    if protocol in ICMP:
-        source_port = draw(st.integers(0, 0xFFFF))
-    return Entry(
-        source, destination, source_port, destination_port, destination, source,
-        destination_port if protocol in PORTS else source_port, source_port if protocol in PORTS else 0, protocol,
-        zone=draw(st.integers(0, 0xFFFF)), status=draw(st.sampled_from([8, 10, 14])),
-        timeout_s=draw(st.integers(1, 2**31)), mark=draw(st.integers(0, 2**32 - 1)),
-        tcp_state=draw(st.integers(0, 9)) if protocol == 6 else 0xFF, icmp_type=ICMP.get(protocol, 0),
-    )  # fmt: skip
 
 
 @given(st.lists(entries(), min_size=1, max_size=8))

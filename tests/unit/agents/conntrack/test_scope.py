@@ -18,8 +18,8 @@ from rocinante.client import FlowsFound
 from rocinante.errors import Unavailable
 from rocinante.flows import parse_address
 from rocinante.pb.v1 import flow_pb2
-from tests.unit.agents.conntrack.test_installer import Kernel
-from tests.unit.agents.conntrack.test_local_flows import Gateway, entry
+from tests.support.conntrack_entries import entry
+from tests.unit.agents.conntrack.fakes import Gateway, Kernel
 
 OWN, OTHERS, VIRTUAL, PEER = (parse_address(f"198.51.100.{each}", "") for each in (11, 12, 1, 99))
 

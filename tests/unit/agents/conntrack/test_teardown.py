@@ -11,7 +11,8 @@ from rocinante.agents.conntrack.roles import Role
 from rocinante.agents.conntrack.scope import Scope
 from rocinante.flows import FlowFlag, TcpState, unpack_record
 from rocinante.flows.extensions import CUT_BY_KERNEL_MS, cut_ms_of, cut_off
-from tests.unit.agents.conntrack.test_local_flows import NOW, Gateway, entry
+from tests.support.conntrack_entries import NOW, entry
+from tests.unit.agents.conntrack.fakes import Gateway
 
 SOMEBODY = 4711
 """The port of a program that deletes entries."""

@@ -9,7 +9,7 @@ from rocinante.agents.conntrack.ctnetlink import Installer
 from rocinante.agents.conntrack.entry import NO_STATE, UNLIMITED, Entry, Status, usual_at
 from rocinante.agents.conntrack.timeout_refresh import Keeper
 from rocinante.flows.extensions import Extra, pack_extras
-from tests.unit.agents.conntrack.test_local_flows import entry
+from tests.support.conntrack_entries import entry
 
 UDP, USUAL_S, POLICY_S = 17, 30, 600
 

@@ -10,8 +10,8 @@ from rocinante.agents.conntrack.entry import NO_STATE, Entry
 from rocinante.agents.conntrack.roles import Role
 from rocinante.flows import TcpState, unpack_record
 from rocinante.flows.extensions import Extra, extras_of, pack_extras, unpack_extras
-from tests.unit.agents.conntrack.test_installer import Kernel, taken_over
-from tests.unit.agents.conntrack.test_local_flows import NOW, Gateway, entry
+from tests.support.conntrack_entries import NOW, entry
+from tests.unit.agents.conntrack.fakes import Gateway, Kernel, taken_over
 
 OPEN, STREAM = 0xA, 0xE
 """Status: answered; and assured."""

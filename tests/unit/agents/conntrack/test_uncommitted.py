@@ -19,8 +19,8 @@ from rocinante.client import FlowsFound
 from rocinante.flows import BatchKind
 from rocinante.flows.extensions import CUT_BY_KERNEL_MS, cut_batch, cut_off
 from rocinante.pb.v1 import flow_pb2
-from tests.unit.agents.conntrack.test_installer import Kernel
-from tests.unit.agents.conntrack.test_local_flows import NOW, Gateway, entry
+from tests.support.conntrack_entries import NOW, entry
+from tests.unit.agents.conntrack.fakes import Gateway, Kernel
 
 UNTIL_S = 6.0
 

@@ -13,7 +13,7 @@ from rocinante.server.monitoring import bounds
 from rocinante.server.monitoring.anomalies import Grown
 from rocinante.server.monitoring.health_checks import link_concerns
 from tests.support.local_node import LocalNode
-from tests.unit.server.monitoring.test_monitor import HOUR_MS, NOW_MS, Host, peer
+from tests.unit.server.monitoring.fakes import HOUR_MS, NOW_MS, Host, peer
 
 
 def test_grown_backend_keeps_its_age_across_leader_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -26,7 +26,7 @@ from rocinante.server.monitoring.health_checks import (
 from rocinante.server.monitoring.reports import Report
 from rocinante.version import __version__
 from tests.architecture.source import ROOT
-from tests.architecture.test_documents import anchors
+from tests.support.markdown import anchors
 
 NOW_MS = 1_800_000_000_000
 

@@ -11,7 +11,7 @@ import pytest
 from rocinante.config import StorageOptions
 from rocinante.errors import DataDirectoryError
 from rocinante.server.node.bootstrap import open_node
-from tests.integration.node.test_data_directory import cluster, start
+from tests.support.node_startup import cluster, start
 
 
 def test_node_with_other_cluster_name_does_not_log_missing_data(

@@ -22,7 +22,7 @@ from rocinante.state.leases import Uptime, read_uptime
 from rocinante.state.machine import StateMachine
 from rocinante.tables.flow_commands import encode_put
 from tests.unit.state.harness import copy
-from tests.unit.state.test_leases import TERM, Leases
+from tests.unit.state.lease_driver import TERM, Leases
 
 
 class Leader(Leases):

@@ -1,0 +1,76 @@
+"""Runs Ansible commands against the collection and loads its YAML files."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any, Final
+
+import yaml
+
+from tests.support.tools import ROOT
+
+COLLECTION: Final = ROOT / "ansible"
+BIN: Final = Path(sys.executable).parent
+INTERPRETER: Final = "ansible_python_interpreter={{ ansible_playbook_python }}"
+RENDER: Final = """\
+- hosts: rocinante
+  connection: local
+  gather_facts: false
+  tasks:
+    - ansible.builtin.import_role: {name: facts}
+    - ansible.builtin.template:
+        src: ROLE/templates/rocinante.yaml.j2
+        dest: OUT/{{ inventory_hostname }}.yaml
+        mode: "0600"
+        validate: PYTHON -c 'from rocinante.cli.main import main; main()' config check %s
+      vars: VARS
+    - ansible.builtin.template:
+        src: ROLE/templates/node.settings.j2
+        dest: OUT/{{ inventory_hostname }}.settings
+        mode: "0600"
+      vars: VARS
+    - ansible.builtin.template:
+        src: ROLE/templates/node.settings.j2
+        dest: OUT/{{ inventory_hostname }}.alone
+        mode: "0600"
+      vars: ALONE
+"""
+
+
+def call(directory: Path, *command: str) -> subprocess.CompletedProcess[str]:
+    """A program of Ansible, with its files in the test's own directory."""
+    environment = {
+        **os.environ,
+        "PATH": f"{BIN}:{os.environ['PATH']}",
+        "ANSIBLE_HOME": str(directory / "ansible"),
+        "ANSIBLE_LOCAL_TEMP": str(directory / "tmp"),
+        "ANSIBLE_LOCALHOST_WARNING": "False",
+        "XDG_CACHE_HOME": str(directory / "cache"),
+        "NO_COLOR": "1",
+        "ANSIBLE_FORCE_COLOR": "0",
+        "LC_ALL": "C.UTF-8",
+        "PYTHONPATH": str(ROOT),
+    }
+    return subprocess.run(
+        command, cwd=COLLECTION, env=environment, capture_output=True, text=True, stdin=subprocess.DEVNULL, check=False
+    )
+
+
+def loaded(*parts: str) -> Any:
+    return yaml.safe_load(COLLECTION.joinpath(*parts).read_text())
+
+
+def render(tmp_path: Path, *extra: str) -> subprocess.CompletedProcess[str]:
+    """The example inventory's YAML of every node, as the role writes it."""
+    variables = loaded("roles", "configure", "defaults", "main.yml") | loaded("roles", "configure", "vars", "main.yml")
+    play = tmp_path / "render.yml"
+    text = RENDER.replace("ROLE", str(COLLECTION / "roles" / "configure")).replace("OUT", str(tmp_path))
+    text = text.replace("VARS", json.dumps(variables)).replace("PYTHON", sys.executable)
+    play.write_text(text.replace("ALONE", json.dumps(variables | {"configure_datacenters": []})))
+    return call(
+        tmp_path, str(BIN / "ansible-playbook"), "-i", "inventories/example", "-e", INTERPRETER, *extra, str(play)
+    )

@@ -1,0 +1,52 @@
+"""Controls and inspects the systemd unit of a node on a test host."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+
+from tests.e2e.hosts.machine import Machine
+from tests.support.polling import wait_until
+
+UNIT = "rocinante@node1"
+EVENT_S = 60.0
+CONFIG = """
+artifact:
+  cluster:
+    name: test
+    {options}
+    controllers:
+      - {{address: 127.0.0.1, port: 25001, rest: 8001}}
+"""
+
+
+class Host:
+    """The host, and what systemd says there of the unit."""
+
+    def __init__(self, machine: Machine) -> None:
+        self.machine = machine
+
+    def sh(self, script: str) -> str:
+        return self.machine.run("/bin/sh", "-euc", script, timeout_s=300.0).strip()
+
+    def show(self, key: str, unit: str = UNIT) -> str:
+        return self.sh(f"systemctl show -P {key} {unit}")
+
+    def configure(self, options: str = "") -> None:
+        text = CONFIG.format(options=options)
+        self.machine.run("tee", "/etc/rocinante/rocinante.yaml", stdin=text)
+
+    def journal(self, *matches: str) -> list[dict[str, str]]:
+        lines = self.sh(f"journalctl --sync; journalctl --no-pager -o json {' '.join(matches)}").splitlines()
+        return [json.loads(line) for line in lines]
+
+    def wait(self, reached: Callable[[], bool], what: str) -> None:
+        def describe() -> str:
+            return f"{what}: {self.sh(f'systemctl status -n20 {UNIT} || true')}"
+
+        wait_until(reached, describe, timeout_s=EVENT_S, poll_s=0.2)
+
+    def wait_restart(self, pid: str) -> None:
+        self.wait(
+            lambda: self.show("ActiveState") == "active" and self.show("MainPID") not in ("0", pid), "another process"
+        )

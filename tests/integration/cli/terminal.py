@@ -1,0 +1,64 @@
+"""Runs a command on a pseudo-terminal and captures its output."""
+
+from __future__ import annotations
+
+import os
+import pty
+import re
+import select
+import signal
+import struct
+import subprocess
+import termios
+import time
+from fcntl import ioctl
+
+from tests.integration.cli.runner import COMMAND
+
+WAIT_S = 60
+
+
+class Terminal:
+    """A process on a pseudo-terminal of 120 × 12, and what it has written."""
+
+    def __init__(self, *arguments: str) -> None:
+        self._end, end = pty.openpty()
+        ioctl(end, termios.TIOCSWINSZ, struct.pack("HHHH", 12, 120, 0, 0))
+        environment = {**os.environ, "TERM": "xterm-256color", "COLUMNS": "120", "LINES": "12"}
+        self.process = subprocess.Popen(
+            [*COMMAND, *arguments], stdin=end, stdout=end, stderr=end, env=environment, start_new_session=True
+        )
+        os.close(end)
+        self.text = ""
+
+    def read_until(self, pattern: str) -> str:
+        until = time.monotonic() + WAIT_S
+        while not re.search(pattern, self.text, re.DOTALL):
+            left = until - time.monotonic()
+            assert left > 0, f"no {pattern!r} in {self.text[-2000:]!r}"
+            if select.select([self._end], [], [], left)[0]:
+                self.text += os.read(self._end, 65_536).decode(errors="replace")
+        return self.text
+
+    def close(self) -> int:
+        """Ctrl-C; the exit status."""
+        self.process.send_signal(signal.SIGINT)
+        return self.end()
+
+    def end(self) -> int:
+        """Its exit status; what it writes is read meanwhile, or it would wait for room in the terminal."""
+        until = time.monotonic() + WAIT_S
+        while self.process.poll() is None and time.monotonic() < until:
+            if select.select([self._end], [], [], 0.05)[0]:
+                try:
+                    self.text += os.read(self._end, 65_536).decode(errors="replace")
+                except OSError:
+                    break
+        status = self.process.wait(WAIT_S)
+        while select.select([self._end], [], [], 0)[0]:
+            try:
+                self.text += os.read(self._end, 65_536).decode(errors="replace")
+            except OSError:  # Linux's way to say that the other side is closed
+                break
+        os.close(self._end)
+        return status

@@ -1,0 +1,62 @@
+"""Builds, writes and reads flow records for client tests."""
+
+from __future__ import annotations
+
+import time
+
+from rocinante.client import Client, FlowChange, FlowSelection
+from rocinante.client.mirror.flow_mirror import FlowMirror
+from rocinante.flows import Backend, FlowFlag, FlowRecord, FlowTuple, TcpState, encode_batch
+from rocinante.formats.flow_json import record_to_json
+from rocinante.state.command import Kind
+from rocinante.tables.flow_commands import encode_put
+from tests.integration.client.servers import PATIENCE_S, Cluster
+
+NOW_MS = int(time.time() * 1000)
+FULL = FlowRecord(
+    FlowTuple.from_text("udp", "[2001:db8::2]:5353", "[2001:db8::1]:53", zone=7),
+    tcp_state=TcpState.NONE,
+    flags=FlowFlag.SEEN_REPLY | FlowFlag.ASSURED,
+    deadline_ms=NOW_MS + 3_600_000,
+    updated_ms=NOW_MS,
+    mark=0xFFFF_FFFF,
+    backend=Backend(bytes([10, 0, 0, 5]), 8443),
+    backend_name="web-1",
+    reply=FlowTuple.from_text("udp", "[2001:db8::1]:53", "[2001:db8::9]:999", zone=7),
+    packets_original=1,
+    bytes_original=2**63,
+    packets_reply=3,
+    bytes_reply=4,
+    application_data=b"\0\xff data",
+)
+
+
+def tcp(number: int, **fields: object) -> FlowRecord:
+    original = FlowTuple.from_text("tcp", f"192.0.2.{number % 250 + 1}:{40000 + number}", "198.51.100.7:443")
+    return FlowRecord(original, updated_ms=NOW_MS, **{"tcp_state": TcpState.ESTABLISHED, **fields})  # type: ignore[arg-type]
+
+
+def same(found: FlowRecord, wanted: FlowRecord) -> bool:
+    """Apart from the flags that describe the layout only."""
+    return record_to_json(found, "") == record_to_json(wanted, "")
+
+
+def rows(client: Client | FlowMirror, selection: FlowSelection | None = None) -> list[tuple[str, str, object]]:
+    """All that there is, in an order of its own."""
+    flows = client.flows if hasattr(client, "flows") else client
+    return sorted((entry.origin, entry.id, repr(entry.record)) for entry in flows.list(selection))
+
+
+def write(cluster: Cluster, *records: FlowRecord) -> int:
+    """Writes directly to the node's state, because its servers may be closed."""
+    (batch,) = encode_batch(records)
+    return cluster.node.propose(Kind.FLOW_PUT, encode_put("dc1", batch)).result(PATIENCE_S).index
+
+
+def ports(changes: list[FlowChange]) -> list[int]:
+    return [entry.record.original.source_port for change in changes for entry in change.flows]
+
+
+def number_of(change: FlowChange) -> int:
+    (port,) = ports([change])
+    return port - 40000

@@ -1,0 +1,16 @@
+"""Keys that are difficult to encode, for the tests of both transports."""
+
+from __future__ import annotations
+
+from rocinante.limits import KEY_BYTES_MAX
+
+HARD_KEYS = [
+    b"plain",
+    "grün".encode(),
+    b"\x00",
+    b"\xff\xfe",
+    b"a/b/c",
+    b"with space",
+    b"\n\x1b[31m",
+    b"x" * KEY_BYTES_MAX,
+]

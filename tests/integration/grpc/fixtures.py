@@ -1,0 +1,41 @@
+"""Fixtures that serve a `LocalNode` over gRPC."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+import pytest
+
+from rocinante.server.api.grpc.server import GrpcServer
+from tests.integration.grpc.transports import FALLBACK
+from tests.support.local_node import LocalNode
+
+
+@pytest.fixture
+def node() -> Iterator[LocalNode]:
+    with LocalNode() as made:
+        yield made
+
+
+@pytest.fixture
+def lean(request: pytest.FixtureRequest) -> bool:
+    """Which transport: see `tests/integration/grpc/transports.py`."""
+    chosen: bool = getattr(request, "param", not FALLBACK)
+    return chosen
+
+
+@pytest.fixture
+def serve(lean: bool) -> Iterator[Callable[[LocalNode], GrpcServer]]:
+    """Start a server for a node, ready; it ends with the test."""
+    servers: list[GrpcServer] = []
+
+    def start(node: LocalNode, **options: object) -> GrpcServer:
+        server = GrpcServer(node, host="127.0.0.1", port=0, **{"lean": lean, **options})  # type: ignore[arg-type]
+        server.start()
+        servers.append(server)
+        server.set_serving(True)
+        return server
+
+    yield start
+    for server in servers:
+        server.stop(0.5)

@@ -1,0 +1,10 @@
+"""A sample cluster configuration and a remote datacenter to pull from."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from rocinante.config import ClusterConfig, Controller, Datacenter
+
+CONFIG: Final = ClusterConfig("test", (Controller("node1", "127.0.0.1", 35001, 8001),))
+SOURCE: Final = Datacenter("dc2", ("10.0.0.1:35001", "10.0.0.2:35001"))

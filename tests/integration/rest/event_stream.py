@@ -1,0 +1,42 @@
+"""Parses server-sent events."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+
+class Event(NamedTuple):
+    name: str
+    data: dict[str, Any]
+    id: str
+
+
+class Events:
+    """The events of a stream, read as the standard says; `last_id` is what a browser would go on from."""
+
+    def __init__(self, lines: Iterator[str]) -> None:
+        self._lines = lines
+        self.last_id = ""
+
+    def __iter__(self) -> Iterator[Event]:
+        return self
+
+    def __next__(self) -> Event:
+        fields: dict[str, str] = {}
+        for line in self._lines:
+            if line and not line.startswith(":"):
+                name, _, value = line.partition(": ")
+                assert name not in fields, "a field stands twice in one event"
+                fields[name] = value
+            elif not line:
+                self.last_id = fields.get("id", self.last_id)
+                if "data" in fields:
+                    return Event(fields["event"], json.loads(fields["data"]), fields.get("id", ""))
+                fields = {}
+        raise StopIteration
+
+
+def parse_events(lines: Iterator[str]) -> Events:
+    return Events(lines)

@@ -1,0 +1,30 @@
+"""A key writer without a thread, for tests that control when keys reach the disk."""
+
+from __future__ import annotations
+
+from rocinante.server.node.persistence.key_writer import KeyWriter
+from rocinante.state.kv.disk import DiskKeys
+from rocinante.state.machine import StateMachine
+
+
+class Writer(KeyWriter):
+    """Does its work when it is asked, without a thread."""
+
+    def _aside(self, keys: DiskKeys) -> None:
+        self._reclaim(keys)
+
+    def _rest(self, began: float) -> float:
+        return began
+
+    def idle(self) -> None:
+        while self.turn():
+            pass
+
+
+def saved(machine: StateMachine, writer: Writer) -> list[bytes]:
+    """A snapshot as a node takes it for itself."""
+    with machine.freeze() as frozen:
+        writer.settle(frozen.revision)
+        base = [b"".join(frozen.drain())]
+    machine.keys_saved(frozen.keys_name, frozen.compacted)
+    return base
