@@ -15,7 +15,8 @@ if TYPE_CHECKING:
     from rocinante.client.flow_messages import FlowSelection
     from rocinante.client.flow_updates import FlowOutcome, FlowOutcomes
     from rocinante.client.key_types import DeleteResult, EventKind, KeyValue, KvEvent, PutResult, RangeResult, TxnResult
-    from rocinante.client.kv import KvWatch, SortTarget
+    from rocinante.client.kv import SortTarget
+    from rocinante.client.kv_watch import KvWatch
     from rocinante.client.limits import Decision
     from rocinante.client.log_watch import FlowWatch
     from rocinante.client.mirror.flow_mirror import FlowMirror
@@ -49,7 +50,8 @@ _FROM: Final = {
     "client.flow_messages": "FlowSelection",
     "client.flow_updates": "FlowOutcome FlowOutcomes",
     "client.key_types": "DeleteResult EventKind KeyValue KvEvent PutResult RangeResult TxnResult",
-    "client.kv": "KvWatch SortTarget",
+    "client.kv": "SortTarget",
+    "client.kv_watch": "KvWatch",
     "client.limits": "Decision",
     "client.log_watch": "FlowWatch",
     "client.mirror.flow_mirror": "FlowMirror",

@@ -11,7 +11,7 @@ from functools import partial
 from math import inf
 from pathlib import Path
 from secrets import token_hex
-from typing import TYPE_CHECKING, Self, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Protocol, Self, TypedDict, TypeVar
 from weakref import WeakSet
 
 from rocinante.client import atfork
@@ -28,12 +28,7 @@ from rocinante.net.tokens import own_token
 from rocinante.pb.v1 import cluster_pb2
 
 if TYPE_CHECKING:
-    from rocinante.client.affinity.affinity import FlowAffinity
-    from rocinante.client.limits import Limits
-    from rocinante.client.lock import Lock
-    from rocinante.client.mirror.base import Mirror
     from rocinante.client.types import Member
-    from rocinante.client.writer.writer import FlowWriter
 
 logger = logging.getLogger(__name__)
 Q = TypeVar("Q")
@@ -70,6 +65,18 @@ class Closing(ABC):
             logger.warning("after a failure, %s could not be closed: %s", type(self).__name__, lost.message)
 
 
+class _Writer(Protocol):
+    """An object that must finish its writes before its connection closes."""
+
+    def close(self) -> None: ...
+
+
+class _Mirror(Protocol):
+    """An object that stops following the cluster when its connection closes."""
+
+    def end(self) -> None: ...
+
+
 class Connection:
     """Thread-safe. The parameters are those of `Client`. This one goes over gRPC, `RestConnection` over REST."""
 
@@ -96,9 +103,9 @@ class Connection:
         """The name of this client's watches. They are told its own writes only once, when these are committed."""
         self.datacenters: set[str] = set()
         """Names that are known to be other datacenters, not members."""
-        self.writers: WeakSet[FlowWriter | FlowAffinity | Limits | Lock] = WeakSet()
+        self.writers: WeakSet[_Writer] = WeakSet()
         """Writers and affinities on this connection, counts of limits, and locks, which are closed before it."""
-        self.mirrors: WeakSet[Mirror] = WeakSet()
+        self.mirrors: WeakSet[_Mirror] = WeakSet()
         """Mirrors on this connection, which end with it."""
         self._begin()
         atfork.keep(self)

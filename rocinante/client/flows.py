@@ -3,8 +3,10 @@ as it was encoded."""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Unpack, overload
 
@@ -13,7 +15,7 @@ from numpy.typing import NDArray
 
 from rocinante.client import bounds
 from rocinante.client.bounds import MIRROR_BYTES_MAX
-from rocinante.client.flow_cut import cut_flows
+from rocinante.client.cluster import ClusterClient
 from rocinante.client.flow_lookup import FlowsFound, pack_keys
 from rocinante.client.flow_messages import (
     FLOW_COUNT,
@@ -48,13 +50,18 @@ from rocinante.client.types import (
 )
 from rocinante.client.writer.pending import BatchReport
 from rocinante.client.writer.writer import FlowWriter
-from rocinante.errors import InvalidArgument
+from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.flows import (
     Backend,
     FlowColumns,
     TcpState,
+    encode_batch,
+    iter_pairs,
+    validate_batch,
 )
-from rocinante.limits import FLOW_LIST_RECORDS_MAX
+from rocinante.flows.extensions import cut_batch
+from rocinante.formats.agents import connected_gateways
+from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX, FLOW_GET_KEYS_MAX, FLOW_LIST_RECORDS_MAX
 from rocinante.pb.v1 import flow_pb2
 
 if TYPE_CHECKING:
@@ -349,7 +356,26 @@ class Flows(CommonFlows):
         `everything`. `timeout_s` holds for each page; `on_progress` is called after each with the number of connections
         so far. Raises InvalidArgument, Unavailable, OutcomeUnknown; connections that were cut off before stay so.
         """
-        return cut_flows(self, flows, everything, on_progress, timeout_s)
+        # Each connection's record is overwritten with a special one (flows/extensions.py), and the gateways' agents
+        # then delete the connection from their kernels. Nodes of every version accept such records.
+        cut = index = cut_ms = 0
+        seen: set[bytes] = set()
+        found = _found(self, flows, everything, timeout_s)
+        while entries := list(islice(found, bounds.CLIENT_LIST_PAGE_RECORDS)):
+            new = {key: entry for entry in entries if (key := entry.record.original.key()) not in seen}
+            seen |= new.keys()
+            if not new:
+                continue
+            if not cut_ms:  # the cluster's time, if its nodes report it
+                first = next(iter(new.values()))
+                cut_ms = self.get_many(first, timeout_s=timeout_s).now_ms or int(time.time() * 1000)
+            batch, count = cut_batch(_pairs(new.values()), cut_ms)
+            if count:
+                index = self.put(batch, timeout_s=timeout_s).index
+                cut += count
+                if on_progress is not None:
+                    on_progress(cut)
+        return CutFlowsResult(cut, index, _gateways(self, timeout_s))
 
     def watch(
         self,
@@ -457,6 +483,32 @@ class Flows(CommonFlows):
         from rocinante.client.mirror.flow_mirror import FlowCopy
 
         return FlowCopy
+
+
+def _gateways(table: Flows, timeout_s: float | None) -> int | None:
+    """Count the connected gateways. The records are written already, so a failure here only makes the count unknown."""
+    try:
+        return connected_gateways(ClusterClient(table._connection).agents(timeout_s=timeout_s))
+    except RocinanteError:
+        return None
+
+
+def _found(
+    table: Flows, flows: FlowSelection | Flow | Iterable[Flow], everything: bool, timeout_s: float | None
+) -> Iterator[FlowEntry]:
+    if isinstance(flows, FlowSelection):
+        if flows == FlowSelection() and not everything:
+            raise InvalidArgument("flows", "has no condition: this would cut off all connections (everything=True)")
+        return table.list(flows, timeout_s=timeout_s)
+    keys = keys_of(flows)
+    pages = (keys[at : at + FLOW_GET_KEYS_MAX] for at in range(0, len(keys), FLOW_GET_KEYS_MAX))
+    return (entry for page in pages for entry in table.get(page, timeout_s=timeout_s) if entry is not None)
+
+
+def _pairs(entries: Iterable[FlowEntry]) -> Iterator[tuple[bytes, bytes]]:
+    limits = {"records_max": FLOW_BATCH_RECORDS_MAX, "bytes_max": FLOW_BATCH_BYTES_MAX}
+    for batch in encode_batch([entry.record for entry in entries], **limits):
+        yield from iter_pairs(batch, validate_batch(batch, **limits))
 
 
 def checked_limit(limit: int) -> int:

@@ -23,7 +23,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Self
 
 from rocinante.client import atfork
 from rocinante.client.connection import Closing, Connection
@@ -37,12 +37,10 @@ from rocinante.client.key_types import (
     key_range,
     seconds_of,
 )
+from rocinante.client.kv_watch import KeyReader
 from rocinante.client.sync import Flag
 from rocinante.errors import FailedPrecondition, NotFound, OutOfRange, RocinanteError, Unavailable
 from rocinante.pb.etcd import rpc_pb2
-
-if TYPE_CHECKING:
-    from rocinante.client.kv import Kv
 
 logger = logging.getLogger(__name__)
 _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -126,7 +124,7 @@ class Lock(Closing):
     def __init__(
         self,
         connection: Connection,
-        kv: Kv,
+        kv: KeyReader,
         name: bytes | str,
         *,
         ttl: Ttl,

@@ -18,13 +18,13 @@ from collections.abc import Callable
 from concurrent.futures import TimeoutError as FutureTimeoutError
 from functools import lru_cache
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from rocinante.client import atfork, bounds
 from rocinante.client.affinity.assignment import AffinityConflict, AffinityStats, Assignment
 from rocinante.client.affinity.table import AssignmentTable
 from rocinante.client.affinity.view import AffinityMirror
-from rocinante.client.affinity.workers import Workers
+from rocinante.client.affinity.workers import FlowStore, Workers
 from rocinante.client.connection import Closing, Connection
 from rocinante.client.flow_messages import FlowSelection, key_of
 from rocinante.client.key_types import Ttl, exact_seconds_of
@@ -34,9 +34,6 @@ from rocinante.errors import Closed, InvalidArgument, RocinanteError
 from rocinante.flows import Backend, FlowError, FlowTuple
 from rocinante.flows.key import ADDRESS_BYTES, parse_endpoint, plain_address, single_key
 from rocinante.limits import FLOW_TTL_MS_MAX
-
-if TYPE_CHECKING:
-    from rocinante.client.flows import Flows
 
 logger = logging.getLogger(__name__)
 Choose = Callable[[], Backend | str]
@@ -51,7 +48,7 @@ class FlowAffinity(Closing):
 
     def __init__(
         self,
-        flows: Flows,
+        flows: FlowStore,
         connection: Connection,
         selection: FlowSelection | None,
         *,

@@ -14,21 +14,45 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from rocinante.client import bounds
 from rocinante.client.affinity.assignment import AffinityConflict, Assignment
 from rocinante.client.affinity.table import AssignmentTable, chunks
+from rocinante.client.flow_lookup import FlowsFound
+from rocinante.client.flow_updates import FlowOutcomes
 from rocinante.client.retry import Caller
+from rocinante.client.types import DeleteFlowsResult
 from rocinante.errors import Internal, OutcomeUnknown, RocinanteError, Unavailable
 from rocinante.flows import Backend, FlowRecord
-
-if TYPE_CHECKING:
-    from rocinante.client.flows import Flows
 
 logger = logging.getLogger(__name__)
 _SWEEPS_PER_TTL: Final = 6
 _REQUEST_S: Final = bounds.AFFINITY_REQUEST_TIMEOUT_S
+
+
+class FlowStore(Protocol):
+    """The methods of `Flows` that the workers call."""
+
+    def get_many(self, flows: bytes, *, timeout_s: float) -> FlowsFound: ...
+
+    def update(
+        self,
+        flows: Iterable[FlowRecord],
+        *,
+        fields: str,
+        if_backend: Backend | None,
+        if_unassigned: bool,
+        create: bool,
+        ttl: float,
+        timeout_s: float,
+    ) -> FlowOutcomes: ...
+
+    def renew(
+        self, flows: Iterable[bytes], ttl: float, *, if_backend: str | None = ..., timeout_s: float
+    ) -> FlowOutcomes: ...
+
+    def delete(self, flows: Iterable[bytes], *, timeout_s: float) -> DeleteFlowsResult: ...
 
 
 class Workers:
@@ -36,7 +60,7 @@ class Workers:
 
     def __init__(
         self,
-        flows: Flows,
+        flows: FlowStore,
         caller: Caller,
         table: AssignmentTable,
         *,
@@ -128,7 +152,7 @@ class Workers:
 
     def _probe(self, key: bytes) -> None:
         """Makes a conditional write that changes nothing, because no server has the unspecified address."""
-        self._flows.renew(key, self._ttl_s, if_backend="0.0.0.0:1", timeout_s=_REQUEST_S)
+        self._flows.renew([key], self._ttl_s, if_backend="0.0.0.0:1", timeout_s=_REQUEST_S)
 
     def _releases(self, batch: Sequence[Assignment]) -> list[Callable[[], object]]:
         families: dict[int, list[Assignment]] = defaultdict(list)

@@ -18,7 +18,7 @@ from weakref import WeakKeyDictionary
 
 from greenlet import getcurrent, greenlet
 
-from rocinante.client import kv, log_watch, sticks, sync
+from rocinante.client import kv_watch, log_watch, sticks, sync
 from rocinante.client.key_types import KvEvent
 from rocinante.client.types import FlowChange
 
@@ -216,7 +216,7 @@ class _Watch(Each[T]):
 class KvWatch(_Watch[KvEvent]):
     """As `rocinante.client.KvWatch`."""
 
-    next_revision = same(kv.KvWatch.next_revision)
+    next_revision = same(kv_watch.KvWatch.next_revision)
 
 
 class FlowWatch(_Watch[FlowChange]):

@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from sortedcontainers import SortedDict
 
@@ -34,13 +34,10 @@ from rocinante.client.key_types import (
     prefix_end,
     to_bytes,
 )
-from rocinante.client.kv import KvWatch
+from rocinante.client.kv_watch import KeyReader, KvWatch
 from rocinante.client.mirror.base import Follower, position_of
 from rocinante.errors import InvalidArgument, OutOfRange
 from rocinante.pb.etcd import rpc_pb2
-
-if TYPE_CHECKING:
-    from rocinante.client.kv import Kv
 
 _LAST: Final = rpc_pb2.RangeRequest(key=FROM_KEY, count_only=True)
 """The answer has the store's revision, whether or not there is a key."""
@@ -72,7 +69,7 @@ class KeyMirror(Follower):
     def __init__(
         self,
         connection: Connection,
-        kv: Kv,
+        kv: KeyReader,
         prefix: bytes | str,
         *,
         bytes_max: int,
