@@ -125,7 +125,14 @@ class Replica:
             on_done=self.tell_peers,  # the leader makes no voter of a node that is still catching up
             base=opened.base,
         )
-        self.leadership = Leadership(core, self)
+        self.leadership = Leadership(
+            core,
+            admission=self.admission,
+            ingress=self.ingress,
+            transport=self.transport,
+            membership=self.membership,
+            monotonic=around.monotonic,
+        )
         self.driver = Driver(
             core,
             ingress=self.ingress,
@@ -170,8 +177,25 @@ class Replica:
         """Makes the service that answers the other members, and the switch that takes this node out of their
         traffic."""
         self._rules_upgrade = RulesUpgrade(self._state, self.transport)
-        self.receiver = Receiver(self, opened)
-        self.switch = Switch(self)
+        self.receiver = Receiver(
+            self.driver.core,
+            opened,
+            ingress=self.ingress,
+            applied=self.applied,
+            transport=self.transport,
+            membership=self.membership,
+        )
+        self.switch = Switch(
+            self.driver,
+            admission=self.admission,
+            ingress=self.ingress,
+            transport=self.transport,
+            membership=self.membership,
+            leadership=self.leadership,
+            proposer=self.proposer,
+            reader=self.reader,
+            monotonic=self.around.monotonic,
+        )
 
     # --- life
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import Future
 from math import inf
 from typing import TYPE_CHECKING, Final
@@ -24,10 +25,16 @@ from rocinante.net.protocol_detect import Door
 from rocinante.raft.types import NONE
 from rocinante.server.interfaces import ReadPoint
 from rocinante.server.node import bounds
+from rocinante.server.node.consensus.driver import Driver
+from rocinante.server.node.consensus.leadership import Leadership
+from rocinante.server.node.consensus.membership import Membership
+from rocinante.server.node.requests.admission import Admission, Ingress
+from rocinante.server.node.requests.proposer import Proposer
+from rocinante.server.node.requests.read_index import Reader
+from rocinante.server.peers import Transport
 
 if TYPE_CHECKING:
     from rocinante.server.api.grpc.server import GrpcServer
-    from rocinante.server.node.replica import Replica
 
 logger = logging.getLogger(__name__)
 _OFF: Final = "gRPC is switched off"
@@ -36,11 +43,23 @@ _OFF: Final = "gRPC is switched off"
 class Switch:
     """See the module. `set` may be called from any thread."""
 
-    def __init__(self, replica: Replica) -> None:
-        self._admission, self._driver, self._ingress = replica.admission, replica.driver, replica.ingress
-        self._transport, self._membership = replica.transport, replica.membership
-        self._leadership, self._proposer, self._reader = replica.leadership, replica.proposer, replica.reader
-        self._monotonic = replica.around.monotonic
+    def __init__(
+        self,
+        driver: Driver,
+        *,
+        admission: Admission,
+        ingress: Ingress,
+        transport: Transport,
+        membership: Membership,
+        leadership: Leadership,
+        proposer: Proposer,
+        reader: Reader,
+        monotonic: Callable[[], float],
+    ) -> None:
+        self._admission, self._driver, self._ingress = admission, driver, ingress
+        self._transport, self._membership = transport, membership
+        self._leadership, self._proposer, self._reader = leadership, proposer, reader
+        self._monotonic = monotonic
         self._lock = threading.Lock()
         self._carrying = threading.Lock()
         """Held while a change takes effect. A change that is no longer wanted by then is skipped."""

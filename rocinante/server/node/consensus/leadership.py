@@ -7,17 +7,16 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from rocinante.errors import FailedPrecondition, NotFound, OutcomeUnknown, RocinanteError, Unavailable
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.core import Raft
 from rocinante.raft.types import NONE, Message, MessageType, RaftError, Role
 from rocinante.server.node import bounds
-from rocinante.server.node.requests.admission import Promise, fail
-
-if TYPE_CHECKING:
-    from rocinante.server.node.replica import Replica
+from rocinante.server.node.consensus.membership import Membership
+from rocinante.server.node.requests.admission import Admission, Ingress, Promise, fail
+from rocinante.server.peers import Transport
 
 logger = logging.getLogger(__name__)
 
@@ -36,10 +35,19 @@ class Leadership:
     """Hands leadership over: to the most up-to-date voter, or to a named one. Any thread may call `transfer_leader`,
     any thread that may wait `hand_over`, and only the driver's thread the rest."""
 
-    def __init__(self, core: Raft, replica: Replica) -> None:
-        self._core, self._admission, self._ingress = core, replica.admission, replica.ingress
-        self._transport, self._membership = replica.transport, replica.membership
-        self._monotonic = replica.around.monotonic
+    def __init__(
+        self,
+        core: Raft,
+        *,
+        admission: Admission,
+        ingress: Ingress,
+        transport: Transport,
+        membership: Membership,
+        monotonic: Callable[[], float],
+    ) -> None:
+        self._core, self._admission, self._ingress = core, admission, ingress
+        self._transport, self._membership = transport, membership
+        self._monotonic = monotonic
         self.note: Callable[[str], None] = lambda _text: None
         """Records an event. The node sets it."""
         self._transfers: list[_Transfer] = []

@@ -26,13 +26,17 @@ from rocinante.net.client import CallFailed
 from rocinante.net.codes import Status
 from rocinante.net.server_call import Requests
 from rocinante.pb.v1 import peer_pb2 as pb
+from rocinante.raft.core import Raft
 from rocinante.raft.membership import decode_change
 from rocinante.raft.types import EntryKind, Message, MessageType, Role, SnapshotMeta
 from rocinante.server.interfaces import Member
 from rocinante.server.node import bounds
+from rocinante.server.node.consensus.membership import Membership
 from rocinante.server.node.fatal import die
 from rocinante.server.node.persistence.snapshot_stream import ContentCheck, decode_members
-from rocinante.server.peers import MalformedMessage, decode_message
+from rocinante.server.node.requests.admission import Ingress
+from rocinante.server.node.requests.read_index import AppliedIndex
+from rocinante.server.peers import MalformedMessage, Transport, decode_message
 from rocinante.server.peers import bounds as peers_bounds
 from rocinante.server.peers.channel import EXCHANGE, METADATA_STRANGER
 from rocinante.server.peers.codec import decode_batch, decode_config
@@ -44,7 +48,6 @@ from rocinante.version import PROTOCOL_VERSION_NEWEST, PROTOCOL_VERSION_OLDEST
 
 if TYPE_CHECKING:
     from rocinante.server.node.bootstrap import Opened
-    from rocinante.server.node.replica import Replica
 
 logger = logging.getLogger(__name__)
 
@@ -57,10 +60,19 @@ and none after these."""
 class Receiver:
     """See the module."""
 
-    def __init__(self, replica: Replica, opened: Opened) -> None:
+    def __init__(
+        self,
+        core: Raft,
+        opened: Opened,
+        *,
+        ingress: Ingress,
+        applied: AppliedIndex,
+        transport: Transport,
+        membership: Membership,
+    ) -> None:
         self._identity, self._state, self._snapshots = opened.identity, opened.state, opened.engine.snapshots
-        self._core, self._ingress, self._applied = replica.driver.core, replica.ingress, replica.applied
-        self._transport, self._membership = replica.transport, replica.membership
+        self._core, self._ingress, self._applied = core, ingress, applied
+        self._transport, self._membership = transport, membership
         self._unknown = UnknownPeers()
         self._disk = ThreadPoolExecutor(max_workers=1, thread_name_prefix="snapshot-write")
         self._lock = Lock()
