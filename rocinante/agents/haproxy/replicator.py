@@ -59,7 +59,15 @@ class Exchange:
         self.notices, self.peers = Notices(), Peers(self._noted)
         """`peers`: the HAProxys that this agent has served."""
         self.writers = Writers(cluster, self.notices, clock, self._let_read)
-        self.following = Following(self)
+        self.following = Following(
+            self.tables,
+            self.writers,
+            peers=self.peers,
+            sessions=self.sessions,
+            notices=self.notices,
+            clock=clock,
+            schedule_updates=self.schedule_updates,
+        )
         self.following.follow(cluster)
 
     def exchange(self, cluster: Cluster) -> None:
@@ -68,6 +76,10 @@ class Exchange:
         self.following.follow(cluster)
 
     # --- for the sessions
+
+    @property
+    def is_whole(self) -> bool:
+        return self.following.is_whole
 
     def now_ms(self) -> int:
         return int(self.now_s() * 1000)

@@ -6,10 +6,10 @@ import asyncio
 import logging
 import re
 import socket
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import chain
 from math import inf
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, Protocol, cast
 
 from rocinante.agents.haproxy import bounds
 from rocinante.agents.haproxy.metrics import printable
@@ -30,12 +30,10 @@ from rocinante.agents.haproxy.protocol import (
 )
 from rocinante.agents.haproxy.resync_conflicts import Meeting
 from rocinante.agents.haproxy.table_limit_workaround import AGAIN_S, TABLES_AT_ONCE, ManyTables
-from rocinante.agents.haproxy.tables import Entry, TableCopy
+from rocinante.agents.haproxy.tables import Entry, TableCopy, Tables
 from rocinante.agents.haproxy.update_sender import Teacher
+from rocinante.agents.haproxy.writer import Writers
 from rocinante.sticks import StickError
-
-if TYPE_CHECKING:
-    from rocinante.agents.haproxy.replicator import Exchange
 
 log = logging.getLogger(__name__)
 _BEGINS: Final = b"HAProxyS "
@@ -46,10 +44,38 @@ _WELCOME: Final = b"200\n"
 _BAD_VERSION: Final = b"502\n"
 
 
+class SessionOwner(Protocol):
+    """The shared state that a session uses, and the callbacks for its events. replicator.py implements it."""
+
+    tables: Tables
+    writers: Writers
+    now_s: Callable[[], float]
+    taught: int
+    ended_for_a_reason: int
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether the agent has all of the cluster's tables."""
+
+    def now_ms(self) -> int: ...
+
+    def admits(self, session: Session, called: str, name: str, process: str) -> Peer | None: ...
+
+    def begins_empty(self, session: Session) -> Peer: ...
+
+    def announced(self, session: Session, announced: Announced) -> None: ...
+
+    def compare(self, session: Session, pushed: Pushed, meeting: Meeting) -> None: ...
+
+    def pushed(self, session: Session, pushed: Pushed, *, is_resync: bool) -> None: ...
+
+    def ended(self, session: Session) -> None: ...
+
+
 class Session(asyncio.Protocol):
     """The connection of one HAProxy, on the agent's loop. `end(why)` logs the reason with the HAProxy's name."""
 
-    def __init__(self, exchange: Exchange) -> None:
+    def __init__(self, exchange: SessionOwner) -> None:
         self._exchange = exchange
         self._loop = asyncio.get_running_loop()
         self._hello = b""
@@ -149,7 +175,7 @@ class Session(asyncio.Protocol):
 
     def _begin(self) -> None:
         """Begins to serve the HAProxy, if the agent has the cluster's tables."""
-        if not self._exchange.following.is_whole:
+        if not self._exchange.is_whole:
             return
         peer, early, self._early = self._known, self._early, None
         self._teacher, self._safe_before = Teacher(peer, timed=self._is_timed), frozenset(peer.safe)

@@ -19,19 +19,18 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import repeat
-from typing import TYPE_CHECKING
 
 from rocinante.agents.haproxy import bounds
 from rocinante.agents.haproxy.cluster import Change, Cluster
-from rocinante.agents.haproxy.peer import route_in
-from rocinante.agents.haproxy.tables import Entry, TableCopy
-from rocinante.agents.haproxy.writer import Part
+from rocinante.agents.haproxy.metrics import Notices
+from rocinante.agents.haproxy.peer import Peers, route_in
+from rocinante.agents.haproxy.session import Session
+from rocinante.agents.haproxy.tables import Entry, TableCopy, Tables
+from rocinante.agents.haproxy.writer import Part, Writers
 from rocinante.client import EventKind
-
-if TYPE_CHECKING:
-    from rocinante.agents.haproxy.replicator import Exchange
 
 log = logging.getLogger(__name__)
 
@@ -39,8 +38,20 @@ log = logging.getLogger(__name__)
 class Following:
     """Applies the cluster's changes to the tables of an exchange."""
 
-    def __init__(self, exchange: Exchange) -> None:
-        self._exchange, self._tables, self._writers = exchange, exchange.tables, exchange.writers
+    def __init__(
+        self,
+        tables: Tables,
+        writers: Writers,
+        *,
+        peers: Peers,
+        sessions: Iterable[Session],
+        notices: Notices,
+        clock: Callable[[], float],
+        schedule_updates: Callable[[], None],
+    ) -> None:
+        """`sessions` is a live view of the open sessions, which the caller maintains."""
+        self._tables, self._writers, self._peers, self._sessions = tables, writers, peers, sessions
+        self._notices, self._now_s, self._schedule_updates = notices, clock, schedule_updates
         self.elsewhere_s: dict[str, float] = {}
         """Name of a HAProxy → when a HAProxy of that name last wrote its own counts through another agent."""
         self._loop = asyncio.get_running_loop()
@@ -61,6 +72,9 @@ class Following:
     def close(self) -> None:
         self._is_stopped = True
 
+    def _now_ms(self) -> int:
+        return int(self._now_s() * 1000)
+
     def coming(self, cluster: Cluster, change: Change) -> None:
         """Passes a change to the loop. Runs on the cluster's thread."""
         while not self._room.acquire(timeout=bounds.TICK_S):
@@ -73,7 +87,7 @@ class Following:
         self._room.release()
         if cluster is not self._cluster:  # a replaced connection, whose changes may be older than the copy
             return
-        now_ms = self._exchange.now_ms()
+        now_ms = self._now_ms()
         if change.is_early:
             self._forward_early(change)
             return
@@ -93,8 +107,8 @@ class Following:
             for copy in self._tables:
                 copy.end_anew(now_ms)
             self.is_whole, self.problem = True, ""
-            self._exchange.notices.begin_anew()
-        self._exchange.schedule_updates()
+            self._notices.begin_anew()
+        self._schedule_updates()
 
     def _clear(self, change: Change, now_ms: int) -> None:
         assert change.table is not None
@@ -112,25 +126,21 @@ class Following:
         assert change.table is not None
         copy = self._tables.get(change.table, change.source)
         if copy is None:
-            self._exchange.notices.say(
-                f"{change.table.name} is not shared: there are {bounds.TABLES_MAX} tables already"
-            )
+            self._notices.say(f"{change.table.name} is not shared: there are {bounds.TABLES_MAX} tables already")
             return
         keys, data, ages_ms = change.keys, change.data, change.ages_ms
         copy.note_write(keys, change.stamp)
-        here = self._exchange.peers.find(change.writer) if change.writer else None
+        here = self._peers.find(change.writer) if change.writer else None
         if here is not None and here.awaited is None and keys and route_in(change.writer) != here.route:
             is_new = keys[0] not in copy.entries and not self._writers.of(copy).under_way(keys[:1])
-            here.awaited = (copy, keys[0], self._exchange.now_s()) if is_new else None
+            here.awaited = (copy, keys[0], self._now_s()) if is_new else None
         by, but = self._writers.of(copy).whose(keys, data, change.writer, here)
         is_namesake = bool(copy.source) and change.writer.startswith(f"{copy.source} ")
-        if by is None and is_namesake and not self._exchange.peers.knows(change.writer):
-            self.elsewhere_s[copy.source] = self._exchange.now_s()
+        if by is None and is_namesake and not self._peers.knows(change.writer):
+            self.elsewhere_s[copy.source] = self._now_s()
         written_ms = now_ms - ages_ms if isinstance(ages_ms, int) else [now_ms - age_ms for age_ms in ages_ms]
         if by is None and (wrong := copy.wrong(data)):
-            self._exchange.notices.say(
-                f"entries of {change.table.name} do not fit its definition, and are not sent to HAProxy"
-            )
+            self._notices.say(f"entries of {change.table.name} do not fit its definition, and are not sent to HAProxy")
             right = [number for number in range(len(keys)) if number not in wrong]
             keys, data = [keys[number] for number in right], [data[number] for number in right]
             if not isinstance(written_ms, int):
@@ -141,15 +151,15 @@ class Following:
     def _sum_soon(self, copy: TableCopy, keys: list[bytes]) -> None:
         if self._tables.changed(copy, keys) and not self._is_summing:
             self._is_summing = True
-            self._loop.call_later(max(self._summed_s + bounds.SUM_S - self._exchange.now_s(), 0.0), self._make_sums)
+            self._loop.call_later(max(self._summed_s + bounds.SUM_S - self._now_s(), 0.0), self._make_sums)
 
     def _make_sums(self) -> None:
-        self._summed_s = self._exchange.now_s()
+        self._summed_s = self._now_s()
         self._is_summing = False
-        if self._tables.make_sums(self._exchange.now_ms()):
+        if self._tables.make_sums(self._now_ms()):
             self._is_summing = True
             self._loop.call_soon(self._make_sums)
-        self._exchange.schedule_updates()
+        self._schedule_updates()
 
     # --- entries that are not committed yet
 
@@ -159,7 +169,7 @@ class Following:
         copy = self._tables.find(change.table, change.source)
         if copy is None or len(change.keys) > bounds.EARLY_ENTRIES_MAX or copy.wrong(change.data):
             return
-        now_ms, by = self._exchange.now_ms(), self._exchange.peers.find(change.writer)
+        now_ms, by = self._now_ms(), self._peers.find(change.writer)
         ages_ms = repeat(change.ages_ms) if isinstance(change.ages_ms, int) else change.ages_ms
         entries = zip(change.keys, change.data, ages_ms, strict=False)
         self._teach_early(
@@ -170,7 +180,7 @@ class Following:
         """Sends the entries that one HAProxy of this agent has pushed to the other HAProxys of this agent. Call it
         before they are written."""
         if len(part.entries) <= bounds.EARLY_ENTRIES_MAX and not part.left_ms:
-            now_ms = self._exchange.now_ms()
+            now_ms = self._now_ms()
             entries = part.entries.items()
             self._teach_early(
                 copy, {key: (data, now_ms, 0, part.peer) for key, data in entries if key not in part.crossed}
@@ -186,15 +196,15 @@ class Following:
             del entries[key]
         if not entries:
             return
-        taught = [session.teach_early(copy, entries) for session in self._exchange.sessions]
+        taught = [session.teach_early(copy, entries) for session in self._sessions]
         if any(taught):
-            copy.early.update(dict.fromkeys(entries, self._exchange.now_ms()))
+            copy.early.update(dict.fromkeys(entries, self._now_ms()))
 
     def correct_early(self) -> None:
         """Sends the cluster's entries to the HAProxys again if a write was not committed in time."""
-        now_ms = self._exchange.now_ms()
+        now_ms = self._now_ms()
         for copy in self._tables:
             late = {key for key, told_ms in copy.early.items() if told_ms + bounds.EARLY_MS < now_ms}
             if late and (late := late - self._writers.of(copy).under_way(late)):
                 copy.correct(list(late), now_ms)
-                self._exchange.schedule_updates()
+                self._schedule_updates()
