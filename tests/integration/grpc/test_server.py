@@ -24,9 +24,9 @@ from rocinante.net import bounds
 from rocinante.net.tokens import bearer
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.server.api.grpc.call import Call
+from rocinante.server.api.grpc.grpcio_transport import GRPC_LOGGER
 from rocinante.server.api.grpc.request import entries_checked
 from rocinante.server.api.grpc.server import SERVICES, GrpcServer
-from rocinante.server.api.grpc.transports import GRPC_LOGGER
 from rocinante.server.api.handlers import context
 from rocinante.state.versions import FIRST, NEWEST
 from tests.integration.grpc.raw_client import WAIT_S, Wire, failure

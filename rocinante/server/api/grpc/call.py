@@ -88,7 +88,7 @@ class Service:
 
 
 class Incoming(Protocol):
-    """Carries a call: a connection of `wire/`, or those of `transports.py`."""
+    """Carries a call: a connection of `wire/`, or those of `local_transport.py` and `grpcio_transport.py`."""
 
     path: str
     metadata: Metadata

@@ -2,7 +2,8 @@
 which also runs the Raft core.
 
 Handlers are coroutines that never block. Work that takes time runs on the node's threads, and its futures come back
-through `FutureBridge`. `router.py` takes the calls of our own gRPC (`wire/`), or of gRPC's library (`transports.py`).
+through `FutureBridge`. `router.py` takes the calls of our own gRPC (`wire/`), or of gRPC's library
+(`grpcio_transport.py`).
 
 The server starts *not serving*: until `set_serving(True)` everything but health and reflection is refused with
 UNAVAILABLE, and open streams are ended. Clients of other programs than Rocinante's would report such a refusal to their
@@ -38,12 +39,13 @@ from rocinante.server.api.grpc.etcd.maintenance import MaintenanceService, Membe
 from rocinante.server.api.grpc.etcd.watch import WatchService
 from rocinante.server.api.grpc.flow import FlowService
 from rocinante.server.api.grpc.futures import FutureBridge
+from rocinante.server.api.grpc.grpcio_transport import StockServer
 from rocinante.server.api.grpc.health_reflection import HealthService, ReflectionService
 from rocinante.server.api.grpc.link import LinkService
+from rocinante.server.api.grpc.local_transport import LocalMethods
 from rocinante.server.api.grpc.metrics import CallMetrics
 from rocinante.server.api.grpc.router import OfNodes, Router
 from rocinante.server.api.grpc.stick import StickService
-from rocinante.server.api.grpc.transports import LocalMethods, StockServer
 from rocinante.server.auth.policy_store import AccessKeyring
 from rocinante.server.interfaces import NodePort
 
