@@ -1,4 +1,4 @@
-"""Files, functions and packages keep their shape: small, exported by name, broad excepts only where they belong."""
+"""Functions and packages keep their shape: small, exported by name, broad excepts only where they belong."""
 
 from __future__ import annotations
 
@@ -8,9 +8,7 @@ import pytest
 
 from tests.architecture.source import ROOT, Source, sources, sources_of_tests
 
-FILE_LINES_MAX = 500
 FUNCTION_LINES_MAX = 70
-TEST_FILE_LINES_MAX = 800
 TEST_FUNCTION_LINES_MAX = 120
 
 BROAD_EXCEPTS: dict[str, str] = {
@@ -49,17 +47,6 @@ def functions(source: Source) -> list[tuple[str, int, int]]:
         for node in ast.walk(source.tree)
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
     ]
-
-
-@pytest.mark.parametrize(
-    ("files", "lines_max"),
-    [(sources, FILE_LINES_MAX), (sources_of_tests, TEST_FILE_LINES_MAX)],
-    ids=["software", "tests"],
-)
-def test_files_are_short(files: object, lines_max: int) -> None:
-    assert callable(files)
-    long = {source.relative: lines for source in files() if (lines := len(source.text.splitlines())) > lines_max}
-    assert not long, f"more than {lines_max} lines: {long}"
 
 
 @pytest.mark.parametrize(

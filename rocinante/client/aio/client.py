@@ -9,7 +9,19 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Generator, Iterable
 from functools import cached_property, partial, update_wrapper
-from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, Unpack
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Generic,
+    Literal,
+    ParamSpec,
+    Protocol,
+    Self,
+    TypeVar,
+    Unpack,
+    overload,
+)
 
 from rocinante import client as threads
 from rocinante.client import cluster, flows, kv, limits, lock, sticks, txn
@@ -27,18 +39,19 @@ from rocinante.client.aio.bridge import (
     run,
     same,
 )
-from rocinante.client.aio.flow_writes import FlowWrites
 from rocinante.client.connection import Options
 from rocinante.client.flow_lookup import FlowsFound
 from rocinante.client.flow_messages import Flow
-from rocinante.client.key_types import DeleteResult, PutResult, TxnResult
+from rocinante.client.flow_updates import FlowOutcome, FlowOutcomes, Records
+from rocinante.client.flows import WriteOptions
+from rocinante.client.key_types import DeleteResult, PutResult, Ttl, TxnResult
 from rocinante.client.mirror import flow_mirror, key_mirror
 from rocinante.client.mirror.shared import mirror
 from rocinante.client.sync import result_of
 from rocinante.client.types import DeleteFlowsResult, PutFlowsResult
 from rocinante.client.writer import writer
 from rocinante.client.writer.pending import Given, WriterCounters
-from rocinante.flows import Backend, FlowColumns, FlowTuple
+from rocinante.flows import Backend, FlowColumns, FlowRecord, FlowTuple
 
 
 class _Closes(Protocol):
@@ -229,7 +242,7 @@ class _Flows(flows.Flows):
         return SharedFlowMirror if shared else FlowCopy
 
 
-class Flows(FlowWrites):
+class Flows(Part):
     """`client.flows`."""
 
     get = awaited(flows.Flows.get)
@@ -246,6 +259,94 @@ class Flows(FlowWrites):
     watch = made(FlowWatch, flows.Flows.watch)
     mirror = opening(FlowMirror, flows.Flows.mirror)
     affinity = made(FlowAffinity, flows.Flows.affinity)
+
+    # The result type of the writes depends on the arguments, which `awaited` cannot express.
+    if TYPE_CHECKING:
+
+        @overload
+        async def put(
+            self,
+            flows: FlowRecord | Records,
+            *,
+            if_absent: Literal[False] = False,
+            if_backend: None = None,
+            ttl: Ttl | None = None,
+            **options: Unpack[WriteOptions],
+        ) -> PutFlowsResult: ...
+
+        @overload
+        async def put(
+            self,
+            flows: FlowRecord,
+            *,
+            if_absent: bool = False,
+            if_backend: Backend | str | None = None,
+            ttl: Ttl | None = None,
+            **options: Unpack[WriteOptions],
+        ) -> FlowOutcome: ...
+
+        @overload
+        async def put(
+            self,
+            flows: Records,
+            *,
+            if_absent: bool = False,
+            if_backend: Backend | str | None = None,
+            ttl: Ttl | None = None,
+            **options: Unpack[WriteOptions],
+        ) -> FlowOutcomes: ...
+
+        async def put(self, *args: Any, **kwargs: Any) -> Any: ...
+
+        @overload
+        async def update(
+            self,
+            flows: FlowRecord,
+            *,
+            fields: Iterable[str] | str,
+            if_backend: Backend | str | None = None,
+            if_unassigned: bool = False,
+            create: bool = False,
+            ttl: Ttl | None = None,
+            **options: Unpack[WriteOptions],
+        ) -> FlowOutcome: ...
+
+        @overload
+        async def update(
+            self,
+            flows: Records,
+            *,
+            fields: Iterable[str] | str,
+            if_backend: Backend | str | None = None,
+            if_unassigned: bool = False,
+            create: bool = False,
+            ttl: Ttl | None = None,
+            **options: Unpack[WriteOptions],
+        ) -> FlowOutcomes: ...
+
+        async def update(self, *args: Any, **kwargs: Any) -> Any: ...
+
+        @overload
+        async def renew(  # type: ignore[overload-overlap]  # text is one id, though it is iterable
+            self, flows: Flow, ttl: Ttl, *, if_backend: Backend | str | None = None, **options: Unpack[WriteOptions]
+        ) -> FlowOutcome: ...
+
+        @overload
+        async def renew(
+            self,
+            flows: Iterable[Flow] | FlowColumns,
+            ttl: Ttl,
+            *,
+            if_backend: Backend | str | None = None,
+            **options: Unpack[WriteOptions],
+        ) -> FlowOutcomes: ...
+
+        async def renew(self, *args: Any, **kwargs: Any) -> Any: ...
+
+    else:
+        put = awaited(flows.Flows.put)
+        update = awaited(flows.Flows.update)
+        renew = awaited(flows.Flows.renew)
 
     async def look_up(
         self, flows: bytes | FlowColumns | Flow | Iterable[Flow], *, timeout_s: float | None = None

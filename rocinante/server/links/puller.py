@@ -24,7 +24,6 @@ from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.interfaces import NodePort, Outcome
 from rocinante.server.links.dialer import Dialer
 from rocinante.server.links.progress import SKEW_MS_MIN, PullFigures, RoundTrips, apart, as_of_ms
-from rocinante.server.links.retries import End, Tries
 from rocinante.server.links.verification import Verifier
 from rocinante.state.command import Kind
 from rocinante.state.links.commands import (
@@ -59,6 +58,10 @@ node."""
 _PAUSE_S_MAX: Final = 3.0
 _LOOK_S: Final = 0.2
 _SAID_MAX: Final = 16
+_STEADY_S: Final = 1.0
+_BREAKS_MAX: Final = 8
+"""The number of consecutive connections that may break before they have lasted _STEADY_S. Further ones count as
+failures."""
 _MOVED_S: Final = 0.02
 """Pause before the puller continues from a position that another command has set."""
 _ROOM: Final = 0.9
@@ -87,6 +90,36 @@ class _UnderWay(NamedTuple):
     records: int
     is_whole: bool
     """Whether the command is the last one of a table."""
+
+
+class End(NamedTuple):
+    """The reason why a stream ended."""
+
+    problem: str = ""
+    """A description for people, or ""."""
+    refused: bool = False
+    """Whether the other side rejects this cluster."""
+    broke: bool = False
+    """Whether the connection broke."""
+
+
+class Tries:
+    """Counts failures in a row. One broken connection does not make a link 'down': the next attempt decides."""
+
+    def __init__(self) -> None:
+        self._failures = self._breaks = 0
+
+    def count(self, end: End, heard_s: float) -> int:
+        """Counts the end of a stream. Returns the number of consecutive failures. `heard_s`: how long messages arrived
+        on the connection."""
+        if heard_s >= _STEADY_S:
+            self._failures = self._breaks = 0
+        if end.broke and heard_s > 0:
+            self._breaks += 1
+            self._failures = max(1, self._breaks - _BREAKS_MAX)
+        else:
+            self._failures += 1
+        return self._failures
 
 
 class Puller:

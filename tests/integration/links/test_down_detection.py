@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rocinante.server.links.retries import End, Tries
+from rocinante.server.links.puller import End, Tries
 
 BROKE = End("Stream removed", broke=True)
 
