@@ -303,7 +303,7 @@ def check_records(
     within the bounds.
     """
     if info.kind in PAIRS and info.count > _FEW:
-        bad = native.compiled.first_suspect(batch)
+        bad = native.compiled.find_invalid_record(batch)
         if bad >= 0:
             keys, values = parts_of(batch, info.kind)
             _check_pair(keys[bad].tobytes(), values[bad].tobytes(), bad)

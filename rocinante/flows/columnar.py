@@ -72,7 +72,7 @@ def columns_of(batch: Buffer, *, records_max: int = RECORDS_MAX, bytes_max: int 
         raise FlowError("batch", f"{size} bytes, unpacked; at most {bytes_max}")
     if len(batch) * RATIO_MAX < size:
         raise FlowError("batch", f"{len(batch)} bytes for {size}: more than {RATIO_MAX} times is not packed")
-    if not native.compiled.is_packed_right(batch):
+    if not native.compiled.is_canonical_packed(batch):
         raise FlowError("batch", problem_in(batch))
     return Columns(batch, count)
 
@@ -95,7 +95,7 @@ class Columns:
 
     def has_suspects(self) -> bool:
         """Whether a record breaks a rule of the format. `check_records` of the unpacked batch names it."""
-        return native.compiled.has_suspects(self.packed)
+        return native.compiled.has_invalid_records(self.packed)
 
     def batch(self) -> Buffer:
         """The unpacked batch."""

@@ -44,5 +44,5 @@ elif os.environ.get(VARIABLE) == "yes":
     raise ImportError(f"rocinante.native: {why_not}")
 else:
     from rocinante.native import fallback as compiled
-crc32: Callable[..., int] = compiled.crc32 if compiled.can_checksum() else zlib.crc32
+crc32: Callable[..., int] = compiled.crc32 if compiled.supports_crc32() else zlib.crc32
 """Computes the same checksum as zlib.crc32."""

@@ -59,14 +59,14 @@ def decode_batch(
 
 # --- batches
 
-def is_packed_right(batch: Buffer, /) -> bool:
+def is_canonical_packed(batch: Buffer, /) -> bool:
     """Whether this is a packed batch in exactly the form that packing makes. `flows/columnar.py` can say what is wrong
     with one."""
 
-def has_suspects(batch: Buffer, /) -> bool:
+def has_invalid_records(batch: Buffer, /) -> bool:
     """Whether a record of a packed batch breaks a rule of the format."""
 
-def first_suspect(batch: Buffer, /) -> int:
+def find_invalid_record(batch: Buffer, /) -> int:
     """The number of the first record that breaks a rule, in a batch of a fixed kind; -1: none does."""
 
 def is_complete(batch: Buffer, /) -> bool:
@@ -88,7 +88,7 @@ def pack(batch: Buffer, /) -> bytes | None:
 
 # --- checksums
 
-def can_checksum() -> bool:
+def supports_crc32() -> bool:
     """Whether this processor can compute `crc32`. If not, `crc32` raises NotImplementedError."""
 
 def crc32(data: Buffer, value: int = 0, /) -> int:
@@ -131,14 +131,14 @@ def write_values(
     """Writes values as `write_packed` does. Each value is as wide as a slot. Values may stand apart, as in an array of
     records."""
 
-def remember(
+def save_rows(
     rows: Buffer, places: Buffer, first: int, kept: int, arrays: tuple[Buffer, ...], copies: tuple[Buffer, ...], /
 ) -> int:
     """Copies rows from each array into the copy beside it, behind the `kept` rows that are there already, and notes
     their places (uint32 for each row; 1 is the first). Leaves out rows that have a place already, rows before `first`,
     and rows behind the end of `places`. Returns how many rows the copies have now."""
 
-def recall(places: Buffer, kept: int, copies: tuple[Buffer, ...], arrays: tuple[Buffer, ...], /) -> int:
+def restore_rows(places: Buffer, kept: int, copies: tuple[Buffer, ...], arrays: tuple[Buffer, ...], /) -> int:
     """Copies the remembered rows back over the rows of `arrays`, which has as many rows as there are places. Returns
     how many it copied."""
 
@@ -192,7 +192,7 @@ class Index:
         after some keys were added, if more keys have one hash than a page has lanes: only somebody who knows the
         secrets can cause that."""
 
-    def take(self, keys: Buffer, rows: Buffer, free: Buffer, first: int, states: Buffer, /) -> tuple[int, bytes]:
+    def find_or_add(self, keys: Buffer, rows: Buffer, free: Buffer, first: int, states: Buffer, /) -> tuple[int, bytes]:
         """Does `find`, and `add` for the keys that are missing, with one look at each key. Takes rows from the end of
         `free` (uint32), then from `first` on. `states` has a byte for each row, which is not 0 for rows in the index.
         Returns how many rows were taken, and those of them that no key has in the end."""
@@ -212,20 +212,20 @@ def encode_frame(
     """The frame of a write, as `storage/wal_format.py` describes it. None for a large one. The function in Python always
     returns None."""
 
-class Handover:
+class NativeWalWriter:
     """Hands writes of the log to the thread `disk` (`server/node/persistence/wal_writer.py`)."""
 
-    def ring(self) -> None:
+    def wake(self) -> None:
         """Wakes the thread, or its next `wait` ends at once."""
 
     def claim(self) -> bool:
-        """Whether the thread rests. Then it stays in `wait` until `hand` or `let_go` is called. The type in Python
+        """Whether the thread rests. Then it stays in `wait` until `submit` or `release` is called. The type in Python
         always returns False."""
 
-    def let_go(self) -> None:
+    def release(self) -> None:
         """Ends the claim, and wakes the thread."""
 
-    def hand(self, file: int, at: int, frame: bytes, mark: int, mark_at: int, slot: bytes, /) -> None:
+    def submit(self, file: int, at: int, frame: bytes, mark: int, mark_at: int, slot: bytes, /) -> None:
         """Has the thread write the frame to this place of a file and sync it, and then write the slot of the mark.
         Ends the claim."""
 
@@ -235,20 +235,20 @@ class Handover:
 
 # --- writes of single keys
 
-def read_write(kind: int, request: Buffer, /) -> SingleWrite | None:
+def parse_write(kind: int, request: Buffer, /) -> SingleWrite | None:
     """Reads the body of a command (`state/kv/single_key.py`). None: it is no write of a single key, or a larger one than
     old rules allow, or its fields are not in order. The function in Python always returns None."""
 
-def read_writes(entry: Buffer, /) -> tuple[list[tuple[int, int, int, int, list[SingleWrite]]], int]:
+def parse_writes(entry: Buffer, /) -> tuple[list[tuple[int, int, int, int, list[SingleWrite]]], int]:
     """Reads the writes of single keys before the first other command of an entry. Most entries have nothing else.
     Returns runs of writes whose numbers follow on each other, and the place in the entry where they end. A run has the
     session, the first number, their common ack, the place of the first write, and the writes. The function in Python
     reads none."""
 
 def count_writes(entry: Buffer, /) -> tuple[int, int]:
-    """The number of the writes that `read_writes` reads, and the place where they end."""
+    """The number of the writes that `parse_writes` reads, and the place where they end."""
 
-def headers(revision: int, count: int, /) -> list[bytes]:
+def encode_headers(revision: int, count: int, /) -> list[bytes]:
     """The headers of etcd's answers with nothing but this revision, and those with the next ones."""
 
 # --- keys on the disk
@@ -257,7 +257,7 @@ def encode_changes(changes: Sequence[Change], latest: dict[bytes, Version], /) -
     """The records of these changes, as `state/kv/records.py` describes them. `latest` has the last version of each key
     that the same revision has changed before, and gets those of these changes."""
 
-def newest_heads(
+def decode_newest_versions(
     items: Sequence[tuple[bytes, bytes]],
     limit: bytes,
     last: bytes,
@@ -273,36 +273,38 @@ def encode_pairs(pairs: Sequence[tuple[bytes, Version]], field: int, keys_only: 
     """These versions, which must not be deletions, as the field with this number of a message of etcd: a list of
     KeyValue."""
 
-def hide_changes(changes: list[Change], lists: dict[bytes, list[Version]], /) -> None:
+def gc_untrack_changes(changes: list[Change], lists: dict[bytes, list[Version]], /) -> None:
     """Takes these changes, and the lists of their keys' versions, out of the garbage collector's sight. They stay for
     long, and cannot be part of a cycle."""
 
-class Heads:
+class NativeVersionCache:
     """The newest version of many keys, without their values, in a bounded part of the memory. When that is full, it
     forgets the oldest ones."""
 
-    def __new__(cls, bytes_max: int, secret: bytes, version: type[Version], unread: bytes, has_all: bool) -> Heads:
-        """`secret`: 16 random bytes. `has_all` says that no key exists yet. `unread` stands for the values."""
+    def __new__(
+        cls, bytes_max: int, secret: bytes, version: type[Version], unread: bytes, is_complete: bool
+    ) -> NativeVersionCache:
+        """`secret`: 16 random bytes. `is_complete` says that no key exists yet. `unread` stands for the values."""
 
-    def look_up(self, keys: Sequence[bytes], /) -> tuple[list[Version | None], list[int]]:
+    def lookup(self, keys: Sequence[bytes], /) -> tuple[list[Version | None], list[int]]:
         """The newest version of each key; None if it does not exist. Then the numbers of the keys for which this is not
         known."""
 
-    def note(self, versions: Sequence[tuple[Any, ...]], /) -> None:
+    def update(self, versions: Sequence[tuple[Any, ...]], /) -> None:
         """Takes tuples that begin with a key and its newest version. None, or a deletion: the key does not exist."""
 
-    def learn(self, versions: Sequence[tuple[Any, ...]], /) -> bool:
+    def preload(self, versions: Sequence[tuple[Any, ...]], /) -> bool:
         """Does the same for the keys of which nothing is known. Returns False when there is no more room: nothing is
         forgotten for them."""
 
-    def learned_all(self) -> None:
-        """Call it when `learn` has had all keys. From then on a key that is not known does not exist, unless one was
+    def mark_complete(self) -> None:
+        """Call it when `preload` has had all keys. From then on a key that is not known does not exist, unless one was
         forgotten meanwhile."""
 
-    def doubt(self, keys: Sequence[bytes], /) -> None:
+    def invalidate(self, keys: Sequence[bytes], /) -> None:
         """Forgets what it knows of these keys."""
 
-class Ordered:
+class NativeLevelDb:
     """A database of LevelDB. Each call does all of its work without the interpreter's lock. Any thread may use it until
     `close`. Raises OSError with LevelDB's text."""
 
@@ -317,18 +319,18 @@ class Ordered:
         file_bytes: int,
         files_open: int,
         bloom_bits: int,
-    ) -> Ordered:
+    ) -> NativeLevelDb:
         """`address_of` returns the address of a function of LevelDB's C interface, and may raise an exception."""
 
     def close(self) -> None: ...
-    def pace(self) -> tuple[float, float]:
+    def lookup_times(self) -> tuple[float, float]:
         """When the last look-up ended, and the last one that had to wait for the disk (`time.monotonic`; 0: never)."""
 
     def get(self, key: bytes, /) -> bytes | None: ...
     def get_all(self, keys: Sequence[bytes], /) -> list[bytes | None]:
         """The value of each key."""
 
-    def first_all(self, starts: Sequence[bytes], stops: Sequence[bytes], /) -> list[tuple[bytes, bytes] | None]:
+    def seek_all(self, starts: Sequence[bytes], stops: Sequence[bytes], /) -> list[tuple[bytes, bytes] | None]:
         """For each start, the first item from there on, before the stop at the same place."""
 
     def scan(
@@ -346,32 +348,36 @@ class Ordered:
     def compact(self, start: bytes, stop: bytes, /) -> None:
         """Merges the tables of a range, and writes everything that is in memory."""
 
-class Kept:
+class SnapshotScanner:
     """Yields all versions of keys that reads from `compacted` to `revision` can see, encoded for sections of a snapshot
     (`state/snapshot/encode.py`), and the number of versions in each. A section ends with the version that gives it the size
-    `most`. Reads and encodes without the interpreter's lock. Raises OSError."""
+    `limit`. Reads and encodes without the interpreter's lock. Raises OSError."""
 
-    def __new__(cls, keys: Ordered, values: Ordered, /, *, compacted: int, revision: int, most: int) -> Kept:
+    def __new__(
+        cls, keys: NativeLevelDb, values: NativeLevelDb, /, *, compacted: int, revision: int, limit: int
+    ) -> SnapshotScanner:
         """`keys` has the records "k", and `values` the records "r" (`state/kv/records.py`)."""
 
-    def __iter__(self) -> Kept: ...
+    def __iter__(self) -> SnapshotScanner: ...
     def __next__(self) -> tuple[bytes, int]: ...
 
-class KeptPlaces:
-    """Yields where the same versions are, in parts of about `most`: their revisions (int64), their numbers in these
+class PositionScanner:
+    """Yields where the same versions are, in parts of about `limit`: their revisions (int64), their numbers in these
     (uint32), and a byte for each with 1 for a deletion and 2 for the newest version of its key."""
 
-    def __new__(cls, keys: Ordered, values: Ordered, /, *, compacted: int, revision: int, most: int) -> KeptPlaces: ...
-    def __iter__(self) -> KeptPlaces: ...
+    def __new__(
+        cls, keys: NativeLevelDb, values: NativeLevelDb, /, *, compacted: int, revision: int, limit: int
+    ) -> PositionScanner: ...
+    def __iter__(self) -> PositionScanner: ...
     def __next__(self) -> tuple[bytes, bytes, bytes]: ...
 
-class Written:
+class RevisionScanner:
     """Yields the versions at these places, which are in order, as etcd's database has them: the names and messages of
-    some, and the size of each with its name (uint32). Each part has at least `piece_bytes`, but for the last one. Reads
+    some, and the size of each with its name (uint32). Each part has at least `chunk_bytes`, but for the last one. Reads
     and encodes without the interpreter's lock. Raises OSError."""
 
-    def __new__(cls, values: Ordered, mains: Buffer, subs: Buffer, /, *, piece_bytes: int) -> Written:
+    def __new__(cls, values: NativeLevelDb, mains: Buffer, subs: Buffer, /, *, chunk_bytes: int) -> RevisionScanner:
         """`mains` (int64) and `subs` (uint32) are the places."""
 
-    def __iter__(self) -> Written: ...
+    def __iter__(self) -> RevisionScanner: ...
     def __next__(self) -> tuple[bytes, bytes]: ...

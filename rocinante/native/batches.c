@@ -14,7 +14,7 @@ static int read_packed(buffers *held, PyObject *given, packed_batch *batch) {
     return 0;
 }
 
-static PyObject *is_packed_right(PyObject *module, PyObject *given) {
+static PyObject *is_canonical_packed(PyObject *module, PyObject *given) {
     (void)module;
     buffers held = {.count = 0};
     packed_batch batch;
@@ -30,7 +30,7 @@ static PyObject *is_packed_right(PyObject *module, PyObject *given) {
     return let_go(&held, PyBool_FromLong(right));
 }
 
-static PyObject *has_suspects(PyObject *module, PyObject *given) {
+static PyObject *has_invalid_records(PyObject *module, PyObject *given) {
     (void)module;
     buffers held = {.count = 0};
     packed_batch batch;
@@ -138,7 +138,7 @@ static PyObject *pack(PyObject *module, PyObject *given) {
     return let_go(&held, made);
 }
 
-static PyObject *first_suspect(PyObject *module, PyObject *given) {
+static PyObject *find_invalid_record(PyObject *module, PyObject *given) {
     (void)module;
     buffers held = {.count = 0};
     size_t bytes;
@@ -299,7 +299,7 @@ static Py_ssize_t read_copies(
     return -1;
 }
 
-static PyObject *remember(PyObject *module, PyObject *const *given, Py_ssize_t count) {
+static PyObject *save_rows(PyObject *module, PyObject *const *given, Py_ssize_t count) {
     (void)module;
     if (!takes(count, 6)) return NULL;
     buffers held = {.count = 0};
@@ -324,7 +324,7 @@ static PyObject *remember(PyObject *module, PyObject *const *given, Py_ssize_t c
     return let_go(&held, PyLong_FromUnsignedLongLong(kept));
 }
 
-static PyObject *recall(PyObject *module, PyObject *const *given, Py_ssize_t count) {
+static PyObject *restore_rows(PyObject *module, PyObject *const *given, Py_ssize_t count) {
     (void)module;
     if (!takes(count, 4)) return NULL;
     buffers held = {.count = 0};
@@ -342,9 +342,9 @@ static PyObject *recall(PyObject *module, PyObject *const *given, Py_ssize_t cou
 
 #define FAST(name) {#name, (PyCFunction)(void (*)(void))name, METH_FASTCALL, NULL}
 PyMethodDef batch_methods[] = {
-    {"is_packed_right", is_packed_right, METH_O, NULL},
-    {"has_suspects", has_suspects, METH_O, NULL},
-    {"first_suspect", first_suspect, METH_O, NULL},
+    {"is_canonical_packed", is_canonical_packed, METH_O, NULL},
+    {"has_invalid_records", has_invalid_records, METH_O, NULL},
+    {"find_invalid_record", find_invalid_record, METH_O, NULL},
     {"is_complete", is_complete, METH_O, NULL},
     {"unpack", unpack, METH_O, NULL},
     {"pack", pack, METH_O, NULL},
@@ -352,7 +352,7 @@ PyMethodDef batch_methods[] = {
     FAST(unpack_values),
     FAST(write_packed),
     FAST(write_values),
-    FAST(remember),
-    FAST(recall),
+    FAST(save_rows),
+    FAST(restore_rows),
     {NULL, NULL, 0, NULL},
 };

@@ -178,7 +178,7 @@ static PyObject *make_version(PyObject *class, const uint8_t *place, const uint8
     return made;
 }
 
-static PyObject *newest_heads(PyObject *module, PyObject *const *given, Py_ssize_t count) {
+static PyObject *decode_newest_versions(PyObject *module, PyObject *const *given, Py_ssize_t count) {
     (void)module;
     char *limit, *last, *name, *head;
     Py_ssize_t limit_bytes, last_bytes, name_bytes, head_bytes;
@@ -270,7 +270,7 @@ static void hide(PyObject *each) {
     if (PyTuple_Check(each) || PyList_Check(each)) PyObject_GC_UnTrack(each);
 }
 
-static PyObject *hide_changes(PyObject *module, PyObject *const *given, Py_ssize_t count) {
+static PyObject *gc_untrack_changes(PyObject *module, PyObject *const *given, Py_ssize_t count) {
     (void)module;
     if (!takes(count, 2)) return NULL;
     PyObject *changes = given[0], *lists = given[1];
@@ -290,4 +290,4 @@ static PyObject *hide_changes(PyObject *module, PyObject *const *given, Py_ssize
 }
 
 #define FAST(name) {#name, (PyCFunction)(void (*)(void))name, METH_FASTCALL, NULL}
-PyMethodDef change_methods[] = {FAST(encode_changes), FAST(newest_heads), FAST(encode_pairs), FAST(hide_changes), {NULL, NULL, 0, NULL}};
+PyMethodDef change_methods[] = {FAST(encode_changes), FAST(decode_newest_versions), FAST(encode_pairs), FAST(gc_untrack_changes), {NULL, NULL, 0, NULL}};

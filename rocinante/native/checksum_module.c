@@ -7,7 +7,7 @@
 
 enum { BYTES_A_RECORD = 512 }; /* of a checksum: so many bytes take as long as a record does elsewhere */
 
-static PyObject *can_checksum(PyObject *module, PyObject *nothing) {
+static PyObject *supports_crc32(PyObject *module, PyObject *nothing) {
     (void)module, (void)nothing;
     return PyBool_FromLong(checksum_is_quick());
 }
@@ -74,7 +74,7 @@ static PyObject *search(PyObject *module, PyObject *const *given, Py_ssize_t cou
 
 #define FAST(name) {#name, (PyCFunction)(void (*)(void))name, METH_FASTCALL, NULL}
 PyMethodDef bulk_methods[] = {
-    {"can_checksum", can_checksum, METH_NOARGS, NULL},
+    {"supports_crc32", supports_crc32, METH_NOARGS, NULL},
     FAST(crc32),
     {"crc32c", (PyCFunction)(void (*)(void))crc32c_of, METH_FASTCALL, NULL},
     FAST(search),

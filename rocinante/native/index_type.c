@@ -53,7 +53,7 @@ static PyObject *new(PyTypeObject *type, PyObject *given, PyObject *names) {
     PyObject *keys, *lanes, *secrets;
     Py_ssize_t key_bytes;
     int is_read_only = 0;
-    static char *known[] = {"keys", "lanes", "key_bytes", "secrets", "read_only", NULL};
+    static char *known[] = {"keys", "buckets", "key_bytes", "secrets", "read_only", NULL};
     if (!PyArg_ParseTupleAndKeywords(
             given, names, "OOnO|p", known, &keys, &lanes, &key_bytes, &secrets, &is_read_only))
         return NULL;
@@ -303,7 +303,7 @@ static PyMethodDef methods[] = {
     {"find_one", find_one, METH_O, NULL},
     {"find", (PyCFunction)(void (*)(void))find, METH_FASTCALL, NULL},
     {"add", (PyCFunction)(void (*)(void))add, METH_FASTCALL, NULL},
-    {"take", (PyCFunction)(void (*)(void))take, METH_FASTCALL, NULL},
+    {"find_or_add", (PyCFunction)(void (*)(void))take, METH_FASTCALL, NULL},
     {"insert_one", (PyCFunction)(void (*)(void))insert_one, METH_FASTCALL, NULL},
     {"remove", remove_rows, METH_O, NULL},
     {NULL, NULL, 0, NULL},

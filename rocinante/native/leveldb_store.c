@@ -1,4 +1,4 @@
-/* The type `Ordered`: a database of LevelDB, by the C interface of the library that plyvel has loaded.
+/* The type `NativeLevelDb`: a database of LevelDB, by the C interface of the library that plyvel has loaded.
 
    plyvel releases the interpreter's lock for each single item, and in a busy process each release is a switch of
    threads. Here one call reads or writes many items, and releases the lock once. */
@@ -59,14 +59,14 @@ static int slice_of(PyObject *given, slice *found) {
     return 1;
 }
 
-int is_open(const Ordered *self) {
+int is_open(const NativeLevelDb *self) {
     if (!self->db) PyErr_SetString(PyExc_RuntimeError, "the database is closed");
     return self->db != NULL;
 }
 
 /* --- opening and closing */
 
-static void close_it(Ordered *self) {
+static void close_it(NativeLevelDb *self) {
     void *db = self->db;
     self->db = NULL;
     if (db) {
@@ -81,7 +81,7 @@ static void close_it(Ordered *self) {
 }
 
 static void dealloc(PyObject *self) {
-    close_it((Ordered *)self);
+    close_it((NativeLevelDb *)self);
     free_object(self);
 }
 
@@ -99,7 +99,7 @@ static PyObject *new(PyTypeObject *type, PyObject *given, PyObject *names) {
             &files_open, &bloom_bits) ||
         !find_leveldb(address_of))
         return NULL;
-    Ordered *self = make_object(type);
+    NativeLevelDb *self = make_object(type);
     if (!self) return NULL;
     self->cache = leveldb.cache_create_lru((size_t)cache_bytes);
     if (bloom_bits) self->filter = leveldb.filterpolicy_create_bloom(bloom_bits);
@@ -126,7 +126,7 @@ static PyObject *new(PyTypeObject *type, PyObject *given, PyObject *names) {
 
 static PyObject *shut(PyObject *self, PyObject *nothing) {
     (void)nothing;
-    close_it((Ordered *)self);
+    close_it((NativeLevelDb *)self);
     return Py_NewRef(Py_None);
 }
 
@@ -160,18 +160,18 @@ void has_looked(stopwatch *timed) {
     timed->has_waited = sleeps < 0 || sleeps != timed->sleeps;
 }
 
-void note_pace(Ordered *self, const stopwatch *timed) {
+void note_pace(NativeLevelDb *self, const stopwatch *timed) {
     self->looked_s = timed->last_s;
     if (timed->has_waited) self->waited_s = timed->last_s;
 }
 
 static PyObject *pace(PyObject *self, PyObject *nothing) {
     (void)nothing;
-    return Py_BuildValue("dd", ((Ordered *)self)->looked_s, ((Ordered *)self)->waited_s);
+    return Py_BuildValue("dd", ((NativeLevelDb *)self)->looked_s, ((NativeLevelDb *)self)->waited_s);
 }
 
 static PyObject *get(PyObject *self, PyObject *key) {
-    Ordered *mine = (Ordered *)self;
+    NativeLevelDb *mine = (NativeLevelDb *)self;
     slice wanted;
     if (!is_open(mine) || !slice_of(key, &wanted)) return NULL;
     size_t bytes = 0;
@@ -261,7 +261,7 @@ static int end_read(char *error, int done) {
 }
 
 static PyObject *scan(PyObject *self, PyObject *const *given, Py_ssize_t count) {
-    Ordered *mine = (Ordered *)self;
+    NativeLevelDb *mine = (NativeLevelDb *)self;
     slice start, stop;
     if (!takes(count, 4) || !is_open(mine) || !slice_of(given[0], &start) || !slice_of(given[1], &stop)) return NULL;
     size_t items_max = PyLong_AsSize_t(given[2]), bytes_max = PyLong_AsSize_t(given[3]);
@@ -322,7 +322,7 @@ static int take_slices(PyObject *sequence, slices *taken) {
 }
 
 static PyObject *get_all(PyObject *self, PyObject *keys) {
-    Ordered *mine = (Ordered *)self;
+    NativeLevelDb *mine = (NativeLevelDb *)self;
     slices wanted;
     if (!is_open(mine) || !take_slices(keys, &wanted)) return NULL;
     char *error = NULL;
@@ -349,8 +349,8 @@ static PyObject *get_all(PyObject *self, PyObject *keys) {
     return list;
 }
 
-static PyObject *first_all(PyObject *self, PyObject *const *given, Py_ssize_t count) {
-    Ordered *mine = (Ordered *)self;
+static PyObject *seek_all(PyObject *self, PyObject *const *given, Py_ssize_t count) {
+    NativeLevelDb *mine = (NativeLevelDb *)self;
     slices starts, stops;
     if (!takes(count, 2) || !is_open(mine) || !take_slices(given[0], &starts)) return NULL;
     if (!take_slices(given[1], &stops)) {
@@ -415,7 +415,7 @@ static int fill(void *batch, PyObject *added, PyObject *removed) {
 }
 
 static PyObject *write_all(PyObject *self, PyObject *const *given, Py_ssize_t count) {
-    Ordered *mine = (Ordered *)self;
+    NativeLevelDb *mine = (NativeLevelDb *)self;
     if (!takes(count, 3) || !is_open(mine)) return NULL;
     int is_synced = PyObject_IsTrue(given[2]);
     if (!PyList_Check(given[0]) || !PyList_Check(given[1]) || is_synced < 0) {
@@ -438,7 +438,7 @@ static PyObject *write_all(PyObject *self, PyObject *const *given, Py_ssize_t co
 }
 
 static PyObject *size(PyObject *self, PyObject *const *given, Py_ssize_t count) {
-    Ordered *mine = (Ordered *)self;
+    NativeLevelDb *mine = (NativeLevelDb *)self;
     slice start, stop;
     if (!takes(count, 2) || !is_open(mine) || !slice_of(given[0], &start) || !slice_of(given[1], &stop)) return NULL;
     uint64_t bytes = 0;
@@ -449,7 +449,7 @@ static PyObject *size(PyObject *self, PyObject *const *given, Py_ssize_t count) 
 }
 
 static PyObject *compact(PyObject *self, PyObject *const *given, Py_ssize_t count) {
-    Ordered *mine = (Ordered *)self;
+    NativeLevelDb *mine = (NativeLevelDb *)self;
     slice start, stop;
     if (!takes(count, 2) || !is_open(mine) || !slice_of(given[0], &start) || !slice_of(given[1], &stop)) return NULL;
     Py_BEGIN_ALLOW_THREADS;
@@ -460,10 +460,10 @@ static PyObject *compact(PyObject *self, PyObject *const *given, Py_ssize_t coun
 
 static PyMethodDef methods[] = {
     {"close", shut, METH_NOARGS, NULL},
-    {"pace", pace, METH_NOARGS, NULL},
+    {"lookup_times", pace, METH_NOARGS, NULL},
     {"get", get, METH_O, NULL},
     {"get_all", get_all, METH_O, NULL},
-    {"first_all", (PyCFunction)(void (*)(void))first_all, METH_FASTCALL, NULL},
+    {"seek_all", (PyCFunction)(void (*)(void))seek_all, METH_FASTCALL, NULL},
     {"scan", (PyCFunction)(void (*)(void))scan, METH_FASTCALL, NULL},
     {"write", (PyCFunction)(void (*)(void))write_all, METH_FASTCALL, NULL},
     {"size", (PyCFunction)(void (*)(void))size, METH_FASTCALL, NULL},
@@ -472,4 +472,4 @@ static PyMethodDef methods[] = {
 
 static PyType_Slot slots[] = {{Py_tp_new, new}, {Py_tp_dealloc, dealloc}, {Py_tp_methods, methods}, {0, NULL}};
 
-PyType_Spec ordered_spec = {"rocinante.native._compiled.Ordered", sizeof(Ordered), 0, Py_TPFLAGS_DEFAULT, slots};
+PyType_Spec ordered_spec = {"rocinante.native._compiled.NativeLevelDb", sizeof(NativeLevelDb), 0, Py_TPFLAGS_DEFAULT, slots};

@@ -57,7 +57,7 @@ typedef struct {
     PyObject_HEAD
     void *db, *cache, *filter, *reads;
     double looked_s, waited_s; /* when the last look-up ended, and the last one that had to wait for the disk */
-} Ordered;
+} NativeLevelDb;
 
 typedef struct {
     const char *at;
@@ -65,9 +65,9 @@ typedef struct {
 } slice;
 
 /* Whether the database is open. If not, an exception is set. */
-int is_open(const Ordered *self);
+int is_open(const NativeLevelDb *self);
 
-/* Whether this is an Ordered. */
+/* Whether this is an NativeLevelDb. */
 int is_ordered(PyObject *given);
 
 /* Raises OSError with LevelDB's text, and frees it. Returns NULL. */
@@ -96,6 +96,6 @@ stopwatch begin_looking(void);
 void has_looked(stopwatch *timed);
 
 /* Called with the interpreter's lock. */
-void note_pace(Ordered *self, const stopwatch *timed);
+void note_pace(NativeLevelDb *self, const stopwatch *timed);
 
 #endif

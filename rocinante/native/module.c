@@ -65,10 +65,10 @@ static int add_type(PyObject *module, const char *name, PyType_Spec *spec) {
 
 static int add_all(PyObject *module) {
     crc32c_begin();
-    if (add_type(module, "Index", &index_spec) < 0 || add_type(module, "Ordered", &ordered_spec) < 0) return -1;
-    if (add_type(module, "Handover", &handover_spec) < 0 || add_type(module, "Heads", &heads_spec) < 0) return -1;
-    if (add_type(module, "Kept", &kept_spec) < 0 || add_type(module, "KeptPlaces", &places_spec) < 0) return -1;
-    if (add_type(module, "Written", &written_spec) < 0) return -1;
+    if (add_type(module, "Index", &index_spec) < 0 || add_type(module, "NativeLevelDb", &ordered_spec) < 0) return -1;
+    if (add_type(module, "NativeWalWriter", &handover_spec) < 0 || add_type(module, "NativeVersionCache", &heads_spec) < 0) return -1;
+    if (add_type(module, "SnapshotScanner", &kept_spec) < 0 || add_type(module, "PositionScanner", &places_spec) < 0) return -1;
+    if (add_type(module, "RevisionScanner", &written_spec) < 0) return -1;
     if (PyModule_AddFunctions(module, bulk_methods) < 0 || PyModule_AddFunctions(module, change_methods) < 0) return -1;
     if (PyModule_AddFunctions(module, log_methods) < 0 || PyModule_AddFunctions(module, message_methods) < 0) return -1;
     if (PyModule_AddFunctions(module, write_methods) < 0 || PyModule_AddFunctions(module, single_methods) < 0) return -1;

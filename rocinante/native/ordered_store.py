@@ -35,7 +35,7 @@ class KeyStore(Protocol):
     def get_all(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """The values of these keys, which begin with the same letter."""
 
-    def first_all(self, starts: Sequence[bytes], stops: Sequence[bytes]) -> list[Item | None]:
+    def seek_all(self, starts: Sequence[bytes], stops: Sequence[bytes]) -> list[Item | None]:
         """For each start, the first item from there on, before the stop at the same place."""
 
     def scan(self, start: bytes, stop: bytes, items_max: int) -> tuple[list[Item], bool]:
@@ -73,21 +73,27 @@ class Walks:
     """Walks over all keys on the disk. The compiled module makes them without the interpreter's lock, so that they hold
     up nobody, although they may take minutes. `_compiled.pyi` says what each walk yields."""
 
-    def __init__(self, keys: native.compiled.Ordered, values: native.compiled.Ordered, guard: Guard) -> None:
+    def __init__(
+        self, keys: native.compiled.NativeLevelDb, values: native.compiled.NativeLevelDb, guard: Guard
+    ) -> None:
         self._databases, self._values, self._guard = (keys, values), values, guard
 
     def sections(self, compacted: int, revision: int, section_bytes: int) -> Iterator[tuple[bytes, int]]:
         """The versions of all keys, as a snapshot has them."""
-        found = native.compiled.Kept(*self._databases, compacted=compacted, revision=revision, most=section_bytes)
+        found = native.compiled.SnapshotScanner(
+            *self._databases, compacted=compacted, revision=revision, limit=section_bytes
+        )
         return self._guard(found)
 
     def places(self, compacted: int, revision: int, places_most: int) -> Iterator[tuple[bytes, bytes, bytes]]:
         """The places of the same versions."""
-        found = native.compiled.KeptPlaces(*self._databases, compacted=compacted, revision=revision, most=places_most)
+        found = native.compiled.PositionScanner(
+            *self._databases, compacted=compacted, revision=revision, limit=places_most
+        )
         return self._guard(found)
 
     def written(
         self, mains: NDArray[np.int64], subs: NDArray[np.uint32], piece_bytes: int
     ) -> Iterator[tuple[bytes, bytes]]:
         """The versions at some places, as etcd's database has them."""
-        return self._guard(native.compiled.Written(self._values, mains, subs, piece_bytes=piece_bytes))
+        return self._guard(native.compiled.RevisionScanner(self._values, mains, subs, chunk_bytes=piece_bytes))

@@ -1,4 +1,4 @@
-/* The type `Written`: reads versions of keys in the order in which they were written, and encodes them as etcd's
+/* The type `RevisionScanner`: reads versions of keys in the order in which they were written, and encodes them as etcd's
    database has them. `state/kv/records.py` describes the records. All of the work is done without the interpreter's
    lock. */
 #include "leveldb_store.h"
@@ -15,11 +15,11 @@ enum { PASSED_MAX = 16 };
 
 typedef struct {
     PyObject_HEAD
-    Ordered *values;
+    NativeLevelDb *values;
     buffers held;
     const uint8_t *mains, *subs;
     size_t count, next, piece_bytes;
-} Written;
+} RevisionScanner;
 
 /* Appends the item of a record, and its size. */
 static outcome put_item(text *items, text *sizes, const uint8_t *place, const uint8_t *record, size_t bytes) {
@@ -67,7 +67,7 @@ static int find(void *at, const uint8_t *name, stopwatch *timed) {
 }
 
 static PyObject *next(PyObject *given) {
-    Written *self = (Written *)given;
+    RevisionScanner *self = (RevisionScanner *)given;
     if (!is_open(self->values)) return NULL;
     text items = {NULL, 0, 0}, sizes = items;
     char *error = NULL;
@@ -97,7 +97,7 @@ static PyObject *next(PyObject *given) {
 }
 
 static void dealloc(PyObject *given) {
-    Written *self = (Written *)given;
+    RevisionScanner *self = (RevisionScanner *)given;
     let_go(&self->held, NULL);
     Py_XDECREF((PyObject *)self->values);
     free_object(given);
@@ -106,15 +106,15 @@ static void dealloc(PyObject *given) {
 static PyObject *new(PyTypeObject *type, PyObject *given, PyObject *names) {
     PyObject *values, *mains, *subs;
     Py_ssize_t piece_bytes;
-    static char *known[] = {"", "", "", "piece_bytes", NULL};
+    static char *known[] = {"", "", "", "chunk_bytes", NULL};
     if (!PyArg_ParseTupleAndKeywords(given, names, "OOO$n", known, &values, &mains, &subs, &piece_bytes)) return NULL;
     if (!is_ordered(values) || piece_bytes < 1) {
         PyErr_SetString(PyExc_TypeError, "a database and a size are expected");
         return NULL;
     }
-    Written *self = make_object(type);
+    RevisionScanner *self = make_object(type);
     if (!self) return NULL;
-    self->values = (Ordered *)Py_NewRef(values);
+    self->values = (NativeLevelDb *)Py_NewRef(values);
     self->piece_bytes = (size_t)piece_bytes;
     size_t mains_bytes, subs_bytes;
     if ((self->mains = hold(&self->held, mains, 0, &mains_bytes)) && (self->subs = hold(&self->held, subs, 0, &subs_bytes))) {
@@ -132,4 +132,4 @@ static PyType_Slot slots[] = {{Py_tp_new, new},
                               {Py_tp_iternext, next},
                               {0, NULL}};
 
-PyType_Spec written_spec = {"rocinante.native._compiled.Written", sizeof(Written), 0, Py_TPFLAGS_DEFAULT, slots};
+PyType_Spec written_spec = {"rocinante.native._compiled.RevisionScanner", sizeof(RevisionScanner), 0, Py_TPFLAGS_DEFAULT, slots};

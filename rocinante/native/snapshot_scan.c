@@ -1,4 +1,4 @@
-/* The types `Kept` and `KeptPlaces`: walk over all keys of a store, and find the versions that a snapshot needs.
+/* The types `SnapshotScanner` and `PositionScanner`: walk over all keys of a store, and find the versions that a snapshot needs.
    `state/kv/records.py` describes the records.
 
    A node reads millions of keys for this while it serves. So all of the work is done without the interpreter's lock. */
@@ -22,27 +22,27 @@ typedef struct {
 
 typedef struct {
     PyObject_HEAD
-    Ordered *keys, *values;
+    NativeLevelDb *keys, *values;
     int64_t compacted, revision;
     size_t most;       /* the size of a section, or the number of places, with which a part ends */
     text name;         /* the present key as a record "k" has it, without the place */
     version *versions; /* those of the present key that are still to be taken, the newest one first */
     size_t count, room;
     int is_over;
-} Kept;
+} SnapshotScanner;
 
 static int is_same(const text *name, const char *entry, size_t bytes) {
     return bytes == name->used + PLACE_BYTES && !memcmp(entry, name->at, name->used);
 }
 
 /* The key at the iterator, if it is another record "k" of the present key. */
-static const uint8_t *same_key(const Kept *self, void *at) {
+static const uint8_t *same_key(const SnapshotScanner *self, void *at) {
     size_t bytes;
     const char *entry = leveldb.iter_valid(at) ? leveldb.iter_key(at, &bytes) : NULL;
     return entry && is_same(&self->name, entry, bytes) ? (const uint8_t *)entry : NULL;
 }
 
-static int add_version(Kept *self, const uint8_t *place, const uint8_t *head) {
+static int add_version(SnapshotScanner *self, const uint8_t *place, const uint8_t *head) {
     if (self->count == self->room) {
         size_t room = 2 * self->room + 16;
         version *versions = realloc(self->versions, room * sizeof *versions);
@@ -59,7 +59,7 @@ static int add_version(Kept *self, const uint8_t *place, const uint8_t *head) {
 }
 
 /* Goes on behind all records of the present key. */
-static void seek_next(Kept *self, void *at) {
+static void seek_next(SnapshotScanner *self, void *at) {
     uint8_t *last = &self->name.at[self->name.used - 1];
     (*last)++; /* a name ends with 0 0 */
     leveldb.iter_seek(at, (char *)self->name.at, self->name.used);
@@ -67,7 +67,7 @@ static void seek_next(Kept *self, void *at) {
 }
 
 /* Goes to the newest version of the present key that this revision can see. Returns 0 without memory. */
-static int seek_version(Kept *self, void *at) {
+static int seek_version(SnapshotScanner *self, void *at) {
     size_t used = self->name.used;
     uint8_t *place = extend(&self->name, PLACE_BYTES);
     if (!place) return 0;
@@ -78,7 +78,7 @@ static int seek_version(Kept *self, void *at) {
 }
 
 /* Takes the next key with the versions of it that are needed, which may be none. */
-static outcome take_key(Kept *self, void *at) {
+static outcome take_key(SnapshotScanner *self, void *at) {
     size_t bytes;
     const char *entry = leveldb.iter_valid(at) ? leveldb.iter_key(at, &bytes) : NULL;
     if (!entry || !bytes || *entry != 'k') {
@@ -115,7 +115,7 @@ static outcome take_key(Kept *self, void *at) {
 }
 
 /* Opens an iterator behind the present key. */
-static void *go_on(Kept *self, stopwatch *timed) {
+static void *go_on(SnapshotScanner *self, stopwatch *timed) {
     void *at = leveldb.create_iterator(self->keys->db, self->keys->reads);
     if (self->name.used) seek_next(self, at);
     else leveldb.iter_seek(at, "k", 1);
@@ -133,7 +133,7 @@ static uint8_t *put_key(uint8_t *to, const text *name) {
 }
 
 /* Appends one version of the present key. `record` is that of its value; NULL: it is a deletion. */
-static outcome put_version(const Kept *self, const version *each, text *section, const uint8_t *record, size_t bytes) {
+static outcome put_version(const SnapshotScanner *self, const version *each, text *section, const uint8_t *record, size_t bytes) {
     size_t used = section->used;
     uint8_t *to = extend(section, VERSION_BYTES + self->name.used + bytes);
     if (!to) return NO_MEMORY;
@@ -156,7 +156,7 @@ static outcome put_version(const Kept *self, const version *each, text *section,
     return RIGHT;
 }
 
-static outcome read_version(const Kept *self, const version *each, text *section, stopwatch *timed, char **error) {
+static outcome read_version(const SnapshotScanner *self, const version *each, text *section, stopwatch *timed, char **error) {
     if (!each->is_value) return put_version(self, each, section, NULL, 0);
     uint8_t place[1 + PLACE_BYTES] = {'r'};
     put_place(place + 1, each->main, each->sub);
@@ -170,7 +170,7 @@ static outcome read_version(const Kept *self, const version *each, text *section
 }
 
 static PyObject *next_section(PyObject *given) {
-    Kept *self = (Kept *)given;
+    SnapshotScanner *self = (SnapshotScanner *)given;
     if (!is_open(self->keys) || !is_open(self->values)) return NULL;
     text section = {NULL, 0, 0};
     size_t count = 0;
@@ -201,7 +201,7 @@ static PyObject *next_section(PyObject *given) {
 /* --- places */
 
 /* Moves the versions of the present key to the places. Returns 0 without memory. */
-static int put_places(Kept *self, text *mains, text *subs, text *flags) {
+static int put_places(SnapshotScanner *self, text *mains, text *subs, text *flags) {
     for (size_t n = 0; n < self->count; n++) {
         const version *each = &self->versions[n];
         uint8_t *main = extend(mains, sizeof each->main), *sub = extend(subs, sizeof each->sub), *flag = extend(flags, 1);
@@ -215,7 +215,7 @@ static int put_places(Kept *self, text *mains, text *subs, text *flags) {
 }
 
 static PyObject *next_places(PyObject *given) {
-    Kept *self = (Kept *)given;
+    SnapshotScanner *self = (SnapshotScanner *)given;
     if (!is_open(self->keys)) return NULL;
     text mains = {NULL, 0, 0}, subs = mains, flags = mains;
     char *error = NULL;
@@ -245,7 +245,7 @@ static PyObject *next_places(PyObject *given) {
 /* --- the types */
 
 static void dealloc(PyObject *given) {
-    Kept *self = (Kept *)given;
+    SnapshotScanner *self = (SnapshotScanner *)given;
     free(self->name.at);
     free(self->versions);
     Py_XDECREF((PyObject *)self->keys);
@@ -257,17 +257,17 @@ static PyObject *new(PyTypeObject *type, PyObject *given, PyObject *names) {
     PyObject *keys, *values;
     long long compacted, revision;
     Py_ssize_t most;
-    static char *known[] = {"", "", "compacted", "revision", "most", NULL};
+    static char *known[] = {"", "", "compacted", "revision", "limit", NULL};
     if (!PyArg_ParseTupleAndKeywords(given, names, "OO$LLn", known, &keys, &values, &compacted, &revision, &most))
         return NULL;
     if (!is_ordered(keys) || !is_ordered(values) || most < 1) {
         PyErr_SetString(PyExc_TypeError, "two databases and a number are expected");
         return NULL;
     }
-    Kept *self = make_object(type);
+    SnapshotScanner *self = make_object(type);
     if (!self) return NULL;
-    self->keys = (Ordered *)Py_NewRef(keys);
-    self->values = (Ordered *)Py_NewRef(values);
+    self->keys = (NativeLevelDb *)Py_NewRef(keys);
+    self->values = (NativeLevelDb *)Py_NewRef(values);
     self->compacted = compacted;
     self->revision = revision;
     self->most = (size_t)most;
@@ -282,5 +282,5 @@ static PyObject *new(PyTypeObject *type, PyObject *given, PyObject *names) {
      {0, NULL}}
 static PyType_Slot kept_slots[] = SLOTS(next_section), places_slots[] = SLOTS(next_places);
 
-PyType_Spec kept_spec = {"rocinante.native._compiled.Kept", sizeof(Kept), 0, Py_TPFLAGS_DEFAULT, kept_slots};
-PyType_Spec places_spec = {"rocinante.native._compiled.KeptPlaces", sizeof(Kept), 0, Py_TPFLAGS_DEFAULT, places_slots};
+PyType_Spec kept_spec = {"rocinante.native._compiled.SnapshotScanner", sizeof(SnapshotScanner), 0, Py_TPFLAGS_DEFAULT, kept_slots};
+PyType_Spec places_spec = {"rocinante.native._compiled.PositionScanner", sizeof(SnapshotScanner), 0, Py_TPFLAGS_DEFAULT, places_slots};

@@ -1,4 +1,4 @@
-/* The type `Heads`: what is known of the newest version of many keys, in a bounded part of the memory.
+/* The type `NativeVersionCache`: what is known of the newest version of many keys, in a bounded part of the memory.
 
    A hash table in many small parts. Each of them grows by itself, so that no call takes long. When a part may not grow
    any more, the oldest of some versions makes room. A key is known by 96 bits of a hash with a secret, so that nobody
@@ -34,7 +34,7 @@ typedef struct {
     int has_forgotten; /* whether a key that existed may be missing, though it was noted or learned */
     uint64_t secret[2];
     PyObject *version, *unread;
-} Heads;
+} NativeVersionCache;
 
 /* --- the hash: SipHash-2-4 with 128 bits */
 
@@ -55,7 +55,7 @@ typedef struct {
     uint32_t home;
 } place;
 
-static place place_of(const Heads *self, const char *key, size_t bytes) {
+static place place_of(const NativeVersionCache *self, const char *key, size_t bytes) {
     uint64_t k0 = self->secret[0], k1 = self->secret[1], word;
     uint64_t v[4] = {k0 ^ 0x736f6d6570736575, k1 ^ 0x646f72616e646f83, k0 ^ 0x6c7967656e657261, k1 ^ 0x7465646279746573};
     size_t left = bytes;
@@ -140,7 +140,7 @@ static entry *entry_of(const part *in, place wanted) {
     return found && found->tag ? found : NULL;
 }
 
-static void keep(Heads *self, place given, uint64_t main, uint64_t create) {
+static void keep(NativeVersionCache *self, place given, uint64_t main, uint64_t create) {
     part *in = &self->parts[given.home % PARTS];
     entry *its = entry_of(in, given);
     if (!its) {
@@ -156,7 +156,7 @@ static void keep(Heads *self, place given, uint64_t main, uint64_t create) {
     *its = (entry){given.tag, main, create, given.home};
 }
 
-static void drop(Heads *self, place gone) {
+static void drop(NativeVersionCache *self, place gone) {
     part *in = &self->parts[gone.home % PARTS];
     uint32_t at = in->size ? find(in, gone) : 0;
     if (in->size && in->entries[at].tag) drop_entry(in, at);
@@ -180,7 +180,7 @@ static int read_version(PyObject *given, uint64_t *main, uint64_t *create) {
     return 1;
 }
 
-static int find_place(const Heads *self, PyObject *key, place *found) {
+static int find_place(const NativeVersionCache *self, PyObject *key, place *found) {
     char *at;
     Py_ssize_t bytes;
     if (PyBytes_AsStringAndSize(key, &at, &bytes) < 0) return 0;
@@ -190,7 +190,7 @@ static int find_place(const Heads *self, PyObject *key, place *found) {
 
 /* Notes pairs of a key and its newest version. `are_old`: only those of keys that are not known yet, while there is room.
    Returns whether there was; -1 with an exception. */
-static int take(Heads *self, PyObject *pairs, int are_old) {
+static int take(NativeVersionCache *self, PyObject *pairs, int are_old) {
     PyObject *all = PySequence_Tuple(pairs);
     int done = all != NULL, has_room = 1;
     for (Py_ssize_t n = 0, count = done ? PyTuple_Size(all) : 0; done && n < count; n++) {
@@ -222,23 +222,23 @@ static int take(Heads *self, PyObject *pairs, int are_old) {
 }
 
 static PyObject *note(PyObject *self, PyObject *pairs) {
-    return take((Heads *)self, pairs, 0) < 0 ? NULL : Py_NewRef(Py_None);
+    return take((NativeVersionCache *)self, pairs, 0) < 0 ? NULL : Py_NewRef(Py_None);
 }
 
 static PyObject *learn(PyObject *self, PyObject *pairs) {
-    int has_room = take((Heads *)self, pairs, 1);
+    int has_room = take((NativeVersionCache *)self, pairs, 1);
     return has_room < 0 ? NULL : PyBool_FromLong(has_room);
 }
 
 static PyObject *learned_all(PyObject *given, PyObject *nothing) {
-    Heads *self = (Heads *)given;
+    NativeVersionCache *self = (NativeVersionCache *)given;
     (void)nothing;
     self->has_all = !self->has_forgotten;
     return Py_NewRef(Py_None);
 }
 
 static PyObject *doubt(PyObject *given, PyObject *keys) {
-    Heads *self = (Heads *)given;
+    NativeVersionCache *self = (NativeVersionCache *)given;
     PyObject *all = PySequence_Tuple(keys);
     int done = all != NULL;
     for (Py_ssize_t n = 0, count = done ? PyTuple_Size(all) : 0; done && n < count; n++) {
@@ -250,7 +250,7 @@ static PyObject *doubt(PyObject *given, PyObject *keys) {
     return done ? Py_NewRef(Py_None) : NULL;
 }
 
-static PyObject *make_version(const Heads *self, const entry *known) {
+static PyObject *make_version(const NativeVersionCache *self, const entry *known) {
     const uint64_t small = (UINT64_C(1) << SMALL_BITS) - 1, main = known->main, create = known->create;
     PyObject *fields = Py_BuildValue(
         "((KKKKOi))", main >> SMALL_BITS, create & small, create >> SMALL_BITS, main & small, self->unread, 0);
@@ -262,7 +262,7 @@ static PyObject *make_version(const Heads *self, const entry *known) {
 }
 
 static PyObject *look_up(PyObject *given, PyObject *keys) {
-    const Heads *self = (Heads *)given;
+    const NativeVersionCache *self = (NativeVersionCache *)given;
     PyObject *all = PySequence_Tuple(keys), *found = all ? PyList_New(PyTuple_Size(all)) : NULL;
     PyObject *unknown = PyList_New(0), *result = NULL;
     int done = found && unknown;
@@ -286,7 +286,7 @@ static PyObject *look_up(PyObject *given, PyObject *keys) {
 }
 
 static void dealloc(PyObject *given) {
-    Heads *self = (Heads *)given;
+    NativeVersionCache *self = (NativeVersionCache *)given;
     for (int n = 0; self->parts && n < PARTS; n++) PyMem_Free(self->parts[n].entries);
     PyMem_Free(self->parts);
     Py_XDECREF(self->version);
@@ -298,7 +298,7 @@ static PyObject *new(PyTypeObject *type, PyObject *given, PyObject *names) {
     Py_ssize_t bytes_max;
     PyObject *secret, *version, *unread;
     int has_all;
-    static char *known[] = {"bytes_max", "secret", "version", "unread", "has_all", NULL};
+    static char *known[] = {"bytes_max", "secret", "version", "unread", "is_complete", NULL};
     if (!PyArg_ParseTupleAndKeywords(given, names, "nSOOp", known, &bytes_max, &secret, &version, &unread, &has_all))
         return NULL;
     if (PyBytes_Size(secret) != SECRET_BYTES || !PyType_Check(version) ||
@@ -306,7 +306,7 @@ static PyObject *new(PyTypeObject *type, PyObject *given, PyObject *names) {
         PyErr_SetString(PyExc_ValueError, "a secret of 16 bytes and a class of tuples are expected");
         return NULL;
     }
-    Heads *self = make_object(type);
+    NativeVersionCache *self = make_object(type);
     if (!self) return NULL;
     size_t entries_max = (bytes_max > 0 ? (size_t)bytes_max : 0) / sizeof(entry) / PARTS;
     self->size_max = entries_max < FIRST_ENTRIES ? FIRST_ENTRIES : entries_max < 1 << 24 ? (uint32_t)entries_max : 1 << 24;
@@ -320,13 +320,13 @@ static PyObject *new(PyTypeObject *type, PyObject *given, PyObject *names) {
 }
 
 static PyMethodDef methods[] = {
-    {"look_up", look_up, METH_O, NULL},
-    {"note", note, METH_O, NULL},
-    {"learn", learn, METH_O, NULL},
-    {"learned_all", learned_all, METH_NOARGS, NULL},
-    {"doubt", doubt, METH_O, NULL},
+    {"lookup", look_up, METH_O, NULL},
+    {"update", note, METH_O, NULL},
+    {"preload", learn, METH_O, NULL},
+    {"mark_complete", learned_all, METH_NOARGS, NULL},
+    {"invalidate", doubt, METH_O, NULL},
     {NULL, NULL, 0, NULL}};
 
 static PyType_Slot slots[] = {{Py_tp_new, new}, {Py_tp_dealloc, dealloc}, {Py_tp_methods, methods}, {0, NULL}};
 
-PyType_Spec heads_spec = {"rocinante.native._compiled.Heads", sizeof(Heads), 0, Py_TPFLAGS_DEFAULT, slots};
+PyType_Spec heads_spec = {"rocinante.native._compiled.NativeVersionCache", sizeof(NativeVersionCache), 0, Py_TPFLAGS_DEFAULT, slots};

@@ -1,4 +1,4 @@
-/* The type `Handover`: hands writes of the log to the thread `disk`, which carries them out without the interpreter's
+/* The type `NativeWalWriter`: hands writes of the log to the thread `disk`, which carries them out without the interpreter's
    lock.
 
    The thread that hands a write over has that lock, and keeps it until all of its work is done. If the disk waited for
@@ -27,11 +27,11 @@ typedef struct {
     int state;               /* of the thread */
     piece frame, mark;
     int is_handed; /* whether these wait for the disk. It is read without the interpreter's lock */
-} Handover;
+} NativeWalWriter;
 
-static int is_handed(const Handover *self) { return __atomic_load_n(&self->is_handed, __ATOMIC_ACQUIRE); }
+static int is_handed(const NativeWalWriter *self) { return __atomic_load_n(&self->is_handed, __ATOMIC_ACQUIRE); }
 
-static void drop_pieces(Handover *self) {
+static void drop_pieces(NativeWalWriter *self) {
     Py_CLEAR(self->frame.data);
     Py_CLEAR(self->mark.data);
     __atomic_store_n(&self->is_handed, 0, __ATOMIC_RELEASE);
@@ -68,7 +68,7 @@ static double now_s(void) {
 }
 
 /* The mark is written last: everything that it tells of is on the disk. */
-static int carry_out(const Handover *self, double *took_s) {
+static int carry_out(const NativeWalWriter *self, double *took_s) {
     double began_s = now_s();
     int error = write_piece(&self->frame);
     if (!error) error = sync_file(self->frame.file);
@@ -79,7 +79,7 @@ static int carry_out(const Handover *self, double *took_s) {
 
 /* --- the thread that hands over */
 
-static void open_bell(Handover *self) {
+static void open_bell(NativeWalWriter *self) {
     if (self->is_rung) return;
     self->is_rung = 1;
     PyThread_release_lock(self->bell);
@@ -87,13 +87,13 @@ static void open_bell(Handover *self) {
 
 static PyObject *ring(PyObject *given, PyObject *nothing) {
     (void)nothing;
-    open_bell((Handover *)given);
+    open_bell((NativeWalWriter *)given);
     return Py_NewRef(Py_None);
 }
 
 static PyObject *claim(PyObject *given, PyObject *nothing) {
     (void)nothing;
-    Handover *self = (Handover *)given;
+    NativeWalWriter *self = (NativeWalWriter *)given;
     if (self->state != RESTS || self->is_rung) return Py_NewRef(Py_False);
     self->state = IS_CLAIMED;
     return Py_NewRef(Py_True);
@@ -101,7 +101,7 @@ static PyObject *claim(PyObject *given, PyObject *nothing) {
 
 static PyObject *let_it_go(PyObject *given, PyObject *nothing) {
     (void)nothing;
-    Handover *self = (Handover *)given;
+    NativeWalWriter *self = (NativeWalWriter *)given;
     if (self->state == IS_CLAIMED) self->state = RESTS;
     open_bell(self);
     return Py_NewRef(Py_None);
@@ -119,7 +119,7 @@ static int take_piece(piece *taken, PyObject *const *given) {
 }
 
 static PyObject *hand(PyObject *given, PyObject *const *arguments, Py_ssize_t count) {
-    Handover *self = (Handover *)given;
+    NativeWalWriter *self = (NativeWalWriter *)given;
     piece frame, mark;
     if (!takes(count, HAND_ARGUMENTS) || !take_piece(&frame, arguments) || !take_piece(&mark, arguments + 3)) return NULL;
     if (self->state != IS_CLAIMED || is_handed(self)) {
@@ -139,7 +139,7 @@ static PyObject *hand(PyObject *given, PyObject *const *arguments, Py_ssize_t co
 
 static PyObject *wait_for_work(PyObject *given, PyObject *nothing) {
     (void)nothing;
-    Handover *self = (Handover *)given;
+    NativeWalWriter *self = (NativeWalWriter *)given;
     double took_s = 0;
     int is_awake = 0, is_done = 0, error = 0;
     self->state = RESTS;
@@ -167,7 +167,7 @@ static PyObject *wait_for_work(PyObject *given, PyObject *nothing) {
 /* --- the type */
 
 static void dealloc(PyObject *given) {
-    Handover *self = (Handover *)given;
+    NativeWalWriter *self = (NativeWalWriter *)given;
     if (self->bell) {
         if (!self->is_rung) PyThread_release_lock(self->bell); /* a lock must be open when it is freed */
         PyThread_free_lock(self->bell);
@@ -178,10 +178,10 @@ static void dealloc(PyObject *given) {
 
 static PyObject *new(PyTypeObject *type, PyObject *given, PyObject *names) {
     if (!PyArg_ParseTuple(given, "") || (names && PyDict_Size(names))) {
-        if (!PyErr_Occurred()) PyErr_SetString(PyExc_TypeError, "Handover takes no arguments");
+        if (!PyErr_Occurred()) PyErr_SetString(PyExc_TypeError, "NativeWalWriter takes no arguments");
         return NULL;
     }
-    Handover *self = make_object(type);
+    NativeWalWriter *self = make_object(type);
     if (!self) return NULL;
     self->bell = PyThread_allocate_lock();
     if (self->bell) {
@@ -193,13 +193,13 @@ static PyObject *new(PyTypeObject *type, PyObject *given, PyObject *names) {
 }
 
 static PyMethodDef methods[] = {
-    {"ring", ring, METH_NOARGS, NULL},
+    {"wake", ring, METH_NOARGS, NULL},
     {"claim", claim, METH_NOARGS, NULL},
-    {"let_go", let_it_go, METH_NOARGS, NULL},
-    {"hand", (PyCFunction)(void (*)(void))hand, METH_FASTCALL, NULL},
+    {"release", let_it_go, METH_NOARGS, NULL},
+    {"submit", (PyCFunction)(void (*)(void))hand, METH_FASTCALL, NULL},
     {"wait", wait_for_work, METH_NOARGS, NULL},
     {NULL, NULL, 0, NULL}};
 
 static PyType_Slot slots[] = {{Py_tp_new, new}, {Py_tp_dealloc, dealloc}, {Py_tp_methods, methods}, {0, NULL}};
 
-PyType_Spec handover_spec = {"rocinante.native._compiled.Handover", sizeof(Handover), 0, Py_TPFLAGS_DEFAULT, slots};
+PyType_Spec handover_spec = {"rocinante.native._compiled.NativeWalWriter", sizeof(NativeWalWriter), 0, Py_TPFLAGS_DEFAULT, slots};

@@ -148,7 +148,7 @@ static PyObject *made_of(int kind, const single_write *found) {
                          (int64_t)found->operand, found->reads ? Py_True : Py_False);
 }
 
-static PyObject *read_write(PyObject *module, PyObject *const *given, Py_ssize_t count) {
+static PyObject *parse_write(PyObject *module, PyObject *const *given, Py_ssize_t count) {
     (void)module;
     if (!takes(count, 2)) return NULL;
     long kind = PyLong_AsLong(given[0]);
@@ -184,7 +184,7 @@ static int read_frame(const uint8_t *data, size_t bytes, frame *found, single_wr
     return found->session && read_request(found->kind, command + HEADER_BYTES, command_bytes - HEADER_BYTES, content);
 }
 
-static PyObject *read_writes(PyObject *module, PyObject *given) {
+static PyObject *parse_writes(PyObject *module, PyObject *given) {
     (void)module;
     buffers held = {.count = 0};
     size_t bytes, at = 0;
@@ -245,7 +245,7 @@ static PyObject *headers(PyObject *module, PyObject *const *given, Py_ssize_t co
 
 PyMethodDef write_methods[] = {
     {"count_writes", count_writes, METH_O, NULL},
-    {"headers", (PyCFunction)(void (*)(void))headers, METH_FASTCALL, NULL},
-    {"read_write", (PyCFunction)(void (*)(void))read_write, METH_FASTCALL, NULL},
-    {"read_writes", read_writes, METH_O, NULL},
+    {"encode_headers", (PyCFunction)(void (*)(void))headers, METH_FASTCALL, NULL},
+    {"parse_write", (PyCFunction)(void (*)(void))parse_write, METH_FASTCALL, NULL},
+    {"parse_writes", parse_writes, METH_O, NULL},
     {NULL, NULL, 0, NULL}};

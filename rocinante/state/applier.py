@@ -198,7 +198,7 @@ class Applier:
 
     def _carry_out(self, data: bytes) -> list[CommandOutcome]:
         """Carries out the commands of an entry."""
-        runs, at = ([], 0) if self._state.alarms else native.compiled.read_writes(data)
+        runs, at = ([], 0) if self._state.alarms else native.compiled.parse_writes(data)
         try:
             # All frames are read before the first command is carried out, so that an incomplete entry changes nothing.
             commands = list(unpack(data, at))
@@ -267,7 +267,7 @@ class Applier:
         """Carries out a command by itself. Raises InvalidArgument for a kind that the present rules do not know."""
         if self._state.alarms:
             etcd_alarms.check(self._state.alarms, kind, body)
-        if (write := native.compiled.read_write(kind, body)) is not None:
+        if (write := native.compiled.parse_write(kind, body)) is not None:
             return self._single_writes.decide([write])[0]
         if kind != Kind.AS_OF:  # it only surrounds another command
             self._settle()

@@ -51,7 +51,7 @@ _FIRST_ITEMS: Final = 16
 """The first items of a scan, which are read before their size is known."""
 _WAIT_S: Final = 0.0003
 """A look-up takes less than this unless it has to wait for the disk."""
-Database: TypeAlias = "native.compiled.Ordered | ByPlyvel"
+Database: TypeAlias = "native.compiled.NativeLevelDb | ByPlyvel"
 """A database of LevelDB. Any thread may use it until `close`. Each method raises one of FAILURES."""
 
 
@@ -189,8 +189,8 @@ class OrderedStore:
         return now_s - looked_s < _TRUST_S <= now_s - waited_s
 
     def _pace(self) -> tuple[float, float]:
-        """See `Database.pace`."""
-        db, values = self._db.pace(), self._values.pace()
+        """See `Database.lookup_times`."""
+        db, values = self._db.lookup_times(), self._values.lookup_times()
         return max(db[0], values[0]), max(db[1], values[1])
 
     def _has_read(self) -> None:
@@ -210,8 +210,8 @@ class OrderedStore:
     def get_all(self, keys: Sequence[bytes]) -> list[bytes | None]:
         return self._read(self._of(keys[0]).get_all, keys) if keys else []
 
-    def first_all(self, starts: Sequence[bytes], stops: Sequence[bytes]) -> list[Item | None]:
-        return self._read(self._of(starts[0]).first_all, starts, stops) if starts else []
+    def seek_all(self, starts: Sequence[bytes], stops: Sequence[bytes]) -> list[Item | None]:
+        return self._read(self._of(starts[0]).seek_all, starts, stops) if starts else []
 
     def scan(self, start: bytes, stop: bytes, items_max: int) -> tuple[list[Item], bool]:
         return self._read(self._of(start).scan, start, stop, items_max, bounds.KEYS_SCAN_BYTES)
@@ -354,7 +354,7 @@ def _check_tables(db: Database, path: Path) -> None:
 
 def _opened(path: Path, cache_bytes: int, tables: Tables, *, create: bool) -> Database:
     try:
-        return native.compiled.Ordered(
+        return native.compiled.NativeLevelDb(
             _address_of,
             os.fsencode(path),
             create,
@@ -367,7 +367,7 @@ def _opened(path: Path, cache_bytes: int, tables: Tables, *, create: bool) -> Da
 
 
 class ByPlyvel:
-    """Answers as `native.compiled.Ordered` does, and raises plyvel.Error, too.
+    """Answers as `native.compiled.NativeLevelDb` does, and raises plyvel.Error, too.
 
     plyvel releases the interpreter's lock for each item. In a busy process each release is a switch of threads, so that
     a batch of a thousand items takes longer than the requests that wrote them. The compiled module uses the same
@@ -387,7 +387,7 @@ class ByPlyvel:
         )
         self._looked_s = self._waited_s = 0.0
 
-    def pace(self) -> tuple[float, float]:
+    def lookup_times(self) -> tuple[float, float]:
         return self._looked_s, self._waited_s
 
     def _note_pace(self, began_s: float) -> None:
@@ -407,7 +407,7 @@ class ByPlyvel:
     def get_all(self, keys: Sequence[bytes], /) -> list[bytes | None]:
         return [self.get(key) for key in keys]
 
-    def first_all(self, starts: Sequence[bytes], stops: Sequence[bytes], /) -> list[Item | None]:
+    def seek_all(self, starts: Sequence[bytes], stops: Sequence[bytes], /) -> list[Item | None]:
         return [next(iter(self.scan(start, stop, 1, 0)[0]), None) for start, stop in zip(starts, stops, strict=True)]
 
     def scan(self, start: bytes, stop: bytes, items_max: int, bytes_max: int, /) -> tuple[list[Item], bool]:

@@ -110,7 +110,7 @@ class FrozenRows:
         if self._marks is not None or store.outside:
             self._remember_beside(rows[(rows < self.used) & (rows >= self.passed)])
         arrays: tuple[Raw, ...] = (store.states, store.keys, store.slots, store.changed)
-        self._kept = native.compiled.remember(rows, self._places, self.passed, self._kept, arrays, self._copies)
+        self._kept = native.compiled.save_rows(rows, self._places, self.passed, self._kept, arrays, self._copies)
 
     def _remember_beside(self, rows: I64) -> None:
         """Remembers what these rows have beside the arrays, unless they were remembered before."""
@@ -124,7 +124,7 @@ class FrozenRows:
 
     def _recall(self, places: U32, arrays: tuple[Raw, ...]) -> None:
         """Puts the copies at `places` into `arrays`, over the present content."""
-        native.compiled.recall(places, self._kept, self._copies, arrays)
+        native.compiled.restore_rows(places, self._kept, self._copies, arrays)
 
     def piece(self, first: int, stop: int) -> Piece:
         """Rows `first` to `stop` - 1, with keys and slots only for those that had a flow. The arrays may be the store's

@@ -293,7 +293,7 @@ class RowStore:
         if self.frozen and free.size:
             self._remember(free.astype(np.int64))
         self._ahead(self.used + min(self._grown, len(keys)))
-        taken, given_back = self._index.take(keys, rows, free, self.used, self.states)
+        taken, given_back = self._index.find_or_add(keys, rows, free, self.used, self.states)
         if self.frozen:
             self._remember(rows)
         reused = min(taken, len(free))

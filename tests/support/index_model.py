@@ -47,7 +47,7 @@ class Indexed:
         taken += range(first, self.used)
         if self.together:
             free = np.array([*self.free, *reversed(reused.tolist())], np.uint32)
-            count, given_back = self.index.take(keys, rows, free[-len(numbers) :], first, self.states)
+            count, given_back = self.index.find_or_add(keys, rows, free[-len(numbers) :], first, self.states)
             assert count == len(new)
         else:
             assert self.index.find(keys, rows) == len(numbers) - len(new)

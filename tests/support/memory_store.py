@@ -46,7 +46,7 @@ class MemoryOrdered:
     def get_all(self, keys: Sequence[bytes]) -> list[bytes | None]:
         return [self.get(key) for key in keys]
 
-    def first_all(self, starts: Sequence[bytes], stops: Sequence[bytes]) -> list[Item | None]:
+    def seek_all(self, starts: Sequence[bytes], stops: Sequence[bytes]) -> list[Item | None]:
         return [next(iter(self.scan(start, stop, 1)[0]), None) for start, stop in zip(starts, stops, strict=True)]
 
     def scan(self, start: bytes, stop: bytes, items_max: int) -> tuple[list[Item], bool]:

@@ -124,11 +124,11 @@ def problem_in(batch: Buffer) -> str:
     return ""
 
 
-def is_packed_right(batch: Buffer) -> bool:
+def is_canonical_packed(batch: Buffer) -> bool:
     return not problem_in(batch)
 
 
-def has_suspects(batch: Buffer) -> bool:
+def has_invalid_records(batch: Buffer) -> bool:
     return bool(_suspects(_fields(batch)).any())
 
 
@@ -180,7 +180,7 @@ def pack(batch: Buffer) -> bytes | None:
 # --- checks
 
 
-def first_suspect(batch: Buffer) -> int:
+def find_invalid_record(batch: Buffer) -> int:
     records = np.frombuffer(batch, _RECORDS[_key_bytes(batch, FIXED_KINDS)], offset=HEADER.size)
     suspects = np.flatnonzero(_suspects({name: records[name] for name in records.dtype.names or ()}))
     return int(suspects[0]) if suspects.size else -1

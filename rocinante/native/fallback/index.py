@@ -111,7 +111,7 @@ class Index:
 
     # --- change
 
-    def take(
+    def find_or_add(
         self, keys: NDArray[Any] | bytes, rows: I64, free: U32, first: int, _states: NDArray[np.uint8]
     ) -> tuple[int, bytes]:
         new = len(rows) - self.find(keys, rows)

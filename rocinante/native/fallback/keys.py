@@ -30,7 +30,7 @@ def encode_changes(changes: Iterable[tuple[Any, ...]], latest: dict[bytes, Any],
     return items
 
 
-def newest_heads(
+def decode_newest_versions(
     items: Sequence[Item], limit: bytes, last: bytes, pairs_max: int, version: Any, unread: bytes, /
 ) -> list[tuple[bytes, Any]]:
     found: list[tuple[bytes, Any]] = []
@@ -57,7 +57,7 @@ def encode_pairs(pairs: Iterable[tuple[bytes, Any]], field: int, keys_only: bool
     return b"".join(parts)
 
 
-def headers(revision: int, count: int, /) -> list[bytes]:
+def encode_headers(revision: int, count: int, /) -> list[bytes]:
     made = [rpc_pb2.ResponseHeader(revision=revision + number) for number in range(count)]
     return [rpc_pb2.PutResponse(header=header).SerializeToString() for header in made]
 
@@ -71,27 +71,27 @@ def varint(number: int) -> bytes:
     return bytes(found)
 
 
-def hide_changes(changes: object, lists: object, /) -> None:
+def gc_untrack_changes(changes: object, lists: object, /) -> None:
     """Does nothing: only C code can hide objects from the garbage collector."""
 
 
-class Heads:
+class NativeVersionCache:
     """Remembers nothing."""
 
-    def __init__(self, bytes_max: int, secret: bytes, version: object, unread: bytes, *, has_all: bool) -> None:
+    def __init__(self, bytes_max: int, secret: bytes, version: object, unread: bytes, *, is_complete: bool) -> None:
         """Takes the arguments of the compiled module."""
 
-    def look_up(self, keys: Sequence[bytes], /) -> tuple[list[None], list[int]]:
+    def lookup(self, keys: Sequence[bytes], /) -> tuple[list[None], list[int]]:
         return [None] * len(keys), list(range(len(keys)))
 
-    def note(self, versions: object, /) -> None:
+    def update(self, versions: object, /) -> None:
         """Does nothing."""
 
-    doubt = note
+    invalidate = update
 
-    def learn(self, _versions: object, /) -> bool:
+    def preload(self, _versions: object, /) -> bool:
         """There is no room."""
         return False
 
-    def learned_all(self) -> None:
+    def mark_complete(self) -> None:
         """Does nothing."""

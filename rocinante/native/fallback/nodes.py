@@ -18,11 +18,11 @@ def flow_key(_flow: object) -> None:
     return None
 
 
-def read_write(_kind: int, _request: Buffer) -> None:
+def parse_write(_kind: int, _request: Buffer) -> None:
     return None
 
 
-def read_writes(_entry: Buffer) -> tuple[list[None], int]:
+def parse_writes(_entry: Buffer) -> tuple[list[None], int]:
     return [], 0
 
 
@@ -42,22 +42,22 @@ def encode_frame(*_fields: object) -> None:
     return None
 
 
-class Handover:
+class NativeWalWriter:
     """Takes no writes: the caller wakes the thread instead."""
 
     def __init__(self) -> None:
         self._calls: SimpleQueue[None] = SimpleQueue()
 
-    def ring(self) -> None:
+    def wake(self) -> None:
         self._calls.put(None)
 
     def claim(self) -> bool:
         return False
 
-    def let_go(self) -> None:
+    def release(self) -> None:
         raise RuntimeError("not claimed")
 
-    def hand(self, *_write: object) -> None:
+    def submit(self, *_write: object) -> None:
         raise RuntimeError("not claimed")
 
     def wait(self) -> None:
@@ -67,7 +67,7 @@ class Handover:
 # --- checksums
 
 
-def can_checksum() -> bool:
+def supports_crc32() -> bool:
     return True
 
 

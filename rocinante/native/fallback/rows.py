@@ -74,7 +74,7 @@ def _deadlines(values: NDArray[Any]) -> U64:
     return deadlines
 
 
-def remember(
+def save_rows(
     rows: I64, places: U32, first: int, kept: int, arrays: tuple[NDArray[Any], ...], copies: tuple[NDArray[Any], ...]
 ) -> int:
     rows = rows[(rows < len(places)) & (rows >= first)]
@@ -86,7 +86,7 @@ def remember(
     return stop
 
 
-def recall(places: U32, _kept: int, copies: tuple[NDArray[Any], ...], arrays: tuple[NDArray[Any], ...]) -> int:
+def restore_rows(places: U32, _kept: int, copies: tuple[NDArray[Any], ...], arrays: tuple[NDArray[Any], ...]) -> int:
     changed = np.flatnonzero(places)
     for array, copy in zip(arrays, copies, strict=True):
         array[changed] = copy[places[changed] - 1]

@@ -156,7 +156,7 @@ class Overlay:
         self.history.extend(changes)
         # Otherwise the garbage collector would look at millions of versions again and again, and stop the node for
         # tenths of a second.
-        native.compiled.hide_changes(changes, self.index.versions)
+        native.compiled.gc_untrack_changes(changes, self.index.versions)
         content_bytes = sum([len(key) + len(version[4] or b"") for key, version, _ in changes])
         self.size_bytes += content_bytes + VERSION_BYTES_BESIDE * len(changes)
         self.changed = changes[-1].version.main

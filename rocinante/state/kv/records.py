@@ -83,7 +83,7 @@ def _behind(name: bytes) -> bytes:
 def newest_heads(items: list[Item], limit: bytes, last: bytes, keys_max: int) -> list[Pair]:
     """Of these records "k", the first one of each key whose place is not before `limit`, as (key, version). Leaves out
     the key with the name `last`."""
-    return native.compiled.newest_heads(items, limit, last, keys_max, Version, UNREAD)
+    return native.compiled.decode_newest_versions(items, limit, last, keys_max, Version, UNREAD)
 
 
 class Records:
@@ -100,7 +100,7 @@ class Records:
         """For each key the version that was valid at this revision, without its value. None: the key did not exist, or
         was deleted."""
         names, limit = list(map(name_of, keys)), inverse(revision)
-        items = self.stored.first_all([name + limit for name in names], list(map(_behind, names)))
+        items = self.stored.seek_all([name + limit for name in names], list(map(_behind, names)))
         found = dict(newest_heads([item for item in items if item is not None], limit, b"", len(keys)))
         return [None if (head := found.get(key)) is None or head.value is None else head for key in keys]
 

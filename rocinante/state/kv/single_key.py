@@ -60,7 +60,7 @@ class SingleWrites:
         """Decides what these writes do, one after the other. Returns their encoded outcomes."""
         changes, newest = self._changes, self._newest
         first = revision = self._store.revision + len(changes)
-        headers = native.compiled.headers(first, len(writes) + 1)
+        headers = native.compiled.encode_headers(first, len(writes) + 1)
         stored = self._store.keys.newest_all([write[0] for write in writes], heads=True)
         outcomes: list[bytes] = []
         for (key, value, lease, kind, condition), found in zip(writes, stored, strict=True):

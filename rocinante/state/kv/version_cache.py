@@ -37,8 +37,11 @@ class Heads(Records):
         """Forgets everything. `is_empty` says that the disk has no keys yet. Then a key that was never noted does not
         exist."""
         secret = secrets.token_bytes(_SECRET_BYTES)
-        known = self._known = native.compiled.Heads(self._bytes_max, secret, Version, UNREAD, has_all=is_empty)
-        self.note, self.doubt, self.learn, self.learned_all = known.note, known.doubt, known.learn, known.learned_all
+        known = self._known = native.compiled.NativeVersionCache(
+            self._bytes_max, secret, Version, UNREAD, is_complete=is_empty
+        )
+        self.note, self.doubt = known.update, known.invalidate
+        self.learn, self.learned_all = known.preload, known.mark_complete
 
     @property
     def may_wait(self) -> bool:
@@ -49,14 +52,14 @@ class Heads(Records):
         thread."""
         if not self.may_wait:
             return
-        _, unknown = self._known.look_up(keys)
+        _, unknown = self._known.lookup(keys)
         if unknown:
             self.heads_of([keys[number] for number in unknown], written)
 
     def newest(self, keys: Sequence[bytes], written: int) -> list[Version | None]:
         """The newest version of each key, without its value. None: the key does not exist, or was deleted. The disk
         must have all changes of these keys, up to the revision `written`. The caller holds the machine's lock."""
-        found, unknown = self._known.look_up(keys)
+        found, unknown = self._known.lookup(keys)
         if unknown:
             asked = [keys[number] for number in unknown]
             read = self.heads_of(asked, written)

@@ -59,9 +59,9 @@ def call_flow_functions() -> None:
         [FlowRecord(flow, deadline_ms=at << 36, updated_ms=at << 35) for at, flow in enumerate(flows)]
     )
     packed = call(MODULE, "pack", batch)
-    for name in ("first_suspect", "is_complete"):
+    for name in ("find_invalid_record", "is_complete"):
         call(MODULE, name, batch)
-    for name in ("is_packed_right", "has_suspects", "unpack"):
+    for name in ("is_canonical_packed", "has_invalid_records", "unpack"):
         call(MODULE, name, packed)
     keys, values = (np.zeros(ROWS, part.dtype) for part in split(payload(batch), 16))
     call(MODULE, "unpack_keys", packed, keys)
@@ -71,8 +71,8 @@ def call_flow_functions() -> None:
     call(MODULE, "write_packed", rows, packed, *table, None)
     call(MODULE, "write_values", rows, values, *table, 1)
     places, copies = np.zeros(ROWS, np.uint32), (np.zeros_like(keys),)
-    kept = call(MODULE, "remember", rows, places, 0, 0, (keys,), copies)
-    call(MODULE, "recall", places, kept, copies, (keys,))
+    kept = call(MODULE, "save_rows", rows, places, 0, 0, (keys,), copies)
+    call(MODULE, "restore_rows", places, kept, copies, (keys,))
     call(MODULE, "search", keys, 16, 0, ROWS, keys[3].tobytes() + b"\xff" * 16, rows)
 
     index = MODULE.Index(np.zeros(ROWS, "V16"), np.zeros(words_for(ROWS), np.uint32), 16, bytes(range(32)))
@@ -81,7 +81,7 @@ def call_flow_functions() -> None:
     call(index, "find", keys[:8], rows[:8])
     call(index, "add", keys[:8], rows[:8], np.zeros(0, np.int64), 1)
     states[8:] = 0
-    call(index, "take", keys[:16], rows[:16], np.zeros(0, np.uint32), 8, states)
+    call(index, "find_or_add", keys[:16], rows[:16], np.zeros(0, np.uint32), 8, states)
     call(index, "remove", rows[:4])
     index.counts = index.counts
     RESULTS["Index.counts"].update(repr(index.counts).encode())
@@ -89,7 +89,7 @@ def call_flow_functions() -> None:
 
 
 def call_log_functions() -> None:
-    if call(MODULE, "can_checksum"):
+    if call(MODULE, "supports_crc32"):
         call(MODULE, "crc32", bytes(range(256)))
     RESULTS["crc32"].update(b"")
     call(MODULE, "crc32c", bytes(range(256)), 0)
@@ -107,19 +107,19 @@ def call_log_functions() -> None:
         Kind.LEASE_GRANT: rpc_pb2.LeaseGrantRequest(TTL=5),
     }
     for kind, request in requests.items():
-        call(MODULE, "read_write", kind, request.SerializeToString())
-        for name in ("read_writes", "count_writes"):
+        call(MODULE, "parse_write", kind, request.SerializeToString())
+        for name in ("parse_writes", "count_writes"):
             call(MODULE, name, framed(kind, 1, 1, 0, request.SerializeToString()))
-    call(MODULE, "headers", 7, 2)
+    call(MODULE, "encode_headers", 7, 2)
 
 
 def call_handover(directory: Path) -> None:
-    handover = MODULE.Handover()
+    handover = MODULE.NativeWalWriter()
     call(handover, "claim")
-    call(handover, "ring")
+    call(handover, "wake")
     call(handover, "wait")
     with (directory / "log").open("wb") as log:
-        for name, arguments in (("let_go", ()), ("hand", (log.fileno(), 0, b"frame", log.fileno(), 8, b"slot"))):
+        for name, arguments in (("release", ()), ("submit", (log.fileno(), 0, b"frame", log.fileno(), 8, b"slot"))):
             thread = threading.Thread(target=handover.wait, daemon=True)
             thread.start()
             while not handover.claim():
@@ -129,34 +129,43 @@ def call_handover(directory: Path) -> None:
 
 
 def call_key_functions(directory: Path) -> None:
-    call(MODULE, "hide_changes", list(CHANGES), {b"key": [VERSION]})
+    call(MODULE, "gc_untrack_changes", list(CHANGES), {b"key": [VERSION]})
     call(MODULE, "encode_pairs", [(b"key", VERSION)], 2, False)
     items = sorted(call(MODULE, "encode_changes", CHANGES, {}))
-    call(MODULE, "newest_heads", [item for item in items if item[0][:1] == b"k"], bytes(12), b"", 9, Version, UNREAD)
+    call(
+        MODULE,
+        "decode_newest_versions",
+        [item for item in items if item[0][:1] == b"k"],
+        bytes(12),
+        b"",
+        9,
+        Version,
+        UNREAD,
+    )
 
-    heads = MODULE.Heads(1 << 20, bytes(16), Version, UNREAD, has_all=False)
-    call(heads, "learn", [(b"key", VERSION)])
-    call(heads, "note", [(b"deleted", None)])
-    call(heads, "look_up", [b"key", b"deleted", b"unknown"])
-    call(heads, "learned_all")
-    call(heads, "doubt", [b"key"])
+    heads = MODULE.NativeVersionCache(1 << 20, bytes(16), Version, UNREAD, is_complete=False)
+    call(heads, "preload", [(b"key", VERSION)])
+    call(heads, "update", [(b"deleted", None)])
+    call(heads, "lookup", [b"key", b"deleted", b"unknown"])
+    call(heads, "mark_complete")
+    call(heads, "invalidate", [b"key"])
 
     sizes = {"cache_bytes": 1 << 20, "write_buffer_bytes": 1 << 20, "file_bytes": 1 << 20}
-    database = MODULE.Ordered(_address_of, bytes(directory / "db"), True, **sizes, files_open=100, bloom_bits=10)
+    database = MODULE.NativeLevelDb(_address_of, bytes(directory / "db"), True, **sizes, files_open=100, bloom_bits=10)
     call(database, "write", items, [b"missing"], False)
     for key in (items[0][0], b"missing"):
         call(database, "get", key)
         call(database, "get_all", [key])
-        call(database, "first_all", [key], [key + b"\0"])
+        call(database, "seek_all", [key], [key + b"\0"])
     for items_max in (1, 100):
         call(database, "scan", b"a", b"z", items_max, 1 << 20)
     call(database, "compact", b"a", b"z")
     call(database, "size", b"a", b"z", varies=True)
-    call(database, "pace", varies=True)
+    call(database, "lookup_times", varies=True)
     for iterator in (
-        MODULE.Kept(database, database, compacted=0, revision=3, most=1 << 20),
-        MODULE.KeptPlaces(database, database, compacted=0, revision=3, most=1 << 20),
-        MODULE.Written(database, np.array([2, 3], np.int64), np.zeros(2, np.uint32), piece_bytes=1 << 20),
+        MODULE.SnapshotScanner(database, database, compacted=0, revision=3, limit=1 << 20),
+        MODULE.PositionScanner(database, database, compacted=0, revision=3, limit=1 << 20),
+        MODULE.RevisionScanner(database, np.array([2, 3], np.int64), np.zeros(2, np.uint32), chunk_bytes=1 << 20),
     ):
         call(iterator, "__next__")
         assert list(iterator) == []

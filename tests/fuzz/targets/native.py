@@ -66,7 +66,7 @@ def one_write(data: bytes) -> None:
     if native.why_not or not data:
         return
     entry = framed(Kind(data[0] % 3 + 1), 7, 1, 0, data[1:])
-    runs, at = native.compiled.read_writes(entry)
+    runs, at = native.compiled.parse_writes(entry)
     if runs:
         assert at == len(entry)
         assert runs[0][4][0] == _as_protobuf_reads(data[0] % 3 + 1, data[1:])

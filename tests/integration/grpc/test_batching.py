@@ -121,7 +121,7 @@ def test_headers_are_encoded_as_protobuf_does(revision: int, number: int) -> Non
     headers = Headers(leader)
     for term in (0, 7):
         expected = pb.ResponseHeader(cluster_id=number, member_id=number, revision=revision, raft_term=term or number)
-        (header,) = native.compiled.headers(revision, 1)
+        (header,) = native.compiled.encode_headers(revision, 1)
         assert headers.completing(term)(header) == pb.PutResponse(header=expected).SerializeToString()
 
 
@@ -206,7 +206,7 @@ class Slow:
     def answer(self) -> list[bytes]:
         """Carries out what came next. Returns the keys."""
         requests, done = self.asked.get(timeout=WAIT_S)
-        results = native.compiled.headers(self.revision + 1, len(requests))
+        results = native.compiled.encode_headers(self.revision + 1, len(requests))
         self.revision += len(requests)
         done.set_result(Outcome(1, 1, results))  # type: ignore[arg-type]  # a list, for several
         return [pb.PutRequest.FromString(request).key for request in requests]

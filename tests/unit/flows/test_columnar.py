@@ -157,7 +157,7 @@ def test_columns_are_the_batch_and_show_what_breaks_a_rule(flows: list[FlowRecor
             continue  # it was not worth packing
         key_bytes = {1: 16, 2: 40}[changed[5]]
         keys, values = split(payload(bytes(changed)), key_bytes)
-        assert columns.has_suspects() == (native.compiled.first_suspect(bytes(changed)) >= 0)
+        assert columns.has_suspects() == (native.compiled.find_invalid_record(bytes(changed)) >= 0)
         assert columns.keys().tobytes() == keys.tobytes()
         slots = np.empty(len(values), values.dtype)
         native.compiled.unpack_values(columns.packed, slots)

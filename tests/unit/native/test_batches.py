@@ -102,12 +102,12 @@ def test_what_is_no_batch_is_refused_before_anything_is_written() -> None:
     assert small is not None
     assert is_packed(small)
     for broken in (b"", small[:11], small[:-1], small + b"\0", GOOD, small[:8] + b"\xff" * 4 + small[12:]):
-        assert not compiled.is_packed_right(broken)
-        for ask in (compiled.has_suspects, compiled.unpack):
+        assert not compiled.is_canonical_packed(broken)
+        for ask in (compiled.has_invalid_records, compiled.unpack):
             with pytest.raises(ValueError, match="no packed batch"):
                 ask(broken)
     for broken in (b"", GOOD[:-1], GOOD + b"\0", small):
-        for ask in (compiled.pack, compiled.first_suspect):
+        for ask in (compiled.pack, compiled.find_invalid_record):
             with pytest.raises(ValueError, match="no batch of a fixed kind"):
                 ask(broken)
     keys = bytearray(64 * 16)

@@ -1,4 +1,4 @@
-"""`hide_changes`: versions of keys that the garbage collector does not look at."""
+"""`gc_untrack_changes`: versions of keys that the garbage collector does not look at."""
 
 from __future__ import annotations
 
@@ -37,4 +37,4 @@ def test_the_collector_does_not_look_at_versions_of_keys() -> None:
 )
 def test_what_is_no_list_of_changes_is_refused(changes: Any, message: str) -> None:
     with pytest.raises(TypeError, match=message):
-        native.compiled.hide_changes(changes, {})
+        native.compiled.gc_untrack_changes(changes, {})

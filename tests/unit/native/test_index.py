@@ -128,12 +128,15 @@ def test_what_cannot_be_is_refused_and_changes_nothing() -> None:
             index.add(one, row, reused, first)
     for free, first in ((np.array([CAPACITY], np.uint32), 0), (np.empty(0, np.uint32), CAPACITY)):
         with pytest.raises(IndexError):
-            index.take(one, row, free, first, indexed.states)
+            index.find_or_add(one, row, free, first, indexed.states)
     known = np.empty(3, np.int64)
-    assert index.take(indexed.packed([3, 1, 2]), known, np.empty(0, np.uint32), CAPACITY, indexed.states) == (0, b"")
+    assert index.find_or_add(indexed.packed([3, 1, 2]), known, np.empty(0, np.uint32), CAPACITY, indexed.states) == (
+        0,
+        b"",
+    )
     assert known.tolist() == [2, 0, 1]
     with pytest.raises(ValueError, match="each row a state"):
-        index.take(one, row, np.empty(0, np.uint32), 3, indexed.states[1:])
+        index.find_or_add(one, row, np.empty(0, np.uint32), 3, indexed.states[1:])
     with pytest.raises(OverflowError):
         index.add(one, row, none, -1)
     for keys, rows in ((one[1:], row), (one, np.empty(2, np.int64)), (one, np.empty(1, np.int32))):

@@ -1,4 +1,4 @@
-"""`Handover` of the compiled module: writes are carried out by a thread that waits without the interpreter's lock."""
+"""`NativeWalWriter` of the C extension: the WAL writer thread executes writes without holding the GIL."""
 
 from __future__ import annotations
 

@@ -22,8 +22,8 @@ Request = pb.PutRequest | pb.DeleteRangeRequest | pb.TxnRequest
 def general() -> Iterator[None]:
     """Leaves these writes to the way that serves every request."""
     with (
-        patch.object(native.compiled, "read_write", lambda _kind, _body: None),
-        patch.object(native.compiled, "read_writes", lambda _entry: ([], 0)),
+        patch.object(native.compiled, "parse_write", lambda _kind, _body: None),
+        patch.object(native.compiled, "parse_writes", lambda _entry: ([], 0)),
     ):
         yield
 

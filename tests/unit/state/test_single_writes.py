@@ -101,12 +101,12 @@ def test_every_way_gives_the_same_bytes(seed: int, is_linked: bool) -> None:
 
 
 def slowly(data: bytes) -> tuple[list[Any], int]:
-    """What `native.compiled.read_writes` reads, command by command."""
+    """What `native.compiled.parse_writes` reads, command by command."""
     runs: list[Any] = []
     at, following = 0, (0, 0, 0)
     try:
         for kind, session, seq, ack, body in command.unpack(data):
-            write = native.compiled.read_write(kind, body)
+            write = native.compiled.parse_write(kind, body)
             if not session or write is None:
                 break
             if (session, seq, ack) != following:
@@ -134,7 +134,7 @@ def test_an_entry_is_read_as_its_commands_are(seed: int) -> None:
         if some.random() < 0.3:
             entry[some.randrange(min(len(entry), 40))] = some.randrange(256)
         data = bytes(entry[: some.choice((len(entry), some.randrange(len(entry))))])
-        found = native.compiled.read_writes(data)
+        found = native.compiled.parse_writes(data)
         assert found == slowly(data)
         assert native.compiled.count_writes(data) == (sum(len(run[4]) for run in found[0]), found[1])
         counts.add(len(found[0]))
@@ -149,10 +149,10 @@ def test_all_rules_allow_what_is_read() -> None:
         (1, FIRST.value_bytes_max + 1, False),
     ):
         raw = pb.PutRequest(key=bytes(key_bytes), value=bytes(value_bytes)).SerializeToString()
-        assert (native.compiled.read_write(Kind.KV_PUT, raw) is not None) == is_read
+        assert (native.compiled.parse_write(Kind.KV_PUT, raw) is not None) == is_read
     for revision in (1, 127, 128, 2**63 - 2):
         headers = [pb.PutResponse(header=pb.ResponseHeader(revision=revision + more)) for more in range(2)]
-        assert native.compiled.headers(revision, 2) == [each.SerializeToString() for each in headers]
+        assert native.compiled.encode_headers(revision, 2) == [each.SerializeToString() for each in headers]
 
 
 def test_a_comparison_of_a_number_reads_no_value_from_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:

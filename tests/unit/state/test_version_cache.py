@@ -175,13 +175,13 @@ def test_after_something_was_forgotten_it_is_not_sure_that_it_has_all() -> None:
 @needs_memory
 @pytest.mark.parametrize("wrong", [[1], [(b"key",)], [(1, None)], [(b"key", 5)], [(b"key", (1, 2))], 5])
 def test_other_arguments_are_refused(wrong: Any) -> None:
-    known: Any = native.compiled.Heads(0, bytes(16), Version, UNREAD, has_all=True)
+    known: Any = native.compiled.NativeVersionCache(0, bytes(16), Version, UNREAD, is_complete=True)
     with pytest.raises(TypeError):
-        known.note(wrong)
+        known.update(wrong)
     with pytest.raises(TypeError):
-        known.learn(wrong)
+        known.preload(wrong)
     with pytest.raises(TypeError):
-        known.look_up([1])
+        known.lookup([1])
     with pytest.raises(ValueError, match="a secret of 16 bytes"):
-        native.compiled.Heads(0, b"short", Version, UNREAD, has_all=True)
-    assert known.look_up([b"key"]) == ([None], [])
+        native.compiled.NativeVersionCache(0, b"short", Version, UNREAD, is_complete=True)
+    assert known.lookup([b"key"]) == ([None], [])

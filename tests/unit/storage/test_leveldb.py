@@ -24,7 +24,7 @@ _NOBODY: Final = 65534
 def database(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Both read and write the same files."""
     if request.param == "plyvel":
-        monkeypatch.delattr(native.compiled, "Ordered", raising=False)
+        monkeypatch.delattr(native.compiled, "NativeLevelDb", raising=False)
     elif not native.in_use:
         pytest.skip("the module is not compiled")
 
@@ -52,7 +52,7 @@ def test_large_items_come_in_parts(tmp_path: Path) -> None:
     assert some == items[: len(some)]
     assert 0 < len(some) < 40
     assert not is_all
-    assert store.first_all([b"007", b"1", b"0071"], [b"1", b"2", b"008"]) == [items[7], None, None]
+    assert store.seek_all([b"007", b"1", b"0071"], [b"1", b"2", b"008"]) == [items[7], None, None]
     assert store.get_all([b"003", b"x", b"039"]) == [items[3][1], None, items[39][1]]
 
 
@@ -97,7 +97,7 @@ def test_damage_never_hides_an_item(tmp_path: Path) -> None:
             damaged = stores.find(name)
             for key, value in items[::5]:
                 assert damaged.get(key) == value
-                assert damaged.first_all([key], [b"1"]) == [(key, value)]
+                assert damaged.seek_all([key], [b"1"]) == [(key, value)]
         stores.close()
 
 
@@ -196,8 +196,8 @@ def test_what_one_way_wrote_the_other_reads(tmp_path: Path, monkeypatch: pytest.
     store.write(items)
     store.settle([])
     stores.close()
-    if hasattr(native.compiled, "Ordered"):
-        monkeypatch.delattr(native.compiled, "Ordered")
+    if hasattr(native.compiled, "NativeLevelDb"):
+        monkeypatch.delattr(native.compiled, "NativeLevelDb")
     else:
         monkeypatch.undo()
     stores = OrderedStores(tmp_path / "keys")
@@ -214,12 +214,12 @@ def test_each_way_of_reading_tells_when_it_was(tmp_path: Path) -> None:
         for read in (
             lambda: database.get(key),  # noqa: B023  (called at once)
             lambda: database.get_all([key]),  # noqa: B023
-            lambda: database.first_all([key], [b"z"]),  # noqa: B023
+            lambda: database.seek_all([key], [b"z"]),  # noqa: B023
             lambda: database.scan(key, b"z", 1, 1),  # noqa: B023
         ):
-            before = database.pace()
+            before = database.lookup_times()
             assert read()
-            looked_s, waited_s = database.pace()
+            looked_s, waited_s = database.lookup_times()
             assert before[0] < looked_s <= monotonic()
             assert waited_s in (before[1], looked_s)
 
@@ -233,7 +233,7 @@ def test_the_disk_counts_as_quick_while_reads_do_not_wait_for_it(
 ) -> None:
     store = OrderedStores(tmp_path / "keys").make()
     monkeypatch.setattr(leveldb, "monotonic", lambda: 100.0)
-    store._db = SimpleNamespace(pace=lambda: (looked_s, waited_s))  # type: ignore[assignment]
+    store._db = SimpleNamespace(lookup_times=lambda: (looked_s, waited_s))  # type: ignore[assignment]
     assert store.is_quick is is_quick
 
 

@@ -41,11 +41,11 @@ class Handover:
     None."""
 
     def __init__(self) -> None:
-        self._inner = native.compiled.Handover()
+        self._inner = native.compiled.NativeWalWriter()
 
     def ring(self) -> None:
         """Wakes the thread, or its next `wait` ends at once. Any thread may call it."""
-        self._inner.ring()
+        self._inner.wake()
 
     def claim(self) -> Handover | None:
         """Lets the thread rest until `hand` or `let_go` is called. Meanwhile the caller may use the log. None: the
@@ -54,12 +54,12 @@ class Handover:
 
     def let_go(self) -> None:
         """Wakes the thread that was claimed."""
-        self._inner.let_go()
+        self._inner.release()
 
     def hand(self, write: Placed) -> None:
         """The thread that was claimed carries out this write."""
         (frame,), mark = write.pieces, write.mark
-        self._inner.hand(write.file.descriptor, write.at, frame, mark.descriptor, *mark.slot(write.sequence))
+        self._inner.submit(write.file.descriptor, write.at, frame, mark.descriptor, *mark.slot(write.sequence))
 
     def wait(self) -> float | None:
         """Called by the thread. Returns how many seconds a write took that was handed over; None: somebody rang. Raises

@@ -332,7 +332,7 @@ class KeyGets(Together):
 
     def _answers(self, done: Any, asked: Sequence[bytes]) -> Sequence[bytes]:
         revision, versions = done if isinstance(done, _Found) else self._read(asked)
-        begin, messages = self._headers.completing()(native.compiled.headers(revision, 1)[0]), list[bytes]()
+        begin, messages = self._headers.completing()(native.compiled.encode_headers(revision, 1)[0]), list[bytes]()
         for key, version in zip(asked, versions, strict=True):
             if version is None:
                 messages.append(begin)
@@ -356,7 +356,7 @@ class SingleKeyWrites(Together):
         self._kind = kind
 
     def take(self, call: IncomingCall, raw: bytes) -> bool:
-        calls, write = self._calls, native.compiled.read_write(self._kind, raw)
+        calls, write = self._calls, native.compiled.parse_write(self._kind, raw)
         if write is None or calls.keyring.audit.is_on or HAS_LEADER in call.metadata:
             return False
         key, _, lease, _, condition = write
