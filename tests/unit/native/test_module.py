@@ -1,51 +1,13 @@
-"""Which way is taken: the compiled module, or numpy where it is missing, old or not wanted."""
+"""The numpy fallback provides every function of the C extension."""
 
 from __future__ import annotations
 
-import os
-import shutil
-import subprocess
-import sys
 from inspect import isbuiltin
-from pathlib import Path
 
 import pytest
 
 from rocinante import native
 from rocinante.native import fallback
-from tests.support.tools import ROOT
-
-SHOW = "from rocinante import native; print(native.in_use, native.why_not)"
-
-
-@pytest.fixture
-def clone(tmp_path: Path) -> Path:
-    """As much of one as it takes, with what was compiled here."""
-    for name in ("__init__.py", "version.py"):
-        (tmp_path / "rocinante").mkdir(exist_ok=True)
-        shutil.copy(ROOT / "rocinante" / name, tmp_path / "rocinante")
-    shutil.copytree(ROOT / "rocinante" / "native", tmp_path / "rocinante" / "native")
-    return tmp_path
-
-
-def show(place: Path, wanted: str = "", program: str = SHOW) -> str:
-    environment = {**os.environ, "PYTHONPATH": str(place), native.VARIABLE: wanted}
-    done = subprocess.run(
-        [sys.executable, "-c", program], cwd=place, env=environment, capture_output=True, text=True, check=False
-    )
-    return done.stdout.strip() or done.stderr.strip().splitlines()[-1]
-
-
-def test_a_module_of_other_sources_is_not_used(clone: Path) -> None:
-    """After `git pull`, until it is compiled again."""
-    assert show(clone) == "True"
-    header = clone / "rocinante" / "native" / "index.h"
-    header.write_text(header.read_text() + "\n")
-    assert show(clone) == "False it is of other sources: `make run` compiles it again"
-    assert "ImportError: rocinante.native: it is of other sources" in show(clone, "yes")
-    for source in [*header.parent.glob("*.[ch]")]:
-        source.unlink()
-    assert show(clone) == "True", "an installed package has no sources"
 
 
 @pytest.mark.skipif(not native.in_use, reason=native.why_not)
@@ -53,12 +15,3 @@ def test_python_has_every_function() -> None:
     """Types that only the compiled module has are asked for by callers that know whether it is there."""
     functions = {name for name, each in vars(native.compiled).items() if isbuiltin(each)}
     assert functions <= set(fallback.__all__)
-
-
-def test_it_can_be_left_out(clone: Path) -> None:
-    assert show(clone, "no") == "False ROCINANTE_COMPILED is no"
-    (module,) = (clone / "rocinante" / "native").glob("_compiled*.so")
-    module.write_bytes(b"of another machine")
-    assert show(clone).startswith("False ")
-    module.unlink()
-    assert "a C compiler" in show(clone)

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import gc
-import subprocess
-import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import Any, Final
+from typing import Any
 
 import pytest
 
@@ -345,33 +343,6 @@ def test_a_replaced_store_is_removed_when_its_last_reader_ends(tmp_path: Path) -
     finally:
         gc.enable()
     pair.compare()
-
-
-ENDS: Final = """
-import sys
-from pathlib import Path
-from rocinante.server.node.persistence.key_writer import DiskSource
-from rocinante.server.node.persistence.key_writer import KeyWriter
-from rocinante.storage.leveldb import OrderedStores
-from tests.unit.state.harness import Driver, content
-from tests.unit.state.two_stores import begun
-
-stores = OrderedStores(Path(sys.argv[1]))
-source = DiskSource(stores, 0)
-driver = Driver(begun(source))
-driver.put(b"key", b"value")
-reader = driver.machine.freeze()
-driver.machine.restore(content(driver.machine))
-KeyWriter(driver.machine, source).stop(0)
-stores.close()
-assert b"value" in b"".join(reader.chunks())
-"""
-
-
-def test_a_replaced_store_can_be_read_until_the_process_has_ended(tmp_path: Path) -> None:
-    """A thread that reads it then would find it closed, or without its files, and take that for a broken disk."""
-    subprocess.run([sys.executable, "-c", ENDS, tmp_path / "keys"], check=True)
-    assert len(list((tmp_path / "keys").iterdir())) == 2
 
 
 def test_blocks_that_lost_most_keys_are_merged_once(monkeypatch: pytest.MonkeyPatch) -> None:

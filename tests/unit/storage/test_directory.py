@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -18,21 +16,15 @@ from rocinante.storage import DirectoryUnavailableError, Identity, Write, direct
 from rocinante.storage.directory import DataDirectory
 from rocinante.storage.wal import SegmentLog
 from rocinante.storage.wal_files import Mark
+from tests.unit.storage.fixtures import used
 from tests.unit.storage.helpers import ME, append, opened, reloaded, span
 from tests.unit.storage.legacy_directory import encode_format, make_older
+
+__all__ = ["used"]
 
 
 def tree(path: Path) -> list[str]:
     return sorted(str(found.relative_to(path)) for found in path.rglob("*"))
-
-
-@pytest.fixture
-def used(tmp_path: Path) -> Path:
-    """A directory with ten entries in it."""
-    engine, _ = opened(tmp_path / "data")
-    append(engine, 1, 10, commit=5)
-    engine.close()
-    return tmp_path / "data"
 
 
 @pytest.mark.parametrize(
@@ -126,29 +118,6 @@ def test_a_missing_part(used: Path, name: str) -> None:
     (used / name).rename(used.parent / "elsewhere")
     with pytest.raises(DataDirectoryError, match=f"damaged data directory: .*{name} is missing"):
         open_disk(used, ME)
-
-
-HOLDER = """
-import sys
-from rocinante.storage import open_disk
-from tests.unit.storage.helpers import ME
-engine = open_disk(sys.argv[1], ME)
-print("held", flush=True)
-sys.stdin.read()
-engine.close()
-"""
-
-
-def test_two_processes(used: Path) -> None:
-    holder = subprocess.Popen(
-        [sys.executable, "-c", HOLDER, str(used)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-    )
-    assert holder.stdout is not None
-    assert holder.stdout.readline() == "held\n"
-    with pytest.raises(DirectoryUnavailableError, match=rf"in use by another process \(pid {holder.pid}\)$"):
-        open_disk(used, ME, cleanup_on_failure=True)
-    holder.communicate()
-    assert span(reloaded(used).entries) == (1, 10)
 
 
 def test_the_same_process_twice(used: Path) -> None:

@@ -1,25 +1,22 @@
-"""A damaged log, and a disk that is full: what was acknowledged is there, or the node is told that it is not."""
+"""A damaged log: what was acknowledged is there, or the node is told that it is not."""
 
 from __future__ import annotations
 
-import contextlib
 import os
 import random
 import shutil
-import subprocess
-import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from rocinante import limits
-from rocinante.errors import DataDirectoryError, StorageError
-from rocinante.raft.types import Entry, HardState
-from rocinante.storage import DirectoryUnavailableError, Engine, Loaded, Write
+from rocinante.errors import DataDirectoryError
+from rocinante.raft.types import HardState
+from rocinante.storage import Loaded, Write
 from rocinante.storage.wal import SegmentLog
 from rocinante.storage.wal_format import HEADER_BYTES
-from tests.unit.storage.helpers import ME, append, data, entry, meta, opened, reloaded, snapshot, span
+from tests.unit.storage.helpers import append, data, entry, meta, opened, reloaded, snapshot, span
 from tests.unit.storage.legacy_directory import make_older
 
 
@@ -228,116 +225,3 @@ def test_a_flipped_bit_in_an_entry_is_refused(
     message = reloaded_copy(request.getfixturevalue(made)[0], tmp_path / "copy", flip)
     assert isinstance(message, str)
     assert "damaged log" in message
-
-
-LIMITED = """
-import resource, sys
-from pathlib import Path
-from rocinante.errors import StorageError
-from rocinante.raft.types import HardState
-from rocinante.storage import Write
-from tests.unit.storage.helpers import entry, meta, opened, snapshot
-engine, _ = opened(Path(sys.argv[1]))
-_, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
-resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, hard))
-index = 0
-try:
-    while True:
-        engine.log.persist([Write(HardState(1, 1, 0), [entry(index + 1, data=bytes(1000))])])
-        index += 1
-except StorageError as error:
-    print(index, error, sep="|")
-resource.setrlimit(resource.RLIMIT_FSIZE, (hard, hard))
-for attempt in (
-    lambda: engine.log.persist([Write(HardState(2, 2, 0))]),
-    lambda: engine.log.persist([Write(entries=[entry(index + 1)])]),
-    lambda: engine.log.compact(meta(1), 1),
-):
-    try:
-        attempt()
-        print("not refused")
-    except StorageError as error:
-        print(error)
-engine.close()
-"""
-
-
-def test_a_failed_write_is_final(tmp_path: Path) -> None:
-    """A limit on the file's size makes the kernel fail a real write (EFBIG), in the middle of a record."""
-    path = tmp_path / "data"
-    done = subprocess.run([sys.executable, "-c", LIMITED, str(path)], capture_output=True, text=True, check=True)
-    first, *refusals = done.stdout.splitlines()
-    acknowledged, message = first.split("|")
-    assert 50 < int(acknowledged) < 100
-    assert "cannot write to the log in" in message
-    assert "File too large" in message
-    assert len(refusals) == 3
-    assert all("failed before and takes nothing more" in refusal for refusal in refusals)
-    found = reloaded(path)
-    assert found.entries[: int(acknowledged)] == [entry(i, data=bytes(1000)) for i in range(1, int(acknowledged) + 1)]
-    assert len(found.entries) <= int(acknowledged) + 1
-    assert found.hard_state == HardState(1, 1, 0)
-
-
-@pytest.fixture
-def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system of 4 MiB."""
-    if os.geteuid() != 0:
-        pytest.skip("needs root: mounts a file system")
-    path = tmp_path / "disk"
-    path.mkdir()
-    mounted = subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", "size=4m", "tmpfs", str(path)], capture_output=True, text=True, check=False
-    )
-    if mounted.returncode:
-        pytest.skip(f"cannot mount: {mounted.stderr.strip()}")
-    yield path
-    subprocess.run(["umount", str(path)], check=True)
-
-
-def fill(engine: Engine) -> tuple[list[Entry], str]:
-    """Write until the disk is full; what was acknowledged, and what was said."""
-    kept: list[Entry] = []
-    while True:
-        more = [entry(len(kept) + 1 + i, data=bytes(5000)) for i in range(3)]
-        try:
-            engine.log.persist([Write(HardState(1, 1, 0), more)])
-        except StorageError as error:
-            return kept, str(error)
-        kept += more
-
-
-@pytest.mark.root
-def test_a_full_disk(small_disk: Path, tmp_path: Path) -> None:
-    engine, _ = opened(small_disk / "data")
-    free = engine.disk_free_bytes()
-    assert free is not None
-    assert 3_000_000 < free < 4_200_000
-    kept, message = fill(engine)
-    assert "No space left on device" in message
-    free = engine.disk_free_bytes()
-    assert free is not None
-    assert free < 20_000
-    with pytest.raises(StorageError, match="takes nothing more"):
-        append(engine, len(kept) + 1, len(kept) + 1)
-    with pytest.raises(StorageError, match="No space left on device"):
-        snapshot(engine, 1, bytes(1_000_000))
-    assert list((small_disk / "data" / "snapshots").iterdir()) == []
-    engine.close()
-    with pytest.raises(DirectoryUnavailableError, match="No space left on device; make room and start again"):
-        opened(small_disk / "data")
-    subprocess.run(["mount", "-o", "remount,size=64m", str(small_disk)], check=True)
-    assert reloaded(small_disk / "data").entries[: len(kept)] == kept
-
-
-@pytest.mark.root
-def test_a_first_start_on_a_full_disk_leaves_nothing(small_disk: Path) -> None:
-    from rocinante.storage import open_disk
-
-    with (small_disk / "filler").open("wb", buffering=0) as file, contextlib.suppress(OSError):
-        while True:
-            file.write(bytes(4096))
-    assert os.statvfs(small_disk).f_bavail == 0
-    with pytest.raises(DirectoryUnavailableError, match="No space left on device"):
-        open_disk(small_disk / "data", ME, cleanup_on_failure=True)
-    assert [found.name for found in small_disk.iterdir()] == ["filler"]

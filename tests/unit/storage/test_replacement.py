@@ -1,12 +1,10 @@
-"""The replacement of a data directory's contents: on mount points, on overlayfs, and with a crash at every step."""
+"""The replacement of a data directory's contents, with a crash at every step."""
 
 from __future__ import annotations
 
 import errno
 import itertools
 import os
-import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -15,33 +13,14 @@ import pytest
 
 from rocinante.errors import DataDirectoryError
 from rocinante.storage import Identity
-from rocinante.storage.directory import RESTORING, DataDirectory, contents
-from rocinante.storage.replacement import replacing
+from rocinante.storage.directory import RESTORING, DataDirectory
+from tests.support.directory_contents import NEW, OLD, read, replace, write
 
-NAMES = ("identity.json", "log/mark", "log/segment", "snapshots/first")
-OLD, NEW = dict.fromkeys(NAMES, "old"), dict.fromkeys(NAMES, "new")
 IDENTITY = Identity(1, 2, "dc1", "test", "")
 
 
 class Crash(BaseException):
     """Stands for the end of the process."""
-
-
-def write(directory: Path, files: dict[str, str]) -> None:
-    for name, text in files.items():
-        (directory / name).parent.mkdir(parents=True, exist_ok=True)
-        (directory / name).write_text(text)
-
-
-def read(directory: Path) -> dict[str, str]:
-    paths = [path for top in contents(directory) for path in (top, *top.rglob("*")) if path.is_file()]
-    return {str(path.relative_to(directory)): path.read_text() for path in paths}
-
-
-def replace(directory: Path) -> Path | None:
-    with replacing(directory, "second") as replacement:
-        write(replacement.new, NEW)
-        return replacement.commit()
 
 
 @pytest.mark.parametrize("renames_directories", [True, False], ids=["plain", "overlay"])
@@ -98,31 +77,3 @@ def test_node_keeps_old_contents_inside_a_mount_point(tmp_path: Path) -> None:
     DataDirectory.open(tmp_path, IDENTITY).close()
     DataDirectory.open(tmp_path, IDENTITY).give_up(cleanup=True)  # an interrupted first start, then a failed one
     assert read(tmp_path / "before-second") == OLD
-
-
-MOUNTS = {
-    "mount": ("mount --bind lower/node1 merged/node1", "lower/node1/before-second", "lower/node1"),
-    "overlay": (
-        "mount -t overlay overlay -o lowerdir=lower,upperdir=upper,workdir=work,redirect_dir=off merged",
-        "upper/node1.before-second",
-        "upper/node1",
-    ),
-}
-
-
-@pytest.mark.root
-@pytest.mark.parametrize("kind", MOUNTS)
-def test_replacement_works_where_the_directory_cannot_be_renamed(tmp_path: Path, kind: str) -> None:
-    mount, aside, directory = MOUNTS[kind]
-    write(tmp_path / "lower" / "node1", OLD)
-    for name in ("lower/node1/lost+found", "merged/node1", "upper", "work"):
-        (tmp_path / name).mkdir(parents=True)
-    program = f"import pathlib, {__name__} as test; test.replace(pathlib.Path({str(tmp_path / 'merged/node1')!r}))"
-    script = f'(cd "$1" && {mount}) || exit 77; "$2" -c "$3"'
-    command = ["unshare", "--mount", "sh", "-c", script, "sh", str(tmp_path), sys.executable, program]
-    ran = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
-    if ran.returncode == 77 or ran.stderr.startswith("unshare:"):
-        pytest.skip(f"cannot mount here: {ran.stderr.strip()}")
-    assert ran.returncode == 0, ran.stderr
-    assert (read(tmp_path / directory), read(tmp_path / aside)) == (NEW, OLD)
-    assert (tmp_path / "lower" / "node1" / "lost+found").is_dir()

@@ -1,0 +1,18 @@
+"""Fixtures that provide data directories."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.unit.storage.helpers import append, opened
+
+
+@pytest.fixture
+def used(tmp_path: Path) -> Path:
+    """A directory with ten entries in it."""
+    engine, _ = opened(tmp_path / "data")
+    append(engine, 1, 10, commit=5)
+    engine.close()
+    return tmp_path / "data"
