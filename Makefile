@@ -13,6 +13,9 @@ SCENARIO ?=
 SEEDS ?= 500
 # make fuzz SECONDS=600 (per decoder)
 SECONDS ?= 60
+# make fuzz SEED=7 (default: the current time)
+STARTED := $(shell date +%s)
+SEED ?= $(STARTED)
 # conda-forge packages for `make kubernetes`
 KUBERNETES := kubernetes-server=1.34.3 kubernetes-node=1.34.3 kubernetes-client=1.34.3 coredns
 # Python versions from conda-forge for `make wheel-test` and `make lower-bounds`; "t" means free-threaded
@@ -130,8 +133,9 @@ faults: setup-dev ## Inject crashes, partitions and disk faults under load (root
 
 fuzz: setup-dev ## Fuzz the decoders and APIs (SECONDS=60 per decoder)
 	@$(BOOTSTRAP) add requirements-fuzz.lock || echo "atheris cannot be installed here"
-	ROCINANTE_FUZZ_FACTOR=$$(( $(SECONDS) / 6 + 1 )) nice $(PY) -m pytest -q -p no:cacheprovider --timeout 7200 tests/fuzz $(ARGS)
-	nice $(PY) -m tests.fuzz --seconds $(SECONDS)
+	@echo "seed: SEED=$(SEED)"
+	ROCINANTE_TEST_SEED=$(SEED) ROCINANTE_FUZZ_FACTOR=$$(( $(SECONDS) / 6 + 1 )) nice $(PY) -m pytest -q -p no:cacheprovider --timeout 7200 --hypothesis-seed=$(SEED) tests/fuzz $(ARGS)
+	ROCINANTE_TEST_SEED=$(SEED) nice $(PY) -m tests.fuzz --seconds $(SECONDS)
 
 sanitize: setup-dev ## Test the C extension under AddressSanitizer
 	@$(BOOTSTRAP) compiler

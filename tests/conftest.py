@@ -4,6 +4,7 @@
   fails where `CI=true`.
 - The processes that tests start keep what Python compiles, as they do where people run them: hundreds of them start,
   and compiling the software anew costs each of them as much as all else that a node does until it is ready.
+- Random choices are the same in every run. `--hypothesis-seed=N` and `ROCINANTE_TEST_SEED=N` select other cases.
 - A failure is printed at once, so the output of an interrupted run has it.
 - A teardown that hangs ends its process, with the stacks of all threads.
 - At the end nothing may be left behind (`tests.support.leaks`): that is an error of the run.
@@ -19,7 +20,7 @@ from collections.abc import Callable, Generator, Iterator
 
 import pytest
 
-from tests.support import forkserver, leaks, ports, tools
+from tests.support import forkserver, hypothesis_profiles, leaks, ports, tools
 from tests.tools import rerun_failed
 
 _RUN = leaks.mark_this_run()
@@ -30,6 +31,12 @@ _STDERR = pytest.StashKey[int]()
 # Images of containers often forbid it. `make clean` removes what was kept; git ignores it.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
+
+
+def pytest_collectstart(collector: pytest.Collector) -> None:
+    if isinstance(collector, pytest.Module):
+        has_seed = collector.config.getoption("--hypothesis-seed", None) is not None
+        hypothesis_profiles.load_profile(collector.path, derandomize=not has_seed)
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

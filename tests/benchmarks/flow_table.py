@@ -29,10 +29,12 @@ from rocinante.tables.mmap_array import Entry
 from rocinante.tools.bench.payloads import HEADER_BYTES, FlowKind, Pattern
 from rocinante.tools.bench.stats import machine
 from tests.support.native_backends import WAYS, way
+from tests.support.seeds import SEED
 
 LARGEST: Final = 32_768
 RECORDS_A_TURN: Final = 65_536
 _KEY_BYTES: Final = 16
+_RANDOM: Final = random.Random(SEED)
 
 
 class Batches:
@@ -55,7 +57,7 @@ class Batches:
         for _ in range(self.count):
             batch = bytearray(self.pattern.batch(0, 1))
             rows = np.frombuffer(batch, np.uint8, offset=HEADER_BYTES).reshape(self.pattern.records, -1)
-            keys = self.pattern.keys(random.sample(range(most), self.pattern.records))
+            keys = self.pattern.keys(_RANDOM.sample(range(most), self.pattern.records))
             rows[:, :_KEY_BYTES] = np.frombuffer(keys, np.uint8).reshape(-1, _KEY_BYTES)
             made.append(bytes(packed(batch)))
         return made
@@ -97,7 +99,7 @@ def _tables(rows: int, records: int, rounds: int) -> dict[tuple[str, str], float
     for turn in range(rounds):
         what = {
             "new": batches.following(used + turn * RECORDS_A_TURN),
-            "updated, in order": batches.following(random.randrange(rows // 2)),
+            "updated, in order": batches.following(_RANDOM.randrange(rows // 2)),
             "updated, from all over": batches.scattered(rows),
         }
         for name in WAYS if turn % 2 else reversed(WAYS):

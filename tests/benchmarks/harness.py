@@ -30,10 +30,12 @@ from rich.table import Table
 from rocinante.tools.bench.load import Calls
 from rocinante.tools.bench.stats import machine
 from rocinante.version import __version__
+from tests.support.seeds import SEED
 
 FIGURES: Final = {"per_second": ",.0f", "p50_ms": ".2f", "p99_ms": ".2f", "max_ms": ".1f", "cpu_us": ",.1f"}
 """The figures of a turn, and how they are shown; `cpu_us` is the processor time of all nodes for a call or record."""
 RATIOS: Final = ("per_second", "p50_ms", "cpu_us")
+_RANDOM: Final = random.Random(SEED)
 
 
 class Named(Protocol):
@@ -91,7 +93,7 @@ def take_turns(systems: Sequence[S], loads: Iterable[Load[S]], rounds: int, *, i
     for load in loads:
         found: dict[str, list[Turn]] = {system.name: [] for system in systems}
         for number in range(rounds):
-            for system in random.sample(systems, len(systems)):
+            for system in _RANDOM.sample(systems, len(systems)):
                 turn = load.turn(system)
                 found[system.name].append(turn)
                 if not is_quiet:

@@ -25,6 +25,7 @@ from rocinante.errors import OutcomeUnknown, ResourceExhausted, Unavailable
 from rocinante.flows import FlowRecord, FlowTuple, TcpState
 from tests.support.cluster import Cluster
 from tests.support.resource_usage import MIB, sizes
+from tests.support.seeds import SEED
 
 ENTRIES: Final = 180_000
 """An hour at 50 writes a second, each an entry of its own."""
@@ -36,14 +37,15 @@ REVISIONS_KEPT: Final = 1_000
 STALL_S: Final = 60.0
 """A cluster that has had no new entry for this long is stuck."""
 TOLERANCES: Final = {"memory": (1.05, 6 * MIB), "disk": (1.15, 8 * MIB)}
+_RANDOM: Final = random.Random(SEED)
 
 
 def put_key(client: Client) -> None:
-    client.kv.put(f"soak/{random.randrange(KEYS)}", b"x" * 200)
+    client.kv.put(f"soak/{_RANDOM.randrange(KEYS)}", b"x" * 200)
 
 
 def put_flows(client: Client) -> None:
-    now_ms, first = int(time.time() * 1000), random.randrange(FLOWS)
+    now_ms, first = int(time.time() * 1000), _RANDOM.randrange(FLOWS)
     client.flows.put(_flow(number % FLOWS, now_ms) for number in range(first, first + FLOWS_A_BATCH))
     time.sleep(0.01)
 

@@ -31,7 +31,7 @@ from tests.faults.namespaces import Lab, cannot_run, left_by
 from tests.faults.plan import Round, Stint, plan, plan_of
 from tests.faults.registry import Fault, all_faults
 from tests.faults.rounds import QUICK, Pace, Result, run_stint
-from tests.support import forkserver
+from tests.support import forkserver, seeds
 from tests.support.tools import ROOT
 
 OTHERS: Final = ("tests/faults/test_syscall_faults.py", "tests/integration/links/test_partitions.py")
@@ -176,7 +176,10 @@ def main(arguments: list[str] | None = None) -> int:
     if failed or options.only or options.quick or options.each:
         return int(failed)
     others = [sys.executable, "-m", "pytest", "-n", "2", "--dist", "load", "-p", "no:cacheprovider", *OTHERS]
-    return subprocess.run(others, cwd=ROOT, env={**os.environ, "ROCINANTE_LIVES": "all"}, check=False).returncode
+    seed = seeds.exploration_seed()
+    print(f"seed of the disk fault tests: {seeds.VARIABLE}={seed}", flush=True)
+    environment = {**os.environ, "ROCINANTE_LIVES": "all", seeds.VARIABLE: str(seed)}
+    return subprocess.run(others, cwd=ROOT, env=environment, check=False).returncode
 
 
 if __name__ == "__main__":

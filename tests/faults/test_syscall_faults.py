@@ -2,6 +2,7 @@
 
 ROCINANTE_LIVES=all            all: some thousands, a part of `make faults`
 ROCINANTE_LIVES="SYNC 12 EIO"  this one, as a failure names it
+ROCINANTE_TEST_SEED=7          another selection of cases
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import pytest
 
 from tests.faults.hot_copy import copied, cut_files
 from tests.faults.syscall_faults import Place, all_lives, named, one_of_each
+from tests.support.seeds import SEED
 from tests.support.tools import requires
 
 CHOSEN = os.environ.get("ROCINANTE_LIVES", "")
@@ -37,13 +39,14 @@ def test_a_call_to_the_disk_that_fails_loses_nothing(place: Place, part: int) ->
     if CHOSEN == "all":
         lives = all_lives(place)[part::PARTS]
     else:
-        lives = [named(CHOSEN)] if CHOSEN else one_of_each(all_lives(place), Random())
+        lives = [named(CHOSEN)] if CHOSEN else one_of_each(all_lives(place), Random(SEED))
     assert list(place.failures(lives)) == []
 
 
 def test_a_copy_of_a_running_node_is_whole_or_refused(place: Place) -> None:
-    assert [complaint for _ in range(COPIES) for complaint in copied(place, Random())] == []
+    random = Random(SEED)
+    assert [complaint for _ in range(COPIES) for complaint in copied(place, random)] == []
 
 
 def test_a_file_that_has_lost_its_end_is_refused_or_harmless(place: Place) -> None:
-    assert list(cut_files(place, Random(), CUTS)) == []
+    assert list(cut_files(place, Random(SEED), CUTS)) == []

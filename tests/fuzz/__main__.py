@@ -18,6 +18,7 @@ from typing import Final
 
 from tests.fuzz.targets import kept
 from tests.fuzz.targets.all import TARGETS
+from tests.support.seeds import VARIABLE, exploration_seed
 from tests.support.tools import ROOT
 
 WORK: Final = ROOT / ".fuzz"
@@ -27,7 +28,7 @@ ONE_SECONDS_MAX: Final = 60
 RSS_MIB_MAX: Final = 2048
 
 
-def run(seconds: int, name: str) -> bool:
+def run(seconds: int, seed: int, name: str) -> bool:
     """Fuzzes a target, and says what came of it. False: something failed."""
     target = TARGETS[name]
     corpus, seeds, crashes = (WORK / kind / name for kind in ("corpus", "seeds", "crashes"))
@@ -38,7 +39,7 @@ def run(seconds: int, name: str) -> bool:
     command = [
         sys.executable, "-m", "tests.fuzz.coverage_run", target.one.__module__, name, f"-max_total_time={seconds}",
         f"-max_len={target.bytes_max}", f"-timeout={ONE_SECONDS_MAX}", f"-rss_limit_mb={RSS_MIB_MAX}",
-        f"-artifact_prefix={crashes}/", "-verbosity=1", str(corpus), str(seeds),
+        f"-artifact_prefix={crashes}/", "-verbosity=1", f"-seed={seed}", str(corpus), str(seeds),
     ]  # fmt: skip
     before = set(crashes.iterdir())
     done = subprocess.run(
@@ -70,10 +71,12 @@ def main() -> int:
         )
         return 3
     names = options.targets or list(TARGETS)
+    seed = exploration_seed()
+    print(f"seed: {VARIABLE}={seed}", flush=True)
     with ThreadPoolExecutor(JOBS) as pool:
         failed = [
             name
-            for name, is_well in zip(names, pool.map(partial(run, options.seconds), names), strict=True)
+            for name, is_well in zip(names, pool.map(partial(run, options.seconds, seed), names), strict=True)
             if not is_well
         ]
     print(f"{len(names)} targets; failed: {', '.join(failed) or 'none'}")

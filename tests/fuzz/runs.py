@@ -1,9 +1,8 @@
 """How much is tried: the same few examples in every `make test`, more and new ones in `make fuzz`.
 
 `@examples(200)` on a test is its number in the long form with a factor of 1; the short form has half of it.
-ROCINANTE_FUZZ_FACTOR=50 asks for fifty times as many, not derandomized, and failures are kept below .hypothesis for the
-next run. Tests name their settings themselves: a profile that is loaded holds for the whole run, other suites' tests
-too.
+ROCINANTE_FUZZ_FACTOR=50 asks for fifty times as many, not derandomized. `make fuzz` prints its seed, and
+`make fuzz SEED=N` repeats that run's examples.
 """
 
 from __future__ import annotations

@@ -23,6 +23,7 @@ import pytest
 from tests.fuzz.runs import ALSO, FACTOR
 from tests.integration.node.helpers import FAST, rest
 from tests.support.cluster import Cluster
+from tests.support.seeds import SEED
 
 HERE: Final = Path(__file__).parent
 COMMAND: Final = Path(sys.executable).with_name("schemathesis")
@@ -36,7 +37,7 @@ EXAMPLES: Final = 1
 def check_document(url: str, directory: Path, *options: str, also: str = "") -> None:
     """Run it. The test fails with what it printed when there is a finding, or it tried next to nothing. `also`: another
     node that gets the same requests."""
-    long = ["--seed", str(os.getpid()), "--generation-database", "none"]
+    long = ["--seed", str(SEED), "--generation-database", "none"]
     seeding = long if FACTOR else ["--generation-deterministic"]
     command = [
         str(COMMAND), "--config-file", str(HERE / "schemathesis.toml"), "run", f"{url}/openapi.json", "--checks", "all",

@@ -30,7 +30,7 @@ class ChaosProxy:
     def __init__(self, target: int) -> None:
         self._target = target
         self._cuts: dict[bytes, tuple[Cut, Callable[[], bool]]] = {}
-        self._random, self._share = random.Random(), 0.0
+        self._random, self._share = random.Random(0), 0.0
         self.made: list[Cut] = []
         """The cuts that were made."""
         self._stack = ExitStack()

@@ -1,18 +1,11 @@
-"""Hypothesis as these tests need it, with no deadline for an example: other work on the machine would fail it. Small
-bounds for the key store."""
+"""Small bounds for the key store."""
 
 from __future__ import annotations
 
 import pytest
-from hypothesis import HealthCheck, settings
 
 from rocinante.state import bounds
 from rocinante.state.kv import index, mvcc
-
-settings.register_profile(
-    "state", max_examples=25, deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True
-)
-settings.load_profile("state")
 
 
 @pytest.fixture

@@ -16,6 +16,7 @@ from rocinante.raft.types import HardState
 from rocinante.storage import Loaded, Write
 from rocinante.storage.wal import SegmentLog
 from rocinante.storage.wal_format import HEADER_BYTES
+from tests.support.seeds import SEED
 from tests.unit.storage.helpers import append, data, entry, meta, opened, reloaded, snapshot, span
 from tests.unit.storage.legacy_directory import make_older
 
@@ -189,8 +190,7 @@ def test_a_flipped_bit_in_an_older_log_is_refused_or_harmless(
     """Some bits do not matter (padding, deleted entries): then everything must be there. Most are refused. The tests of
     power cuts do the same with the log of this version."""
     path, sound = older
-    seed = random.randrange(2**32)
-    choose = random.Random(seed)
+    choose = random.Random(SEED)
     refused = 0
     for trial in range(25):
 
@@ -203,8 +203,8 @@ def test_a_flipped_bit_in_an_older_log_is_refused_or_harmless(
 
         found = reloaded_copy(path, tmp_path / "copy", flip)
         refused += isinstance(found, str)
-        assert isinstance(found, str) or found == sound, f"seed {seed}, trial {trial}: a wrong log was taken"
-    assert refused, f"seed {seed}: none of 25 refused"
+        assert isinstance(found, str) or found == sound, f"seed {SEED}, trial {trial}: a wrong log was taken"
+    assert refused, f"seed {SEED}: none of 25 refused"
 
 
 @pytest.mark.parametrize("index", [151, 1000, 1001, 1500])

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from operator import attrgetter
-from random import Random, randrange
+from random import Random
 from typing import Final, NamedTuple
 
 import pytest
@@ -15,6 +15,7 @@ from rocinante.raft.types import Entry, HardState, SnapshotMeta
 from rocinante.storage import SnapshotFile, Write, bounds, whole
 from rocinante.storage.wal import SegmentLog
 from rocinante.storage.wal_format import HEADER_BYTES
+from tests.support.seeds import SEED
 from tests.unit.storage.crash_fs import MemoryFolder, MemoryMark, PowerCut
 from tests.unit.storage.helpers import ME, entry, meta
 
@@ -169,8 +170,7 @@ def seen(model: Model) -> Model:
 
 
 def test_the_log_is_what_a_simple_model_says() -> None:
-    seed = randrange(2**32)
-    random = Random(seed)
+    random = Random(SEED)
     machine, model = Machine(random), Model()
     machine.log.persist([Write(model.hard)])
     most_bytes = 0
@@ -183,13 +183,13 @@ def test_the_log_is_what_a_simple_model_says() -> None:
             some = sorted(random.choices(model.entries, k=2), key=attrgetter("index"))
             read = machine.log.read(some[0].index, some[1].index)
             assert tuple(read) == model.entries[some[0].index - model.first :][: len(read)], (
-                f"seed {seed}, step {number}"
+                f"seed {SEED}, step {number}"
             )
             assert read[-1] == some[1]
         if random.random() < 0.2:
-            assert machine.load() == seen(model), f"seed {seed}, step {number}"
+            assert machine.load() == seen(model), f"seed {SEED}, step {number}"
     room = 5 * (most_bytes + SEGMENT_BYTES)
-    assert machine.folder.size_bytes() < room, f"seed {seed}: spare files are kept for what the log takes, not more"
+    assert machine.folder.size_bytes() < room, f"seed {SEED}: spare files are kept for what the log takes, not more"
 
 
 CUTS = {"lost": 0.0, "in part": 0.5, "kept": 1.0}
@@ -199,12 +199,11 @@ CUTS = {"lost": 0.0, "in part": 0.5, "kept": 1.0}
 @pytest.mark.parametrize("cut", CUTS)
 def test_an_end_at_any_call_loses_nothing_acknowledged(cut: str, end: str) -> None:
     """Again and again on one disk, each time on top of what the last end left."""
-    seed = randrange(2**32)
-    random = Random(seed)
+    random = Random(SEED)
     machine, model = Machine(random), Model()
     machine.log.persist([Write(model.hard)])
     for life in range(120):
-        where = f"seed {seed}, life {life}"
+        where = f"seed {SEED}, life {life}"
         under_way = model
         machine.fail_at(random.randint(1, 25), PowerCut() if "failed" not in end else OSError(5, "Input/output error"))
         try:
@@ -232,9 +231,8 @@ def test_an_end_at_any_call_loses_nothing_acknowledged(cut: str, end: str) -> No
 @pytest.mark.parametrize("cut", CUTS)
 def test_an_end_at_each_call_of_a_start(cut: str) -> None:
     """A start writes, too."""
-    seed = randrange(2**32)
     for call in range(1, 12):
-        random = Random(seed)
+        random = Random(SEED)
         machine, model = Machine(random), Model()
         for _ in range(12):
             step = some_step(model, random)
@@ -247,13 +245,12 @@ def test_an_end_at_each_call_of_a_start(cut: str) -> None:
         except PowerCut:
             pass
         machine.power_cut(CUTS[cut])
-        assert machine.load() == seen(model), f"seed {seed}, call {call}"
+        assert machine.load() == seen(model), f"seed {SEED}, call {call}"
 
 
 def test_a_flipped_bit_in_what_was_acknowledged_is_refused() -> None:
     """This holds with an older mark, too: then each write but the last one is protected by those behind it."""
-    seed = randrange(2**32)
-    random = Random(seed)
+    random = Random(SEED)
     refused = 0
     for trial in range(150):
         machine, model = Machine(random), Model()
@@ -276,7 +273,7 @@ def test_a_flipped_bit_in_what_was_acknowledged_is_refused() -> None:
         else:
             # In the room behind a header or the last write; or, without the mark, the last write.
             possible = (seen(before), seen(model)) if old_mark else (seen(model),)
-            assert found in possible, f"seed {seed}, trial {trial}"
+            assert found in possible, f"seed {SEED}, trial {trial}"
     assert refused > 60
 
 

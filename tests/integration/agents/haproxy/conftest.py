@@ -1,5 +1,4 @@
-"""Fixtures of the HAProxy agent's tests, and hypothesis as they need it: no deadline for an example, because other work
-on the machine would fail it."""
+"""Fixtures of the HAProxy agent's tests."""
 
 from __future__ import annotations
 
@@ -7,13 +6,9 @@ import logging
 from collections.abc import Iterator
 
 import pytest
-from hypothesis import HealthCheck, settings
 
 from tests.integration.agents.haproxy.fake_cluster import MemoryCluster
 from tests.integration.agents.haproxy.processes import Agent, Logged
-
-settings.register_profile("haproxy", max_examples=80, deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("haproxy")
 
 
 @pytest.fixture
