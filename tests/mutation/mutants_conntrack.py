@@ -95,7 +95,7 @@ ENDS: Final = (
             "return super().submit(zoned(flows, self._group_zone))",
             "return super().submit(flows)",
         ),
-        script=f"{_TESTS}test_cluster_view.py::test_groups_are_kept_apart[IPv4]",
+        script="tests/integration/agents/conntrack/test_cluster_view.py::test_groups_are_kept_apart[IPv4]",
     ),
     agents_bug(
         "conntrack",
