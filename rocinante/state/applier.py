@@ -34,22 +34,24 @@ from rocinante.state.command import (
     read_as_of,
     unpack,
 )
-from rocinante.state.events import AppliedEvents, FlowChange, FlowChanges, KvChanges, KvRun
+from rocinante.state.events import AppliedEvents, KvChanges, KvRun
 from rocinante.state.kv.mvcc import KvStore
 from rocinante.state.kv.single_key import SingleWrites
 from rocinante.state.kv.writer import KvWriter, refuse_values
 from rocinante.state.leases import Leases, read_grant, read_leases, read_uptime
 from rocinante.state.links import apply as importing
 from rocinante.state.links import recovery
-from rocinante.state.links.commands import LinkPlace, read_incarnation, read_link_keys, read_link_time
+from rocinante.state.links.commands import read_incarnation, read_link_keys, read_link_time
 from rocinante.state.replicated_keys.keys import LinkedKeys
 from rocinante.state.sessions import Sessions
 from rocinante.state.sticks.commands import StickChange
 from rocinante.state.sticks.tables import StickTables
 from rocinante.state.versions import FIRST, Rules, decode_rules, rules_of
 from rocinante.tables.duplicates import Duplicates
+from rocinante.tables.events import FlowChange, FlowChanges
 from rocinante.tables.flow_rows import FlowRows
 from rocinante.tables.flows import FlowTables
+from rocinante.tables.links import LinkPlace
 from rocinante.tables.mmap_array import Entry
 
 _OPEN: Final = int(Kind.SESSION_OPEN)
@@ -167,7 +169,7 @@ class Applier:
 
     def apply(self, index: int, term: int, data: bytes) -> Applied:
         """Applies one entry."""
-        self._index, self._term, self._state.tables.rules = index, term, self._state.rules
+        self._index, self._term, self._state.tables.causal_links = index, term, self._state.rules.causal_links
         if term != self._state.term:
             recovery.end_epoch(self._state, index - 1)
         self._state.entry.begin(index, asked=self._state.tables.links.tracks_changes)

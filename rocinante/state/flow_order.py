@@ -16,11 +16,11 @@ from rocinante.errors import InvalidArgument
 from rocinante.flows.batch import parts_of, values_of, variable_batch
 from rocinante.flows.columnar import least, packed, unpacked
 from rocinante.flows.value import times_ms
-from rocinante.state.events import FlowChanges
-from rocinante.state.links.commands import is_copy
+from rocinante.tables.events import FlowChanges
 from rocinante.tables.flow_commands import read_delete
 from rocinante.tables.flow_rows import ReadBatch, by_width, held_rows, keys_in, later, read_batch
 from rocinante.tables.flows import FlowTables
+from rocinante.tables.links import is_copy
 from rocinante.tables.mmap_array import U64
 from rocinante.tables.row_snapshot import OVER, Raw
 
@@ -35,7 +35,7 @@ def put(tables: FlowTables, body: bytes | memoryview) -> tuple[int, FlowChanges]
 
 def write(tables: FlowTables, origin: str, batch: ReadBatch) -> FlowChanges:
     """Writes a local batch. Records that would lose against what this datacenter already has get a later timestamp."""
-    if tables.rules.causal_links and tables.links.imports:
+    if tables.causal_links and tables.links.imports:
         batch = _with_later_timestamps(tables, origin, batch)
     return tables.write(origin, batch)
 

@@ -52,7 +52,7 @@ from rocinante.flows.record import HAS_BACKEND, U16_MAX, U64_MAX
 from rocinante.flows.value import NARROW_BYTES, is_past, widened
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.state import flow_order
-from rocinante.state.events import FlowChanges
+from rocinante.tables.events import FlowChanges
 from rocinante.tables.flow_commands import read_put, read_text, write_text
 from rocinante.tables.flow_lookup import IN_VARIABLE, LookUp, PackedFlows
 from rocinante.tables.flow_rows import FlowEntry, later, read_batch

@@ -10,7 +10,7 @@ the hash index; neither changes a result.
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from threading import Lock
 from typing import Final, NamedTuple
 from weakref import WeakSet
@@ -38,6 +38,7 @@ from rocinante.state.snapshot.encode import FrozenState
 from rocinante.state.snapshot.restore import restore_state
 from rocinante.state.sticks.reads import StickReads
 from rocinante.state.versions import Rules
+from rocinante.tables import bounds as table_bounds
 from rocinante.tables.flow_reads import FlowReads, Position
 
 
@@ -93,6 +94,7 @@ class StateMachine(FlowReads, LeaseReads, LinkReads, StickReads):
         state.store.locks = self.lock, self._between
         state.store.on_deferred = lambda: self.on_deferred()  # noqa: PLW0108  (it is set later)
         self._state, self._applier = state, Applier(state, self._aside)
+        self._tables = state.tables
 
     def apply(self, index: int, term: int, data: bytes) -> Applied:
         """Applies one entry. Empty data moves only the position. Bad data gives an outcome with an error, never an
@@ -259,6 +261,17 @@ class StateMachine(FlowReads, LeaseReads, LinkReads, StickReads):
                 "stick_bytes": state.sticks.size_bytes(),
                 "stick_tables": len(state.sticks.stores),
             }
+
+    def release_memory(self) -> Iterator[int]:
+        """Gives the memory of emptied stores back to the kernel, in steps of FLOW_RELEASE_STEP_BYTES (each under half a
+        millisecond). Yields the bytes of each step. Stores that a snapshot still reads wait for the next call."""
+        with self.lock:
+            tables, sticks = self._state.tables, self._state.sticks
+            dropped, sticks.dropped = [*tables.dropped, *sticks.dropped], []
+            stores = [store for store in dropped if not store.frozen]
+            tables.dropped = [store for store in dropped if store.frozen]
+        while stores:
+            yield from stores.pop().give_back(table_bounds.FLOW_RELEASE_STEP_BYTES)
 
     # --- keys. No method holds the lock while it waits for the disk.
 

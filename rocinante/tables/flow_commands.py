@@ -11,7 +11,7 @@ from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowError, FlowFilter
 from rocinante.flows.batch import SLOT_BYTES
 from rocinante.flows.filter import decode_filter, encode_filter
-from rocinante.state import bounds
+from rocinante.tables import bounds
 
 _COUNT: Final = struct.Struct(">I")
 _LENGTH: Final = struct.Struct(">H")

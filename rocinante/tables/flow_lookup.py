@@ -19,9 +19,9 @@ from rocinante.flows import FlowError, check_key
 from rocinante.flows.batch import SLOT_BYTES, fixed_batch, suspect_keys, values_of, variable_batch
 from rocinante.flows.ipv4_mapped import are_mapped, narrowed, widened, with_mapped, without_mapped
 from rocinante.flows.key import FAMILY_V4, FAMILY_V6, KEY_V4_BYTES, KEY_V6_BYTES
-from rocinante.state import bounds
-from rocinante.state.links.commands import Links
+from rocinante.tables import bounds
 from rocinante.tables.flow_rows import FlowEntry, FlowTable
+from rocinante.tables.links import Links
 from rocinante.tables.mmap_array import I64
 from rocinante.tables.row_snapshot import OUTSIDE, OVER, Raw
 from rocinante.tables.rows import RowStore, deadlines_of

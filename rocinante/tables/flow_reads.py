@@ -1,4 +1,4 @@
-"""The methods of `StateMachine` that read flows.
+"""The methods that read flows, shared by `StateMachine` and the client's mirror.
 
 Each method holds the machine's lock for a bounded time. Methods that look at many flows do so in pieces.
 """
@@ -18,8 +18,7 @@ from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.flows import FlowFilter
 from rocinante.flows.batch import SLOT_BYTES
 from rocinante.flows.key import plain_key, twin
-from rocinante.state import bounds
-from rocinante.state.applier import State
+from rocinante.tables import bounds
 from rocinante.tables.aggregation import ORDERS, Drawn, Group, Ranked, count, draw, places, ranked, stretch, tally
 from rocinante.tables.flow_commands import Rows
 from rocinante.tables.flow_lookup import LookUp, PackedFlows, packed_keys_array
@@ -76,12 +75,8 @@ class FlowReads:
     """See the module."""
 
     lock: AbstractContextManager[object]
-    _state: State
+    _tables: FlowTables
     _position: Position
-
-    @property
-    def _tables(self) -> FlowTables:
-        return self._state.tables
 
     def _piece(self, look: Callable[Concatenate[FlowTables, P], T], *args: P.args, **options: P.kwargs) -> T:
         """Calls `look` with the tables while nobody changes them."""
@@ -237,7 +232,7 @@ class FlowReads:
     def flows_new(self, batch: bytes) -> int:
         """The number of flows that a valid batch would add now."""
         with self.lock:
-            return self._state.tables.count_new(batch)
+            return self._tables.count_new(batch)
 
     def flows_usage(self) -> tuple[int, int]:
         """Returns the flows and the bytes that count against `flows.max` and `flows.maxBytes`. Records of flows that
@@ -265,21 +260,10 @@ class FlowReads:
         """The size of all flows, as docs/internals/flow-format.md counts it. Takes no lock."""
         return self._tables.size_bytes()
 
-    def release_memory(self) -> Iterator[int]:
-        """Gives the memory of emptied stores back to the kernel, in steps of FLOW_RELEASE_STEP_BYTES (each under half a
-        millisecond). Yields the bytes of each step. Stores that a snapshot still reads wait for the next call."""
-        with self.lock:
-            tables, sticks = self._state.tables, self._state.sticks
-            dropped, sticks.dropped = [*tables.dropped, *sticks.dropped], []
-            stores = [store for store in dropped if not store.frozen]
-            tables.dropped = [store for store in dropped if store.frozen]
-        while stores:
-            yield from stores.pop().give_back(bounds.FLOW_RELEASE_STEP_BYTES)
-
     def flows_counts(self) -> dict[str, int]:
         """The number of records of each origin, without the flows that are known to have ended elsewhere."""
         with self.lock:
-            tables = self._state.tables
+            tables = self._tables
             return {
                 name: sum([store.live - store.over for store in tables.stores(name)]) for name in sorted(tables.tables)
             }

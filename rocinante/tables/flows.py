@@ -21,11 +21,9 @@ from rocinante.errors import FailedPrecondition, InvalidArgument, ResourceExhaus
 from rocinante.flows import FlowError, FlowFilter, TcpState, iter_pairs, payload, times_ms
 from rocinante.flows.batch import split, values_of
 from rocinante.native.fallback.layout import FIXED_KINDS
-from rocinante.state import bounds
-from rocinante.state.events import FlowChange, FlowChanges, PackedKeys
-from rocinante.state.links.commands import Links, is_copy
-from rocinante.state.versions import FIRST
+from rocinante.tables import bounds
 from rocinante.tables.duplicates import Duplicates
+from rocinante.tables.events import FlowChange, FlowChanges, PackedKeys
 from rocinante.tables.flow_commands import WIDTHS, Rows, read_delete, read_delete_where, read_expire, read_put
 from rocinante.tables.flow_rows import (
     FlowEntry,
@@ -42,6 +40,7 @@ from rocinante.tables.flow_rows import (
     meant,
     read_batch,
 )
+from rocinante.tables.links import Links, is_copy
 from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, Entry
 from rocinante.tables.row_snapshot import OVER, Raw
 from rocinante.tables.rows import RowStore
@@ -60,8 +59,8 @@ class FlowTables:
         self.tables: dict[str, FlowTable] = {}
         self.links = Links()
         self.traces = Traces()
-        self.rules = FIRST
-        """The rules of the entry that is being applied."""
+        self.causal_links = False
+        """The value of `Rules.causal_links` (`state/versions.py`) for the entry that is being applied."""
         self.duplicates: Duplicates | None = None
         """Set on nodes, which need it for their quotas."""
         self.dropped: list[RowStore] = []
@@ -189,7 +188,7 @@ class FlowTables:
         if store is None:
             return 0, changes
         due = store.due(rows.first, rows.stop, now_ms)
-        if self.rules.causal_links and self.links.may_lack_old_records(rows.origin, now_ms):
+        if self.causal_links and self.links.may_lack_old_records(rows.origin, now_ms):
             # Another datacenter may have an older record of a closed connection, which would live much longer.
             states = values_of(store.slots[due])["tcp_state"]
             if (closed := due[(states >= TcpState.FIN_WAIT) & (states <= TcpState.CLOSE)]).size:
@@ -204,7 +203,7 @@ class FlowTables:
         """
         rows, asked = read_delete_where(body)
         imported = self.links.imports.get(rows.origin)
-        if imported is not None and not imported.paused and not self.rules.causal_links:
+        if imported is not None and not imported.paused and not self.causal_links:
             self.check_own(rows.origin)
         store, changes = self.store(rows.origin, rows.key_bytes), list[FlowChanges]()
         if store is None:
@@ -277,7 +276,7 @@ class FlowTables:
     def _trace(self, origin: str, store: RowStore, rows: I64, ended_ms: U64 | None = None) -> None:
         if self.entry.change is None:
             return
-        if not self.rules.causal_links:
+        if not self.causal_links:
             self.traces.add(origin, store, rows, self.entry)
         elif not is_copy(origin):
             times = store.updated_ms(rows) if ended_ms is None else ended_ms
@@ -318,11 +317,11 @@ class FlowTables:
         is_found = store.states[rows] != OVER if store.over else slice(None)
         there = rows[is_found]
         if there.size:
-            ended_ms = ended_ms[is_found] if ended_ms is not None and self.rules.causal_links else None
+            ended_ms = ended_ms[is_found] if ended_ms is not None and self.causal_links else None
             shared = self._release(store, there)
             if kind is FlowChange.DELETE:
                 self._trace(origin, store, there, ended_ms)
-            elif shared.size and self.rules.causal_links:
+            elif shared.size and self.causal_links:
                 self._trace(origin, store, shared)  # a datacenter that is behind still has the expired records
             is_timed = kind is not FlowChange.EXPIRE or bool(self.links.imports)
             times = store.updated_ms(there) if is_timed and ended_ms is None else ended_ms

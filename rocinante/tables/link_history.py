@@ -6,8 +6,8 @@ epochs whose changes a table contains, each up to an index. It is a version vect
 changes it contains.
 
 Every reader stores the source's history with its copy. If the source does not cover a reader's position, it has lost
-changes that the reader has, and recovers them from that copy (`state/links/recovery.py`). A log without epochs, as version
-0.4.0 writes it, counts as one epoch whose id is the cluster's incarnation.
+changes that the reader has, and recovers them from that copy (`state/links/recovery.py`). A log without epochs,
+as version 0.4.0 writes it, counts as one epoch whose id is the cluster's incarnation.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from rocinante import limits
-from rocinante.state import bounds
+from rocinante.tables import bounds
 from rocinante.tables.mmap_array import ENTRIES_MAX, I64, U64, Entry, changed_since
 from rocinante.tables.row_snapshot import Raw
 from rocinante.tables.rows import RowStore

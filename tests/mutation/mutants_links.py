@@ -157,7 +157,7 @@ TIME: Final = (
     linked_bug(
         "flows of another datacenter end by the time here",
         "hazelcast #5457",
-        ("state/links/commands.py", "if imported is None or not now_ms or not imported.source_ms:", "if True:"),
+        ("tables/links.py", "if imported is None or not now_ms or not imported.source_ms:", "if True:"),
         script="tests/unit/state/test_link_import.py::test_a_silent_source_stands_still_for_a_while",
     ),
     linked_bug(
@@ -213,7 +213,7 @@ FAILOVER: Final = (
     _failover_bug(
         "flow writes are ordered by wall clocks",
         2,
-        ("state/flow_order.py", "if tables.rules.causal_links and tables.links.imports:", "if False:"),
+        ("state/flow_order.py", "if tables.causal_links and tables.links.imports:", "if False:"),
         ("flows/timeouts.py", "[untimed] = now_ms + ahead_ms", "[untimed] = now_ms"),
     ),
     _failover_bug(

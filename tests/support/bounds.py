@@ -10,8 +10,9 @@ from rocinante.server.node import bounds as node
 from rocinante.server.peers import bounds as peers
 from rocinante.state import bounds as state
 from rocinante.storage import bounds as storage
+from rocinante.tables import bounds as tables
 
 
 def module_of(name: str) -> ModuleType:
     """The module that has this bound, for `setattr`. Raises StopIteration."""
-    return next(module for module in (limits, state, node, services, peers, storage) if hasattr(module, name))
+    return next(module for module in (limits, state, tables, node, services, peers, storage) if hasattr(module, name))

@@ -54,8 +54,8 @@ from rocinante.flows.key import single_key, twin
 from rocinante.formats.flow_messages import filter_from_message
 from rocinante.limits import FLOW_LIST_RECORDS_MAX
 from rocinante.pb.v1 import flow_pb2
-from rocinante.state.events import PackedKeys
 from rocinante.tables.aggregation import grouped
+from rocinante.tables.events import PackedKeys
 
 _STATE: Final = flow_pb2.WatchFlowsResponse.State
 _NO_FLOW: Final = flow_pb2.GetFlowsRequest(packed_keys=FlowTuple(0, 0, bytes(4), 0, bytes(4), 0).key())

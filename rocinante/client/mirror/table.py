@@ -41,8 +41,7 @@ from rocinante.flows.matching import matches, select_batch
 from rocinante.flows.record import FlowFlag
 from rocinante.flows.value import BACKEND_OFFSET, FLAGS_OFFSET, NARROW_BYTES, times_ms
 from rocinante.limits import FLOW_BATCH_RECORDS_MAX, FLOW_LOOKUP_KEYS_MAX, GRPC_MESSAGE_BYTES_MAX
-from rocinante.state.applier import State
-from rocinante.state.events import FlowChange as RowChange
+from rocinante.tables.events import FlowChange as RowChange
 from rocinante.tables.flow_reads import FlowReads, Position
 from rocinante.tables.flow_rows import FlowRows, ReadBatch, by_width
 from rocinante.tables.flows import FlowTables
@@ -199,8 +198,7 @@ class MirrorTable(TableReads):
     def __init__(self, asked: FlowFilter, *, columns_only: bool, rows: Callable[[int], FlowRows] = FlowRows) -> None:
         """`asked`: flows whose values no longer match it are removed. `rows` makes a store for keys of a width."""
         self.lock = threading.Lock()
-        self._state = State()
-        self._state.tables = FlowTables(rows)
+        self._tables = FlowTables(rows)
         self._position = Position(0, 0)
         self._asked = replace(asked, origin="")
         self.looks_at_values = bool(asked.states or asked.backend)
@@ -226,7 +224,7 @@ class MirrorTable(TableReads):
 
     @property
     def size_bytes(self) -> int:
-        tables = self._state.tables
+        tables = self._tables
         if self._columns_only:
             return tables.size_bytes()
         outside = sum(store.outside_bytes for store in tables.stores())
@@ -246,7 +244,7 @@ class MirrorTable(TableReads):
         others = self._others(batch, info, pairs) if self.looks_at_values else {}
         known = {key: self._has(origin, key) for some in others.values() for key in some}
         self.has_wide_keys |= info.kind is not BatchKind.V4
-        self._state.tables.write(origin, ReadBatch(batch, info, None, pairs))
+        self._tables.write(origin, ReadBatch(batch, info, None, pairs))
         if not self._columns_only:
             singles = self._by_origin.get(origin)
             if singles is None:
@@ -268,11 +266,11 @@ class MirrorTable(TableReads):
         return by_width({key: value for key, value in last.items() if not self._asked.matches(key, value, "")})
 
     def _has(self, origin: str, key: bytes) -> bool:
-        table = self._state.tables.tables.get(origin)
+        table = self._tables.tables.get(origin)
         return table is not None and table.entry(key) is not None
 
     def delete(self, origin: str, packed_keys: bytes, key_bytes: int) -> None:
-        table = self._state.tables.tables.get(origin)
+        table = self._tables.tables.get(origin)
         store = None if table is None else table.stores.get(key_bytes)
         if table is None or store is None or not packed_keys:
             return
@@ -287,12 +285,12 @@ class MirrorTable(TableReads):
             if not singles:
                 del self._by_origin[origin]
                 self._name_origins()
-        self._state.tables.drop(table.origin, store, rows, RowChange.DELETE, [])
+        self._tables.drop(table.origin, store, rows, RowChange.DELETE, [])
         self._emptied()
 
     def _emptied(self) -> None:
         """Moves emptied stores to `dropped`."""
-        self._state.tables.dropped.clear()
+        self._tables.dropped.clear()
 
     def _name_origins(self) -> None:
         self.singles = tuple(sorted(self._by_origin.items()))

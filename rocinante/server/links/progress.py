@@ -8,8 +8,8 @@ from typing import Final
 from rocinante.formats.links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.runtime_env import REAL, Surroundings
-from rocinante.state.links.commands import Imported
 from rocinante.tables.link_history import Copy
+from rocinante.tables.links import Imported
 
 SILENT_S: Final = 1.5
 """A source sends a message every half second, and its reader confirms it. Silence counts as lag after this time."""

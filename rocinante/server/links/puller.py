@@ -27,11 +27,8 @@ from rocinante.server.links.progress import SKEW_MS_MIN, PullFigures, RoundTrips
 from rocinante.server.links.verification import Verifier
 from rocinante.state.command import Kind
 from rocinante.state.links.commands import (
-    CHANGES_PART,
     SOURCE_LATE_MS_MAX,
-    Imported,
     ImportFlags,
-    LinkPlace,
     LinkSet,
     SourceState,
     checked_changes,
@@ -41,6 +38,7 @@ from rocinante.state.links.commands import (
 )
 from rocinante.state.links.history_messages import copy_from_message, copy_to_message, positions_from_messages
 from rocinante.tables.link_history import Copy
+from rocinante.tables.links import CHANGES_PART, Imported, LinkPlace
 
 logger = logging.getLogger(__name__)
 

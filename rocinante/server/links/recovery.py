@@ -25,11 +25,12 @@ from rocinante.server.links.dialer import Dialer
 from rocinante.server.links.progress import PullFigures
 from rocinante.server.links.puller import PULL, REFUSALS, VERSION, Puller
 from rocinante.state.command import Kind
-from rocinante.state.links.commands import Imported, LinkSet, copy_of, encode_link_set
+from rocinante.state.links.commands import LinkSet, encode_link_set
 from rocinante.state.links.history_messages import copy_from_message
 from rocinante.state.links.recovery import RecoveryStep, encode_recover, encode_rewind
 from rocinante.tables.flow_commands import encode_delete_where
 from rocinante.tables.link_history import Copy
+from rocinante.tables.links import Imported, copy_of
 
 logger = logging.getLogger(__name__)
 

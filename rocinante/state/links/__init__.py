@@ -1,3 +1,3 @@
-"""The replicated state of links to other datacenters, and the commands that import their changes."""
+"""The commands that import changes from other datacenters. `tables/links.py` has the state of the links."""
 
 __all__: list[str] = []

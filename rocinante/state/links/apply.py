@@ -14,8 +14,7 @@ from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.flows import FlowError, times_ms, unpacked
 from rocinante.flows.batch import fixed_batch, parts_of, values_of, variable_batch, variable_batches
 from rocinante.flows.record import U64_MAX
-from rocinante.state import bounds
-from rocinante.state.events import FlowChange, FlowChanges, KvChanges
+from rocinante.state.events import KvChanges
 from rocinante.state.flow_order import end_late_records
 from rocinante.state.links.commands import (
     KEYS_KIND,
@@ -24,11 +23,8 @@ from rocinante.state.links.commands import (
     STICKS_KIND,
     UPDATED_BYTES,
     ImportCommand,
-    Imported,
     ImportFlags,
-    LinkPlace,
     LinkSet,
-    is_copy,
     read_changes,
     read_import,
     read_link_set,
@@ -37,10 +33,13 @@ from rocinante.state.links.commands import (
 from rocinante.state.replicated_keys.writes import Frame, read_frame
 from rocinante.state.sticks import link_codec
 from rocinante.state.sticks.commands import StickChange
+from rocinante.tables import bounds
+from rocinante.tables.events import FlowChange, FlowChanges
 from rocinante.tables.flow_commands import WIDTHS, read_last_rows
 from rocinante.tables.flow_rows import ReadBatch, are_held, by_width, held_rows, keys_in, later, read_batch
 from rocinante.tables.flows import FlowTables
 from rocinante.tables.link_history import EpochPosition
+from rocinante.tables.links import Imported, LinkPlace, is_copy
 from rocinante.tables.mmap_array import I64, U64
 from rocinante.tables.row_snapshot import OUTSIDE, OVER, Raw
 from rocinante.tables.rows import RowStore
@@ -238,7 +237,7 @@ def set_link(tables: FlowTables, body: memoryview) -> int:
             after = before._replace(paused=False)
         case LinkSet.RESYNC if before is not None:
             after = before._replace(place=LinkPlace())
-        case LinkSet.DISCARD if not tables.rules.causal_links:
+        case LinkSet.DISCARD if not tables.causal_links:
             raise InvalidArgument("action", "is none")
         case LinkSet.DISCARD if before is not None:
             after = before.discarded()
@@ -273,7 +272,7 @@ def take(tables: FlowTables, body: bytes | memoryview) -> tuple[int, list[FlowCh
     # that before it has the new ones.
     if rows.origin not in tables.links.imports:
         tables.drop(rows.origin, store, there, FlowChange.DELETE, changes)
-    elif not tables.rules.causal_links:
+    elif not tables.causal_links:
         tables.end_over(rows.origin, store, there, later(updated_ms, 1), changes)
     return len(wanted), [change._replace(is_recovered=is_copy(rows.origin)) for change in changes]
 
@@ -322,7 +321,7 @@ def _read_one(kind: int, content: memoryview, origin: str) -> _Change | None:
 
 def _delete(tables: FlowTables, origin: str, gone: _Gone, changes: list[FlowChanges], *, is_causal: bool) -> None:
     store = tables.store(origin, gone.keys.dtype.itemsize)
-    keeps_tombstones = tables.rules.causal_links and tables.entry.change is not None
+    keeps_tombstones = tables.causal_links and tables.entry.change is not None
     if keeps_tombstones and (is_unknown := ~are_held(tables.stores(origin), gone.keys)).any():
         # An older record may still arrive from a third datacenter.
         # The deletions in a recovered copy are this datacenter's own, and its next whole table has them again.
@@ -354,7 +353,7 @@ def _write(tables: FlowTables, origin: str, batch: ReadBatch, changes: list[Flow
         older = np.flatnonzero(written.updated_ms(rows) < updated_ms)
         if older.size:
             tables.end_over(origin, written, rows[older], updated_ms[older], changes)
-    if tables.rules.causal_links:
+    if tables.causal_links:
         end_late_records(tables, origin, batch, changes)
 
 

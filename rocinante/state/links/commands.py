@@ -1,5 +1,4 @@
-"""The replicated state of the links to other datacenters: up to which place of their logs the changes were taken over.
-It also has the bodies of the LINK_* commands. Big endian.
+"""Encodes and decodes the bodies of the LINK_* commands. Big endian.
 
     changes: (u8 kind | u32 length | payload)…       encoded by the source; LINK_IMPORT has them unchanged
         PUT     a batch as it stands in the source's log, packed or not
@@ -20,7 +19,7 @@ expects. So a repeated command, or one from a deposed leader, changes nothing.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from enum import IntEnum, IntFlag
 from itertools import pairwise
 from typing import Final, NamedTuple
@@ -30,23 +29,21 @@ from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowError, check_records, validate_batch
 from rocinante.flows.batch import HEADER
 from rocinante.flows.columnar import columns_of
-from rocinante.state.events import FlowChange, FlowChanges
 from rocinante.state.replicated_keys.writes import STAMP_MS_MAX, Frame, encode_frame, read_frame
 from rocinante.state.sticks.commands import StickChange
 from rocinante.state.sticks.link_codec import encode_change
+from rocinante.tables.events import FlowChange, FlowChanges
 from rocinante.tables.flow_commands import Rows, read_origin, read_rows, write_origin, write_rows, write_text
-from rocinante.tables.link_history import Copy, EpochPosition, History, encode_positions, read_positions
+from rocinante.tables.link_history import Copy, encode_positions, read_positions
+from rocinante.tables.links import LinkPlace
 
 _FRAME: Final = struct.Struct(">BI")
 _IMPORT: Final = struct.Struct(">QQIQQIQQB")
 _NUMBER: Final = struct.Struct(">Q")
 _SOURCE_STATE: Final = struct.Struct(">QqI???")
 _HAS_SOURCE_STATE: Final = 4
-_SILENT_MS: Final = 7_000
 SOURCE_LATE_MS_MAX: Final = 60_000
 """The time of a source that is further behind its earlier time was set back (`state/time_correction.py`)."""
-SKEW_MS_MAX: Final = 3_600_000
-"""A clock that is further ahead than this is broken, and timestamps do not follow it."""
 UPDATED_BYTES: Final = 8
 OVER_KIND: Final = 3
 """The kind of an OVER change. PUT and DELETE changes have the numbers of FlowChange."""
@@ -58,65 +55,6 @@ _LENGTH: Final = struct.Struct(">H")
 
 LATER_MS_MAX: Final = 10 * 365 * 86_400_000
 """Ten years: the most by which a deadline moves when this cluster takes over a flow."""
-
-
-CHANGES_PART: Final = 1 << 31
-"""The greatest `LinkPlace.part` of a whole table. Transfers of changes use greater numbers."""
-
-
-class LinkPlace(NamedTuple):
-    """Up to where the changes of an origin were taken over. (0, 0, 0): nothing was."""
-
-    incarnation: int = 0
-    """The incarnation of the source's cluster. While a whole table is being transferred, it is this cluster's log index
-    at which the puller read the linked prefixes."""
-    index: int = 0  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
-    """The index in the source's log. While a whole table is being transferred, it is a number that identifies the
-    transfer."""
-    part: int = 0
-    """The last part that was taken over of a whole table, or, above CHANGES_PART, of the changes since an index. Parts
-    have random numbers. So commands of a broken stream that are applied late never mix with those of the next stream,
-    which continues from the same place. 0: everything up to `index` was taken over."""
-
-    @property
-    def is_in_table(self) -> bool:
-        """Whether a whole table is being transferred. The place is no position in a log then."""
-        return 0 < self.part <= CHANGES_PART
-
-
-class Imported(NamedTuple):
-    """The replicated state of one linked origin."""
-
-    source: str = ""
-    """The datacenter from which the last changes came."""
-    place: LinkPlace = LinkPlace()
-    source_ms: int = 0
-    """The source's time at the last import, …"""
-    here_ms: int = 0
-    """… and this cluster's time then."""
-    paused: bool = False
-    sweeping: bool = False
-    """The whole table was transferred. Rows that are still marked are to be deleted."""
-    refused: int = 0
-    """The number of invalid changes."""
-    epochs: tuple[EpochPosition, ...] = ()
-    """The source's history before `position`. This field and the following ones are set from rules 5 on."""
-    position: EpochPosition = EpochPosition()
-    """The last position that the copy has reached. Unlike `place`, it stays while a whole table is transferred."""
-    skew_ms: int = 0
-    """How far the origin's clock is ahead of this cluster's."""
-    skipped: int = 0
-    """The new flows that were skipped because the table was full, since the last whole table began."""
-    incomplete: bool = False
-    """Whether flows before `position` were skipped, and no whole table has arrived since."""
-
-    @property
-    def copy(self) -> Copy:
-        return Copy((*self.epochs, self.position) if self.position.epoch else (), self.incomplete)
-
-    def discarded(self) -> Imported:
-        """Returns the state of the link after its copy was dropped."""
-        return self._replace(place=LinkPlace(), epochs=(), position=EpochPosition())
 
 
 class SourceState(NamedTuple):
@@ -180,75 +118,6 @@ class ImportCommand(NamedTuple):
     flags: ImportFlags
     changes: memoryview
     source_state: SourceState = SourceState()
-
-
-def copy_of(own: str, source: str = "") -> str:
-    """The temporary origin of a datacenter's own flows while they come back from the copy in another one; without a
-    source, the beginning of all such names."""
-    return f"{own}@{source}"
-
-
-def is_copy(origin: str) -> bool:
-    """Checks whether an origin is a temporary one of `copy_of`."""
-    return "@" in origin
-
-
-class Links:
-    """The replicated state of all links. Each change replaces `imports` by another mapping, so that it may be read
-    without a lock."""
-
-    def __init__(self) -> None:
-        self.incarnation = 0
-        self.history = History()
-        self.ahead_ms = 0
-        """How far the fastest clock of a linked datacenter is ahead of this cluster's. Timestamps follow that clock."""
-        self.imports: Mapping[str, Imported] = {}
-        self.hold_ms = 0
-        """How long the time of a source stands still after it falls silent. Each node has its own setting, which is not
-        replicated."""
-        self.began_ms = 0
-        """The cluster's time when this node started; not replicated. While the cluster was down, it could not hear any
-        source, and its clock may be wrong afterwards. So no source counts as silent before this."""
-        self.changed: dict[str, int] = {}
-        """For each origin, the log index at which its flows or linked keys were last written or deleted, since this
-        node has the state."""
-        self.over_changed = 0
-        """The log index at which an imported record was last marked as OVER. The stream of every origin has that."""
-        self.sticks_changed = 0
-        """The log index at which any stick table was last written, since this node has the state."""
-        self.keys_changed = 0
-        """The log index at which linked keys changed last, or at which this node got the state."""
-
-    def set(self, origin: str, imported: Imported | None) -> None:
-        """Sets the state of a link; None removes it."""
-        others = {name: other for name, other in self.imports.items() if name != origin}
-        if imported is not None:
-            others[origin] = imported
-        self.imports = others
-        self.ahead_ms = max([0, *(other.skew_ms for other in others.values() if other.skew_ms <= SKEW_MS_MAX)])
-
-    def may_lack_old_records(self, origin: str, now_ms: int) -> bool:
-        """Checks whether old records may still arrive: a copy is incomplete or being transferred, or its datacenter has
-        been silent for longer than an idle link is. `now_ms` is on the clock of `origin`."""
-        if (imported := self.imports.get(origin)) is not None and imported.source_ms:
-            now_ms += imported.here_ms - imported.source_ms
-        return not self.incarnation or any(
-            each.incomplete or each.place.part or now_ms - each.here_ms > _SILENT_MS for each in self.imports.values()
-        )
-
-    @property
-    def tracks_changes(self) -> bool:
-        """Whether rows record when they changed, and deletions leave traces."""
-        return bool(self.incarnation or self.history.current or self.history.past)
-
-    def now_ms(self, origin: str, now_ms: int) -> int:
-        """The time by which the flows of an origin expire. `now_ms` is this cluster's time. For a linked origin, it is
-        the source's time at the last import, and stands still from then on. When the source has been silent for
-        `hold_ms`, it moves on. 0 stays 0."""
-        imported = self.imports.get(origin)
-        if imported is None or not now_ms or not imported.source_ms:
-            return now_ms
-        return imported.source_ms + max(0, now_ms - max(imported.here_ms, self.began_ms) - self.hold_ms)
 
 
 # --- encoding

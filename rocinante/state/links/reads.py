@@ -24,13 +24,9 @@ from rocinante.flows.batch import HEADER, SLOT_BYTES, BatchKind, fixed_batch, sp
 from rocinante.flows.columnar import is_packed
 from rocinante.native.fallback.layout import FIXED_KINDS, PACKED_KINDS
 from rocinante.state.applier import State
-from rocinante.state.events import FlowChange, FlowChanges, PackedKeys
 from rocinante.state.links.commands import (
     UPDATED_BYTES,
     ExportPiece,
-    Imported,
-    LinkPlace,
-    Links,
     encode_changes,
     encode_keys,
     encode_over,
@@ -40,11 +36,13 @@ from rocinante.state.replicated_keys.export import KeyPiece, KeyTable, Seen, see
 from rocinante.state.replicated_keys.keys import Conflict
 from rocinante.state.sticks.commands import StickChange
 from rocinante.state.sticks.link_codec import PIECE_ROWS, as_now, is_late, last_written, table_piece
+from rocinante.tables.events import FlowChange, FlowChanges, PackedKeys
 from rocinante.tables.flow_commands import WIDTHS, Rows
 from rocinante.tables.flow_reads import DuePage
 from rocinante.tables.flow_rows import are_held
 from rocinante.tables.flows import FlowTables
 from rocinante.tables.link_history import Copy
+from rocinante.tables.links import Imported, LinkPlace, Links
 from rocinante.tables.mmap_array import I64, changed_since
 from rocinante.tables.row_snapshot import OUTSIDE, OVER, Raw
 from rocinante.tables.rows import RowStore, last_of

@@ -19,13 +19,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from rocinante.errors import FailedPrecondition, InvalidArgument
-from rocinante.state.events import FlowChange, FlowChanges
 from rocinante.state.links.apply import rewritten
-from rocinante.state.links.commands import LATER_MS_MAX, LinkPlace, is_copy, read_incarnation
+from rocinante.state.links.commands import LATER_MS_MAX, read_incarnation
+from rocinante.tables.events import FlowChange, FlowChanges
 from rocinante.tables.flow_commands import Rows, read_last_rows, read_origin, write_origin, write_rows
 from rocinante.tables.flow_rows import are_held, held_rows
 from rocinante.tables.flows import FlowTables
 from rocinante.tables.link_history import Copy, Epoch, EpochPosition, encode_positions, read_positions
+from rocinante.tables.links import LinkPlace, is_copy
 from rocinante.tables.mmap_array import I64, changed_since
 from rocinante.tables.row_snapshot import Raw
 from rocinante.tables.rows import RowStore

@@ -29,13 +29,13 @@ from rocinante.state.kv.disk import DiskKeys
 from rocinante.state.kv.revision_scan import InOrder, Located, joined, located
 from rocinante.state.kv.versions import Lock, Pair
 from rocinante.state.leases import RENEWED_LAYOUT, UPTIME_LAYOUT, encode_pauses, lease_items
-from rocinante.state.links.commands import Imported
 from rocinante.state.replicated_keys.snapshot_format import key_sections
 from rocinante.state.snapshot.format import VERSION, VERSION_OLDEST, SnapshotError, Tag, frame, rechunk, unframe
 from rocinante.state.sticks.tables import freeze
 from rocinante.state.versions import FIRST, decode_rules, encode_rules
 from rocinante.tables.flow_commands import WIDTHS, read_origin, write_origin, write_text
 from rocinante.tables.link_history import History, encode_history, encode_positions
+from rocinante.tables.links import Imported
 from rocinante.tables.row_snapshot import FrozenRows, Piece
 from rocinante.tables.tombstones import FrozenTrail
 

@@ -21,17 +21,18 @@ from rocinante.state.kv.backend import IN_MEMORY, Keys, KeySource, Recoverable
 from rocinante.state.kv.index import Counts
 from rocinante.state.kv.versions import Version
 from rocinante.state.leases import LEASE_LAYOUT, RENEWED_LAYOUT, UPTIME_LAYOUT, Lease, read_pauses
-from rocinante.state.links.commands import Imported, LinkPlace
 from rocinante.state.replicated_keys.snapshot_format import KeysLoader
 from rocinante.state.sessions import KeptOutcome, KeptSession, Sessions
 from rocinante.state.snapshot import encode
 from rocinante.state.snapshot.format import SnapshotError, Tag, takers, unframe
 from rocinante.state.sticks.tables import read_header
 from rocinante.state.versions import decode_rules, rules_of
+from rocinante.tables import bounds as table_bounds
 from rocinante.tables.duplicates import Duplicates
 from rocinante.tables.flow_commands import WIDTHS, read_origin, read_text
 from rocinante.tables.flow_rows import ROWS_MAX, FlowTable
 from rocinante.tables.link_history import EpochPosition, read_history, read_positions
+from rocinante.tables.links import Imported, LinkPlace
 from rocinante.tables.row_snapshot import OUTSIDE, OVER, Piece
 from rocinante.tables.rows import RowStore
 
@@ -317,7 +318,7 @@ class _Builder:
         origin = payload[1:origin_end].decode()
         if len(payload) != origin_end + 1 or not 1 <= payload[-1] <= len(WIDTHS):
             raise SnapshotError("snapshot: a table is cut off, or has a number of stores that cannot be")
-        if origin <= self._origin or len(self._state.tables.tables) >= bounds.FLOW_ORIGINS_MAX:
+        if origin <= self._origin or len(self._state.tables.tables) >= table_bounds.FLOW_ORIGINS_MAX:
             raise SnapshotError(f"snapshot: the table of origin {origin!r} does not stand in order, or is too many")
         self._origin = origin
         self._stores_due = payload[-1]

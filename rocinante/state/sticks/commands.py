@@ -15,11 +15,11 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from rocinante.errors import InvalidArgument
-from rocinante.state import bounds as state_bounds
 from rocinante.state.sticks import bounds
 from rocinante.sticks import StickError, StickTable, read_table, table_bytes
 from rocinante.sticks import bounds as stick_bounds
 from rocinante.sticks.batch import Buffer
+from rocinante.tables import bounds as table_bounds
 from rocinante.tables.flow_commands import read_text, write_text
 
 _NOW: Final = struct.Struct(">Q")
@@ -152,7 +152,7 @@ def read_expire(body: memoryview) -> StickExpire:
     now_ms, first, stop = _unpack(_ROWS, body, 0)
     definition, at = read_text(body, _ROWS.size)
     source, at = read_name(body, at, "source")
-    if at != len(body) or not 0 <= stop - first <= state_bounds.FLOW_EXPIRE_ROWS_MAX:
+    if at != len(body) or not 0 <= stop - first <= table_bounds.FLOW_EXPIRE_ROWS_MAX:
         raise InvalidArgument("rows", f"{first} to {stop} cannot be")
     return StickExpire(now_ms, definition, source, first, stop)
 

@@ -31,7 +31,7 @@ print(len(modules))
 FIRST_IMPORT = """
 import sys, rocinante.client
 from rocinante.client import Client
-later = {"numpy", "httpx", "sortedcontainers", "greenlet", "rocinante.flows", "rocinante.state"}
+later = {"numpy", "httpx", "sortedcontainers", "greenlet", "rocinante.flows", "rocinante.tables"}
 later |= {"rocinante.net.tls"}
 own = {name for name in sys.modules if name.startswith(("rocinante.client.", "rocinante.pb.v1."))}
 parts = {"admin", "cluster", "flows", "links", "sticks", "txn", "types"}
@@ -137,7 +137,7 @@ def test_it_works_with_the_oldest_libraries_that_it_admits(unpacked: Path, libra
 
 def test_it_has_no_server(unpacked: Path) -> None:
     rooms = {path.parent.name for path in (unpacked / "_rocinante_client/rocinante").glob("*/__init__.py")}
-    shared = {"flows", "formats", "native", "pb", "ratelimits", "security", "state", "sticks", "wire"}
+    shared = {"flows", "formats", "native", "net", "pb", "ratelimit", "sticks", "tables"}
     assert rooms == {"client", *shared}
 
 

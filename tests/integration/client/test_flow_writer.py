@@ -32,7 +32,7 @@ from rocinante.identity import format_id
 from rocinante.limits import WRITER_PACK_RECORDS_MIN
 from rocinante.server.interfaces import Outcome, ReadPoint, SessionRef
 from rocinante.state.command import Kind
-from rocinante.state.events import FlowChanges
+from rocinante.tables.events import FlowChanges
 from tests.integration.client.chaos_proxy import ChaosProxy, Cut
 from tests.integration.client.servers import PATIENCE_S, WHILE_S, Cluster
 from tests.integration.client.writer_helpers import batches, counts, record

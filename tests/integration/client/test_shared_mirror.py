@@ -204,7 +204,7 @@ def test_what_a_process_left_in_the_midst_of_a_change_is_gone_on_with(tmp_path: 
     shared.put("dc2", plain)
     shared.delete("dc1", keys_of([tcp(number).original for number in range(40)]), 16)
     left = SharedTable.left(place.open(1, writes=True), place.head.version, place.head, FlowFilter())
-    assert (left.index, len(left._sides[0]._state.tables.tables)) == (31, 1), "nothing of the last change is there"
+    assert (left.index, len(left._sides[0]._tables.tables)) == (31, 1), "nothing of the last change is there"
     for index, side in enumerate(left._sides):
         assert side.flows_count() == 3000, index
     left.delete("dc1", keys_of([tcp(number).original for number in range(3000)]), 16)

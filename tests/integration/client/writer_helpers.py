@@ -6,7 +6,7 @@ from typing import Any
 
 from rocinante.client import Client
 from rocinante.flows import FlowRecord, FlowTuple, decode_batch
-from rocinante.state.events import FlowChange
+from rocinante.tables.events import FlowChange
 from tests.integration.client.servers import Cluster
 
 

@@ -15,8 +15,8 @@ from rocinante.pb.v1 import cluster_pb2
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc.call import Calls
 from rocinante.server.api.handlers.flows import INLINE_RECORDS_MAX
-from rocinante.state import bounds
 from rocinante.state.command import Kind
+from rocinante.tables import bounds
 from rocinante.tables.flow_commands import encode_put
 from tests.integration.grpc.flow_calls import DELETE, GET, LIST, PUT, put_batch, put_objects, record, record_v6
 from tests.integration.grpc.raw_client import Wire

@@ -22,12 +22,10 @@ from rocinante.server.api.grpc.link import LinkService
 from rocinante.server.auth.principal import ANYBODY
 from rocinante.state import bounds
 from rocinante.state.command import Kind
-from rocinante.state.events import FlowChange, FlowChanges
 from rocinante.state.links.commands import (
     KEYS_KIND,
     STICKS_KIND,
     ImportFlags,
-    LinkPlace,
     LinkSet,
     encode_changes,
     encode_import,
@@ -43,7 +41,9 @@ from rocinante.state.sticks.commands import encode_put as encode_stick_put
 from rocinante.state.sticks.link_codec import read_change
 from rocinante.sticks import KeyType, StickTable, table_bytes
 from rocinante.sticks.batch import StickEntry, encode_entries, read_columns
+from rocinante.tables.events import FlowChange, FlowChanges
 from rocinante.tables.flow_commands import encode_put
+from rocinante.tables.links import LinkPlace
 from tests.integration.grpc.fake_puller import answers, first_answer
 from tests.support.local_node import LocalNode
 

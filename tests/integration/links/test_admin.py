@@ -11,10 +11,11 @@ from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch
 from rocinante.formats.links import LinkAction, LinkState, LinkView
 from rocinante.server.links import admin
 from rocinante.server.links.admin import act
-from rocinante.state import bounds
 from rocinante.state.command import Kind
-from rocinante.state.events import FlowChange, FlowChanges
-from rocinante.state.links.commands import ImportFlags, LinkPlace, encode_changes, encode_import
+from rocinante.state.links.commands import ImportFlags, encode_changes, encode_import
+from rocinante.tables import bounds
+from rocinante.tables.events import FlowChange, FlowChanges
+from rocinante.tables.links import LinkPlace
 from tests.support.local_node import LocalNode
 
 FLOWS = 300

@@ -9,7 +9,7 @@ import pytest
 from rocinante.formats.links import LinkState
 from rocinante.pb.v1.link_pb2 import PullResponse
 from rocinante.server.links.progress import LIVE_S, PullFigures, as_of_ms, unheard_ms
-from rocinante.state.links.commands import Imported, LinkPlace
+from rocinante.tables.links import Imported, LinkPlace
 
 
 @pytest.mark.parametrize(

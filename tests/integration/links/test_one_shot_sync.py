@@ -19,10 +19,8 @@ from rocinante.server.links.dialer import Dialer
 from rocinante.server.links.progress import PullFigures
 from rocinante.server.links.puller import PULL, Puller
 from rocinante.state.command import Kind
-from rocinante.state.events import FlowChange, FlowChanges
 from rocinante.state.links.commands import (
     ImportFlags,
-    LinkPlace,
     LinkSet,
     encode_changes,
     encode_import,
@@ -33,6 +31,8 @@ from rocinante.state.links.commands import (
 from rocinante.state.sticks.commands import StickChange
 from rocinante.sticks import KeyType, StickTable, table_bytes
 from rocinante.sticks.batch import StickEntry, encode_entries, read_columns
+from rocinante.tables.events import FlowChange, FlowChanges
+from rocinante.tables.links import LinkPlace
 from tests.support.local_node import LocalNode
 
 CONFIG = ClusterConfig("test", (Controller("node1", "127.0.0.1", 35001, 8001),))

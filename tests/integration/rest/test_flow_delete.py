@@ -7,8 +7,8 @@ import pytest
 from rocinante import limits
 from rocinante.client.rest import RestClient
 from rocinante.server.api.handlers import flows
-from rocinante.state import bounds
 from rocinante.state.command import Kind
+from rocinante.tables import bounds
 from tests.integration.rest.flow_helpers import flow
 from tests.integration.rest.harness import Rest, interrupt
 

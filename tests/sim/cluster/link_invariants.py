@@ -13,19 +13,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
 
 from rocinante.flows import iter_pairs, times_ms, unpacked, validate_batch
 from rocinante.state.command import Kind
-from rocinante.state.events import AppliedEvents, FlowChange
-from rocinante.state.links.commands import (
-    ImportCommand,
-    Imported,
-    ImportFlags,
-    LinkPlace,
-    LinkSet,
-    read_changes,
-    read_import,
-    read_link_set,
-)
+from rocinante.state.events import AppliedEvents
+from rocinante.state.links.commands import ImportCommand, ImportFlags, LinkSet, read_changes, read_import, read_link_set
 from rocinante.state.machine import StateMachine
+from rocinante.tables.events import FlowChange
 from rocinante.tables.flow_commands import read_expire
+from rocinante.tables.links import Imported, LinkPlace
 from tests.sim.cluster.key_invariants import KeyRules, Pasts
 from tests.sim.scheduler import SimulationFailure, World
 

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from rocinante.errors import ResourceExhausted
 from rocinante.state.command import Applied, Kind
-from rocinante.state.events import AppliedEvents, FlowChange
+from rocinante.state.events import AppliedEvents
+from rocinante.tables.events import FlowChange
 from rocinante.tables.flow_reads import Position
 from tests.sim.cluster.flow_model import FlowModel
 from tests.sim.cluster.lease_model import LeaseModel

@@ -7,9 +7,9 @@ import random
 import pytest
 
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch
-from rocinante.state import bounds
 from rocinante.state.command import Kind
 from rocinante.state.machine import StateMachine
+from rocinante.tables import bounds
 from rocinante.tables.flow_commands import encode_put
 from tests.support.native_backends import both
 from tests.unit.state.harness import Driver

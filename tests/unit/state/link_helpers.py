@@ -8,13 +8,10 @@ from collections.abc import Iterable, Iterator
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch
 from rocinante.state.command import Applied, Kind
 from rocinante.state.delete_by_filter import Deletion
-from rocinante.state.events import AppliedEvents, FlowChange, FlowChanges, PackedKeys
+from rocinante.state.events import AppliedEvents
 from rocinante.state.links.commands import (
-    CHANGES_PART,
     ExportPiece,
-    Imported,
     ImportFlags,
-    LinkPlace,
     encode_changes,
     encode_import,
     encode_incarnation,
@@ -23,7 +20,9 @@ from rocinante.state.links.commands import (
 from rocinante.state.links.reads import merged
 from rocinante.state.machine import StateMachine
 from rocinante.state.versions import NEWEST, encode_rules
+from rocinante.tables.events import FlowChange, FlowChanges, PackedKeys
 from rocinante.tables.flow_commands import encode_delete, encode_put
+from rocinante.tables.links import CHANGES_PART, Imported, LinkPlace
 from tests.unit.state.harness import Driver
 
 

@@ -10,7 +10,6 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.state.command import Kind
 from rocinante.state.links.commands import (
     ImportFlags,
-    LinkPlace,
     encode_import,
     encode_incarnation,
     encode_keys,
@@ -21,6 +20,7 @@ from rocinante.state.machine import StateMachine
 from rocinante.state.replicated_keys.export import Rest, Seen, frames_of, merge_seen
 from rocinante.state.replicated_keys.writes import Frame, KeyWrites
 from rocinante.state.versions import NEWEST, encode_rules
+from rocinante.tables.links import LinkPlace
 from tests.unit.state.harness import content
 from tests.unit.state.link_helpers import Cluster, place
 

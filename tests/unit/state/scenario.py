@@ -14,12 +14,9 @@ from rocinante.pb.etcd import auth_pb2, rpc_pb2
 from rocinante.state import command
 from rocinante.state.auth_store import encode_change
 from rocinante.state.command import Kind, as_of
-from rocinante.state.events import FlowChange, FlowChanges, PackedKeys
 from rocinante.state.leases import Uptime, encode_lease, encode_leases, encode_uptime
 from rocinante.state.links.commands import (
-    Imported,
     ImportFlags,
-    LinkPlace,
     LinkSet,
     encode_changes,
     encode_import,
@@ -29,7 +26,9 @@ from rocinante.state.links.commands import (
     encode_take,
 )
 from rocinante.state.machine import StateMachine
+from rocinante.tables.events import FlowChange, FlowChanges, PackedKeys
 from rocinante.tables.flow_commands import Rows, encode_delete, encode_delete_where, encode_expire, encode_put
+from rocinante.tables.links import Imported, LinkPlace
 from tests.unit.state.requests import Requests
 
 

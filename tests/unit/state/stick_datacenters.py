@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from rocinante.state.links.commands import LinkPlace
 from rocinante.state.sticks.commands import StickChange
+from rocinante.tables.links import LinkPlace
 from tests.unit.state.harness import Driver
 from tests.unit.state.link_helpers import imports, place
 from tests.unit.state.stick_helpers import TABLES, driver

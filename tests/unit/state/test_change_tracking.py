@@ -10,9 +10,9 @@ import pytest
 from rocinante import limits
 from rocinante.errors import OutOfRange
 from rocinante.flows import times_ms
-from rocinante.state import bounds
 from rocinante.state.command import Kind
 from rocinante.state.machine import StateMachine
+from rocinante.tables import bounds
 from rocinante.tables.flow_commands import Rows, encode_expire
 from rocinante.tables.mmap_array import changed_since
 from tests.unit.state.harness import content, copy, digest

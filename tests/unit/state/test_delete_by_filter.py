@@ -8,11 +8,11 @@ import pytest
 
 from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple
-from rocinante.state import bounds
 from rocinante.state.command import Kind
 from rocinante.state.delete_by_filter import Deletion
-from rocinante.state.events import FlowChange
 from rocinante.state.machine import StateMachine
+from rocinante.tables import bounds
+from rocinante.tables.events import FlowChange
 from rocinante.tables.flow_commands import Rows, encode_delete_where
 from tests.unit.state.harness import Driver, copy, digest
 from tests.unit.state.link_helpers import delete_where, put

@@ -7,8 +7,8 @@ import pytest
 
 from rocinante.errors import ResourceExhausted
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch
-from rocinante.state import bounds
 from rocinante.state.command import Kind
+from rocinante.tables import bounds
 from rocinante.tables.flow_commands import encode_delete, encode_put
 from tests.unit.state.harness import Driver, copy
 from tests.unit.state.link_helpers import delete_where, put

@@ -9,10 +9,10 @@ import pytest
 
 from rocinante.flows import encode_batch, packed, times_ms
 from rocinante.state.command import Kind
-from rocinante.state.events import FlowChanges
 from rocinante.state.links.commands import encode_incarnation
 from rocinante.state.machine import StateMachine
 from rocinante.state.versions import encode_rules
+from rocinante.tables.events import FlowChanges
 from rocinante.tables.flow_commands import encode_end, encode_put
 from tests.unit.state.harness import content, digest
 from tests.unit.state.link_helpers import Cluster, delete, flow, gone, imports, linked, put, puts, table

@@ -9,10 +9,10 @@ import pytest
 from rocinante import limits
 from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, decode_batch, encode_batch, packed, unpack_record
-from rocinante.state import bounds
 from rocinante.state.command import Kind
-from rocinante.state.events import FlowChange, FlowChanges, PackedKeys
 from rocinante.state.machine import StateMachine
+from rocinante.tables import bounds
+from rocinante.tables.events import FlowChange, FlowChanges, PackedKeys
 from rocinante.tables.flow_commands import Rows, encode_delete, encode_expire, encode_put
 from rocinante.tables.flow_reads import DuePage
 from tests.unit.state.harness import Driver, copy

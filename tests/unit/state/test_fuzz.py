@@ -14,7 +14,6 @@ from rocinante.state import command
 from rocinante.state.command import Kind, decode_outcome, encode_outcome
 from rocinante.state.links.commands import (
     ImportFlags,
-    LinkPlace,
     LinkSet,
     encode_changes,
     encode_import,
@@ -36,6 +35,7 @@ from rocinante.state.sticks.commands import encode_put as encode_stick_put
 from rocinante.sticks import table_bytes
 from rocinante.sticks.batch import StickEntry, encode_entries
 from rocinante.tables.flow_commands import Rows, encode_delete, encode_expire, encode_put
+from rocinante.tables.links import LinkPlace
 from tests.unit.state.harness import Driver, content, digest
 from tests.unit.state.link_helpers import driver as moved_on
 from tests.unit.state.link_helpers import flow, gone, imports, put, puts

@@ -17,19 +17,17 @@ from rocinante import limits
 from rocinante.errors import FailedPrecondition, InvalidArgument, ResourceExhausted, RocinanteError
 from rocinante.flows import FlowFilter, encode_batch, packed, times_ms
 from rocinante.state.command import Kind
-from rocinante.state.events import FlowChange, FlowChanges
 from rocinante.state.links.commands import (
-    CHANGES_PART,
-    Imported,
     ImportFlags,
-    LinkPlace,
     checked_changes,
     encode_changes,
     encode_import,
     encode_incarnation,
 )
 from rocinante.state.machine import StateMachine
+from rocinante.tables.events import FlowChange, FlowChanges
 from rocinante.tables.flow_commands import Rows, encode_expire, encode_put
+from rocinante.tables.links import CHANGES_PART, Imported, LinkPlace
 from tests.unit.state.harness import Driver, content, digest
 from tests.unit.state.link_helpers import (
     Cluster,

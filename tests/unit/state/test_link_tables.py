@@ -15,7 +15,6 @@ from rocinante.flows.record import U64_MAX
 from rocinante.state.command import Kind
 from rocinante.state.links.commands import (
     ImportFlags,
-    LinkPlace,
     LinkSet,
     encode_incarnation,
     encode_link_set,
@@ -26,6 +25,7 @@ from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.encode import FrozenState
 from rocinante.state.snapshot.format import SnapshotError
 from rocinante.tables.flow_commands import Rows, encode_delete, encode_expire
+from rocinante.tables.links import LinkPlace
 from tests.unit.state.harness import content, copy, digest
 from tests.unit.state.link_helpers import (
     Cluster,

@@ -13,8 +13,8 @@ from rocinante.flows.batch import KEY_FIELDS, fixed_batch
 from rocinante.flows.columnar import is_packed
 from rocinante.flows.key import KEY_V6_BYTES
 from rocinante.flows.value import WIDE_BYTES
-from rocinante.state.events import FlowChange, FlowChanges, PackedKeys
 from rocinante.state.links.reads import merged
+from rocinante.tables.events import FlowChange, FlowChanges, PackedKeys
 from rocinante.tables.flow_rows import read_batch
 from rocinante.tools.bench.flows import FlowPlan, fresh
 from tests.unit.state.link_helpers import driver, flow, gone, imports, put, puts, table

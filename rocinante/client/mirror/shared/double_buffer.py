@@ -56,14 +56,14 @@ class Side(MirrorTable):
         return store
 
     def _emptied(self) -> None:
-        dropped = self._state.tables.dropped
+        dropped = self._tables.dropped
         self._spare += [store for store in dropped if isinstance(store, SharedRows)]
         dropped.clear()
 
     def _stores(self) -> list[tuple[str | None, SharedRows]]:
         """The stores with their datacenters; None for spare ones."""
         found: list[tuple[str | None, SharedRows]] = [(None, store) for store in self._spare]
-        for table in self._state.tables.tables.values():
+        for table in self._tables.tables.values():
             found += [(table.origin, store) for store in table.stores.values() if isinstance(store, SharedRows)]
         return found
 
@@ -94,7 +94,7 @@ class Side(MirrorTable):
         if origin is None:
             self._spare.append(store)
             return
-        tables = self._state.tables.tables
+        tables = self._tables.tables
         tables.setdefault(origin, FlowTable(origin, self._new_rows)).stores[store.key_bytes] = store
 
 
@@ -314,7 +314,7 @@ class SharedView(TableReads):
     # --- read by FlowReads
 
     @property
-    def _tables(self) -> FlowTables:
+    def _tables(self) -> FlowTables:  # type: ignore[override]
         return self._look().tables
 
     @property

@@ -30,7 +30,7 @@ from rocinante.client.mirror.shared.header import TURNS, fence
 from rocinante.errors import ResourceExhausted
 from rocinante.flows.batch import SLOT_BYTES
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX, MIB
-from rocinante.state.bounds import FLOW_OUTSIDE_BYTES_MAX
+from rocinante.tables.bounds import FLOW_OUTSIDE_BYTES_MAX
 from rocinante.tables.flow_rows import ROWS_MAX, FlowRows
 from rocinante.tables.mmap_array import I64, PAGE_ROWS, PAGE_WORDS, reserve
 from rocinante.tables.rows import ROW_BYTES_BESIDE

@@ -23,8 +23,9 @@ from rocinante.server.api.grpc.request import entries_checked
 from rocinante.server.api.handlers import cluster, flow_updates, flows
 from rocinante.server.auth.permissions import KNOWN, READ_FLOWS, WRITE_FLOWS
 from rocinante.server.interfaces import ReadPoint
-from rocinante.state.events import AppliedEvents, FlowChange, FlowChanges
+from rocinante.state.events import AppliedEvents
 from rocinante.tables.aggregation import Group, grouped
+from rocinante.tables.events import FlowChange, FlowChanges
 from rocinante.tables.flow_commands import read_put
 from rocinante.tables.flow_lookup import packed_keys_array
 from rocinante.tables.flow_rows import FlowEntry

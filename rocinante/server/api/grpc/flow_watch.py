@@ -22,7 +22,8 @@ from rocinante.server.api.grpc import bounds
 from rocinante.server.api.grpc.call import Call, Calls
 from rocinante.server.api.grpc.log_watch import LogWatch
 from rocinante.server.api.handlers.flows import INLINE_BYTES_MAX
-from rocinante.state.events import AppliedEvents, FlowChange, FlowChanges
+from rocinante.state.events import AppliedEvents
+from rocinante.tables.events import FlowChange, FlowChanges
 from rocinante.tables.flow_rows import FlowEntry
 
 

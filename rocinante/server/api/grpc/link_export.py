@@ -28,14 +28,15 @@ from rocinante.server.api.grpc.call import Call, Calls
 from rocinante.server.api.grpc.futures import Wake
 from rocinante.server.api.grpc.link_annotations import Annotator, Checkpoints
 from rocinante.server.interfaces import LinkReader, Watch
-from rocinante.state.events import FlowChanges
-from rocinante.state.links.commands import Imported, LinkPlace, encode_changes, encode_keys
+from rocinante.state.links.commands import encode_changes, encode_keys
 from rocinante.state.links.history_messages import copy_from_message
 from rocinante.state.links.reads import merged
 from rocinante.state.replicated_keys.export import Rest, Seen, frames_of, merge_seen
 from rocinante.state.replicated_keys.writes import KeyWrites
 from rocinante.state.sticks.commands import StickChange
+from rocinante.tables.events import FlowChanges
 from rocinante.tables.link_history import Copy, EpochPosition
+from rocinante.tables.links import Imported, LinkPlace
 
 PART_BYTES_MAX: Final = 4 << 20
 """Changes are collected up to about this size. Only the last change of each flow is sent."""

@@ -50,9 +50,10 @@ from rocinante.server.api.rest.routing import STRING, Parameter, Routes, answer,
 from rocinante.server.auth.permissions import KNOWN, READ_STICKS
 from rocinante.server.auth.principal import Holder, with_prefix
 from rocinante.server.interfaces import Watch
-from rocinante.state.events import AppliedEvents, FlowChange, FlowChanges, PackedKeys
+from rocinante.state.events import AppliedEvents
 from rocinante.state.sticks.commands import StickChange
 from rocinante.sticks.batch import read_columns
+from rocinante.tables.events import FlowChange, FlowChanges, PackedKeys
 
 TYPES: Final = ("kv", "flow", "stick", "role", "status")
 DEFAULT_TYPES: Final = ("kv", "flow", "role")

@@ -12,7 +12,6 @@ from rocinante.state import command
 from rocinante.state.command import Kind
 from rocinante.state.links.commands import (
     ImportFlags,
-    LinkPlace,
     LinkSet,
     encode_import,
     encode_incarnation,
@@ -21,6 +20,7 @@ from rocinante.state.links.commands import (
     encode_take,
 )
 from rocinante.tables.flow_commands import Rows, encode_delete, encode_delete_where, encode_expire, encode_put
+from rocinante.tables.links import LinkPlace
 
 
 def line_of(kind: Kind, body: bytes) -> str:
