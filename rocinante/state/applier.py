@@ -10,7 +10,6 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, field
 from functools import partial
 from itertools import repeat
 from typing import Any, Final, TypeVar
@@ -21,7 +20,7 @@ from rocinante import native
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import bounds, etcd_alarms, flow_order, flow_update, time_correction
-from rocinante.state.auth_store import OLD_REVISION, Accounts, changed, read_change
+from rocinante.state.auth_store import OLD_REVISION, changed, read_change
 from rocinante.state.command import (
     Applied,
     Command,
@@ -35,24 +34,18 @@ from rocinante.state.command import (
     unpack,
 )
 from rocinante.state.events import AppliedEvents, KvChanges, KvRun
-from rocinante.state.kv.mvcc import KvStore
 from rocinante.state.kv.single_key import SingleWrites
 from rocinante.state.kv.writer import KvWriter, refuse_values
-from rocinante.state.leases import Leases, read_grant, read_leases, read_uptime
+from rocinante.state.leases import read_grant, read_leases, read_uptime
 from rocinante.state.links import apply as importing
 from rocinante.state.links import recovery
 from rocinante.state.links.commands import read_incarnation, read_link_keys, read_link_time
-from rocinante.state.replicated_keys.keys import LinkedKeys
-from rocinante.state.sessions import Sessions
+from rocinante.state.state import State
 from rocinante.state.sticks.commands import StickChange
-from rocinante.state.sticks.tables import StickTables
-from rocinante.state.versions import FIRST, Rules, decode_rules, rules_of
-from rocinante.tables.duplicates import Duplicates
+from rocinante.state.versions import decode_rules, rules_of
 from rocinante.tables.events import FlowChange, FlowChanges
-from rocinante.tables.flow_rows import FlowRows
 from rocinante.tables.flows import FlowTables
 from rocinante.tables.links import LinkPlace
-from rocinante.tables.mmap_array import Entry
 
 _OPEN: Final = int(Kind.SESSION_OPEN)
 _CLOSE: Final = int(Kind.SESSION_CLOSE)
@@ -61,48 +54,6 @@ _EVENTS_OVERHEAD_BYTES: Final = 200
 _TUPLE: Final[Any] = tuple.__new__
 """Makes named tuples without a call of Python code for each."""
 _M = TypeVar("_M", bound=Message)
-
-
-@dataclass(slots=True)
-class State:
-    """The whole replicated state."""
-
-    index: int = 0
-    term: int = 0
-    now_ms: int = 0
-    time_corrections: int = 0
-    uptime_ms: int = 0
-    """The time for which the cluster has had a leader (`leases.py`). It counts from rules 3 on, and then begins with
-    the value of `now_ms`."""
-    rules: Rules = FIRST
-    store: KvStore = field(default_factory=KvStore)
-    entry: Entry = field(default_factory=Entry)
-    tables: FlowTables = field(init=False)
-    sessions: Sessions = field(default_factory=Sessions)
-    keys: LinkedKeys = field(init=False)
-    leases: Leases = field(init=False)
-    sticks: StickTables = field(init=False)
-    accounts: Accounts = field(default_factory=Accounts)
-    alarms: etcd_alarms.Alarms = frozenset()
-
-    def __post_init__(self) -> None:
-        self.leases = Leases(self.store)
-        self.keys = LinkedKeys(self.store)
-        self.tables = FlowTables(partial(FlowRows, entry=self.entry), self.entry)
-        self.tables.duplicates, links = Duplicates(), self.tables.links
-        self.sticks = StickTables(self.entry, lambda: self.rules, lambda: links.ahead_ms)
-
-    @property
-    def idle_ms(self) -> int:
-        """The clock that measures how long client sessions have been idle."""
-        return self.uptime_ms if self.rules.by_uptime else self.now_ms
-
-    def forget_changes(self) -> None:
-        """Forgets when rows changed. Called when another cluster begins with this state, because no datacenter can ask
-        it for changes since an earlier index."""
-        self.tables.traces.clear()
-        for rows in (*self.tables.all_rows(), *self.sticks.all_rows()):
-            rows.changed[: rows.used] = 0
 
 
 class Applier:

@@ -7,16 +7,14 @@ CORRUPT blocks all writes of keys and leases. Flows and stick tables are not aff
 from __future__ import annotations
 
 import struct
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
 from rocinante.errors import DataLoss, InvalidArgument, ResourceExhausted
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state.command import Kind
-
-if TYPE_CHECKING:
-    from rocinante.state.applier import State
+from rocinante.state.state import Alarms, State
 
 RULES: Final = 5
 ALARMS_MAX: Final = 256
@@ -26,9 +24,6 @@ NO_SPACE: Final = "etcdserver: mvcc: database space exceeded"
 _CHANGE: Final = struct.Struct(">?QB")
 _ADDING: Final = frozenset({Kind.KV_PUT, Kind.LEASE_GRANT})
 _WRITING: Final = frozenset({*_ADDING, Kind.KV_TXN, Kind.KV_DELETE, Kind.KV_COMPACT, Kind.LEASE_REVOKE})
-
-Alarms = frozenset[tuple[int, int]]
-"""Pairs of a member's id and an etcdserverpb.AlarmType."""
 
 
 def encode_change(member: int, alarm: int, *, activate: bool) -> bytes:

@@ -18,10 +18,9 @@ from weakref import WeakSet
 from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import bounds
-from rocinante.state.applier import Applier, State
+from rocinante.state.applier import Applier
 from rocinante.state.auth_store import Accounts
 from rocinante.state.command import Applied
-from rocinante.state.etcd_alarms import Alarms
 from rocinante.state.events import KvChanges
 from rocinante.state.kv import errors
 from rocinante.state.kv.backend import IN_MEMORY, KeySource
@@ -31,11 +30,12 @@ from rocinante.state.kv.validation import check_range, check_txn, txn_is_readonl
 from rocinante.state.kv.versions import Version
 from rocinante.state.kv.view import LargeRange, PinnedView, View, changes_since, read_range
 from rocinante.state.kv.writer import check_chosen, choose, run
-from rocinante.state.leases import LeaseReads
+from rocinante.state.lease_reads import LeaseReads
 from rocinante.state.links.digest import FlowDigest
 from rocinante.state.links.reads import LinkReads
 from rocinante.state.snapshot.encode import FrozenState
 from rocinante.state.snapshot.restore import restore_state
+from rocinante.state.state import Alarms, State
 from rocinante.state.sticks.reads import StickReads
 from rocinante.state.versions import Rules
 from rocinante.tables import bounds as table_bounds

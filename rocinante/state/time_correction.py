@@ -17,19 +17,17 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 
 from rocinante.errors import FailedPrecondition, InvalidArgument
 from rocinante.state.command import Kind, Result
+from rocinante.state.state import State
 from rocinante.state.sticks.bounds import NOW_MS_MAX, STAMP_MAX
 from rocinante.state.sticks.rows import CLEAR_US, US
 from rocinante.tables.mmap_array import U64
 from rocinante.tables.rows import NEVER, RowStore
-
-if TYPE_CHECKING:
-    from rocinante.state.applier import State
 
 RULES: Final = 5
 """The first rules that know corrections."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from itertools import compress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -31,6 +31,7 @@ from rocinante.state.links.commands import (
     read_take,
 )
 from rocinante.state.replicated_keys.writes import Frame, read_frame
+from rocinante.state.state import State
 from rocinante.state.sticks import link_codec
 from rocinante.state.sticks.commands import StickChange
 from rocinante.tables import bounds
@@ -43,9 +44,6 @@ from rocinante.tables.links import Imported, LinkPlace, is_copy
 from rocinante.tables.mmap_array import I64, U64
 from rocinante.tables.row_snapshot import OUTSIDE, OVER, Raw
 from rocinante.tables.rows import RowStore
-
-if TYPE_CHECKING:  # state/applier.py needs this module
-    from rocinante.state.applier import State
 
 _TAKEN_RECORDS: Final = 32_768
 """The flows that one batch takes over. As many IPv6 flows just fit into a batch."""

@@ -23,7 +23,6 @@ from rocinante.flows import packed, payload
 from rocinante.flows.batch import HEADER, SLOT_BYTES, BatchKind, fixed_batch, split
 from rocinante.flows.columnar import is_packed
 from rocinante.native.fallback.layout import FIXED_KINDS, PACKED_KINDS
-from rocinante.state.applier import State
 from rocinante.state.links.commands import (
     UPDATED_BYTES,
     ExportPiece,
@@ -34,6 +33,7 @@ from rocinante.state.links.commands import (
 )
 from rocinante.state.replicated_keys.export import KeyPiece, KeyTable, Seen, seen_frames
 from rocinante.state.replicated_keys.keys import Conflict
+from rocinante.state.state import State
 from rocinante.state.sticks.commands import StickChange
 from rocinante.state.sticks.link_codec import PIECE_ROWS, as_now, is_late, last_written, table_piece
 from rocinante.tables.events import FlowChange, FlowChanges, PackedKeys

@@ -13,7 +13,7 @@ more advanced copy can replace them later.
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from rocinante.errors import FailedPrecondition, InvalidArgument
 from rocinante.state.links.apply import rewritten
 from rocinante.state.links.commands import LATER_MS_MAX, read_incarnation
+from rocinante.state.state import State
 from rocinante.tables.events import FlowChange, FlowChanges
 from rocinante.tables.flow_commands import Rows, read_last_rows, read_origin, write_origin, write_rows
 from rocinante.tables.flow_rows import are_held, held_rows
@@ -30,9 +31,6 @@ from rocinante.tables.links import LinkPlace, is_copy
 from rocinante.tables.mmap_array import I64, changed_since
 from rocinante.tables.row_snapshot import Raw
 from rocinante.tables.rows import RowStore
-
-if TYPE_CHECKING:  # state/applier.py needs this module
-    from rocinante.state.applier import State
 
 _NUMBER_BYTES: Final = 8
 

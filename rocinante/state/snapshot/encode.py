@@ -21,7 +21,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from rocinante import limits
-from rocinante.state.applier import State
 from rocinante.state.auth_store import account_items, encode_head
 from rocinante.state.etcd_alarms import ALARM_LAYOUT
 from rocinante.state.kv.backend import Keys, all_kept, all_whole
@@ -31,6 +30,7 @@ from rocinante.state.kv.versions import Lock, Pair
 from rocinante.state.leases import RENEWED_LAYOUT, UPTIME_LAYOUT, encode_pauses, lease_items
 from rocinante.state.replicated_keys.snapshot_format import key_sections
 from rocinante.state.snapshot.format import VERSION, VERSION_OLDEST, SnapshotError, Tag, frame, rechunk, unframe
+from rocinante.state.state import State
 from rocinante.state.sticks.tables import freeze
 from rocinante.state.versions import FIRST, decode_rules, encode_rules
 from rocinante.tables.flow_commands import WIDTHS, read_origin, write_origin, write_text

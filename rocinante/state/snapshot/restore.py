@@ -13,7 +13,6 @@ from google.protobuf.message import DecodeError
 from rocinante.errors import InvalidArgument
 from rocinante.flows.batch import SLOT_BYTES
 from rocinante.state import bounds
-from rocinante.state.applier import State
 from rocinante.state.auth_store import read_head, read_items
 from rocinante.state.command import decode_outcome
 from rocinante.state.etcd_alarms import ALARM_LAYOUT
@@ -25,6 +24,7 @@ from rocinante.state.replicated_keys.snapshot_format import KeysLoader
 from rocinante.state.sessions import KeptOutcome, KeptSession, Sessions
 from rocinante.state.snapshot import encode
 from rocinante.state.snapshot.format import SnapshotError, Tag, takers, unframe
+from rocinante.state.state import State
 from rocinante.state.sticks.tables import read_header
 from rocinante.state.versions import decode_rules, rules_of
 from rocinante.tables import bounds as table_bounds

@@ -10,12 +10,13 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from rocinante.errors import InvalidArgument
+from rocinante.state.state import State
 from rocinante.state.sticks import bounds
 from rocinante.state.sticks.commands import StickChange
 from rocinante.state.sticks.rows import HEAD_BYTES, StickRows, ahead_from, clears_of, remembered_ms
@@ -26,9 +27,6 @@ from rocinante.sticks.values import Selection, read_server
 from rocinante.sticks.varint import BYTES_MAX, ONE_BYTE, varint
 from rocinante.tables.mmap_array import I64
 from rocinante.tables.row_snapshot import OUTSIDE, OVER
-
-if TYPE_CHECKING:
-    from rocinante.state.applier import State
 
 _CURSOR: Final = struct.Struct(">IH")
 

@@ -23,7 +23,8 @@ from rocinante.state.command import Kind
 from rocinante.state.kv import errors
 from rocinante.state.kv.prev_kv import Write, asks_for_values, lacks_values, without_values
 from rocinante.state.kv.validation import check_delete, check_put, check_range, check_txn
-from rocinante.state.leases import LEASE_RULES, TTL_S_MAX, TTL_S_MIN, LeaseReads, encode_lease
+from rocinante.state.lease_reads import LeaseReads
+from rocinante.state.leases import LEASE_RULES, TTL_S_MAX, TTL_S_MIN, encode_lease
 
 T = TypeVar("T")
 _SHORT_KEYS_MAX: Final = 64
