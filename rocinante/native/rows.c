@@ -3,7 +3,7 @@
 #include "bytes.h"
 
 enum {
-    FREE = 0, /* as row_snapshot.py has them */
+    FREE = 0, /* as rows.py has them */
     HELD = 1,
     OVER = 3,
     AHEAD = 8, /* rows that are on their way from memory */

@@ -22,7 +22,7 @@ from rocinante.tables.flow_rows import ReadBatch, by_width, held_rows, keys_in, 
 from rocinante.tables.flows import FlowTables
 from rocinante.tables.links import is_copy
 from rocinante.tables.mmap_array import U64
-from rocinante.tables.row_snapshot import OVER, Raw
+from rocinante.tables.rows import OVER, Raw
 
 _NOW_BYTES: Final = 8
 

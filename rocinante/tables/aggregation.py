@@ -26,8 +26,7 @@ from rocinante.tables.flow_commands import Rows
 from rocinante.tables.flow_rows import held_rows, matching
 from rocinante.tables.flows import FlowTables
 from rocinante.tables.mmap_array import I64
-from rocinante.tables.row_snapshot import HELD, OUTSIDE, Raw
-from rocinante.tables.rows import RowStore
+from rocinante.tables.rows import HELD, OUTSIDE, Raw, RowStore
 
 _HAS_BACKEND: Final = int(FlowFlag.HAS_BACKEND)
 _BACKEND_V4: Final = int(FlowFlag.BACKEND_V4)

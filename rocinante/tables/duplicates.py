@@ -15,8 +15,7 @@ from rocinante import limits
 from rocinante.flows.batch import SLOT_BYTES
 from rocinante.tables.flow_rows import are_held
 from rocinante.tables.mmap_array import I64
-from rocinante.tables.row_snapshot import Raw
-from rocinante.tables.rows import RowStore
+from rocinante.tables.rows import Raw, RowStore
 
 
 class Duplicates:

@@ -23,8 +23,7 @@ from rocinante.tables import bounds
 from rocinante.tables.flow_rows import FlowEntry, FlowTable
 from rocinante.tables.links import Links
 from rocinante.tables.mmap_array import I64
-from rocinante.tables.row_snapshot import OUTSIDE, OVER, Raw
-from rocinante.tables.rows import RowStore, deadlines_of
+from rocinante.tables.rows import OUTSIDE, OVER, Raw, RowStore, deadlines_of
 
 IN_VARIABLE: Final = 0x80
 """Set in a byte of `found` if the record is of the variable kind."""

@@ -24,8 +24,7 @@ from rocinante.tables.flow_commands import Rows
 from rocinante.tables.flow_lookup import LookUp, PackedFlows, packed_keys_array
 from rocinante.tables.flow_rows import FlowEntry, by_width, is_search
 from rocinante.tables.flows import FlowTables, place_behind
-from rocinante.tables.row_snapshot import Raw
-from rocinante.tables.rows import ROW_BYTES_BESIDE
+from rocinante.tables.rows import ROW_BYTES_BESIDE, Raw
 
 P = ParamSpec("P")
 T = TypeVar("T")

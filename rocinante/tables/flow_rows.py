@@ -20,8 +20,7 @@ from rocinante.flows.matching import matches, patterns_of
 from rocinante.flows.record import U64_MAX
 from rocinante.tables.flow_commands import WIDTHS
 from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, Entry, Reserve, reserve
-from rocinante.tables.row_snapshot import HELD, OUTSIDE, OVER, Raw
-from rocinante.tables.rows import RowStore
+from rocinante.tables.rows import HELD, OUTSIDE, OVER, Raw, RowStore
 
 ROWS_MAX: Final = limits.FLOW_RECORDS_MAX + limits.FLOW_BATCH_RECORDS_MAX
 """Address space is reserved for this many rows. While a batch is written, a key that occurs twice in it may need two

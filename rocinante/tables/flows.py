@@ -42,8 +42,7 @@ from rocinante.tables.flow_rows import (
 )
 from rocinante.tables.links import Links, is_copy
 from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, Entry
-from rocinante.tables.row_snapshot import OVER, Raw
-from rocinante.tables.rows import RowStore
+from rocinante.tables.rows import OVER, Raw, RowStore
 from rocinante.tables.tombstones import Traces
 
 _CURSOR: Final = struct.Struct(">BBQ")

@@ -23,8 +23,7 @@ import numpy as np
 from rocinante import limits
 from rocinante.tables import bounds
 from rocinante.tables.mmap_array import ENTRIES_MAX, I64, U64, Entry, changed_since
-from rocinante.tables.row_snapshot import Raw
-from rocinante.tables.rows import RowStore
+from rocinante.tables.rows import Raw, RowStore
 
 Name = tuple[str, int]
 """The name of a trail: the origin, and the length of the keys."""

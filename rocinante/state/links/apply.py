@@ -42,8 +42,7 @@ from rocinante.tables.flows import FlowTables
 from rocinante.tables.link_history import EpochPosition
 from rocinante.tables.links import Imported, LinkPlace, is_copy
 from rocinante.tables.mmap_array import I64, U64
-from rocinante.tables.row_snapshot import OUTSIDE, OVER, Raw
-from rocinante.tables.rows import RowStore
+from rocinante.tables.rows import OUTSIDE, OVER, Raw, RowStore
 
 _TAKEN_RECORDS: Final = 32_768
 """The flows that one batch takes over. As many IPv6 flows just fit into a batch."""

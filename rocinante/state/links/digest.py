@@ -15,8 +15,7 @@ import numpy as np
 
 from rocinante.native import crc32
 from rocinante.tables.mmap_array import U64
-from rocinante.tables.row_snapshot import FREE, OVER, FrozenRows, Piece, Raw
-from rocinante.tables.rows import RowStore, deadlines_of
+from rocinante.tables.rows import FREE, OVER, FrozenRows, Piece, Raw, RowStore, deadlines_of
 
 BUCKETS: Final = 1024
 STEP_ROWS: Final = 4096

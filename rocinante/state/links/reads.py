@@ -44,8 +44,7 @@ from rocinante.tables.flows import FlowTables
 from rocinante.tables.link_history import Copy
 from rocinante.tables.links import Imported, LinkPlace, Links
 from rocinante.tables.mmap_array import I64, changed_since
-from rocinante.tables.row_snapshot import OUTSIDE, OVER, Raw
-from rocinante.tables.rows import RowStore, last_of
+from rocinante.tables.rows import OUTSIDE, OVER, Raw, RowStore, last_of
 
 
 class StickPiece(NamedTuple):

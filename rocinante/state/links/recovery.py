@@ -29,8 +29,7 @@ from rocinante.tables.flows import FlowTables
 from rocinante.tables.link_history import Copy, Epoch, EpochPosition, encode_positions, read_positions
 from rocinante.tables.links import LinkPlace, is_copy
 from rocinante.tables.mmap_array import I64, changed_since
-from rocinante.tables.row_snapshot import Raw
-from rocinante.tables.rows import RowStore
+from rocinante.tables.rows import Raw, RowStore
 
 _NUMBER_BYTES: Final = 8
 

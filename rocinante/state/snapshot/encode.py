@@ -1,7 +1,7 @@
 """Encodes the state as the content of a snapshot (`format.py` has the layout).
 
 A frozen state is written while `apply` goes on. It keeps the versions of keys at its revision from being removed, and
-the stores of flows copy the rows that are overwritten (`tables/row_snapshot.py`). It takes the machine's lock for one piece at a
+the stores of flows copy the rows that are overwritten (`tables/rows.py`). It takes the machine's lock for one piece at a
 time.
 
 A snapshot that a node keeps for itself refers to the keys on its disk instead of containing them: the sections STORED,
@@ -36,7 +36,7 @@ from rocinante.state.versions import FIRST, decode_rules, encode_rules
 from rocinante.tables.flow_commands import WIDTHS, read_origin, write_origin, write_text
 from rocinante.tables.link_history import History, encode_history, encode_positions
 from rocinante.tables.links import Imported
-from rocinante.tables.row_snapshot import FrozenRows, Piece
+from rocinante.tables.rows import FrozenRows, Piece
 from rocinante.tables.tombstones import FrozenTrail
 
 META_LAYOUT: Final = struct.Struct(">QQQqq")

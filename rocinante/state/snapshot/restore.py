@@ -33,8 +33,7 @@ from rocinante.tables.flow_commands import WIDTHS, read_origin, read_text
 from rocinante.tables.flow_rows import ROWS_MAX, FlowTable
 from rocinante.tables.link_history import EpochPosition, read_history, read_positions
 from rocinante.tables.links import Imported, LinkPlace
-from rocinante.tables.row_snapshot import OUTSIDE, OVER, Piece
-from rocinante.tables.rows import RowStore
+from rocinante.tables.rows import OUTSIDE, OVER, Piece, RowStore
 
 _BESIDE_META: Final = frozenset(tag for tag in Tag if tag > Tag.END) - {Tag.MARKS, Tag.STICK}
 

@@ -23,8 +23,7 @@ from rocinante.state.sticks.tables import StickStore, StickTables, joined, read_
 from rocinante.sticks.batch import batch_count
 from rocinante.tables.flow_commands import read_text, write_text
 from rocinante.tables.mmap_array import I64, U64, changed_since
-from rocinante.tables.row_snapshot import Raw
-from rocinante.tables.rows import last_of
+from rocinante.tables.rows import Raw, last_of
 
 _STAMP: Final = struct.Struct(">Q")
 _FIRST_STAMP: Final = slice(5, 13)

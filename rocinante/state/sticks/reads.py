@@ -26,7 +26,7 @@ from rocinante.sticks.batch import write_columns
 from rocinante.sticks.values import Selection, read_server
 from rocinante.sticks.varint import BYTES_MAX, ONE_BYTE, varint
 from rocinante.tables.mmap_array import I64
-from rocinante.tables.row_snapshot import OUTSIDE, OVER
+from rocinante.tables.rows import OUTSIDE, OVER
 
 _CURSOR: Final = struct.Struct(">IH")
 

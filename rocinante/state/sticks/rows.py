@@ -29,8 +29,7 @@ from rocinante.sticks import KeyType, Shape, StickTable
 from rocinante.sticks import bounds as stick_bounds
 from rocinante.sticks.batch import AS_TABLE, GONE, Columns
 from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, Entry
-from rocinante.tables.row_snapshot import HELD, OUTSIDE, OVER, Raw
-from rocinante.tables.rows import NEVER, RowStore, last_of
+from rocinante.tables.rows import HELD, NEVER, OUTSIDE, OVER, Raw, RowStore, last_of
 
 ROWS_MAX: Final = bounds.ENTRIES_MAX + stick_bounds.BATCH_ENTRIES_MAX
 HEAD_BYTES: Final = 18

@@ -33,8 +33,7 @@ from rocinante.state.versions import NEWEST, Rules
 from rocinante.sticks import StickError, StickTable
 from rocinante.sticks.batch import AS_TABLE, GONE, Buffer, Columns, read_columns, write_columns
 from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, Entry
-from rocinante.tables.row_snapshot import OVER, FrozenRows, Raw
-from rocinante.tables.rows import RowStore
+from rocinante.tables.rows import OVER, FrozenRows, Raw, RowStore
 
 Name = tuple[bytes, str]
 """The definition and the source of a table."""

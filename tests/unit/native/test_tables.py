@@ -13,7 +13,7 @@ from rocinante.flows.batch import SLOT_BYTES, fixed_batch, payload, split
 from rocinante.flows.columnar import columns_of, packed
 from rocinante.tables.flow_rows import FlowRows
 from rocinante.tables.mmap_array import Entry
-from rocinante.tables.row_snapshot import FrozenRows
+from rocinante.tables.rows import FrozenRows
 from tests.support.native_backends import WAYS, way
 
 CAPACITY = 60_000

@@ -11,8 +11,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from rocinante.tables.mmap_array import FreeRows, reserve
-from rocinante.tables.row_snapshot import FREE, FrozenRows
-from rocinante.tables.rows import NEVER, RowStore, deadlines_of
+from rocinante.tables.rows import FREE, NEVER, FrozenRows, RowStore, deadlines_of
 from tests.support.native_backends import WAYS, way
 
 KEY, SLOT = 16, 74

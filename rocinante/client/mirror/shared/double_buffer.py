@@ -26,7 +26,7 @@ from rocinante.tables.flow_reads import Position
 from rocinante.tables.flow_rows import FlowTable
 from rocinante.tables.flows import FlowTables
 from rocinante.tables.mmap_array import index_over
-from rocinante.tables.row_snapshot import HELD
+from rocinante.tables.rows import HELD
 
 _SIDES: Final = 2
 Change = Callable[["Side"], object]
