@@ -48,7 +48,7 @@ class Source:
 
     @property
     def package(self) -> str:
-        """The house's room that it is in: `raft` for rocinante/raft/log.py, `limits` for rocinante/limits.py."""
+        """The top-level package or module: `raft` for rocinante/raft/log.py, `limits` for rocinante/limits.py."""
         parts = self.module.split(".")
         return parts[1] if len(parts) > 1 else ""
 

@@ -1,216 +1,273 @@
-"""Imports point down only, and the pure parts stay pure (the house of ARCHITECTURE.md, as a table)."""
+"""Enforces the layering of ARCHITECTURE.md, the purity of the core packages and the declared dependencies."""
 
 from __future__ import annotations
 
+import ast
 import sys
 import tomllib
 from collections.abc import Mapping
 from functools import cache
+from graphlib import CycleError, TopologicalSorter
 from importlib.metadata import PackageNotFoundError, distribution, packages_distributions
 
+import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from tests.architecture.source import ROOT, Import, Source, sources, sources_of_tests
+from tests.architecture.source import PACKAGE, ROOT, Import, Source, sources, sources_of_tests
 
 COMMON = {
-    "limits", "errors", "version", "identity", "named", "pb", "surroundings", "security", "formats", "resolver",
-    "collector", "log_queue",
+    "enums", "errors", "formats", "gc_tuning", "identity", "limits", "log_queue", "net.resolver", "net.tls",
+    "net.tokens", "pb", "runtime_env", "version",
 }  # fmt: skip
-"""Everybody may import these, but the parts of `SELF_CONTAINED`."""
+"""Layers that every layer may import, except those in SELF_CONTAINED."""
+
+SELF_CONTAINED = {"flows", "raft", "sticks"}
+"""Layers that may import only themselves and their row in ALLOWED."""
 
 ALLOWED = {
-    # from: its own package, COMMON, and
-    "": "",
-    "raft": "",
-    "native": "",
-    "flows": "errors named native",
-    "sticks": "errors",
-    "ratelimits": "sticks",
-    "pb": "",
-    "errors": "",
-    "limits": "",
-    "version": "",
-    "identity": "",
-    "named": "",
-    "surroundings": "",
-    "resolver": "",
-    "collector": "",
-    "log_queue": "",
-    "security": "",
+    **dict.fromkeys(COMMON, ""),
     "formats": "flows sticks",
-    "state": "flows native sticks",
-    "storage": "native raft",
-    "wire": "",
-    "peers": "native raft ports wire",
+    # Packages that only group other layers
+    "": "",
+    "server": "",
+    "server.api": "",
+    "tools": "",
+    # Libraries
     "config": "",
-    "access": "config state",
-    "ports": "state",
-    "monitoring": "ports state flows",
-    "operations": "access ports state flows sticks",
-    "services": "access native operations ports state flows sticks wire",
-    "rest": "access wire operations ports state flows sticks ratelimits",
-    "node": "native access wire federation peers services rest storage state flows sticks raft config monitoring ports",
-    "client": "native state flows sticks ratelimits wire",
-    "federation": "config flows ports state wire",
-    "agents": "client config flows sticks ratelimits wire",
-    "bench": "agents client demo dev flows ratelimits wire",
-    "dev": "config client agents",
-    "testing": "config client dev",
-    "pods": "config client",
-    "demo": "agents",
+    "flows": "enums errors native",
+    "native": "",
+    "net": "",
+    "net.ca": "",
+    "raft": "",
+    "ratelimit": "sticks",
+    "state": "flows native sticks tables",
+    "sticks": "errors",
+    "storage": "native raft",
+    "tables": "flows native",
+    # The server
+    "server.interfaces": "state tables",
+    "server.auth": "config state",
+    "server.peers": "native net raft server.interfaces",
+    "server.links": "config flows net server.interfaces state tables",
+    "server.monitoring": "flows server.interfaces state tables",
+    "server.api.handlers": "flows server.auth server.interfaces state sticks tables",
+    "server.api.grpc": "flows native net server.api.handlers server.auth server.interfaces state sticks tables",
+    "server.api.rest": "flows net ratelimit server.api.handlers server.auth server.interfaces state sticks tables",
+    "server.node": (
+        "config flows native net raft server.api.grpc server.api.rest server.auth server.interfaces server.links "
+        "server.monitoring server.peers state sticks storage tables"
+    ),
+    "server.daemon": (
+        "config native net raft server.api.grpc server.api.rest server.auth server.interfaces server.links "
+        "server.monitoring server.node server.peers state storage"
+    ),
+    # The client and the programs that use it
+    "client": "flows native net ratelimit sticks tables",
+    "agents": "client config flows net ratelimit sticks",
+    "kubernetes": "client config",
+    "tools.dev": "agents client config",
+    "tools.netns": "agents",
+    "tools.bench": "agents client flows net ratelimit tools.dev tools.netns",
+    "testing": "client config tools.dev",
+    "cli": (
+        "agents client config flows kubernetes native net.ca ratelimit server.auth server.daemon server.node sticks "
+        "tools.bench tools.dev tools.netns"
+    ),
     "__main__": "cli",
-    "cli": "native ratelimits sticks access node config client agents bench demo dev pods flows",
 }
+"""Maps each layer to the layers that it may import in addition to COMMON. A module belongs to the layer with the
+longest matching name."""
 
-EXCEPTIONS: dict[tuple[str, str], str] = {
-    # (module or package that imports, module that it imports from): why
-    ("rocinante.cli.snapshot", "rocinante.state"): "the type of what it shows the counts of",
-    (
-        "rocinante.server.peers",
-        "rocinante.storage.types",
-    ): "the interface of a snapshot file, which peers carry; no engine",
+EXCEPTIONS = {
+    ("rocinante.cli.snapshot", "rocinante.state"): "reads the state machine of a snapshot file",
+    ("rocinante.server.peers", "rocinante.storage.types"): "peers transfer snapshot files through this interface",
 }
+"""Maps (importer, imported module or package) to the reason why the import is allowed."""
 
-SELF_CONTAINED = {"raft", "flows", "sticks"}
-"""They import nothing of ours but themselves and what ALLOWED says, not even COMMON."""
-
-PURE = {"raft", "flows", "sticks", "ratelimits", "state"}
-NOT_PURE = {
+PURE = {"flows", "raft", "ratelimit", "state", "sticks", "tables"}
+IMPURE_MODULES = {
     "asyncio", "concurrent", "datetime", "glob", "grpc", "io", "logging", "multiprocessing", "os", "pathlib", "plyvel",
     "queue", "secrets", "select", "selectors", "shutil", "signal", "socket", "ssl", "subprocess", "tempfile",
     "threading", "time", "uuid",
 }  # fmt: skip
-"""Clocks, threads, sockets, files, and randomness that is not injected."""
-PURE_EXCEPTIONS: dict[tuple[str, str], str] = {
-    ("rocinante.flows.column_input", "socket"): "its function that reads an address's text; there is no socket",
-    ("rocinante.state.machine", "threading"): "the lock that lets readers in between two entries; it decides nothing",
-    ("rocinante.tables.mmap_array", "secrets"): "a hash that nobody outside can know; nothing replicated depends on it",
-    ("rocinante.state.kv.version_cache", "secrets"): "the same, for versions of keys",
+"""Modules that provide clocks, threads, sockets, files or unseeded randomness."""
+PURE_EXCEPTIONS = {
+    ("rocinante.flows.column_input", "socket"): "parses addresses; opens no socket",
+    ("rocinante.state.kv.version_cache", "secrets"): "seeds a hash table; no replicated data depends on the seed",
+    ("rocinante.state.machine", "threading"): "the lock that admits readers between entries; it affects no result",
+    ("rocinante.tables.mmap_array", "secrets"): "seeds a hash table; no replicated data depends on the seed",
+}
+
+SIMULATED = {"server.daemon", "server.links", "server.node", "server.peers"}
+"""Layers that must get clocks and randomness from `rocinante/runtime_env.py`, which the simulator replaces."""
+SIMULATED_EXCEPTIONS = {
+    "rocinante.server.daemon.discovery": "waits for DNS and queries other nodes before the node exists",
+    "rocinante.server.daemon.main": "runs the real process",
+    "rocinante.server.daemon.systemd": "uses systemd's clock",
+    "rocinante.server.node.consensus.drain": "sleeps on the main thread while the node drains",
+    "rocinante.server.peers.channel": "the simulator has its own channels",
 }
 
 
-def imported_parts(source: Source) -> list[tuple[Import, str]]:
-    """(import, room of ours that it reaches into)."""
-    found = []
-    for each in source.imports:
-        parts = each.full.split(".")
-        if parts[0] == "rocinante":
-            found.append((each, parts[1] if len(parts) > 1 else ""))
-    return found
+def is_within(name: str, package: str) -> bool:
+    return f"{name}.".startswith(f"{package}.")
+
+
+def layer_of(name: str) -> str:
+    """Return the layer of a dotted name in `rocinante`, or its top-level package if ALLOWED has no row for it."""
+    parts = name.split(".")[1:]
+    prefixes = (".".join(parts[:length]) for length in range(len(parts), 0, -1))
+    return next((prefix for prefix in prefixes if prefix in ALLOWED), ".".join(parts[:1]))
+
+
+def sources_in(layers: set[str]) -> list[Source]:
+    assert layers <= ALLOWED.keys()
+    return [source for source in sources() if layer_of(source.module) in layers]
+
+
+def internal_imports(source: Source) -> list[Import]:
+    """Return the imports from `rocinante`, without attributes of the root package such as `__version__`."""
+    return [
+        each
+        for each in source.imports
+        if is_within(each.module, "rocinante") and not (each.module == "rocinante" and each.name.startswith("__"))
+    ]
+
+
+def describe(source: Source, each: Import) -> str:
+    return f"{source.relative}:{each.line}: {each.full}"
 
 
 def exception_for(source: Source, each: Import) -> tuple[str, str] | None:
     for importer, imported in EXCEPTIONS:
-        if f"{source.module}.".startswith(f"{importer}.") and f"{each.full}.".startswith(f"{imported}."):
+        if is_within(source.module, importer) and is_within(each.full, imported):
             return importer, imported
     return None
 
 
 def violations(source: Source) -> list[str]:
-    own = source.package
-    allowed = ALLOWED.get(own)
-    if allowed is None:
-        return [f"{source.relative}: '{own}' has no line in ALLOWED"]
-    reachable = {own, *allowed.split()} | (set() if own in SELF_CONTAINED else COMMON)
+    layer = layer_of(source.module)
+    if layer not in ALLOWED:
+        return [f"{source.relative}: layer '{layer}' has no row in ALLOWED"]
+    allowed = {layer, *ALLOWED[layer].split()} | (set() if layer in SELF_CONTAINED else COMMON)
     return [
-        f"{source.relative}:{each.line}: {own} may not import {part} ({each.full})"
-        for each, part in imported_parts(source)
-        if part not in reachable
-        and not (source.path.name == "__init__.py" and own == "" and part in COMMON)
-        and not _is_root_name(each, part)
-        and exception_for(source, each) is None
+        f"{describe(source, each)}: {layer} may not import {layer_of(each.full)}"
+        for each in internal_imports(source)
+        if layer_of(each.full) not in allowed and exception_for(source, each) is None
     ]
 
 
-def _is_root_name(each: Import, part: str) -> bool:
-    """`from rocinante import limits` is seen as rocinante.limits; `from rocinante import __version__` is the root's
-    own."""
-    return each.module == "rocinante" and part.startswith("__")
-
-
-def test_imports_point_down_only() -> None:
+def test_imports_follow_layering() -> None:
     found = [line for source in sources() for line in violations(source)]
     assert not found, "\n".join(found)
 
 
-def test_every_exception_is_used() -> None:
-    """An exception that is no longer needed is taken out."""
-    used = {exception_for(source, each) for source in sources() for each, _ in imported_parts(source)}
-    assert not set(EXCEPTIONS) - used
+def test_layer_table_names_only_existing_layers() -> None:
+    named = {*ALLOWED, *" ".join(ALLOWED.values()).split()}
+    assert named == {"pb", *(layer_of(source.module) for source in sources())}
 
 
-def test_the_pure_parts_know_no_clock_thread_socket_or_file() -> None:
-    found = [
-        f"{source.relative}:{each.line}: {each.full}"
+def test_layering_exceptions_are_all_used() -> None:
+    used = {exception_for(source, each) for source in sources() for each in internal_imports(source)}
+    assert not EXCEPTIONS.keys() - used
+
+
+def test_modules_have_no_runtime_import_cycle() -> None:
+    """Imports inside functions count. Imports under `if TYPE_CHECKING:` do not."""
+    modules = {source.module for source in sources()}
+    graph = {
+        source.module: {
+            each.full if each.full in modules else each.module
+            for each in internal_imports(source)
+            if not each.typing_only
+        }
+        - {source.module}
         for source in sources()
-        if source.package in PURE
-        for each in source.imports
-        if each.module.split(".")[0] in NOT_PURE
-        and not each.typing_only
-        and (source.module, each.module.split(".")[0]) not in PURE_EXCEPTIONS
+    }
+    try:
+        TopologicalSorter(graph).prepare()
+    except CycleError as error:
+        pytest.fail("import cycle: " + " -> ".join(reversed(error.args[1])))
+
+
+def client_packages() -> set[str]:
+    """Return the top-level packages of the client distribution, from `PARTS` in packaging/client/setup.py."""
+    tree = ast.parse((ROOT / "packaging" / "client" / "setup.py").read_text())
+    (parts,) = [
+        node.value for node in tree.body if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "PARTS"
+    ]
+    return set(ast.literal_eval(parts))
+
+
+def test_client_distribution_imports_neither_state_nor_server() -> None:
+    """Its packages import no package that the distribution omits. It contains all top-level modules."""
+    included = client_packages()
+    omitted = {path.parent.name for path in PACKAGE.glob("*/__init__.py")} - included
+    assert {"server", "state"} <= omitted
+    found = [
+        describe(source, each)
+        for source in sources()
+        if source.package in included
+        for each in internal_imports(source)
+        if any(is_within(each.full, f"rocinante.{package}") for package in omitted)
     ]
     assert not found, "\n".join(found)
 
 
-def test_the_pure_parts_are_given_their_randomness() -> None:
-    """`random.Random` as a type is fine; the module's functions share a global generator, and Random() seeds itself."""
+def test_pure_layers_use_no_clock_thread_socket_or_file() -> None:
     found = [
-        f"{source.relative}:{each.line}: {each.full}"
-        for source in sources()
-        if source.package in PURE
+        describe(source, each)
+        for source in sources_in(PURE)
+        for each in source.imports
+        if (top := each.module.split(".")[0]) in IMPURE_MODULES
+        and not each.typing_only
+        and (source.module, top) not in PURE_EXCEPTIONS
+    ]
+    assert not found, "\n".join(found)
+
+
+def test_pure_layers_use_only_injected_randomness() -> None:
+    """The type `random.Random` is allowed. The module's functions share a global generator, and `Random()` seeds
+    itself."""
+    found = [
+        describe(source, each)
+        for source in sources_in(PURE)
         for each in source.imports
         if each.module == "random" and each.name != "Random"
     ]
-    found += [
-        f"{source.relative}: Random() without a seed"
-        for source in sources()
-        if source.package in PURE and "Random()" in source.text
-    ]
+    found += [f"{source.relative}: Random() without a seed" for source in sources_in(PURE) if "Random()" in source.text]
     assert not found, "\n".join(found)
 
 
-GIVEN_TIME = {"node", "federation", "peers"}
-"""Packages that run in simulated nodes, too: their clocks and chance come from `rocinante/runtime_env.py`."""
-TIME_OF_THEIR_OWN: dict[str, str] = {
-    "rocinante.server.daemon.discovery": "waits for names, and asks other nodes, before there is a node here",
-    "rocinante.server.daemon.main": "the process",
-    "rocinante.server.daemon.systemd": "systemd's clock",
-    "rocinante.server.node.consensus.drain": "sleeps while the node drains, on the process's thread",
-    "rocinante.server.peers.channel": "the simulation has channels of its own",
-}
-
-
-def test_a_node_is_given_its_clocks_and_its_chance() -> None:
+def test_simulated_layers_use_only_injected_clocks_and_randomness() -> None:
     found = {
-        source.module: f"{source.relative}:{each.line}: {each.full}"
-        for source in sources()
-        if source.package in GIVEN_TIME
+        source.module: describe(source, each)
+        for source in sources_in(SIMULATED)
         for each in source.imports
         if each.module in ("time", "random", "secrets") and each.name != "Random"
     }
-    assert found.keys() == TIME_OF_THEIR_OWN.keys(), "\n".join(found.values())
+    assert found.keys() == SIMULATED_EXCEPTIONS.keys(), "\n".join(found.values())
 
 
-def test_every_third_party_import_is_declared() -> None:
-    """The package's imports are in pyproject.toml's dependencies; those of the tests are there or in its groups dev and
-    fuzz."""
+def test_third_party_imports_are_declared() -> None:
+    """The package may import only its dependencies. Tests may also import those of the dependency groups."""
     found = undeclared(sources(), declared())
     assert not found, f"not in pyproject.toml's dependencies: {found}"
     found = undeclared(sources_of_tests(), declared("build", "dev", "fuzz"))
-    assert not found, f"not in pyproject.toml's dependency groups dev and fuzz: {found}"
+    assert not found, f"not in pyproject.toml's dependency groups build, dev and fuzz: {found}"
 
 
-def test_every_dependency_is_imported() -> None:
+def test_declared_dependencies_are_imported() -> None:
     modules = {each.module.split(".")[0] for source in sources() for each in source.imports}
-    modules |= {"google"}  # the generated code's
+    modules |= {"google"}  # imported by the generated code
     provided = {canonicalize_name(name) for top in modules for name in providers().get(top, [])}
     unused = {name for name in declared() - provided if is_installed(name)}
-    assert not unused, "nobody imports these dependencies"
+    assert not unused, "these dependencies are never imported"
 
 
 def declared(*groups: str) -> set[str]:
-    """The distributions that pyproject.toml names: the software's, its extras', and those groups'."""
+    """Return the distributions in pyproject.toml's dependencies, its extras and the given dependency groups."""
     document = tomllib.loads((ROOT / "pyproject.toml").read_text())
     lines = [*document["project"]["dependencies"]]
     lines += [line for extra in document["project"]["optional-dependencies"].values() for line in extra]
@@ -220,7 +277,7 @@ def declared(*groups: str) -> set[str]:
 
 @cache
 def providers() -> Mapping[str, list[str]]:
-    """Top-level module → the distributions that provide it."""
+    """Map each top-level module to the distributions that provide it."""
     return packages_distributions()
 
 
@@ -232,7 +289,7 @@ def undeclared(files: list[Source], names: set[str]) -> list[str]:
             if top in sys.stdlib_module_names or top in {"rocinante", "tests"}:
                 continue
             provided = {canonicalize_name(name) for name in providers().get(top, [])}
-            # A package for one processor only is not installed on another, but is declared under its own name.
+            # A dependency for another CPU architecture is not installed, so match it by its name.
             if not provided & names and canonicalize_name(top) not in names:
                 found.append(f"{source.relative}:{each.line}: {top}")
     return found
