@@ -131,7 +131,7 @@ STATE: Final = (
             "        return self._outcomes.get((session, seq))\n",
             "        if (session, seq) in self._outcomes:\n"
             "            known.seqs = sorted(set(known.seqs) - {seq})\n"
-            "            self._drop(session, seq)\n"
+            "            self._drop(session, [seq])\n"
             "        return None\n",
         ),
         script="tests/unit/state/test_sessions.py::test_each_command_is_carried_out_at_most_once",
