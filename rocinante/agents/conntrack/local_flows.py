@@ -216,9 +216,8 @@ class Table(News):
         # Without a packet, an agent has left an open connection its last seconds, because its record was deleted.
         is_ending = not told and entry.timeout_s <= LAST_S and value[STATE_OFFSET] == _ESTABLISHED and known is None
         is_news = not is_ending and self._is_news(entry, value, known, told=told or (late and known is None))
-        if (
-            is_news and known is not None
-        ):  # timeout_refresh.py needs the policy's timeout at once, not only when it is written
+        # timeout_refresh.py needs the policy's timeout at once, not only when it is written
+        if is_news and known is not None:
             value = with_policy(value, known, self.now_ms + self.longer_ms if told else 0)
             value = while_open(value, known, self._usual_s)
         is_outdated = not is_news and (self._scope.is_elsewhere(entry) or is_newer(known, value, self.longer_ms))
