@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 import typer
 from typer.core import TyperCommand
 
-from rocinante import errors
+from rocinante import errors, protocol_texts
 from rocinante.cli.help import COMMON, Command, Group, option
 from rocinante.cli.output import (
     Output,
@@ -449,7 +449,7 @@ def hint(error: errors.RocinanteError) -> str:
         return "read it back before you repeat it"
     if isinstance(error, errors.ResourceExhausted):
         return "try again later"
-    if isinstance(error, errors.Unauthenticated) and "--cacert" not in str(error):
+    if isinstance(error, errors.Unauthenticated) and protocol_texts.CACERT_OPTION not in str(error):
         return "give --token-file FILE, or set ROCINANTE_TOKEN"
     if type(error) is errors.AlreadyExists:  # a member; the message about a file has its own advice
         return "see `rocinante members`"

@@ -191,7 +191,7 @@ def endpoint_parts(endpoint: str) -> tuple[str, int]:
         address, port = split_endpoint(parse_endpoint(endpoint))
         return one_spelling(address), port
     except InvalidArgument as error:
-        said = error.message.removeprefix("cluster: ")
+        said = error.message.removeprefix(f"{error.field}: ")
     except ValueError as error:
         said = str(error)
     raise typer.BadParameter(said, param_hint="'ADDRESS:PORT'")

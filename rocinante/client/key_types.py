@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final
 
+from rocinante import protocol_texts
 from rocinante.client.methods import Method
 from rocinante.enums import NamedNumber
 from rocinante.errors import InvalidArgument, ResourceExhausted
@@ -178,8 +179,6 @@ def key_values(kvs: Sequence[kv_pb2.KeyValue]) -> tuple[KeyValue, ...]:
 
 FROM_KEY = b"\0"
 """As a range end: no end. With the key `\\0`: all keys."""
-ASKS_FOR_PAGES: Final = "page through"
-"""Part of the message that refuses an answer for its size. The same request would fail again."""
 
 
 def prefix_end(prefix: bytes) -> bytes:
@@ -193,7 +192,7 @@ def prefix_end(prefix: bytes) -> bytes:
 def smaller_page(page: int, refusal: ResourceExhausted) -> int:
     """The number of keys for the next page after one was refused. Raises the refusal if the answer's size was not the
     reason."""
-    if page == 1 or ASKS_FOR_PAGES not in refusal.message:
+    if page == 1 or protocol_texts.ASKS_FOR_PAGES not in refusal.message:
         raise refusal
     return max(1, page // 4)
 

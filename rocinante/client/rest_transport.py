@@ -24,7 +24,6 @@ from urllib.parse import quote
 
 from rocinante.client.bounds import CLIENT_REST_BODY_BYTES_MAX, CLIENT_REST_CONNECTIONS_MAX
 from rocinante.client.flow_messages import entry_from_json
-from rocinante.client.key_types import ASKS_FOR_PAGES
 from rocinante.client.methods import Method
 from rocinante.client.retry import Failed, Next, Try, answered
 from rocinante.client.session import SessionRef
@@ -46,6 +45,7 @@ from rocinante.limits import REQUEST_TIMEOUT_S_MAX
 from rocinante.net.tls import TlsFiles, client_context
 from rocinante.net.tokens import bearer
 from rocinante.pb.v1 import cluster_pb2, flow_pb2, link_pb2
+from rocinante.protocol_texts import ASKS_FOR_PAGES, NO_SUCH_PATH
 from rocinante.tables.aggregation import ORDERS
 
 try:
@@ -81,8 +81,6 @@ class Ask:
         return headers if ref is None else headers | {name.title(): value for name, value in ref.metadata()}
 
 
-_NO_SUCH_PATH: Final = "there is nothing at "
-"""The beginning of a node's message for a path that it does not have. A missing key or flow has another message."""
 _OWN_PATH: Final = re.compile(r"/v1/(?!v1/)")
 """The beginning of this client's paths, unless the address that it was given has a path, too."""
 
@@ -268,9 +266,9 @@ def classify_answer(status: int, body: bytes) -> Failed:
         if status < 500:
             return Failed(FailedPrecondition(text), Next.STOP)
         return Failed(Unavailable(text), Next.ELSEWHERE, unknown=True, node_down=True)
-    if code is Code.NOT_FOUND and message.startswith(_NO_SUCH_PATH):
+    if code is Code.NOT_FOUND and message.startswith(NO_SUCH_PATH):
         text = f"{message}: is the node older than this client?"
-        if not _OWN_PATH.match(message, len(_NO_SUCH_PATH)):
+        if not _OWN_PATH.match(message, len(NO_SUCH_PATH)):
             text = f"{message}: give the address of the REST port without a path, such as http://127.0.0.1:8001"
         return Failed(FailedPrecondition(text), Next.STOP)
     return answered(code, message)

@@ -29,9 +29,9 @@ from dataclasses import KW_ONLY, dataclass, field
 from enum import Enum
 from typing import Final, NamedTuple, TypeVar
 
+from rocinante import protocol_texts
 from rocinante.client.bounds import CLIENT_BACKOFF_S, CLIENT_BACKOFF_S_MAX, CLIENT_TRIES_MAX
 from rocinante.client.endpoints import Router
-from rocinante.client.key_types import ASKS_FOR_PAGES
 from rocinante.client.session import SessionRef, Sessions, Ticket
 from rocinante.client.sync import Flag
 from rocinante.errors import (
@@ -129,7 +129,7 @@ _THEN: Final = {
     Code.RESOURCE_EXHAUSTED: Next.LATER,
     Code.ABORTED: Next.REOPEN,
 }
-_TOO_LARGE: Final = ("larger than max", ASKS_FOR_PAGES)
+_TOO_LARGE: Final = (protocol_texts.MESSAGE_TOO_LARGE, protocol_texts.ASKS_FOR_PAGES)
 """Parts of messages that refuse a request or an answer for its size, from gRPC core (message_size) and from the state
 machine. A retry would fail, too."""
 

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
+from rocinante import protocol_texts
 from rocinante.client import sync
 from rocinante.client.bounds import CLIENT_CONNECT_S, CLIENT_CONNECT_S_MAX, CLIENT_STREAMS_MAX
 from rocinante.client.channel import NO_ANSWER, Call, Channel, NotGrpc
@@ -51,10 +52,8 @@ Metadata = tuple[tuple[str, str | bytes], ...]
 
 LEADER_METADATA: Final = "rocinante-leader"
 _LEAVES: Final = "the node takes no more calls on this connection"
-_CERTAINLY_NOT: Final = ("not ready", "no leader")
+_CERTAINLY_NOT: Final = (protocol_texts.NOT_READY, protocol_texts.NO_LEADER)
 """Beginnings of a node's own refusals that name no leader because there is none."""
-_ETCD_UNKNOWN: Final = "etcdserver: request timed out"
-"""etcd's words, with which a node reports an unknown outcome of a write without a session."""
 _OF_EITHER: Final = frozenset({"CANCELLED", "UNKNOWN", "DEADLINE_EXCEEDED", "INTERNAL", "UNAVAILABLE"})
 """Codes that the node may have sent, or this end."""
 _MEANT: Final = {"CANCELLED": Code.DEADLINE_EXCEEDED, "UNKNOWN": Code.INTERNAL}
@@ -70,7 +69,7 @@ def classify(status: str, text: str, metadata: Collection[tuple[str, str | bytes
     if not is_of_node and not text.startswith(_CERTAINLY_NOT):
         error = OutcomeUnknown(NO_ANSWER) if status == "DEADLINE_EXCEEDED" else Unavailable(text or status)
         return Failed(error, Next.ELSEWHERE, unknown=True, node_down=True)
-    if status == "UNAVAILABLE" and text.startswith(_ETCD_UNKNOWN):
+    if status == "UNAVAILABLE" and text.startswith(protocol_texts.ETCD_TIMED_OUT):
         return Failed(OutcomeUnknown(text), Next.ELSEWHERE, unknown=True)
     code = _MEANT.get(status) or Code(status)
     if code is Code.INTERNAL:
@@ -307,7 +306,7 @@ def _encoded(request: Any) -> bytes:
     """Raises Failed for a request that no node takes."""
     encoded: bytes = request.SerializeToString()
     if len(encoded) > GRPC_MESSAGE_BYTES_MAX:
-        text = f"sent message larger than max ({len(encoded)} vs. {GRPC_MESSAGE_BYTES_MAX})"
+        text = f"sent message {protocol_texts.MESSAGE_TOO_LARGE} ({len(encoded)} vs. {GRPC_MESSAGE_BYTES_MAX})"
         raise Failed(ResourceExhausted(text), Next.STOP)
     return encoded
 

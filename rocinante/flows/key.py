@@ -41,6 +41,9 @@ _ARROWS: Final = ("->", "→", ">")
 End: TypeAlias = str | tuple[Any, ...]
 """One end of a flow: text, or an address and a port."""
 
+BACKEND_NAME_HINT: Final = "a name goes into backend_name"
+"""Advice in the error for an invalid backend address. The CLI replaces it with the name of its own option."""
+
 
 class FlowTuple(NamedTuple):
     """One direction of a flow. Addresses are packed: 4 or 16 bytes, both of one length. A tuple with mapped addresses
@@ -271,7 +274,7 @@ def parse_address(text: str, field: str) -> bytes:
     try:
         address = ipaddress.ip_address(bare)
     except ValueError as error:
-        more = " (a name goes into backend_name)" if field.endswith("backend") else ""
+        more = f" ({BACKEND_NAME_HINT})" if field.endswith("backend") else ""
         raise FlowError(field, f"{text!r} is not an IP address{more}") from error
     if isinstance(address, ipaddress.IPv6Address) and address.scope_id is not None:
         raise FlowError(field, f"{text!r} has a scope, which a flow's address has not")

@@ -19,7 +19,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, Final
 
-from rocinante import limits
+from rocinante import limits, protocol_texts
 from rocinante.errors import EXIT_OK, EXIT_STORAGE, Unavailable
 from rocinante.kubernetes import bounds
 from rocinante.kubernetes.membership import Seat, Standing
@@ -30,8 +30,6 @@ logger = logging.getLogger(__name__)
 _STOP: Final = (signal.SIGTERM, signal.SIGINT)
 FAILED: Final = ".failed"
 """The end of the name of a data directory that is no longer used because its disk failed."""
-_REMOVED: Final = "removed from the cluster"
-"""In the reason that a node gives when it takes no more part."""
 
 
 class Pod:
@@ -211,7 +209,7 @@ class Pod:
 
 def _is_out(own: dict[str, Any]) -> bool:
     """Whether the node takes no more part because it was removed."""
-    return own["role"] == "not_ready" and _REMOVED in own["not_ready_reason"]
+    return own["role"] == "not_ready" and protocol_texts.REMOVED in own["not_ready_reason"]
 
 
 def _exit_status(status: int) -> int:

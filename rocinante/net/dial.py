@@ -112,9 +112,9 @@ def why(error: OSError, endpoint: str = "", resolver: Resolver = RESOLVER) -> st
     return problem_of(error) or SILENT
 
 
-def of_it(said: str) -> str:
+def of_it(error: OSError, said: str) -> str:
     """What `why` said, as a clause: `it cannot be reached`."""
-    return said if said.startswith(("it", "TLS")) else f"it {said}"
+    return said if problem_of(error) else f"it {said}"
 
 
 C = TypeVar("C")

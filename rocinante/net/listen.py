@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from rocinante.identity import endpoint
 from rocinante.net import bounds
+from rocinante.protocol_texts import Alarm
 
 logger = logging.getLogger(__name__)
 
@@ -231,7 +232,7 @@ class Descriptors:
     def alarm(self) -> str:
         """Why a client that connects now would be refused; "": it would not."""
         is_crowded = self.is_crowded(self.next_free)
-        return f"no room for more connections: {self.share}; more are refused" if is_crowded else ""
+        return f"{Alarm.CONNECTIONS_FULL}: {self.share}; more are refused" if is_crowded else ""
 
 
 DESCRIPTORS: Final = Descriptors()

@@ -6,7 +6,7 @@ import zlib
 from collections.abc import Sequence
 from typing import Final
 
-from rocinante import limits
+from rocinante import limits, protocol_texts
 from rocinante.net.codes import Status
 
 PREFIX_BYTES: Final = 5
@@ -118,7 +118,8 @@ class MessageReader:
 
     def _too_large(self, size: str) -> CallFault:
         """The error has the text of gRPC's own libraries, because people search for that."""
-        return CallFault(Status.RESOURCE_EXHAUSTED, f"received message larger than max ({size} vs. {self._bytes_max})")
+        text = f"received message {protocol_texts.MESSAGE_TOO_LARGE} ({size} vs. {self._bytes_max})"
+        return CallFault(Status.RESOURCE_EXHAUSTED, text)
 
     def _unpacked(self, packed: bytes) -> bytes:
         bits = _WINDOW_BITS.get(self._encoding)

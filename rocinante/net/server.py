@@ -13,6 +13,7 @@ import ssl
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
+from rocinante import protocol_texts
 from rocinante.net import bounds
 from rocinante.net.codes import Status
 from rocinante.net.connection import CallBegan, CallGone, Event, Leaving, MessageCame
@@ -34,7 +35,9 @@ Http = Callable[[socket.socket, tuple[Any, ...], Sequence[str] | None], None]
 """Gets a connection that speaks HTTP/1, the client's address, and the names in the client's certificate; None: the
 connection came in plain text."""
 
-PLAIN_REFUSED: Final = "this port speaks TLS, and the call came in plain text: name the authority (--cacert)"
+PLAIN_REFUSED: Final = (
+    f"this port speaks TLS, and the call came in plain text: name the authority ({protocol_texts.CACERT_OPTION})"
+)
 _HTTP_REFUSED: Final = (
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\nContent-Length: 35\r\n\r\n"
     b"this port speaks TLS: use https://\n"

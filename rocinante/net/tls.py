@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from rocinante.errors import ConfigError, InvalidArgument
+from rocinante.protocol_texts import Alarm
 
 if TYPE_CHECKING:
     from cryptography.x509 import Certificate
@@ -193,28 +194,32 @@ class Tls:
     def alarms(self) -> tuple[str, ...]:
         """Problems with the certificates, now or soon, for people."""
         found = (
-            [f"new certificates are not taken, those from before stay in use: {self._refused}"] if self._refused else []
+            [f"{Alarm.CERTIFICATE_REFUSED}, those from before stay in use: {self._refused}"] if self._refused else []
         )
         endings = self.endings(time.time())
         if self._problem and self.ends_s > time.time():
-            found.append(f"other nodes do not believe this one: {self._problem}")
+            found.append(f"{Alarm.CERTIFICATE_UNTRUSTED}: {self._problem}")
         return (*found, *endings)
 
     def endings(self, now_s: float) -> tuple[str, ...]:
         """Warnings about the certificate and its authority, if one has expired or expires soon."""
         ends = (
-            ("certificate", self.files.certificate, self.ends_s),
-            ("authority", self.files.authority, self.authority_ends_s),
+            (Alarm.CERTIFICATE_EXPIRED, Alarm.CERTIFICATE_EXPIRING, self.files.certificate, self.ends_s),
+            (Alarm.AUTHORITY_EXPIRED, Alarm.AUTHORITY_EXPIRING, self.files.authority, self.authority_ends_s),
         )
         soon_s = now_s + ENDS_SOON_DAYS * _DAY_S
-        return tuple(_ending(what, path, ends_s, now_s) for what, path, ends_s in ends if 0 < ends_s <= soon_s)
+        return tuple(
+            _ending(expired, expiring, path, ends_s, now_s)
+            for expired, expiring, path, ends_s in ends
+            if 0 < ends_s <= soon_s
+        )
 
 
-def _ending(what: str, path: Path | None, ends_s: float, now_s: float) -> str:
+def _ending(expired: Alarm, expiring: Alarm, path: Path | None, ends_s: float, now_s: float) -> str:
     left_s = ends_s - now_s
     if left_s <= 0:
-        return f"the {what} has ended: {path} was valid until {shown_day(ends_s)}"
-    return f"the {what} ends in {int(left_s / _DAY_S)} days: {path} is valid until {shown_day(ends_s)}"
+        return f"{expired}: {path} was valid until {shown_day(ends_s)}"
+    return f"{expiring} {int(left_s / _DAY_S)} days: {path} is valid until {shown_day(ends_s)}"
 
 
 def _context(protocol: int, files: TlsFiles, protocols: list[str]) -> ssl.SSLContext:

@@ -18,7 +18,7 @@ from tests.architecture.source import PACKAGE, ROOT, Import, Source, sources, so
 
 COMMON = {
     "enums", "errors", "formats", "gc_tuning", "identity", "limits", "log_queue", "net.resolver", "net.tls",
-    "net.tokens", "pb", "runtime_env", "version",
+    "net.tokens", "pb", "protocol_texts", "runtime_env", "version",
 }  # fmt: skip
 """Layers that every layer may import, except those in SELF_CONTAINED."""
 

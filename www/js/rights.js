@@ -21,10 +21,15 @@ export const ownPrefixes = () => (caller?.rights ?? []).flatMap((right) => /^key
 
 export const nameOfCaller = () => caller?.name ?? "";
 
+/** The tooltip that `enable` last set on each button for a missing right. */
+const denials = new WeakMap();
+
 /** Enables a button if the action `isPossible` and the caller has the right for it. */
 export function enable(button, isPossible, right) {
   const isAllowed = allows(right);
   button.disabled = !isPossible || !isAllowed;
-  if (!isAllowed) button.title = `${nameOfCaller() || "You"} may not do this: it needs the right “${NAMES[right]}”.`;
-  else if (button.title.includes("it needs the right")) button.title = "";
+  if (!isAllowed) {
+    button.title = `${nameOfCaller() || "You"} may not do this: it needs the right “${NAMES[right]}”.`;
+    denials.set(button, button.title);
+  } else if (button.title === denials.get(button)) button.title = "";
 }

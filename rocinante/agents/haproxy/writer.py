@@ -21,6 +21,7 @@ from math import inf
 from secrets import token_hex
 from typing import Final
 
+from rocinante import protocol_texts
 from rocinante.agents.haproxy import bounds
 from rocinante.agents.haproxy.cluster import Batch, Cluster
 from rocinante.agents.haproxy.metrics import Notices
@@ -416,7 +417,7 @@ class TableWriter:
 def _is_full(error: BaseException) -> bool:
     """Whether the cluster has no room for a table or an entry. Other errors for lack of resources are temporary,
     because the cluster is only busy."""
-    return isinstance(error, ResourceExhausted) and error.message.startswith(("table:", "batch:"))
+    return isinstance(error, ResourceExhausted) and error.message.startswith(protocol_texts.STICK_QUOTA)
 
 
 _SEEN_US: Final = 10_000_000

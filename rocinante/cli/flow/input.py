@@ -70,6 +70,7 @@ def _size(source: IO[bytes]) -> int:
 
 def record_of(given: dict[str, Any], now_ms: int) -> FlowRecord:
     """The flow that the options describe, in JSON's form. Raises BadParameter, InvalidArgument."""
+    from rocinante.flows.key import BACKEND_NAME_HINT
     from rocinante.formats.flow_json import record_from_json
 
     if "source" not in given:
@@ -78,7 +79,7 @@ def record_of(given: dict[str, Any], now_ms: int) -> FlowRecord:
         return record_from_json(given, "", now_ms)
     except InvalidArgument as error:
         field, problem = error.field.removeprefix("."), error.message.removeprefix(f"{error.field}: ")
-        problem = problem.replace("a name goes into backend_name", "for a name, use --backend-name")
+        problem = problem.replace(BACKEND_NAME_HINT, "for a name, use --backend-name")
         raise InvalidArgument(option_of(field), problem) from None
 
 

@@ -20,6 +20,7 @@ from functools import cache, partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
+from rocinante import protocol_texts
 from rocinante.net.tokens import ANONYMOUS, REFUSAL, Tokens
 from rocinante.pb.etcd.auth_pb2 import Permission
 from rocinante.server.auth.permissions import Kind, Right
@@ -99,7 +100,9 @@ class Policy:
             by_name = Holder(each.name, BY_CERTIFICATE, each.rights, each.expires_s)
             self._by_name |= dict.fromkeys(each.certificates, by_name)
             self._expired[each.name] = Holder(
-                each.name, BY_TOKEN, refusal=f"the access of {each.name} has expired: it was until {each.expires}"
+                each.name,
+                BY_TOKEN,
+                refusal=f"the access of {each.name} has {protocol_texts.ACCESS_EXPIRED}: it was until {each.expires}",
             )
         self._by_hash |= {hash_of(token): holder for token, holder in self._own.items()}
         self._follow(None)

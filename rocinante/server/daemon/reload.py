@@ -18,6 +18,7 @@ from typing import Any, Final
 from rocinante.config import AuditTarget, ClusterConfig, load_config
 from rocinante.config.parsers import META, Option
 from rocinante.errors import ConfigError
+from rocinante.protocol_texts import Alarm
 from rocinante.raft.options import RaftOptions
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.api.rest import RestServer
@@ -30,6 +31,11 @@ logger = logging.getLogger(__name__)
 _CONFIGURATION: Final = "the configuration"
 _ACCESS: Final = "the access files"
 _AUDIT: Final = "the audit log"
+_ALARMS: Final = {
+    _CONFIGURATION: Alarm.CONFIGURATION_REFUSED,
+    _ACCESS: Alarm.ACCESS_REFUSED,
+    _AUDIT: Alarm.AUDIT_REFUSED,
+}
 
 
 NEEDS_RESTART: Final = frozenset(
@@ -111,7 +117,7 @@ class Reloading:
     def _refuse(self, what: str, error: ConfigError) -> None:
         more = f" (and {len(error.problems) - 1} more)" if len(error.problems) > 1 else ""
         logger.error("%s was not reloaded:\n%s", _CONFIGURATION, error)
-        alarm = f"{what} on the disk cannot be used, so the node goes on with what it had: {error.problems[0]}{more}"
+        alarm = f"{_ALARMS[what]} cannot be used, so the node goes on with what it had: {error.problems[0]}{more}"
         self._node.file_alarms = {**self._node.file_alarms, what: f"{alarm}. Mend it and reload again"}
         logger.error("ALARM: %s", self._node.file_alarms[what])
 
@@ -154,16 +160,11 @@ class Reloading:
         """Logs each alarm when it first appears."""
         alarms = self._node.tls.alarms if self._node.tls is not None else ()
         for alarm in alarms:
-            if _kind(alarm) not in map(_kind, self._told):
+            if Alarm.of(alarm) not in map(Alarm.of, self._told):
                 logger.error("ALARM: %s", alarm)
         if self._told and not alarms:
             logger.warning("alarm over: the certificates are right again")
         self._told = alarms
-
-
-def _kind(alarm: str) -> str:
-    """The alarm without the figures that change from day to day."""
-    return alarm.partition(":")[0].partition(" in ")[0]
 
 
 @dataclass(frozen=True, slots=True)

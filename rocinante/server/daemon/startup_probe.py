@@ -17,6 +17,7 @@ from typing import Any, Self
 
 import psutil
 
+from rocinante import protocol_texts
 from rocinante.config.node_lock import default_interface
 from rocinante.identity import is_loopback
 from rocinante.net.http1 import JSON, HttpReply, HttpRequest, HttpServer
@@ -124,7 +125,7 @@ class EarlyRest:
     def _answer(self, request: HttpRequest) -> HttpReply:
         if request.path == "/livez":
             return HttpReply(200, "ok\n")
-        why = f"not ready: {self.why}"
+        why = f"{protocol_texts.NOT_READY}: {self.why}"
         if request.path.startswith("/v1/"):
             return HttpReply(503, error_body("UNAVAILABLE", why).decode(), JSON)
         return HttpReply(503, f"{why}\n")

@@ -8,7 +8,7 @@ import asyncio
 from concurrent.futures import Future
 from typing import Any, Final
 
-from rocinante import limits
+from rocinante import limits, protocol_texts
 from rocinante.config import ClusterConfig, Datacenter
 from rocinante.errors import ResourceExhausted, Unavailable
 from rocinante.formats.links import LinkState, LinkView
@@ -67,7 +67,7 @@ class Reaching:
     def loop(self) -> asyncio.AbstractEventLoop:
         """The event loop of the links. Raises Unavailable before the start."""
         if self._loop is None:
-            raise Unavailable("not ready: the links have not started")
+            raise Unavailable(f"{protocol_texts.NOT_READY}: the links have not started")
         return self._loop
 
     def wait(self, view: LinkView, index: int, timeout_s: float | None) -> Future[ReadPoint]:
@@ -213,4 +213,4 @@ class Dialer:
             async with asyncio.timeout(min(max(1, failures) * _DIAL_S, _DIAL_S_MAX)):
                 return await self._dial(endpoint, message_bytes_max=MESSAGE_BYTES_MAX, keepalive=_KEEPALIVE)
         except OSError as error:  # TimeoutError too
-            raise Unavailable(of_it(why(error, endpoint))) from None
+            raise Unavailable(of_it(error, why(error, endpoint))) from None

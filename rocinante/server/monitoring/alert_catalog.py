@@ -11,10 +11,11 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
+from rocinante import protocol_texts
 from rocinante.formats.health import GROWN, Concern, Level
 from rocinante.identity import endpoint
+from rocinante.protocol_texts import Alarm
 from rocinante.server.interfaces import NodeStatus
-from rocinante.server.monitoring.incidents import OVER
 
 SILENT: Final = "member-silent"
 STARTING: Final = "starting"
@@ -142,77 +143,77 @@ PROBLEMS: Final = {
 
     "disk-stalled": Problem(
         BAD, "check the device of that directory; the node recovers when the sync completes", "rocinantediskstalled",
-        _FAILING, "dmesg | tail; iostat -x 1 3", "the disk has stalled", end="the disk of {subject} works again"),
+        _FAILING, "dmesg | tail; iostat -x 1 3", Alarm.DISK_STALLED, end="the disk of {subject} works again"),
     "stalled": Problem(
         BAD, "check its CPU, memory and disk; restart the node if it does not recover", "rocinantenodestalled",
-        _FAILING, _LOG, "the node has stalled", end="{subject} makes progress again"),
+        _FAILING, _LOG, Alarm.STALLED, end="{subject} makes progress again"),
     "not-serving": Problem(
         BAD, "check the other alarms, the node's lag and its network to the leader", "rocinantenodestalled",
-        _FAILING, _TOP, "the node cannot serve requests", end="{subject} serves requests again"),
+        _FAILING, _TOP, Alarm.NOT_SERVING, end="{subject} serves requests again"),
     "disk-full": Problem(
         BAD, "make room on this host's disk, but delete nothing in a data directory", "a-full-disk",
         "Clients cannot write through {subject}; if it leads, through no node.", "df -h",
-        "the disk is nearly full"),
+        Alarm.DISK_FULL),
     "log-conflict": Problem(
         BAD, "stop {subject}, move its data directory away and keep it, then start the node again", "a-conflicting-log",
         "Acknowledged writes may be missing in the cluster. Clients of {subject} use the other nodes.",
-        "systemctl stop rocinante@{subject}", "the committed log conflicts"),
+        "systemctl stop rocinante@{subject}", Alarm.LOG_CONFLICT),
     "no-snapshot": Problem(
         BAD, "give the node what the alarm names: room, inodes or file descriptors", "alarms",
         f"{_SERVED} The log grows until the disk of {{subject}} is full.", "df -h; df -i",
-        "no snapshot can be written"),
+        Alarm.NO_SNAPSHOT),
     "keys-full": Problem(
         BAD, *_KEYS, "Clients cannot write new keys.", _TOP,
-        "no room for more keys"),
+        Alarm.KEYS_FULL),
     "etcd-alarm": Problem(
         BAD, "run etcdctl alarm disarm when its cause is gone", "alarms", "Clients cannot write keys.",
-        "etcdctl alarm list", "a client has activated etcd's alarm"),
+        "etcdctl alarm list", Alarm.ETCD_ALARM),
     "flows-full": Problem(
         BAD, *_FLOWS, "Users are served, but their new connections break when a gateway or load balancer fails.",
-        "{cluster} flow top", "no room for more flows"),
+        "{cluster} flow top", Alarm.FLOWS_FULL),
     "sticks-full": Problem(
         BAD, *_STICKS, "Users are served, but new ones may reach another server after a load balancer fails.",
-        "{cluster} stick list", "no room for more stick tables' entries"),
+        "{cluster} stick list", Alarm.STICKS_FULL),
     "keys-nearly-full": Problem(
         WARN, *_KEYS, _LATER.format(what="keys"), _TOP,
-        "little room for more keys"),
+        Alarm.KEYS_NEARLY_FULL),
     "flows-nearly-full": Problem(
         WARN, *_FLOWS, _LATER.format(what="flows"), "{cluster} flow top",
-        "little room for more flows"),
+        Alarm.FLOWS_NEARLY_FULL),
     "sticks-nearly-full": Problem(
         WARN, *_STICKS, _LATER.format(what="entries"), "{cluster} stick list",
-        "little room for more stick tables' entries"),
+        Alarm.STICKS_NEARLY_FULL),
     "connections-full": Problem(
         WARN, "raise the node's limit of open files, or find the client that opens so many connections",
         "rocinantefewfiledescriptors", "New clients of {subject} have to use the other nodes.",
-        "ss -tn state established", "no room for more connections"),
+        "ss -tn state established", Alarm.CONNECTIONS_FULL),
     "clock-off": Problem(
         WARN, "repair NTP on that host (chronyc tracking)", "rocinanteclockoff",
         f"{_SERVED} Times of {{subject}} are wrong.", "chronyc tracking",
-        "the clock of this host is"),
+        Alarm.CLOCK_OFF),
     "time-ahead": Problem(
         BAD, *_SET_TIME, "Flows with their writer's deadline expire too early, or on arrival.", "{cluster} time set",
-        "the cluster's time is ahead"),
+        Alarm.TIME_AHEAD),
     "time-behind": Problem(
         WARN, *_SET_TIME, f"{_SERVED} Flows with their writer's deadline expire too late.", "{cluster} time set",
-        "the cluster's time is behind"),
+        Alarm.TIME_BEHIND),
     "catching-up": Problem(
         WARN, "wait; if it stays so, start the other nodes: it needs to hear from them", "a-lost-node",
         f"{_SERVED} {{subject}} does not vote yet.", "{cluster} status --watch",
-        "started without data"),
-    "configuration-refused": Problem(WARN, *_FILES, _NO_CHANGE, _LOG, "the configuration on the disk"),
-    "access-refused": Problem(WARN, *_FILES, _NO_CHANGE, _LOG, "the access files on the disk"),
-    "audit-refused": Problem(WARN, *_FILES, _NO_CHANGE, _LOG, "the audit log on the disk"),
+        Alarm.CATCHING_UP),
+    "configuration-refused": Problem(WARN, *_FILES, _NO_CHANGE, _LOG, Alarm.CONFIGURATION_REFUSED),
+    "access-refused": Problem(WARN, *_FILES, _NO_CHANGE, _LOG, Alarm.ACCESS_REFUSED),
+    "audit-refused": Problem(WARN, *_FILES, _NO_CHANGE, _LOG, Alarm.AUDIT_REFUSED),
     "certificate-refused": Problem(
         WARN, "replace the file that it names; the node looks every ten seconds", "alarms",
-        _NO_CHANGE, _LOG, "new certificates are not taken"),
+        _NO_CHANGE, _LOG, Alarm.CERTIFICATE_REFUSED),
     "certificate-disbelieved": Problem(
         BAD, "give this node a certificate for its address, of the authority that the others have", "alarms",
-        _REFUSED, _LOG, "other nodes do not believe this one"),
-    "certificate-ended": Problem(BAD, *_RENEW, _REFUSED, "", "the certificate has ended"),
-    "authority-ended": Problem(BAD, *_RENEW, _REFUSED, "", "the authority has ended"),
-    "certificate-ends": Problem(WARN, *_RENEW, _REFUSED_LATER, "", "the certificate ends in"),
-    "authority-ends": Problem(WARN, *_RENEW, _REFUSED_LATER, "", "the authority ends in"),
+        _REFUSED, _LOG, Alarm.CERTIFICATE_UNTRUSTED),
+    "certificate-ended": Problem(BAD, *_RENEW, _REFUSED, "", Alarm.CERTIFICATE_EXPIRED),
+    "authority-ended": Problem(BAD, *_RENEW, _REFUSED, "", Alarm.AUTHORITY_EXPIRED),
+    "certificate-ends": Problem(WARN, *_RENEW, _REFUSED_LATER, "", Alarm.CERTIFICATE_EXPIRING),
+    "authority-ends": Problem(WARN, *_RENEW, _REFUSED_LATER, "", Alarm.AUTHORITY_EXPIRING),
     "alarm": Problem(
         WARN, "look at the log of that node", "alarms",
         "Whether users notice it is not known.", _LOG),
@@ -240,7 +241,9 @@ def alarm_concern(node: str, alarm: str, directory: str = "") -> Concern:
 def end_of(concern: Concern) -> str:
     """The text of the event that a problem is over."""
     known = PROBLEMS.get(concern.kind)
-    return known.end.format(subject=concern.subject) if known and known.end else OVER + concern.text
+    return (
+        known.end.format(subject=concern.subject) if known and known.end else protocol_texts.ALARM_OVER + concern.text
+    )
 
 
 def explained(concerns: Iterable[Concern], status: NodeStatus) -> tuple[Concern, ...]:

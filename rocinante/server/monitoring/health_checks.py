@@ -17,6 +17,7 @@ from dataclasses import replace
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
+from rocinante import protocol_texts
 from rocinante.formats.agents import AgentState, AgentView
 from rocinante.formats.health import GROWN, Concern, Headline, Level, Maker, worst_first
 from rocinante.formats.links import LinkState, LinkView
@@ -99,8 +100,8 @@ def own_concerns(
         return found  # the alarm has the remedy
     if status.role == "not_ready":
         reason = status.not_ready_reason or "not ready"
-        level = Level.WARN if reason.startswith("starting") else Level.BAD
-        advice = {"advice": "switch gRPC on again"} if "switched off" in reason else {}
+        level = Level.WARN if reason.startswith(protocol_texts.STARTING) else Level.BAD
+        advice = {"advice": "switch gRPC on again"} if reason == protocol_texts.GRPC_DISABLED else {}
         text = f"{name} takes no part in the cluster ({reason})"
         return [concern("not-ready", name, text, level=level, **advice), *found]
     if not status.leader:

@@ -7,11 +7,10 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
 
+from rocinante import protocol_texts
 from rocinante.formats.health import Concern, Episode, Event, Incident, Level, moment
 from rocinante.server.monitoring import bounds
 
-OVER: Final = "over: "
-"""The beginning of an event's text if an alarm has ended."""
 _FIGURES: Final = re.compile(r"\d+")
 
 
@@ -19,7 +18,11 @@ def name_of(what: Concern | Event) -> tuple[str, str, str]:
     """The identity of a problem. A node may have several alarms, which differ by their texts. The figures in them may
     change while the alarm lasts."""
     is_alarm = what.kind == "alarm"
-    return what.kind, what.subject, _FIGURES.sub("", what.text.removeprefix(OVER)) if is_alarm else ""
+    return (
+        what.kind,
+        what.subject,
+        _FIGURES.sub("", what.text.removeprefix(protocol_texts.ALARM_OVER)) if is_alarm else "",
+    )
 
 
 def _until(incident: Incident, to_ms: int) -> Incident:

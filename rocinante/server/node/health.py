@@ -24,6 +24,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rocinante.errors import ResourceExhausted, RocinanteError
+from rocinante.protocol_texts import Alarm
 from rocinante.raft.types import NONE
 from rocinante.server.node import bounds
 from rocinante.state.command import Kind
@@ -60,7 +61,7 @@ class Activity:
 
 def thread_alarm(name: str) -> str:
     """Returns the alarm for a stalled part of the process."""
-    return f"the node has stalled: {name} made no progress"
+    return f"{Alarm.STALLED}: {name} made no progress"
 
 
 class StallDetector:
@@ -151,7 +152,7 @@ class HealthMonitor:
         """An empty transaction, which changes nothing."""
         self._writes = StallDetector(
             Activity(
-                "the node cannot serve requests: no write has completed",
+                f"{Alarm.NOT_SERVING}: no write has completed",
                 Scope.CLUSTER,
                 lambda: replica.proposer.resolved + self._write.succeeded,
                 lambda: replica.proposer.open > 0 or self._write.is_pending,
@@ -159,7 +160,7 @@ class HealthMonitor:
         )
         self._reads = StallDetector(
             Activity(
-                "the node cannot serve requests: no linearizable read has completed",
+                f"{Alarm.NOT_SERVING}: no linearizable read has completed",
                 Scope.CLUSTER,
                 lambda: self._read.succeeded,
                 lambda: self._read.is_pending,
@@ -207,7 +208,7 @@ class HealthMonitor:
         driver, disk, apply = self._replica.driver, self._replica.disk, self._replica.apply
         local = [
             Activity(
-                f"the disk has stalled: a sync of the log in {directory} has been pending",
+                f"{Alarm.DISK_STALLED}: a sync of the log in {directory} has been pending",
                 Scope.PROCESS,
                 lambda: disk.readys + disk.tasks,
                 lambda: disk.pending_s > 0 or disk.waiting > 0,

@@ -14,7 +14,7 @@ from concurrent.futures import Future
 from functools import partial
 from math import inf
 
-from rocinante import limits
+from rocinante import limits, protocol_texts
 from rocinante.config import Controller
 from rocinante.errors import OutcomeUnknown, RocinanteError, Unavailable
 from rocinante.net.dial import Dial
@@ -245,7 +245,7 @@ class Replica:
         """On the driver's thread, whenever the role, the term or the leader changed, and at every tick."""
         status = beat.status
         if self._log_conflict.check():
-            self.switch.abandon(f"not ready: {self.admission.log_conflict}")
+            self.switch.abandon(f"{protocol_texts.NOT_READY}: {self.admission.log_conflict}")
         if status.role is Role.LEADER and not self._clock.began_ms:
             # After the whole cluster was down, writes must not be stamped with the time at which it stopped.
             self._clock.lead()

@@ -146,7 +146,7 @@ class Channel:
                 channel = await self._dial(self.peer.endpoint, keepalive=KEEPALIVE)
         except OSError as error:  # TimeoutError too
             said = why(error, self.peer.endpoint)
-            self.problem = "" if said == SILENT else of_it(said)
+            self.problem = "" if said == SILENT else of_it(error, said)
             return said
         self.problem = ""
         self._reached, self._connection = address_of(channel), channel

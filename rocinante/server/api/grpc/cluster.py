@@ -12,7 +12,7 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from rocinante import limits
+from rocinante import limits, protocol_texts
 from rocinante.errors import InvalidArgument, Unavailable
 from rocinante.formats.agents import AgentView, check_agent
 from rocinante.formats.dataclass_convert import message_of, view_of
@@ -59,7 +59,9 @@ class ClusterService(Service):
         """A node that waits for its leader's first snapshot knows no members. The client asks another node then."""
         found = self._members(0)
         if not found.members:
-            raise Unavailable("not ready: this node has heard of no members yet; it waits to be added")
+            raise Unavailable(
+                f"{protocol_texts.NOT_READY}: this node has heard of no members yet; it waits to be added"
+            )
         return found
 
     async def add_member(self, call: Call, request: pb.AddMemberRequest) -> pb.MembersResponse:

@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 from google.protobuf.text_format import MessageToString
 
-from rocinante import limits
+from rocinante import limits, protocol_texts
 from rocinante.errors import InvalidArgument, RocinanteError, Unauthenticated
 from rocinante.net.codes import Status
 from rocinante.net.server_call import IncomingCall, Requests
@@ -129,7 +129,7 @@ class Router:
             return self._lacks(call, holder.lacks(need.text), served)
         elif not self.is_serving and (served is None or not served.is_open):
             calls.metrics.refused_not_ready += 1
-            call.finish(Status.UNAVAILABLE, f"not ready: {self.reason}", calls.leader.fresh_metadata())
+            call.finish(Status.UNAVAILABLE, f"{protocol_texts.NOT_READY}: {self.reason}", calls.leader.fresh_metadata())
         elif served is None:
             call.finish(Status.UNIMPLEMENTED, f"no such method: {call.path}")
         else:

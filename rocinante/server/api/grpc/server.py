@@ -23,6 +23,7 @@ from typing import Any, Final, NamedTuple
 
 import uvloop
 
+from rocinante import protocol_texts
 from rocinante.net.bounds import CALLS_MAX
 from rocinante.net.keepalive import next_look
 from rocinante.net.protocol_detect import Door
@@ -82,7 +83,7 @@ class _Running(NamedTuple):
         if serving:
             self.calls.streams.open()
         else:
-            self.calls.streams.cut(f"not ready: {self.router.reason}")
+            self.calls.streams.cut(f"{protocol_texts.NOT_READY}: {self.router.reason}")
         self.health.set_serving(serving)
 
 
@@ -190,7 +191,7 @@ class GrpcServer:
         async def send_away() -> None:
             running.health.set_serving(False)
             await running.server.send_away(
-                f"not ready: {reason}", notice_s=bounds.AWAY_NOTICE_S, finish_s=bounds.AWAY_FINISH_S
+                f"{protocol_texts.NOT_READY}: {reason}", notice_s=bounds.AWAY_NOTICE_S, finish_s=bounds.AWAY_FINISH_S
             )
 
         asyncio.run_coroutine_threadsafe(send_away(), running.loop).result()

@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from math import inf
 from typing import Any, Final, Generic, TypeVar
 
+from rocinante import protocol_texts
 from rocinante.errors import RocinanteError, Unavailable
 from rocinante.net.metadata import Metadata
 from rocinante.server.api.grpc import bounds
@@ -63,7 +64,7 @@ class Streams:
     def __init__(self) -> None:
         self._open = _Limited[Callable[[], float]]()
         """Each stream has a function that says how long its caller still has the right to it."""
-        self._closed_reason = "not ready: starting"
+        self._closed_reason = f"{protocol_texts.NOT_READY}: starting"
 
     def open(self) -> None:
         """Streams may begin (again)."""
@@ -130,7 +131,7 @@ class LeaderLoss:
         finally:
             is_over = self._resting.pop(wake, None) is None
         if is_over:
-            raise Unavailable(f"no leader for {bounds.LEADERLESS_S:g} s: this node gets no changes")
+            raise Unavailable(f"{protocol_texts.NO_LEADER} for {bounds.LEADERLESS_S:g} s: this node gets no changes")
 
     def look(self) -> None:
         """Called regularly: ends the calls that have waited for a while without a leader."""

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import bottle
 
+from rocinante import protocol_texts
 from rocinante.errors import (
     HTTP_STATUS,
     Code,
@@ -140,7 +141,7 @@ class RestApp:
             bottle.response.set_header("Allow", ", ".join(sorted(allowed | ({"HEAD"} if "GET" in allowed else set()))))
             message = f"{bottle.request.method[:16]} is not a method of {path}"
         elif status == 404:
-            message = f"there is nothing at {path}"
+            message = f"{protocol_texts.NO_SUCH_PATH}{path}"
         else:
             message = "unexpected error, see the node's log"
             logger.error("%s %s failed in the framework: %s", bottle.request.method, path, error.exception)

@@ -32,6 +32,7 @@ from google.protobuf.descriptor import FieldDescriptor, ServiceDescriptor
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
+from rocinante import protocol_texts
 from rocinante.errors import (
     HTTP_STATUS,
     Code,
@@ -291,7 +292,7 @@ def _call(ask: Ask, name: str) -> Reply:
     if method is None:
         raise NotFound(f"/v3/{name[:80]} is none of etcd's methods that there are here")
     if context.methods is None:
-        raise Unavailable("not ready: gRPC has not started")
+        raise Unavailable(f"{protocol_texts.NOT_READY}: gRPC has not started")
     asker, body = Asker(ask.caller.token, ask.caller.names, ask.caller.address), ask.body()
     with context.place_for(body):
         messages = read_messages(body, method.request)

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from rocinante import protocol_texts
 from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound, Unauthenticated
 from rocinante.identity import format_id
 from rocinante.net.tokens import offered_in_header
@@ -94,7 +95,7 @@ def login_file(ask: Ask) -> Reply:
     """A file of that page."""
     name = ask[FILE]
     if name not in _FILES:
-        raise NotFound(f"there is nothing at /login/{name[:200]}")
+        raise NotFound(f"{protocol_texts.NO_SUCH_PATH}/login/{name[:200]}")
     return file_reply(ask.context.loginroot, _FILES[name])
 
 

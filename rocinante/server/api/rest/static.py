@@ -18,6 +18,7 @@ from typing import Any, Final
 
 import bottle
 
+from rocinante import protocol_texts
 from rocinante.errors import NotFound
 from rocinante.server.api.rest.context import Ask
 from rocinante.server.api.rest.http import Reply
@@ -106,7 +107,7 @@ def _file(ask: Ask, name: str) -> Reply:
     except (OSError, ValueError):
         is_inside = False
     if not is_inside:
-        raise NotFound(f"there is nothing at /{name[:200]}")
+        raise NotFound(f"{protocol_texts.NO_SUCH_PATH}/{name[:200]}")
     return file_reply(root, str(path.relative_to(root)))
 
 
@@ -116,7 +117,7 @@ def _manual_page(wwwroot: Path | None, file: str) -> Reply:
     beside = wwwroot / MANUAL if wwwroot is not None else REPOSITORY / MANUAL
     root = beside if beside.is_dir() else REPOSITORY / MANUAL
     if not (root / name).is_file():
-        raise NotFound(f"there is nothing at /{file[:200]}")
+        raise NotFound(f"{protocol_texts.NO_SUCH_PATH}/{file[:200]}")
     reply = file_reply(root, name)
     reply.content_type = "text/plain; charset=utf-8"
     return reply

@@ -18,9 +18,9 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
-from rocinante import limits
+from rocinante import limits, protocol_texts
 from rocinante.net.protocol_detect import Door
 from rocinante.raft.types import NONE
 from rocinante.server.interfaces import ReadPoint
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     from rocinante.server.api.grpc.server import GrpcServer
 
 logger = logging.getLogger(__name__)
-_OFF: Final = "gRPC is switched off"
 
 
 class Switch:
@@ -88,7 +87,7 @@ class Switch:
         server, conflict = self.server, self._admission.log_conflict
         if conflict and not self._is_halted and server is not None and server.is_serving:
             self._is_halted = True
-            server.end_streams(f"not ready: {conflict}")
+            server.end_streams(f"{protocol_texts.NOT_READY}: {conflict}")
             threading.Thread(target=server.send_away, args=(conflict,), name="grpc-switch", daemon=True).start()
         if server is None or not server.is_serving or self._admission.refusal:
             self._is_open, self._leaderless_at = False, None
@@ -122,7 +121,7 @@ class Switch:
             if enabled == self._admission.enabled:
                 return
             if not enabled:
-                self._admission.leaves = _OFF
+                self._admission.leaves = protocol_texts.GRPC_DISABLED
             self._admission.enabled = enabled
         threading.Thread(target=self._carry_out, args=(enabled,), name="grpc-switch", daemon=True).start()
 
@@ -134,7 +133,7 @@ class Switch:
             if self._admission.enabled != enabled or self._admission.stopping.is_set():
                 return
             if not enabled:
-                self._leave(_OFF)
+                self._leave(protocol_texts.GRPC_DISABLED)
                 return
             if self.gone:
                 return
@@ -150,7 +149,7 @@ class Switch:
         def leave() -> None:
             self._driver.core.set_not_ready()
             self._transport.pause()
-            self.abandon(f"not ready: {reason}")
+            self.abandon(f"{protocol_texts.NOT_READY}: {reason}")
 
         self._ingress.put_act(leave)
         if self.server is not None:
@@ -189,7 +188,7 @@ class Switch:
         """
         if not self._admission.removed:
             if self.server is not None and self._admission.replayed.is_set():
-                self._admission.leaves = "the node was removed from the cluster"
+                self._admission.leaves = f"the node was {protocol_texts.REMOVED}"
                 threading.Thread(target=self.see_off, name="grpc-switch", daemon=True).start()
             self._admission.removed = True
             logger.warning("this node was removed from the cluster; it takes no more part")
@@ -218,4 +217,4 @@ class Switch:
             self._driver.later(bounds.REMOVED_LINGER_S, self._leave_for_good)
             return
         self.gone = True
-        self._leave("the node was removed from the cluster")
+        self._leave(f"the node was {protocol_texts.REMOVED}")

@@ -9,6 +9,7 @@ from functools import partial
 from random import Random
 from typing import NamedTuple
 
+from rocinante import protocol_texts
 from rocinante.errors import FailedPrecondition, NotFound, OutcomeUnknown, RocinanteError, Unavailable
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.core import Raft
@@ -152,7 +153,7 @@ class Leadership:
             self.note(f"{own} hands leadership over to {other}")
             return
         if core.leader == NONE:
-            raise Unavailable("no leader is known, so there is nothing to move")
+            raise Unavailable(f"{protocol_texts.NO_LEADER} is known, so there is nothing to move")
         frame = pb.PeerMessage(transfer=pb.TransferRequest(to=to))
         if not self._transport.send_frame(core.leader, frame, urgent=True):
             raise Unavailable("the leader cannot be reached from this node", leader=core.leader)

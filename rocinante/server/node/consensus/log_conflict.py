@@ -12,6 +12,7 @@ import logging
 from pathlib import Path
 from typing import Final
 
+from rocinante.protocol_texts import Alarm
 from rocinante.raft.core import Raft
 from rocinante.server.node.requests.admission import Admission
 from rocinante.storage.snapshots import write_whole
@@ -48,7 +49,7 @@ class LogConflict:
 
     def _raise_alarm(self) -> None:
         self._admission.log_conflict = (
-            f"the committed log conflicts with the leader's ({self._core.conflict}), so this node may have writes that "
+            f"{Alarm.LOG_CONFLICT} with the leader's ({self._core.conflict}), so this node may have writes that "
             "the cluster has lost: stop it, move its data directory away and keep it, then start the node again"
         )
         logger.error("ALARM: %s", self._admission.log_conflict)

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from rocinante import limits
+from rocinante import limits, protocol_texts
 from rocinante.errors import AlreadyExists, FailedPrecondition, NotFound, StorageError, Unavailable
 from rocinante.identity import format_id, is_ip
 from rocinante.raft.core import Raft
@@ -204,7 +204,7 @@ class Membership:
         if identifier not in self._config.members:
             raise NotFound(f"id: {format_id(identifier)} is not a member")
         if identifier not in self._config.learners:
-            raise FailedPrecondition(f"{self.name_of(identifier)} is a voter already")
+            raise FailedPrecondition(f"{self.name_of(identifier)} {protocol_texts.ALREADY_VOTER}")
         peer = core.status().peers.get(identifier)
         if core.role is Role.LEADER and (peer is None or not peer.is_here or self._behind(core, peer.match)):
             lag = core.log.last_index - (peer.match if peer else 0)

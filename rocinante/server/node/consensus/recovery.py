@@ -24,6 +24,7 @@ from typing import Final
 
 from rocinante.errors import StorageError
 from rocinante.pb.v1 import peer_pb2 as pb
+from rocinante.protocol_texts import Alarm
 from rocinante.raft.core import Raft
 from rocinante.raft.types import Message, MessageType
 from rocinante.storage.snapshots import sync_directory, write_whole
@@ -170,4 +171,4 @@ class Recovery:
     @property
     def reason(self) -> str:
         """The reason for withholding votes, for people; "" if the node votes."""
-        return "started without data: takes entries, gives no vote before it has caught up" if self.active else ""
+        return f"{Alarm.CATCHING_UP}: takes entries, gives no vote before it has caught up" if self.active else ""

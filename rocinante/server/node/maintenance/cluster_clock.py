@@ -39,6 +39,7 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from rocinante.protocol_texts import Alarm
 from rocinante.server.node import bounds
 from rocinante.state.time_correction import TimeCorrection
 
@@ -230,7 +231,7 @@ class ClusterClock:
         """Updates the alarm. Returns whether to follow the wall clock: it is near, or far off and stable."""
         if abs(offset_ms) <= bounds.CLOCK_NEAR_MS:
             if self._jump_ms:
-                logger.info("the clock of this host is near the cluster's time again")
+                logger.info(f"{Alarm.CLOCK_OFF} near the cluster's time again")
             self._jump_ms, self.alarm = 0, ""
             return True
         away_ms = offset_ms if self._jump_ms >= 0 else -offset_ms
@@ -242,7 +243,7 @@ class ClusterClock:
         left_ms = self._jumped_at_ms + bounds.CLOCK_HOLD_MS - at_ms
         is_plausible = abs(offset_ms) <= bounds.CLOCK_PLAUSIBLE_MS
         alarm = self._cluster_alarm(offset_ms) or _host_alarm(offset_ms, left_ms if is_plausible else None)
-        if further or alarm.partition(" is ")[0] != self.alarm.partition(" is ")[0]:
+        if further or Alarm.of(alarm) is not Alarm.of(self.alarm):
             logger.warning("ALARM: %s", alarm)
         self.alarm = alarm
         return is_plausible and left_ms <= 0
@@ -253,11 +254,11 @@ class ClusterClock:
         agreeing = sum(abs(each - offset_ms) <= bounds.CLOCK_NEAR_MS for each in peers)
         if self._wall_ms() < bounds.CLOCK_EARLIEST_MS or 2 * (agreeing + 1) <= len(peers) + 1:
             return ""
-        where = "behind" if offset_ms > 0 else "ahead of"
+        prefix = Alarm.TIME_BEHIND if offset_ms > 0 else f"{Alarm.TIME_AHEAD} of"
         whose = f"the clocks of {agreeing + 1} nodes" if agreeing else "the clock of this host"
         effect = "too late" if offset_ms > 0 else "too early"
         return (
-            f"the cluster's time is {where} {whose} by {_span(offset_ms)}, so flows with their writer's deadline "
+            f"{prefix} {whose} by {_span(offset_ms)}, so flows with their writer's deadline "
             f"expire {effect}: check NTP, and if the clock is right, run `rocinante time set`"
         )
 
@@ -272,7 +273,7 @@ def _host_alarm(offset_ms: int, left_ms: int | None) -> str:
         speed = "twice" if offset_ms > 0 else "half"
         what = f"while this node leads, the cluster's time runs {speed} as fast until they agree"
     where = f"{_span(offset_ms)} {'ahead of' if offset_ms > 0 else 'behind'}"
-    return f"the clock of this host is {where} the cluster's time: {what}; check its NTP"
+    return f"{Alarm.CLOCK_OFF} {where} the cluster's time: {what}; check its NTP"
 
 
 def _correction(offset_ms: int, passed_ms: int, *, held: bool) -> int:

@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 from rocinante.config import StorageOptions
 from rocinante.errors import ResourceExhausted, RocinanteError, StorageError, Unavailable
+from rocinante.protocol_texts import Alarm
 from rocinante.raft.types import SnapshotMeta
 from rocinante.runtime_env import REAL, Surroundings
 from rocinante.server.interfaces import SnapshotInfo
@@ -300,7 +301,7 @@ class Snapshotter:
 
     def _put_off(self, error: Exception) -> None:
         """Leaves the log as it is until a later snapshot."""
-        alarm = f"no snapshot can be written, so the log grows: {error}"
+        alarm = f"{Alarm.NO_SNAPSHOT}, so the log grows: {error}"
         if not self.alarm:
             logger.error("ALARM: %s", alarm)
         self.alarm = alarm

@@ -15,7 +15,7 @@ from random import Random
 from threading import Condition, RLock
 from typing import Any, Final, Protocol, TypeVar
 
-from rocinante import limits
+from rocinante import limits, protocol_texts
 from rocinante.config import ClusterConfig
 from rocinante.errors import Unavailable
 from rocinante.pb.v1 import peer_pb2 as pb
@@ -125,10 +125,11 @@ class Admission:
         if self.log_conflict:
             return self.log_conflict
         if not self.replayed.is_set():
-            return "starting: replaying the log"  # in which it may meet its own removal, and its return later
+            # The log may contain this node's removal, and its return later.
+            return f"{protocol_texts.STARTING}: replaying the log"
         if self.removed:
-            return "the node was removed from the cluster"
-        return "" if self.enabled else "gRPC is switched off"
+            return f"the node was {protocol_texts.REMOVED}"
+        return "" if self.enabled else protocol_texts.GRPC_DISABLED
 
     def deadline(self, timeout_s: float | None = None) -> float:
         """When a request that begins now gives up, by the monotonic clock."""
@@ -149,7 +150,7 @@ class Admission:
         """Returns the deadline of a client's request. Raises Unavailable when the node takes none. While clients leave
         the node, it still takes their requests."""
         if (self.log_conflict or not self.leaves) and (reason := self.refusal):
-            raise Unavailable(f"not ready: {reason}", leader=self.leader)
+            raise Unavailable(f"{protocol_texts.NOT_READY}: {reason}", leader=self.leader)
         return self.deadline(timeout_s)
 
 

@@ -18,6 +18,7 @@ from rocinante.flows import PAIRS, BatchKind, FlowError, unpacked_bytes
 from rocinante.flows.batch import claim_of
 from rocinante.native.fallback.batches import RATIO_MAX
 from rocinante.pb.etcd import rpc_pb2
+from rocinante.protocol_texts import Alarm
 from rocinante.server.node import bounds
 from rocinante.server.node.requests.admission import Admission
 from rocinante.state import command
@@ -48,6 +49,9 @@ _FLOW_BYTES_MAX: Final = 4 * _RECORD_BYTES_MIN
 """So much memory is enough for each `_RECORD_BYTES_MIN` bytes of records: a value outside the rows needs most."""
 _NODES: Final = 8
 """Other nodes may accept flows at the same time, each for its share of the room that is left."""
+_KEY_ALARMS: Final = (Alarm.KEYS_FULL, Alarm.KEYS_NEARLY_FULL)
+_FLOW_ALARMS: Final = (Alarm.FLOWS_FULL, Alarm.FLOWS_NEARLY_FULL)
+_STICK_ALARMS: Final = (Alarm.STICKS_FULL, Alarm.STICKS_NEARLY_FULL)
 
 
 class Quotas:
@@ -155,25 +159,25 @@ class Quotas:
         if disk:
             alarms.append(disk)
         if active := sorted({rpc_pb2.AlarmType.Name(alarm) for _, alarm in self._state.etcd_alarms}):
-            alarms.append(f"a client has activated etcd's alarm {' and '.join(active)}: writes of keys are refused")
+            alarms.append(f"{Alarm.ETCD_ALARM} {' and '.join(active)}: writes of keys are refused")
         sizes = self._state.sizes()
         self.log_bytes = self._engine.log.size_bytes()
         config = self._admission.config
         flows, key_bytes = config.flows, config.limits.key_bytes
         records, size = self._state.flows_usage()
         quotas = (
-            ("keys", sizes["kv_bytes"], key_bytes, "bytes", "limits.keyBytes"),
-            ("flows", records, flows.max_records, "records", "flows.max"),
-            ("flows", size, flows.max_bytes, "bytes", "flows.maxBytes"),
-            ("stick tables' entries", sizes["stick_entries"], STICK_ENTRIES_MAX, "entries", "a fixed bound"),
+            (_KEY_ALARMS, sizes["kv_bytes"], key_bytes, "bytes", "limits.keyBytes"),
+            (_FLOW_ALARMS, records, flows.max_records, "records", "flows.max"),
+            (_FLOW_ALARMS, size, flows.max_bytes, "bytes", "flows.maxBytes"),
+            (_STICK_ALARMS, sizes["stick_entries"], STICK_ENTRIES_MAX, "entries", "a fixed bound"),
         )
-        for what, used, most, unit, option in quotas:
+        for (full, nearly_full), used, most, unit, option in quotas:
             share = f"{used} of {most} {unit} ({option})"
             if used >= most:
-                alarms.append(f"no room for more {what}: {share}; more are refused")
+                alarms.append(f"{full}: {share}; more are refused")
             elif used >= most * bounds.QUOTA_ALARM_RATIO:
-                alarms.append(f"little room for more {what}: {share}")
-            if used >= most and what == "keys":
+                alarms.append(f"{nearly_full}: {share}")
+            if used >= most and full is Alarm.KEYS_FULL:
                 refusals.update(dict.fromkeys(_KEYS, NO_SPACE))
         if alarms and self._state.keys_await_snapshot:
             self.make_room()
@@ -203,17 +207,23 @@ class Quotas:
                 return ""
             left = f"{inodes} inodes left, {reserve} are kept in reserve"
         deletes = "deletes too" if self._is_disk_full else "deletes are taken"
-        return f"the disk is nearly full ({left}); writes are refused, {deletes}"
+        return f"{Alarm.DISK_FULL} ({left}); writes are refused, {deletes}"
 
     def _say(self, alarms: tuple[str, ...]) -> None:
         """Logs each alarm when it first appears. Its figures may change later."""
-        before = {alarm.split(":")[0].split("(")[0] for alarm in self.alarms}
+        before = set(map(_identity, self.alarms))
         for alarm in alarms:
-            if alarm.split(":")[0].split("(")[0] not in before:
+            if _identity(alarm) not in before:
                 logger.error("ALARM: %s", alarm)
         if self.alarms and not alarms:
             logger.warning("alarm over: there is room again")
         self.alarms = alarms
+
+
+def _identity(alarm: str) -> str | None:
+    """Returns the part of an alarm that is constant while it lasts. For etcd's alarms, that includes their names."""
+    prefix = Alarm.of(alarm)
+    return alarm if prefix is Alarm.ETCD_ALARM else prefix
 
 
 def _full_flows(share: str) -> str:

@@ -12,6 +12,7 @@ import pytest
 
 from rocinante.formats.agents import SILENT_MS, AgentView
 from rocinante.formats.health import GROWN, Concern, Headline, Level
+from rocinante.protocol_texts import Alarm
 from rocinante.server.interfaces import LinkState, LinkView, Member, NodeStatus, PeerView
 from rocinante.server.monitoring.alert_catalog import PROBLEMS, alarm_concern
 from rocinante.server.monitoring.health_checks import (
@@ -227,11 +228,9 @@ def test_a_command_is_for_a_shell_whatever_the_name() -> None:
 
 @pytest.mark.parametrize("kind", [kind for kind, each in PROBLEMS.items() if each.alarm])
 def test_each_alarm_that_is_known_is_one_that_some_part_raises(kind: str) -> None:
-    """By its first words: an alarm whose text changes is found by this."""
     parts = [path.read_text() for path in (ROOT / "rocinante").rglob("*.py") if "monitoring" not in path.parts]
-    words = PROBLEMS[kind].alarm.removeprefix("the ").split(" ")
-    begin = " ".join(words[:3]) if kind.startswith(("disk", "clock", "catching")) else words[-1]
-    assert any(begin in text for text in parts)
+    used = f"Alarm.{Alarm(PROBLEMS[kind].alarm).name}"
+    assert any(used in text for text in parts)
 
 
 def test_a_peer_that_a_new_node_has_not_heard_yet_is_not_taken_for_healthy() -> None:

@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 
 from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
 from rocinante.pb.etcd import rpc_pb2 as pb
+from rocinante.protocol_texts import Alarm
 from rocinante.server.api.grpc import bounds
 from rocinante.server.api.grpc.call import Call, Calls, Method
 from rocinante.server.api.grpc.etcd.service import EtcdService
@@ -26,7 +27,7 @@ from rocinante.state import etcd_alarms
 from rocinante.state.command import Kind
 from rocinante.version import ETCD_VERSION
 
-_FULL: Final = ("no room", "the disk is nearly full")
+_FULL: Final = (Alarm.KEYS_FULL, Alarm.FLOWS_FULL, Alarm.STICKS_FULL, Alarm.CONNECTIONS_FULL, Alarm.DISK_FULL)
 
 
 class MaintenanceService(EtcdService):

@@ -22,6 +22,7 @@ from typing import Final, TypeVar
 
 from google.protobuf.message import Message
 
+from rocinante import protocol_texts
 from rocinante.errors import Code, InvalidArgument, OutcomeUnknown, RocinanteError, Unauthenticated
 from rocinante.net.metadata import Metadata
 from rocinante.pb.etcd import rpc_pb2
@@ -80,8 +81,8 @@ class EtcdService(Service):
 
 
 NO_LEADER: Final = "etcdserver: no leader"
-TIMED_OUT: Final = "etcdserver: request timed out"
-LEADER_FAILED: Final = "etcdserver: request timed out, possibly due to previous leader failure"
+TIMED_OUT: Final = protocol_texts.ETCD_TIMED_OUT
+LEADER_FAILED: Final = f"{TIMED_OUT}, possibly due to previous leader failure"
 HAS_LEADER: Final = ("hasleader", "true")
 OF_ETCD: Final = ("/etcdserverpb.", "/v3lockpb.", "/v3electionpb.")
 """The paths of etcd's methods begin with one of these."""

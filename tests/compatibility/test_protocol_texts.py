@@ -1,0 +1,248 @@
+"""Pins the message texts that released clients, agents, the web page and the Ansible roles match on.
+
+The literals are repeated on purpose. If a test fails, restore the text in the product instead of updating the test.
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from rocinante import protocol_texts
+from rocinante.client.key_types import smaller_page
+from rocinante.client.rest_transport import classify_answer
+from rocinante.client.retry import Next, answered
+from rocinante.client.transport import classify
+from rocinante.config import ClusterConfig, Controller
+from rocinante.errors import Code, FailedPrecondition, OutcomeUnknown, ResourceExhausted, Unavailable
+from rocinante.net.messages import CallFault, MessageReader
+from rocinante.net.server import PLAIN_REFUSED
+from rocinante.protocol_texts import Alarm
+from rocinante.server.api.grpc.etcd.service import LEADER_FAILED, of_write
+from rocinante.server.auth.policy import BY_CERTIFICATE, BY_TOKEN, NO_TOKEN, UNKNOWN_TOKEN, Listed, Policy
+from rocinante.server.auth.principal import ANYBODY
+from rocinante.server.monitoring.alert_catalog import alarm_concern
+from rocinante.server.node.consensus.recovery import Marker
+from rocinante.server.node.requests.admission import Admission
+from rocinante.state.kv.errors import response_too_large
+from rocinante.state.machine import StateMachine
+from rocinante.state.snapshot.format import MAGIC, SnapshotError
+from rocinante.state.sticks import bounds as stick_bounds
+from rocinante.sticks import StickEntry
+from tests.support.tools import ROOT
+from tests.unit.state.stick_helpers import TABLES, driver, put
+
+CONFIG = ClusterConfig("test", (Controller("node1", "127.0.0.1", 35001, 8001),))
+
+FRAGMENTS = {
+    "NOT_READY": "not ready",
+    "NO_LEADER": "no leader",
+    "ETCD_TIMED_OUT": "etcdserver: request timed out",
+    "NO_SUCH_PATH": "there is nothing at ",
+    "STICK_QUOTA": ("table:", "batch:"),
+    "MESSAGE_TOO_LARGE": "larger than max",
+    "ASKS_FOR_PAGES": "page through",
+    "CACERT_OPTION": "--cacert",
+    "ACCESS_EXPIRED": "expired",
+    "ALREADY_VOTER": "is a voter already",
+    "STARTING": "starting",
+    "GRPC_DISABLED": "gRPC is switched off",
+    "REMOVED": "removed from the cluster",
+    "ALARM_OVER": "over: ",
+}
+
+ALARM_KINDS = {
+    "the disk has stalled": "disk-stalled",
+    "the node has stalled": "stalled",
+    "the node cannot serve requests": "not-serving",
+    "the disk is nearly full": "disk-full",
+    "the committed log conflicts": "log-conflict",
+    "no snapshot can be written": "no-snapshot",
+    "no room for more keys": "keys-full",
+    "a client has activated etcd's alarm": "etcd-alarm",
+    "no room for more flows": "flows-full",
+    "no room for more stick tables' entries": "sticks-full",
+    "little room for more keys": "keys-nearly-full",
+    "little room for more flows": "flows-nearly-full",
+    "little room for more stick tables' entries": "sticks-nearly-full",
+    "no room for more connections": "connections-full",
+    "the clock of this host is": "clock-off",
+    "the cluster's time is ahead": "time-ahead",
+    "the cluster's time is behind": "time-behind",
+    "started without data": "catching-up",
+    "the configuration on the disk": "configuration-refused",
+    "the access files on the disk": "access-refused",
+    "the audit log on the disk": "audit-refused",
+    "new certificates are not taken": "certificate-refused",
+    "other nodes do not believe this one": "certificate-disbelieved",
+    "the certificate has ended": "certificate-ended",
+    "the authority has ended": "authority-ended",
+    "the certificate ends in": "certificate-ends",
+    "the authority ends in": "authority-ends",
+}
+
+ETCD_ERRORS = {
+    "election: no leader",
+    "election: not leader",
+    "etcdserver: authentication failed, invalid user ID or password",
+    "etcdserver: authentication is not enabled",
+    "etcdserver: corrupt cluster",
+    "etcdserver: duplicate key given in txn request",
+    "etcdserver: invalid auth management",
+    "etcdserver: invalid auth token",
+    "etcdserver: invalid sort option",
+    "etcdserver: key is not provided",
+    "etcdserver: key not found",
+    "etcdserver: lease already exists",
+    "etcdserver: lease is provided",
+    "etcdserver: member not found",
+    "etcdserver: mvcc: database space exceeded",
+    "etcdserver: mvcc: required revision has been compacted",
+    "etcdserver: mvcc: required revision is a future revision",
+    "etcdserver: no leader",
+    "etcdserver: permission denied",
+    "etcdserver: permission is not granted to the role",
+    "etcdserver: permission not given",
+    "etcdserver: request is too large",
+    "etcdserver: request timed out",
+    "etcdserver: requested lease not found",
+    "etcdserver: revision of auth store is old",
+    "etcdserver: role is not granted to the user",
+    "etcdserver: role name already exists",
+    "etcdserver: role name is empty",
+    "etcdserver: role name not found",
+    "etcdserver: root user does not exist",
+    "etcdserver: root user does not have root role",
+    "etcdserver: too large lease TTL",
+    "etcdserver: too many operations in txn request",
+    "etcdserver: user name already exists",
+    "etcdserver: user name is empty",
+    "etcdserver: user name not found",
+    "etcdserver: value is provided",
+    "mutex: session is expired",
+    "mvcc: duplicate watch ID provided on the WatchStream",
+    "mvcc: watcher range is empty",
+}
+"""etcd's clients identify these errors by their full text."""
+
+
+def test_fragments_are_unchanged() -> None:
+    assert {name: value for name, value in vars(protocol_texts).items() if name.isupper()} == FRAGMENTS
+
+
+def test_alarm_prefixes_are_unchanged() -> None:
+    assert set(Alarm) == set(ALARM_KINDS)
+    for prefix, kind in ALARM_KINDS.items():
+        assert Alarm.of(f"{prefix}: details") == prefix
+        assert alarm_concern("node1", f"{prefix}: details").kind == kind
+
+
+def test_etcd_errors_are_unchanged() -> None:
+    literal = re.compile(r'"((?:etcdserver|mvcc|mutex|election): [^"]+)"')
+    found = {text for path in (ROOT / "rocinante").rglob("*.py") for text in literal.findall(path.read_text())}
+    assert found >= ETCD_ERRORS
+    assert LEADER_FAILED == "etcdserver: request timed out, possibly due to previous leader failure"
+
+
+@pytest.mark.parametrize(
+    ("path", "text"),
+    [
+        ("ansible/roles/backup/templates/report.j2", "this software reads"),
+        ("ansible/roles/gate/vars/main.yml", "the certificate ends"),
+        ("ansible/roles/gate/tasks/main.yml", "is not well after"),
+        ("ansible/roles/roll/vars/main.yml", "is not well after"),
+        ("ansible/roles/gateway/templates/keepalived.conf.j2", "# Of the role gateway.\n"),
+        ("ansible/roles/uninstall/tasks/main.yml", "# Of the role gateway."),
+        ("ansible/roles/membership/tasks/main.yml", "is a voter already"),
+        ("www/js/login.js", '"expired"'),
+        ("www/js/session.js", '"not asked"'),
+    ],
+)
+def test_roles_and_web_page_use_the_pinned_text(path: str, text: str) -> None:
+    assert text in (ROOT / path).read_text()
+
+
+def test_unready_node_rejects_requests_with_a_known_outcome() -> None:
+    with pytest.raises(Unavailable, match=r"^not ready") as caught:
+        Admission(CONFIG).admit()
+    assert not classify("UNAVAILABLE", caught.value.message, (), "Put").unknown
+    assert not classify("UNAVAILABLE", "no leader for 3 s", (), "Put").unknown
+    assert classify("UNAVAILABLE", "any other text", (), "Put").unknown
+
+
+def test_not_ready_reasons_contain_their_fragments() -> None:
+    admission = Admission(CONFIG)
+    assert admission.refusal.startswith("starting")
+    admission.replayed.set()
+    admission.enabled = False
+    assert admission.refusal == "gRPC is switched off"
+    admission.removed = True
+    assert "removed from the cluster" in admission.refusal
+
+
+def test_write_timeout_without_session_has_an_unknown_outcome() -> None:
+    error = of_write((), OutcomeUnknown("timeout"))
+    assert error.message == "etcdserver: request timed out"
+    assert classify(error.code, error.message, (("rocinante-leader", ""),), "Put").unknown
+
+
+def test_unknown_route_is_not_a_missing_key() -> None:
+    body = b'{"error": {"code": "NOT_FOUND", "message": "there is nothing at /v1/new"}}'
+    assert isinstance(classify_answer(404, body).error, FailedPrecondition)
+
+
+@pytest.mark.parametrize(
+    ("bound", "message"),
+    [
+        ("TABLES_MAX", "table: there are 0 stick tables already"),
+        ("ENTRIES_MAX", "batch: the stick tables hold at most 0 entries"),
+        ("OUTSIDE_BYTES_MAX", "batch: long data takes at most 0 bytes"),
+    ],
+)
+def test_stick_quota_errors_are_unchanged(bound: str, message: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The full text is pinned, because client sessions store it in the replicated state."""
+    monkeypatch.setattr(stick_bounds, bound, 0)
+    with pytest.raises(ResourceExhausted) as caught:
+        put(driver(), TABLES[0], StickEntry(b"\0\0\0\1", b""))
+    assert caught.value.message == message
+    assert message.startswith(protocol_texts.STICK_QUOTA)
+
+
+def test_oversized_response_asks_for_pages() -> None:
+    error = response_too_large()
+    assert "page through" in error.message
+    assert answered(error.code, error.message).then is Next.STOP
+    assert smaller_page(100, error) < 100
+
+
+def test_oversized_message_is_not_retried() -> None:
+    with pytest.raises(CallFault, match="larger than max") as caught:
+        MessageReader(100).feed(b"\0" + (101).to_bytes(4, "big"))
+    assert answered(Code.RESOURCE_EXHAUSTED, str(caught.value)).then is Next.STOP
+
+
+def test_authentication_errors_contain_only_their_own_fragment() -> None:
+    policy = Policy(listed=[Listed("app", certificates=("app",), expires_s=1.0, expires="1970-01-01")])
+    assert "expired" in policy.holder("", ["app"]).refusal
+    assert "--cacert" in PLAIN_REFUSED
+    for message in (NO_TOKEN, UNKNOWN_TOKEN):
+        assert "expired" not in message
+        assert "--cacert" not in message
+
+
+def test_login_methods_are_unchanged() -> None:
+    assert (BY_TOKEN, BY_CERTIFICATE, ANYBODY.how) == ("token", "certificate", "not asked")
+
+
+def test_unsupported_snapshot_version_is_recognizable() -> None:
+    with pytest.raises(SnapshotError, match="this software reads"):
+        StateMachine().restore([MAGIC + b"\xff\xff" + bytes(64)])
+
+
+def test_recovery_marker_format_is_unchanged(tmp_path: Path) -> None:
+    path = tmp_path / "marker"
+    Marker(path).set((7, 3))
+    assert "begun from 7 of term 3" in path.read_text().splitlines()
+    assert Marker(path).base() == (7, 3)
