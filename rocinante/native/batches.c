@@ -1,346 +1,355 @@
-/* Python's side of packed.h and rows.h. */
+/* Python bindings for packed.h and rows.h. */
 #include "glue.h"
 
 #include "packed.h"
 #include "rows.h"
 
-/* Reads the columns of a packed batch. Returns 0 with an exception if this is none. */
-static int read_packed(buffers *held, PyObject *given, packed_batch *batch) {
-    size_t bytes;
-    const uint8_t *at = hold(held, given, 0, &bytes);
-    if (!at) return 0;
-    if (packed_read(batch, at, bytes)) return 1;
-    PyErr_SetString(PyExc_ValueError, "this is no packed batch");
+/* Acquires and parses a packed batch. Returns 0 with an exception set if `obj` is not one. */
+static int acquire_packed(buffer_set *bufs, PyObject *obj, packed_batch *batch) {
+    size_t size;
+    const uint8_t *data = acquire_buffer(bufs, obj, 0, &size);
+    if (!data) return 0;
+    if (packed_parse(batch, data, size)) return 1;
+    PyErr_SetString(PyExc_ValueError, "not a packed batch");
     return 0;
 }
 
-static PyObject *is_canonical_packed(PyObject *module, PyObject *given) {
+static PyObject *is_canonical_packed(PyObject *module, PyObject *obj) {
     (void)module;
-    buffers held = {.count = 0};
+    buffer_set bufs = {.count = 0};
     packed_batch batch;
-    size_t bytes;
-    const uint8_t *at = hold(&held, given, 0, &bytes);
-    if (!at) return NULL;
-    int right = packed_read(&batch, at, bytes);
-    if (right) {
-        OTHERS_MAY_RUN(batch.count);
-        right = packed_is_tight(&batch);
-        OTHERS_WAIT;
+    size_t size;
+    const uint8_t *data = acquire_buffer(&bufs, obj, 0, &size);
+    if (!data) return NULL;
+    int is_canonical = packed_parse(&batch, data, size);
+    if (is_canonical) {
+        RELEASE_GIL_IF_LARGE(batch.count);
+        is_canonical = packed_is_canonical(&batch);
+        REACQUIRE_GIL;
     }
-    return let_go(&held, PyBool_FromLong(right));
+    return release_buffers(&bufs, PyBool_FromLong(is_canonical));
 }
 
-static PyObject *has_invalid_records(PyObject *module, PyObject *given) {
+static PyObject *has_invalid_records(PyObject *module, PyObject *obj) {
     (void)module;
-    buffers held = {.count = 0};
+    buffer_set bufs = {.count = 0};
     packed_batch batch;
-    if (!read_packed(&held, given, &batch)) return let_go(&held, NULL);
-    OTHERS_MAY_RUN(batch.count);
-    int sound = packed_is_sound(&batch);
-    OTHERS_WAIT;
-    return let_go(&held, PyBool_FromLong(!sound));
+    if (!acquire_packed(&bufs, obj, &batch)) return release_buffers(&bufs, NULL);
+    RELEASE_GIL_IF_LARGE(batch.count);
+    int valid = packed_records_valid(&batch);
+    REACQUIRE_GIL;
+    return release_buffers(&bufs, PyBool_FromLong(!valid));
 }
 
-/* Writes records, or a part of each, one after the other. */
-static void write_part(const packed_batch *batch, unsigned first, unsigned stop, uint8_t *to) {
-    packed_part part;
-    packed_begin(&part, batch, first, stop, 0);
-    for (uint32_t at = 0, count; at < batch->count; at += count) {
-        count = packed_next(&part, at);
-        memcpy(to, part.records, (size_t)count * part.bytes);
-        to += (size_t)count * part.bytes;
+/* Decodes the columns [first, stop) of all records into consecutive items at `dst`. */
+static void decode_records(const packed_batch *batch, unsigned first, unsigned stop, uint8_t *dst) {
+    packed_cursor cursor;
+    packed_cursor_init(&cursor, batch, first, stop, 0);
+    for (uint32_t start = 0, count; start < batch->count; start += count) {
+        count = packed_cursor_read(&cursor, start);
+        memcpy(dst, cursor.records, (size_t)count * cursor.stride);
+        dst += (size_t)count * cursor.stride;
     }
 }
 
-static PyObject *unpack_part(PyObject *const *given, Py_ssize_t count, int of_values) {
-    if (!takes(count, 2)) return NULL;
-    buffers held = {.count = 0};
+static PyObject *unpack_into(PyObject *const *args, Py_ssize_t nargs, int values_only) {
+    if (!check_arg_count(nargs, 2)) return NULL;
+    buffer_set bufs = {.count = 0};
     packed_batch batch;
-    size_t room;
-    if (!read_packed(&held, given[0], &batch)) return let_go(&held, NULL);
-    uint8_t *to = hold(&held, given[1], 1, &room);
-    if (!to) return let_go(&held, NULL);
-    const layout *of = batch.layout;
-    if (room != (uint64_t)batch.count * (of_values ? of->value_bytes : of->key_bytes)) {
-        PyErr_SetString(PyExc_ValueError, "what is written to has another length than the batch");
-        return let_go(&held, NULL);
+    size_t dst_size;
+    if (!acquire_packed(&bufs, args[0], &batch)) return release_buffers(&bufs, NULL);
+    uint8_t *dst = acquire_buffer(&bufs, args[1], 1, &dst_size);
+    if (!dst) return release_buffers(&bufs, NULL);
+    const record_layout *layout = batch.layout;
+    if (dst_size != (uint64_t)batch.count * (values_only ? layout->value_bytes : layout->key_bytes)) {
+        PyErr_SetString(PyExc_ValueError, "output buffer size does not match the batch");
+        return release_buffers(&bufs, NULL);
     }
-    OTHERS_MAY_RUN(batch.count);
-    write_part(&batch, of_values ? of->key_columns : 0, of_values ? of->columns : of->key_columns, to);
-    OTHERS_WAIT;
-    return let_go(&held, Py_NewRef(Py_None));
+    RELEASE_GIL_IF_LARGE(batch.count);
+    decode_records(&batch, values_only ? layout->key_columns : 0, values_only ? layout->columns : layout->key_columns,
+                   dst);
+    REACQUIRE_GIL;
+    return release_buffers(&bufs, Py_NewRef(Py_None));
 }
 
-static PyObject *unpack_keys(PyObject *module, PyObject *const *given, Py_ssize_t count) {
+static PyObject *unpack_keys(PyObject *module, PyObject *const *args, Py_ssize_t nargs) {
     (void)module;
-    return unpack_part(given, count, 0);
+    return unpack_into(args, nargs, 0);
 }
 
-static PyObject *unpack_values(PyObject *module, PyObject *const *given, Py_ssize_t count) {
+static PyObject *unpack_values(PyObject *module, PyObject *const *args, Py_ssize_t nargs) {
     (void)module;
-    return unpack_part(given, count, 1);
+    return unpack_into(args, nargs, 1);
 }
 
-static PyObject *unpack(PyObject *module, PyObject *given) {
+static PyObject *unpack(PyObject *module, PyObject *obj) {
     (void)module;
-    buffers held = {.count = 0};
+    buffer_set bufs = {.count = 0};
     packed_batch batch;
-    if (!read_packed(&held, given, &batch)) return let_go(&held, NULL);
-    const layout *of = batch.layout;
-    size_t record = (size_t)of->key_bytes + of->value_bytes;
-    PyObject *made = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(HEADER_BYTES + batch.count * record));
-    if (!made) return let_go(&held, NULL);
-    uint8_t *to = (uint8_t *)PyBytes_AsString(made);
-    memcpy(to, held.views[0].buf, HEADER_BYTES);
-    to[5] = of->kind;
-    OTHERS_MAY_RUN(batch.count);
-    write_part(&batch, 0, of->columns, to + HEADER_BYTES);
-    OTHERS_WAIT;
-    return let_go(&held, made);
+    if (!acquire_packed(&bufs, obj, &batch)) return release_buffers(&bufs, NULL);
+    const record_layout *layout = batch.layout;
+    size_t record_bytes = (size_t)layout->key_bytes + layout->value_bytes;
+    PyObject *result = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(HEADER_BYTES + batch.count * record_bytes));
+    if (!result) return release_buffers(&bufs, NULL);
+    uint8_t *dst = (uint8_t *)PyBytes_AsString(result);
+    memcpy(dst, bufs.views[0].buf, HEADER_BYTES);
+    dst[5] = layout->kind;
+    RELEASE_GIL_IF_LARGE(batch.count);
+    decode_records(&batch, 0, layout->columns, dst + HEADER_BYTES);
+    REACQUIRE_GIL;
+    return release_buffers(&bufs, result);
 }
 
-/* Holds a batch of a fixed kind. Returns NULL, with an exception only if the object has no bytes, where it is none. */
-static const layout *hold_fixed(
-    buffers *held, PyObject *given, const uint8_t **records, uint32_t *count, size_t *bytes) {
-    const uint8_t *at = hold(held, given, 0, bytes);
-    if (!at) return NULL;
-    *records = at + HEADER_BYTES;
-    return fixed_read(at, *bytes, count);
+/* Acquires and parses a fixed-kind batch. Returns NULL if `obj` is not one; an exception is set only if its buffer
+   could not be acquired. */
+static const record_layout *acquire_fixed(
+    buffer_set *bufs, PyObject *obj, const uint8_t **records, uint32_t *count, size_t *size) {
+    const uint8_t *data = acquire_buffer(bufs, obj, 0, size);
+    if (!data) return NULL;
+    *records = data + HEADER_BYTES;
+    return fixed_parse(data, *size, count);
 }
 
-static PyObject *refuse_fixed(void) {
-    if (!PyErr_Occurred()) PyErr_SetString(PyExc_ValueError, "this is no batch of a fixed kind");
+static PyObject *raise_not_fixed(void) {
+    if (!PyErr_Occurred()) PyErr_SetString(PyExc_ValueError, "not a batch of a fixed kind");
     return NULL;
 }
 
-static PyObject *pack(PyObject *module, PyObject *given) {
+static PyObject *pack(PyObject *module, PyObject *obj) {
     (void)module;
-    buffers held = {.count = 0};
-    size_t bytes;
+    buffer_set bufs = {.count = 0};
+    size_t fixed_size;
     uint32_t count;
     const uint8_t *records;
-    const layout *of = hold_fixed(&held, given, &records, &count, &bytes);
-    if (!of) return let_go(&held, refuse_fixed());
+    const record_layout *layout = acquire_fixed(&bufs, obj, &records, &count, &fixed_size);
+    if (!layout) return release_buffers(&bufs, raise_not_fixed());
     packed_batch plan;
-    size_t size;
+    size_t packed_size;
     {
-        OTHERS_MAY_RUN(count);
-        size = packed_plan(&plan, of, records, count);
-        OTHERS_WAIT;
+        RELEASE_GIL_IF_LARGE(count);
+        packed_size = packed_plan(&plan, layout, records, count);
+        REACQUIRE_GIL;
     }
-    if (size >= bytes || size * RATIO_MAX < bytes) return let_go(&held, Py_NewRef(Py_None));
-    PyObject *made = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)size);
-    if (!made) return let_go(&held, NULL);
-    uint8_t *to = (uint8_t *)PyBytes_AsString(made);
-    OTHERS_MAY_RUN(count);
-    packed_write(&plan, records, to);
-    OTHERS_WAIT;
-    return let_go(&held, made);
+    if (packed_size >= fixed_size || packed_size * RATIO_MAX < fixed_size)
+        return release_buffers(&bufs, Py_NewRef(Py_None));
+    PyObject *result = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)packed_size);
+    if (!result) return release_buffers(&bufs, NULL);
+    uint8_t *dst = (uint8_t *)PyBytes_AsString(result);
+    RELEASE_GIL_IF_LARGE(count);
+    packed_write(&plan, records, dst);
+    REACQUIRE_GIL;
+    return release_buffers(&bufs, result);
 }
 
-static PyObject *find_invalid_record(PyObject *module, PyObject *given) {
+static PyObject *find_invalid_record(PyObject *module, PyObject *obj) {
     (void)module;
-    buffers held = {.count = 0};
-    size_t bytes;
-    uint32_t count, found;
+    buffer_set bufs = {.count = 0};
+    size_t size;
+    uint32_t count, invalid;
     const uint8_t *records;
-    const layout *of = hold_fixed(&held, given, &records, &count, &bytes);
-    if (!of) return let_go(&held, refuse_fixed());
-    OTHERS_MAY_RUN(count);
-    found = fixed_suspect(of, records, count);
-    OTHERS_WAIT;
-    return let_go(&held, PyLong_FromLong(found < count ? (long)found : -1));
+    const record_layout *layout = acquire_fixed(&bufs, obj, &records, &count, &size);
+    if (!layout) return release_buffers(&bufs, raise_not_fixed());
+    RELEASE_GIL_IF_LARGE(count);
+    invalid = fixed_find_invalid(layout, records, count);
+    REACQUIRE_GIL;
+    return release_buffers(&bufs, PyLong_FromLong(invalid < count ? (long)invalid : -1));
 }
 
-static PyObject *is_complete(PyObject *module, PyObject *given) {
+static PyObject *is_complete(PyObject *module, PyObject *obj) {
     (void)module;
-    buffers held = {.count = 0};
-    size_t bytes;
+    buffer_set bufs = {.count = 0};
+    size_t size;
     uint32_t count;
     const uint8_t *records;
-    const layout *of = hold_fixed(&held, given, &records, &count, &bytes);
-    if (PyErr_Occurred()) return let_go(&held, NULL);
-    int is = of && count && (of->key_bytes == 16 || !fixed_may_be_mapped(records));
-    if (is) {
-        OTHERS_MAY_RUN(count);
-        is = fixed_suspect(of, records, count) == count && fixed_have_times(of, records, count);
-        OTHERS_WAIT;
+    const record_layout *layout = acquire_fixed(&bufs, obj, &records, &count, &size);
+    if (PyErr_Occurred()) return release_buffers(&bufs, NULL);
+    int complete = layout && count && (layout->key_bytes == 16 || !fixed_may_be_mapped(records));
+    if (complete) {
+        RELEASE_GIL_IF_LARGE(count);
+        complete = fixed_find_invalid(layout, records, count) == count && fixed_has_timestamps(layout, records, count);
+        REACQUIRE_GIL;
     }
-    return let_go(&held, PyBool_FromLong(is));
+    return release_buffers(&bufs, PyBool_FromLong(complete));
 }
 
-/* --- into rows */
+/* --- table rows */
 
-/* Reads the rows of a call, and the table's arrays. `given` has rows, values, slots, earliest, states, changed, change.
-   Returns 0 with an exception. */
-static int read_table(
-    buffers *held, PyObject *const *given, row_table *table, const uint8_t **rows, size_t *count) {
-    size_t bytes, slots, earliest, states, changed = 0;
-    if (!(*rows = hold(held, given[0], 0, &bytes)) || !(table->slots = hold(held, given[2], 1, &slots)) ||
-        !(table->earliest = hold(held, given[3], 1, &earliest)) || !(table->states = hold(held, given[4], 1, &states)))
+/* Acquires and validates the row numbers and the table's arrays. `args` is (rows, values, slots, earliest, states,
+   changed, change). Returns 0 with an exception set on failure. */
+static int acquire_table(
+    buffer_set *bufs, PyObject *const *args, row_table *table, const uint8_t **rows, size_t *count) {
+    size_t rows_bytes, slots_bytes, earliest_bytes, states_bytes, changed_bytes = 0;
+    if (!(*rows = acquire_buffer(bufs, args[0], 0, &rows_bytes)) ||
+        !(table->slots = acquire_buffer(bufs, args[2], 1, &slots_bytes)) ||
+        !(table->earliest = acquire_buffer(bufs, args[3], 1, &earliest_bytes)) ||
+        !(table->states = acquire_buffer(bufs, args[4], 1, &states_bytes)))
         return 0;
     table->changed = NULL;
-    if (given[6] != Py_None) {
-        unsigned long change = PyLong_AsUnsignedLong(given[6]);
-        if (PyErr_Occurred() || !(table->changed = hold(held, given[5], 1, &changed))) return 0;
+    if (args[6] != Py_None) {
+        unsigned long change = PyLong_AsUnsignedLong(args[6]);
+        if (PyErr_Occurred() || !(table->changed = acquire_buffer(bufs, args[5], 1, &changed_bytes))) return 0;
         table->change = (uint32_t)change;
     }
-    *count = bytes / 8;
-    table->capacity = states;
-    table->slot_bytes = states ? slots / states : 0;
-    size_t blocks = (states + BLOCK_ROWS - 1) / BLOCK_ROWS;
-    if (bytes % 8 || table->slot_bytes < 8 || earliest != blocks * 8 || slots != states * table->slot_bytes ||
-        (table->changed && changed != states * 4)) {
-        PyErr_SetString(PyExc_ValueError, "these arrays are not those of one table");
+    *count = rows_bytes / 8;
+    table->capacity = states_bytes;
+    table->slot_bytes = states_bytes ? slots_bytes / states_bytes : 0;
+    size_t blocks = (states_bytes + BLOCK_ROWS - 1) / BLOCK_ROWS;
+    if (rows_bytes % 8 || table->slot_bytes < 8 || earliest_bytes != blocks * 8 ||
+        slots_bytes != states_bytes * table->slot_bytes || (table->changed && changed_bytes != states_bytes * 4)) {
+        PyErr_SetString(PyExc_ValueError, "table arrays have inconsistent sizes");
         return 0;
     }
-    if (rows_are_inside(table, *rows, *count)) return 1;
-    PyErr_SetString(PyExc_IndexError, "the table has no such row");
+    if (rows_in_bounds(table, *rows, *count)) return 1;
+    PyErr_SetString(PyExc_IndexError, "row is out of range");
     return 0;
 }
 
-/* Makes room for the rows that end sooner, if the call asks for them. Returns 0 with an exception. */
-static int make_sooner(const row_table *table, size_t records, uint8_t **sooner) {
-    *sooner = table->changed ? PyMem_Malloc(8 * records + 1) : NULL;
-    if (!table->changed || *sooner) return 1;
+/* Allocates the output for rows whose deadline moves earlier, if the caller tracks changes. Returns 0 with an exception
+   set on failure. */
+static int alloc_earlier(const row_table *table, size_t records, uint8_t **earlier) {
+    *earlier = table->changed ? PyMem_Malloc(8 * records + 1) : NULL;
+    if (!table->changed || *earlier) return 1;
     PyErr_NoMemory();
     return 0;
 }
 
-static PyObject *take_sooner(uint8_t *sooner, size_t count) {
-    PyObject *made = PyBytes_FromStringAndSize((const char *)sooner, sooner ? (Py_ssize_t)(8 * count) : 0);
-    PyMem_Free(sooner);
-    return made;
+/* Converts that output to a bytes object and frees it. */
+static PyObject *earlier_to_bytes(uint8_t *earlier, size_t count) {
+    PyObject *result = PyBytes_FromStringAndSize((const char *)earlier, earlier ? (Py_ssize_t)(8 * count) : 0);
+    PyMem_Free(earlier);
+    return result;
 }
 
-static size_t packed_sooner(const row_table *table, const packed_batch *batch, const uint8_t *rows, uint8_t *sooner) {
-    packed_part deadlines;
+static size_t packed_find_earlier(
+    const row_table *table, const packed_batch *batch, const uint8_t *rows, uint8_t *earlier) {
+    packed_cursor deadlines;
     size_t found = 0;
-    unsigned column = batch->layout->key_columns;
-    packed_begin(&deadlines, batch, column, column + 1, 0);
-    for (uint32_t at = 0, some; at < batch->count; at += some) {
-        some = packed_next(&deadlines, at);
-        found += rows_sooner(table, rows + 8 * (size_t)at, some, deadlines.records, 8, sooner + 8 * found);
+    unsigned deadline_column = batch->layout->key_columns;
+    packed_cursor_init(&deadlines, batch, deadline_column, deadline_column + 1, 0);
+    for (uint32_t start = 0, block_count; start < batch->count; start += block_count) {
+        block_count = packed_cursor_read(&deadlines, start);
+        found += rows_find_earlier(table, rows + 8 * (size_t)start, block_count, deadlines.records, 8,
+                                   earlier + 8 * found);
     }
     return found;
 }
 
-static PyObject *write_packed(PyObject *module, PyObject *const *given, Py_ssize_t count) {
+static PyObject *write_packed(PyObject *module, PyObject *const *args, Py_ssize_t nargs) {
     (void)module;
-    if (!takes(count, 7)) return NULL;
-    buffers held = {.count = 0};
+    if (!check_arg_count(nargs, 7)) return NULL;
+    buffer_set bufs = {.count = 0};
     packed_batch batch;
     row_table table;
     const uint8_t *rows;
-    uint8_t *sooner;
+    uint8_t *earlier;
     size_t records, found = 0;
-    if (!read_packed(&held, given[1], &batch) || !read_table(&held, given, &table, &rows, &records))
-        return let_go(&held, NULL);
+    if (!acquire_packed(&bufs, args[1], &batch) || !acquire_table(&bufs, args, &table, &rows, &records))
+        return release_buffers(&bufs, NULL);
     if (records != batch.count || table.slot_bytes != batch.layout->value_bytes) {
-        PyErr_SetString(PyExc_ValueError, "each record needs a row, whose slot has the width of its value");
-        return let_go(&held, NULL);
+        PyErr_SetString(PyExc_ValueError, "expected one row per record, and slots as wide as the values");
+        return release_buffers(&bufs, NULL);
     }
-    if (!make_sooner(&table, records, &sooner)) return let_go(&held, NULL);
-    OTHERS_MAY_RUN(records);
-    if (sooner) found = packed_sooner(&table, &batch, rows, sooner);
-    packed_part part;
-    packed_begin(&part, &batch, batch.layout->key_columns, batch.layout->columns, 0);
-    for (uint32_t at = 0, some; at < batch.count; at += some) {
-        some = packed_next(&part, at);
-        rows_write(&table, rows + 8 * (size_t)at, some, part.records, (ptrdiff_t)part.bytes);
+    if (!alloc_earlier(&table, records, &earlier)) return release_buffers(&bufs, NULL);
+    RELEASE_GIL_IF_LARGE(records);
+    if (earlier) found = packed_find_earlier(&table, &batch, rows, earlier);
+    packed_cursor cursor;
+    packed_cursor_init(&cursor, &batch, batch.layout->key_columns, batch.layout->columns, 0);
+    for (uint32_t start = 0, block_count; start < batch.count; start += block_count) {
+        block_count = packed_cursor_read(&cursor, start);
+        rows_write(&table, rows + 8 * (size_t)start, block_count, cursor.records, (ptrdiff_t)cursor.stride);
     }
-    OTHERS_WAIT;
-    return let_go(&held, take_sooner(sooner, found));
+    REACQUIRE_GIL;
+    return release_buffers(&bufs, earlier_to_bytes(earlier, found));
 }
 
-static PyObject *write_values(PyObject *module, PyObject *const *given, Py_ssize_t count) {
+static PyObject *write_values(PyObject *module, PyObject *const *args, Py_ssize_t nargs) {
     (void)module;
-    if (!takes(count, 7)) return NULL;
-    buffers held = {.count = 0};
+    if (!check_arg_count(nargs, 7)) return NULL;
+    buffer_set bufs = {.count = 0};
     row_table table;
     const uint8_t *rows, *values;
-    uint8_t *sooner;
-    size_t records, there, found = 0;
+    uint8_t *earlier;
+    size_t records, value_count, found = 0;
     ptrdiff_t stride;
-    if (!read_table(&held, given, &table, &rows, &records) ||
-        !(values = hold_items(&held, given[1], table.slot_bytes, &there, &stride)))
-        return let_go(&held, NULL);
-    if (records != there) {
-        PyErr_SetString(PyExc_ValueError, "each value needs a row");
-        return let_go(&held, NULL);
+    if (!acquire_table(&bufs, args, &table, &rows, &records) ||
+        !(values = acquire_strided(&bufs, args[1], table.slot_bytes, &value_count, &stride)))
+        return release_buffers(&bufs, NULL);
+    if (records != value_count) {
+        PyErr_SetString(PyExc_ValueError, "expected one row per value");
+        return release_buffers(&bufs, NULL);
     }
-    if (!make_sooner(&table, records, &sooner)) return let_go(&held, NULL);
-    OTHERS_MAY_RUN(records);
-    if (sooner) found = rows_sooner(&table, rows, records, values, stride, sooner);
+    if (!alloc_earlier(&table, records, &earlier)) return release_buffers(&bufs, NULL);
+    RELEASE_GIL_IF_LARGE(records);
+    if (earlier) found = rows_find_earlier(&table, rows, records, values, stride, earlier);
     rows_write(&table, rows, records, values, stride);
-    OTHERS_WAIT;
-    return let_go(&held, take_sooner(sooner, found));
+    REACQUIRE_GIL;
+    return release_buffers(&bufs, earlier_to_bytes(earlier, found));
 }
 
-/* Reads the arrays of a call, which come in pairs: rows are copied from one with at least `from` rows to one with `to`
-   rows. Returns the number of pairs, or -1 with an exception. */
-static Py_ssize_t read_copies(
-    buffers *held, PyObject *from_all, PyObject *to_all, size_t from, size_t to, row_copy *copies) {
+/* Acquires two tuples of arrays as pairs. Each source must have at least `src_rows` rows, and each destination exactly
+   `dst_rows`. Returns the number of pairs, or -1 with an exception set. */
+static Py_ssize_t acquire_array_pairs(
+    buffer_set *bufs, PyObject *sources, PyObject *destinations, size_t src_rows, size_t dst_rows, array_pair *pairs) {
     enum { ARRAYS_MAX = (BUFFERS_MAX - 2) / 2 };
-    Py_ssize_t arrays = PyTuple_Size(from_all), others = arrays < 0 ? -1 : PyTuple_Size(to_all);
-    if (others < 0) return -1;
-    int fits = arrays == others && arrays <= ARRAYS_MAX;
-    for (Py_ssize_t n = 0; n < arrays && fits; n++) {
-        size_t there, room;
-        row_copy *each = &copies[n];
-        if (!(each->from = hold(held, PyTuple_GetItem(from_all, n), 0, &there)) ||
-            !(each->to = hold(held, PyTuple_GetItem(to_all, n), 1, &room)))
+    Py_ssize_t pair_count = PyTuple_Size(sources), dst_count = pair_count < 0 ? -1 : PyTuple_Size(destinations);
+    if (dst_count < 0) return -1;
+    int valid = pair_count == dst_count && pair_count <= ARRAYS_MAX;
+    for (Py_ssize_t i = 0; i < pair_count && valid; i++) {
+        size_t src_size, dst_size;
+        array_pair *pair = &pairs[i];
+        if (!(pair->src = acquire_buffer(bufs, PyTuple_GetItem(sources, i), 0, &src_size)) ||
+            !(pair->dst = acquire_buffer(bufs, PyTuple_GetItem(destinations, i), 1, &dst_size)))
             return -1;
-        each->bytes = to ? room / to : 0;
-        fits = room == each->bytes * to && there >= each->bytes * from;
+        pair->row_bytes = dst_rows ? dst_size / dst_rows : 0;
+        valid = dst_size == pair->row_bytes * dst_rows && src_size >= pair->row_bytes * src_rows;
     }
-    if (fits) return arrays;
-    PyErr_SetString(PyExc_ValueError, "these arrays are not of the same rows");
+    if (valid) return pair_count;
+    PyErr_SetString(PyExc_ValueError, "source and destination arrays do not match");
     return -1;
 }
 
-static PyObject *save_rows(PyObject *module, PyObject *const *given, Py_ssize_t count) {
+static PyObject *save_rows(PyObject *module, PyObject *const *args, Py_ssize_t nargs) {
     (void)module;
-    if (!takes(count, 6)) return NULL;
-    buffers held = {.count = 0};
-    row_copy copies[BUFFERS_MAX];
-    size_t bytes, stop;
-    const uint8_t *rows = hold(&held, given[0], 0, &bytes);
-    uint8_t *places = rows ? hold(&held, given[1], 1, &stop) : NULL;
-    if (!places) return let_go(&held, NULL);
-    if (bytes % 8 || stop % 4) {
-        PyErr_SetString(PyExc_ValueError, "rows are numbers of 8 bytes, places of 4");
-        return let_go(&held, NULL);
+    if (!check_arg_count(nargs, 6)) return NULL;
+    buffer_set bufs = {.count = 0};
+    array_pair pairs[BUFFERS_MAX];
+    size_t size, stop;
+    const uint8_t *rows = acquire_buffer(&bufs, args[0], 0, &size);
+    uint8_t *positions = rows ? acquire_buffer(&bufs, args[1], 1, &stop) : NULL;
+    if (!positions) return release_buffers(&bufs, NULL);
+    if (size % 8 || stop % 4) {
+        PyErr_SetString(PyExc_ValueError, "rows must be int64 and positions must be uint32");
+        return release_buffers(&bufs, NULL);
     }
     stop /= 4;
-    uint64_t first = PyLong_AsUnsignedLongLong(given[2]);
-    uint64_t kept = PyErr_Occurred() ? 0 : PyLong_AsUnsignedLongLong(given[3]);
-    if (PyErr_Occurred()) return let_go(&held, NULL);
-    Py_ssize_t arrays = read_copies(&held, given[4], given[5], stop, stop, copies);
-    if (arrays < 0) return let_go(&held, NULL);
-    OTHERS_MAY_RUN(bytes / 8);
-    kept = rows_remember(copies, (size_t)arrays, rows, bytes / 8, places, first, stop, kept);
-    OTHERS_WAIT;
-    return let_go(&held, PyLong_FromUnsignedLongLong(kept));
+    uint64_t first = PyLong_AsUnsignedLongLong(args[2]);
+    uint64_t saved = PyErr_Occurred() ? 0 : PyLong_AsUnsignedLongLong(args[3]);
+    if (PyErr_Occurred()) return release_buffers(&bufs, NULL);
+    Py_ssize_t pair_count = acquire_array_pairs(&bufs, args[4], args[5], stop, stop, pairs);
+    if (pair_count < 0) return release_buffers(&bufs, NULL);
+    RELEASE_GIL_IF_LARGE(size / 8);
+    saved = rows_save(pairs, (size_t)pair_count, rows, size / 8, positions, first, stop, saved);
+    REACQUIRE_GIL;
+    return release_buffers(&bufs, PyLong_FromUnsignedLongLong(saved));
 }
 
-static PyObject *restore_rows(PyObject *module, PyObject *const *given, Py_ssize_t count) {
+static PyObject *restore_rows(PyObject *module, PyObject *const *args, Py_ssize_t nargs) {
     (void)module;
-    if (!takes(count, 4)) return NULL;
-    buffers held = {.count = 0};
-    row_copy copies[BUFFERS_MAX];
-    size_t bytes;
-    const uint8_t *places = hold(&held, given[0], 0, &bytes);
-    if (!places) return let_go(&held, NULL);
-    uint64_t kept = PyLong_AsUnsignedLongLong(given[1]);
-    if (PyErr_Occurred()) return let_go(&held, NULL);
-    Py_ssize_t arrays = read_copies(&held, given[2], given[3], kept, bytes / 4, copies);
-    if (arrays < 0) return let_go(&held, NULL);
-    size_t found = rows_recall(copies, (size_t)arrays, places, bytes / 4, kept);
-    return let_go(&held, PyLong_FromSize_t(found));
+    if (!check_arg_count(nargs, 4)) return NULL;
+    buffer_set bufs = {.count = 0};
+    array_pair pairs[BUFFERS_MAX];
+    size_t size;
+    const uint8_t *positions = acquire_buffer(&bufs, args[0], 0, &size);
+    if (!positions) return release_buffers(&bufs, NULL);
+    uint64_t saved = PyLong_AsUnsignedLongLong(args[1]);
+    if (PyErr_Occurred()) return release_buffers(&bufs, NULL);
+    Py_ssize_t pair_count = acquire_array_pairs(&bufs, args[2], args[3], saved, size / 4, pairs);
+    if (pair_count < 0) return release_buffers(&bufs, NULL);
+    size_t restored = rows_restore(pairs, (size_t)pair_count, positions, size / 4, saved);
+    return release_buffers(&bufs, PyLong_FromSize_t(restored));
 }
 
-#define FAST(name) {#name, (PyCFunction)(void (*)(void))name, METH_FASTCALL, NULL}
+#define FASTCALL_METHOD(name) {#name, (PyCFunction)(void (*)(void))name, METH_FASTCALL, NULL}
 PyMethodDef batch_methods[] = {
     {"is_canonical_packed", is_canonical_packed, METH_O, NULL},
     {"has_invalid_records", has_invalid_records, METH_O, NULL},
@@ -348,11 +357,11 @@ PyMethodDef batch_methods[] = {
     {"is_complete", is_complete, METH_O, NULL},
     {"unpack", unpack, METH_O, NULL},
     {"pack", pack, METH_O, NULL},
-    FAST(unpack_keys),
-    FAST(unpack_values),
-    FAST(write_packed),
-    FAST(write_values),
-    FAST(save_rows),
-    FAST(restore_rows),
+    FASTCALL_METHOD(unpack_keys),
+    FASTCALL_METHOD(unpack_values),
+    FASTCALL_METHOD(write_packed),
+    FASTCALL_METHOD(write_values),
+    FASTCALL_METHOD(save_rows),
+    FASTCALL_METHOD(restore_rows),
     {NULL, NULL, 0, NULL},
 };

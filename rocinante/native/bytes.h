@@ -1,5 +1,5 @@
-/* Reads and writes numbers, in big endian, as batches have them, and in the machine's own order. They need not be
-   aligned. */
+/* Unaligned loads and stores of integers. The `_be` functions use big-endian order, as batches do; the others use host
+   byte order. */
 #ifndef ROCINANTE_BYTES_H
 #define ROCINANTE_BYTES_H
 
@@ -7,66 +7,70 @@
 #include <string.h>
 
 #if !defined(__BYTE_ORDER__)
-#error "the compiler does not say the byte order"
+#error "the compiler does not define __BYTE_ORDER__"
 #elif __BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__
-#define BIG16(x) __builtin_bswap16(x)
-#define BIG32(x) __builtin_bswap32(x)
-#define BIG64(x) __builtin_bswap64(x)
+#define SWAP_BE16(x) __builtin_bswap16(x)
+#define SWAP_BE32(x) __builtin_bswap32(x)
+#define SWAP_BE64(x) __builtin_bswap64(x)
 #else
-#define BIG16(x) (x)
-#define BIG32(x) (x)
-#define BIG64(x) (x)
+#define SWAP_BE16(x) (x)
+#define SWAP_BE32(x) (x)
+#define SWAP_BE64(x) (x)
 #endif
-#define BIG8(x) (x)
+#define SWAP_BE8(x) (x)
 
-#define NUMBERS(BITS)                                                                                                  \
-    static inline uint##BITS##_t own##BITS(const uint8_t *at) {                                                        \
+#define DEFINE_ACCESSORS(BITS)                                                                                         \
+    static inline uint##BITS##_t load##BITS(const uint8_t *p) {                                                        \
         uint##BITS##_t value;                                                                                          \
-        memcpy(&value, at, sizeof value);                                                                              \
+        memcpy(&value, p, sizeof value);                                                                               \
         return value;                                                                                                  \
     }                                                                                                                  \
-    static inline void put_own##BITS(uint8_t *at, uint##BITS##_t value) { memcpy(at, &value, sizeof value); }          \
-    static inline uint##BITS##_t big##BITS(const uint8_t *at) { return (uint##BITS##_t)BIG##BITS(own##BITS(at)); }     \
-    static inline void put_big##BITS(uint8_t *at, uint##BITS##_t value) {                                              \
-        put_own##BITS(at, (uint##BITS##_t)BIG##BITS(value));                                                           \
+    static inline void store##BITS(uint8_t *p, uint##BITS##_t value) { memcpy(p, &value, sizeof value); }              \
+    static inline uint##BITS##_t load_be##BITS(const uint8_t *p) {                                                     \
+        return (uint##BITS##_t)SWAP_BE##BITS(load##BITS(p));                                                           \
+    }                                                                                                                  \
+    static inline void store_be##BITS(uint8_t *p, uint##BITS##_t value) {                                              \
+        store##BITS(p, (uint##BITS##_t)SWAP_BE##BITS(value));                                                          \
     }
 
-NUMBERS(8)
-NUMBERS(16)
-NUMBERS(32)
-NUMBERS(64)
+DEFINE_ACCESSORS(8)
+DEFINE_ACCESSORS(16)
+DEFINE_ACCESSORS(32)
+DEFINE_ACCESSORS(64)
 
-/* A number of 1, 2, 4 or 8 bytes. */
-static inline uint64_t big(const uint8_t *at, unsigned bytes) {
-    switch (bytes) {
+/* Loads a big-endian integer of 1, 2, 4 or 8 bytes. */
+static inline uint64_t load_be(const uint8_t *p, unsigned width) {
+    switch (width) {
     case 1:
-        return at[0];
+        return p[0];
     case 2:
-        return big16(at);
+        return load_be16(p);
     case 4:
-        return big32(at);
+        return load_be32(p);
     default:
-        return big64(at);
+        return load_be64(p);
     }
 }
 
-static inline void put_big(uint8_t *at, unsigned bytes, uint64_t value) {
-    switch (bytes) {
+static inline void store_be(uint8_t *p, unsigned width, uint64_t value) {
+    switch (width) {
     case 1:
-        at[0] = (uint8_t)value;
+        p[0] = (uint8_t)value;
         break;
     case 2:
-        put_big16(at, (uint16_t)value);
+        store_be16(p, (uint16_t)value);
         break;
     case 4:
-        put_big32(at, (uint32_t)value);
+        store_be32(p, (uint32_t)value);
         break;
     default:
-        put_big64(at, value);
+        store_be64(p, value);
     }
 }
 
-/* The greatest number that fits into this many bytes, 0 to 8. */
-static inline uint64_t most(unsigned bytes) { return bytes == 8 ? UINT64_MAX : (UINT64_C(1) << 8 * bytes) - 1; }
+/* Returns the largest integer that fits in `width` bytes (0 to 8). */
+static inline uint64_t max_for_width(unsigned width) {
+    return width == 8 ? UINT64_MAX : (UINT64_C(1) << 8 * width) - 1;
+}
 
 #endif

@@ -1,14 +1,14 @@
-/* Computes the same CRC-32 as zlib, five to ten times as fast, if the processor can. Does not depend on Python. */
+/* zlib-compatible CRC-32, five to ten times as fast as zlib on CPUs that support it. Does not depend on Python. */
 #ifndef ROCINANTE_CHECKSUM_H
 #define ROCINANTE_CHECKSUM_H
 
 #include <stddef.h>
 #include <stdint.h>
 
-/* Whether this processor can do that. If not, `checksum` must not be called. */
-int checksum_is_quick(void);
+/* Returns whether the CPU has the required instructions. If not, `checksum` must not be called. */
+int checksum_is_supported(void);
 
-/* The checksum of these bytes after others whose checksum is `before`; 0: there are none before them. */
-uint32_t checksum(const uint8_t *at, size_t bytes, uint32_t before);
+/* Returns the CRC-32 of `data`. `seed` is the CRC of the preceding data, or 0 to start a new checksum. */
+uint32_t checksum(const uint8_t *data, size_t size, uint32_t seed);
 
 #endif

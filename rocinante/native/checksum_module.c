@@ -1,82 +1,83 @@
-/* Python's side of checksum.h, crc32c.h and search.h. */
+/* Python bindings for checksum.h, crc32c.h and search.h. */
 #include "glue.h"
 
 #include "checksum.h"
 #include "crc32c.h"
 #include "search.h"
 
-enum { BYTES_A_RECORD = 512 }; /* of a checksum: so many bytes take as long as a record does elsewhere */
+enum { CRC_BYTES_PER_RECORD = 512 }; /* checksumming this many bytes takes as long as processing one record */
 
-static PyObject *supports_crc32(PyObject *module, PyObject *nothing) {
-    (void)module, (void)nothing;
-    return PyBool_FromLong(checksum_is_quick());
+static PyObject *supports_crc32(PyObject *module, PyObject *unused) {
+    (void)module, (void)unused;
+    return PyBool_FromLong(checksum_is_supported());
 }
 
-static PyObject *crc32(PyObject *module, PyObject *const *given, Py_ssize_t count) {
+static PyObject *crc32(PyObject *module, PyObject *const *args, Py_ssize_t nargs) {
     (void)module;
-    if (count != 1 && !takes(count, 2)) return NULL;
-    unsigned long before = count == 2 ? PyLong_AsUnsignedLong(given[1]) : 0;
+    if (nargs != 1 && !check_arg_count(nargs, 2)) return NULL;
+    unsigned long seed = nargs == 2 ? PyLong_AsUnsignedLong(args[1]) : 0;
     if (PyErr_Occurred()) return NULL;
-    if (!checksum_is_quick()) {
-        PyErr_SetString(PyExc_NotImplementedError, "this processor cannot");
+    if (!checksum_is_supported()) {
+        PyErr_SetString(PyExc_NotImplementedError, "crc32 is not supported on this CPU");
         return NULL;
     }
-    buffers held = {.count = 0};
-    size_t bytes;
-    const uint8_t *at = hold(&held, given[0], 0, &bytes);
-    if (!at) return NULL;
-    OTHERS_MAY_RUN(bytes / BYTES_A_RECORD);
-    uint32_t sum = checksum(at, bytes, (uint32_t)before);
-    OTHERS_WAIT;
-    return let_go(&held, PyLong_FromUnsignedLong(sum));
+    buffer_set bufs = {.count = 0};
+    size_t size;
+    const uint8_t *data = acquire_buffer(&bufs, args[0], 0, &size);
+    if (!data) return NULL;
+    RELEASE_GIL_IF_LARGE(size / CRC_BYTES_PER_RECORD);
+    uint32_t crc = checksum(data, size, (uint32_t)seed);
+    REACQUIRE_GIL;
+    return release_buffers(&bufs, PyLong_FromUnsignedLong(crc));
 }
 
-static PyObject *crc32c_of(PyObject *module, PyObject *const *given, Py_ssize_t count) {
+static PyObject *py_crc32c(PyObject *module, PyObject *const *args, Py_ssize_t nargs) {
     (void)module;
-    if (!takes(count, 2)) return NULL;
-    unsigned long before = PyLong_AsUnsignedLong(given[1]);
+    if (!check_arg_count(nargs, 2)) return NULL;
+    unsigned long seed = PyLong_AsUnsignedLong(args[1]);
     if (PyErr_Occurred()) return NULL;
-    buffers held = {.count = 0};
-    size_t bytes;
-    const uint8_t *at = hold(&held, given[0], 0, &bytes);
-    if (!at) return NULL;
-    OTHERS_MAY_RUN(bytes / 16); /* slower than the other one */
-    uint32_t sum = crc32c(at, bytes, (uint32_t)before);
-    OTHERS_WAIT;
-    return let_go(&held, PyLong_FromUnsignedLong(sum));
+    buffer_set bufs = {.count = 0};
+    size_t size;
+    const uint8_t *data = acquire_buffer(&bufs, args[0], 0, &size);
+    if (!data) return NULL;
+    RELEASE_GIL_IF_LARGE(size / 16); /* CRC-32C is slower than CRC-32 */
+    uint32_t crc = crc32c(data, size, (uint32_t)seed);
+    REACQUIRE_GIL;
+    return release_buffers(&bufs, PyLong_FromUnsignedLong(crc));
 }
 
-static PyObject *search(PyObject *module, PyObject *const *given, Py_ssize_t count) {
+static PyObject *search(PyObject *module, PyObject *const *args, Py_ssize_t nargs) {
     (void)module;
-    if (!takes(count, 6)) return NULL;
-    size_t key_bytes = PyLong_AsSize_t(given[1]), first = PyLong_AsSize_t(given[2]), stop = PyLong_AsSize_t(given[3]);
+    if (!check_arg_count(nargs, 6)) return NULL;
+    size_t key_bytes = PyLong_AsSize_t(args[1]), first = PyLong_AsSize_t(args[2]), stop = PyLong_AsSize_t(args[3]);
     if (PyErr_Occurred()) return NULL;
-    buffers held = {.count = 0};
-    size_t keys_bytes, patterns_bytes, room;
+    buffer_set bufs = {.count = 0};
+    size_t keys_bytes, patterns_bytes, rows_bytes;
     const uint8_t *keys, *patterns;
-    uint8_t *found;
-    if (!(keys = hold(&held, given[0], 0, &keys_bytes)) || !(patterns = hold(&held, given[4], 0, &patterns_bytes)) ||
-        !(found = hold(&held, given[5], 1, &room)))
-        return let_go(&held, NULL);
+    uint8_t *rows;
+    if (!(keys = acquire_buffer(&bufs, args[0], 0, &keys_bytes)) ||
+        !(patterns = acquire_buffer(&bufs, args[4], 0, &patterns_bytes)) ||
+        !(rows = acquire_buffer(&bufs, args[5], 1, &rows_bytes)))
+        return release_buffers(&bufs, NULL);
     if (!key_bytes || key_bytes % 8 || key_bytes > keys_bytes || patterns_bytes % (2 * key_bytes)) {
-        PyErr_SetString(PyExc_ValueError, "these are no keys, or no patterns of them");
-        return let_go(&held, NULL);
+        PyErr_SetString(PyExc_ValueError, "invalid key width, or keys or patterns that do not match it");
+        return release_buffers(&bufs, NULL);
     }
-    if (first > stop || stop > keys_bytes / key_bytes || room / 8 < stop - first) {
-        PyErr_SetString(PyExc_IndexError, "there are no such rows, or there is no room for them");
-        return let_go(&held, NULL);
+    if (first > stop || stop > keys_bytes / key_bytes || rows_bytes / 8 < stop - first) {
+        PyErr_SetString(PyExc_IndexError, "row range is out of bounds or exceeds the output buffer");
+        return release_buffers(&bufs, NULL);
     }
-    OTHERS_MAY_RUN(stop - first);
-    size_t hits = search_keys(keys, key_bytes, first, stop, patterns, patterns_bytes / (2 * key_bytes), found);
-    OTHERS_WAIT;
-    return let_go(&held, PyLong_FromSize_t(hits));
+    RELEASE_GIL_IF_LARGE(stop - first);
+    size_t match_count = search_keys(keys, key_bytes, first, stop, patterns, patterns_bytes / (2 * key_bytes), rows);
+    REACQUIRE_GIL;
+    return release_buffers(&bufs, PyLong_FromSize_t(match_count));
 }
 
-#define FAST(name) {#name, (PyCFunction)(void (*)(void))name, METH_FASTCALL, NULL}
-PyMethodDef bulk_methods[] = {
+#define FASTCALL_METHOD(name) {#name, (PyCFunction)(void (*)(void))name, METH_FASTCALL, NULL}
+PyMethodDef checksum_methods[] = {
     {"supports_crc32", supports_crc32, METH_NOARGS, NULL},
-    FAST(crc32),
-    {"crc32c", (PyCFunction)(void (*)(void))crc32c_of, METH_FASTCALL, NULL},
-    FAST(search),
+    FASTCALL_METHOD(crc32),
+    {"crc32c", (PyCFunction)(void (*)(void))py_crc32c, METH_FASTCALL, NULL},
+    FASTCALL_METHOD(search),
     {NULL, NULL, 0, NULL},
 };

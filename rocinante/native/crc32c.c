@@ -3,62 +3,62 @@
 #include <string.h>
 
 #if defined(__x86_64__) && defined(__GNUC__)
-/* The processor has an instruction for it. */
-__attribute__((target("sse4.2"))) static const uint8_t *take_words(const uint8_t *at, size_t words, uint32_t *sum) {
-    uint64_t by_now = *sum;
-    for (; words; words--, at += 8) {
+/* Updates a CRC with 8-byte words, using the CRC32 instruction. Returns a pointer past the last word. */
+__attribute__((target("sse4.2"))) static const uint8_t *update_sse42(const uint8_t *data, size_t words, uint32_t *crc) {
+    uint64_t acc = *crc;
+    for (; words; words--, data += 8) {
         uint64_t word;
-        memcpy(&word, at, sizeof word);
-        by_now = __builtin_ia32_crc32di(by_now, word);
+        memcpy(&word, data, sizeof word);
+        acc = __builtin_ia32_crc32di(acc, word);
     }
-    *sum = (uint32_t)by_now;
-    return at;
+    *crc = (uint32_t)acc;
+    return data;
 }
 
-static int has_instruction(void) {
+static int cpu_has_sse42(void) {
     __builtin_cpu_init();
     return __builtin_cpu_supports("sse4.2");
 }
 #else
-static const uint8_t *take_words(const uint8_t *at, size_t words, uint32_t *sum) {
-    (void)words, (void)sum;
-    return at;
+static const uint8_t *update_sse42(const uint8_t *data, size_t words, uint32_t *crc) {
+    (void)words, (void)crc;
+    return data;
 }
 
-static int has_instruction(void) { return 0; }
+static int cpu_has_sse42(void) { return 0; }
 #endif
 
-static int is_quick;
+static int use_sse42;
 
-/* Eight bytes at a time, by a table for each of them (Kounavis and Berry, "A Systematic Approach to Building High
+/* Slicing-by-8: one table for each byte of a word (Kounavis and Berry, "A Systematic Approach to Building High
    Performance Software-based CRC Generators", 2005). */
 static uint32_t tables[8][256];
 
-void crc32c_begin(void) {
-    is_quick = has_instruction();
+void crc32c_init(void) {
+    use_sse42 = cpu_has_sse42();
     for (uint32_t byte = 0; byte < 256; byte++) {
-        uint32_t sum = byte;
-        for (int bit = 0; bit < 8; bit++) sum = sum >> 1 ^ (sum & 1 ? 0x82f63b78 : 0);
-        tables[0][byte] = sum;
+        uint32_t crc = byte;
+        for (int bit = 0; bit < 8; bit++) crc = crc >> 1 ^ (crc & 1 ? 0x82f63b78 : 0);
+        tables[0][byte] = crc;
     }
     for (int table = 1; table < 8; table++)
         for (int byte = 0; byte < 256; byte++) {
-            uint32_t before = tables[table - 1][byte];
-            tables[table][byte] = before >> 8 ^ tables[0][before & 255];
+            uint32_t previous = tables[table - 1][byte];
+            tables[table][byte] = previous >> 8 ^ tables[0][previous & 255];
         }
 }
 
-uint32_t crc32c(const uint8_t *at, size_t bytes, uint32_t before) {
-    uint32_t sum = ~before;
-    if (is_quick) {
-        at = take_words(at, bytes / 8, &sum);
-        bytes %= 8;
+uint32_t crc32c(const uint8_t *data, size_t size, uint32_t seed) {
+    uint32_t crc = ~seed;
+    if (use_sse42) {
+        data = update_sse42(data, size / 8, &crc);
+        size %= 8;
     }
-    for (; bytes >= 8; at += 8, bytes -= 8) {
-        uint32_t low = sum ^ (at[0] | (uint32_t)at[1] << 8 | (uint32_t)at[2] << 16 | (uint32_t)at[3] << 24);
-        sum = tables[7][low & 255] ^ tables[6][low >> 8 & 255] ^ tables[5][low >> 16 & 255] ^ tables[4][low >> 24] ^
-              tables[3][at[4]] ^ tables[2][at[5]] ^ tables[1][at[6]] ^ tables[0][at[7]];
+    for (; size >= 8; data += 8, size -= 8) {
+        uint32_t low = crc ^ (data[0] | (uint32_t)data[1] << 8 | (uint32_t)data[2] << 16 | (uint32_t)data[3] << 24);
+        crc = tables[7][low & 255] ^ tables[6][low >> 8 & 255] ^ tables[5][low >> 16 & 255] ^ tables[4][low >> 24] ^
+              tables[3][data[4]] ^ tables[2][data[5]] ^ tables[1][data[6]] ^ tables[0][data[7]];
     }
-    for (; bytes; bytes--) sum = sum >> 8 ^ tables[0][(sum ^ *at++) & 255];
-    return ~sum;
+    for (; size; size--) crc = crc >> 8 ^ tables[0][(crc ^ *data++) & 255];
+    return ~crc;
 }

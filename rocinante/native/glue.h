@@ -1,18 +1,18 @@
-/* The parts of Python's side that the module's files share: buffers that are held for a call, and work without the
-   interpreter's lock. */
+/* Helpers shared by the files that use the Python C API: buffer management and releasing the GIL. */
 #ifndef ROCINANTE_GLUE_H
 #define ROCINANTE_GLUE_H
 
 /* The wheel is tagged cp311-abi3 whichever Python builds it, so two parts of the C API must not be used:
-   - Py_RETURN_NONE and its relatives take no reference with the headers of 3.12, and None is not immortal in 3.11;
-   - with the headers of 3.13, formats with a length, such as y#, raise SystemError in 3.11 and 3.12. */
+   - Py_RETURN_NONE and similar macros take no reference with the 3.12 headers, but None is not immortal in 3.11;
+   - with the 3.13 headers, formats with a length, such as y#, raise SystemError in 3.11 and 3.12. */
 #include <Python.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <string.h>
 
-/* For the same reason, only the running interpreter changes reference counts. The inline code of older headers changes
-   those of immortal objects too. On 3.14 the count of True then overflows after 2^30 calls, and True tests as false. */
+/* For the same reason, reference counts are changed only by calls into the running interpreter. The inline code of
+   older headers also changes the counts of immortal objects. On 3.14, the count of True then overflows after 2^30
+   calls, and True evaluates as false. */
 #undef Py_INCREF
 #undef Py_DECREF
 #undef Py_XINCREF
@@ -28,45 +28,49 @@
 
 enum { BUFFERS_MAX = 12 };
 
+/* The buffers that a call or an object has acquired. They are released together. */
 typedef struct {
     Py_buffer views[BUFFERS_MAX];
     int count;
-} buffers;
+} buffer_set;
 
-/* Holds the bytes of an object, which must be one piece, until `let_go`. Returns NULL with an exception. */
-uint8_t *hold(buffers *held, PyObject *object, int writable, size_t *bytes);
+/* Acquires the contiguous buffer of an object until `release_buffers`. Returns NULL with an exception set on
+   failure. */
+uint8_t *acquire_buffer(buffer_set *bufs, PyObject *object, int writable, size_t *size);
 
-/* Holds items of `width` bytes, which may stand apart, as the keys in the records of a batch do. Returns NULL with an
-   exception. */
-const uint8_t *hold_items(buffers *held, PyObject *object, size_t width, size_t *count, ptrdiff_t *stride);
+/* Acquires a read-only buffer of items of `width` bytes. It may be strided, like the keys within the records of a
+   batch. Returns NULL with an exception set on failure. */
+const uint8_t *acquire_strided(buffer_set *bufs, PyObject *object, size_t width, size_t *count, ptrdiff_t *stride);
 
-/* Releases the buffers. Returns `result`, so that this can be a call's last line. */
-PyObject *let_go(buffers *held, PyObject *result);
+/* Releases all buffers. Returns `result`, so that it can be used in a return statement. */
+PyObject *release_buffers(buffer_set *bufs, PyObject *result);
 
-/* Makes an object of one of the module's types, all zeros. Returns NULL with an exception. */
-void *make_object(PyTypeObject *type);
+/* Allocates a zero-filled instance of one of the module's types. Returns NULL with an exception set on failure. */
+void *alloc_object(PyTypeObject *type);
 
-/* Frees the memory of such an object. It is the last line of each `dealloc`. */
+/* Frees an instance created by `alloc_object`. Must be the last statement of each `dealloc`. */
 void free_object(PyObject *object);
 
-/* Whether a call was given this many arguments. If not, an exception is set. */
-int takes(Py_ssize_t given, Py_ssize_t wanted);
+/* Returns whether a call has the expected number of arguments. If not, sets TypeError. */
+int check_arg_count(Py_ssize_t nargs, Py_ssize_t expected);
 
-/* Returns a new bytes object for the format "N" of Py_BuildValue, None if `at` is NULL, or NULL with an exception. */
-static inline PyObject *bytes_or_none(const void *at, size_t size) {
-    return at ? PyBytes_FromStringAndSize(at, (Py_ssize_t)size) : Py_NewRef(Py_None);
+/* Returns a new reference for the "N" format of Py_BuildValue: a bytes object, or None if `data` is NULL. Returns NULL
+   with an exception set on failure. */
+static inline PyObject *bytes_or_none(const void *data, size_t size) {
+    return data ? PyBytes_FromStringAndSize(data, (Py_ssize_t)size) : Py_NewRef(Py_None);
 }
 
-/* Work on many records runs without the interpreter's lock, so that the process's other threads need not wait. A few
-   records are done before another thread would have woken. */
-enum { ALONE_RECORDS_MIN = 4096 };
-#define OTHERS_MAY_RUN(records)                                                                                        \
-    PyThreadState *mine_ = (size_t)(records) >= ALONE_RECORDS_MIN ? PyEval_SaveThread() : NULL
-#define OTHERS_WAIT                                                                                                    \
-    if (mine_) PyEval_RestoreThread(mine_)
+/* Large batches are processed without the GIL, so that other threads can run. A small batch is finished before another
+   thread would even wake up. */
+enum { GIL_RELEASE_RECORDS_MIN = 4096 };
+#define RELEASE_GIL_IF_LARGE(records)                                                                                  \
+    PyThreadState *saved_thread_ = (size_t)(records) >= GIL_RELEASE_RECORDS_MIN ? PyEval_SaveThread() : NULL
+#define REACQUIRE_GIL                                                                                                  \
+    if (saved_thread_) PyEval_RestoreThread(saved_thread_)
 
-extern PyType_Spec handover_spec, heads_spec, index_spec, kept_spec, ordered_spec, places_spec, written_spec;
-extern PyMethodDef batch_methods[], bulk_methods[], change_methods[], log_methods[], message_methods[], write_methods[],
-    single_methods[];
+extern PyType_Spec index_spec, leveldb_spec, position_scanner_spec, revision_scanner_spec, snapshot_scanner_spec,
+    version_cache_spec, wal_writer_spec;
+extern PyMethodDef batch_methods[], checksum_methods[], change_methods[], log_methods[], message_methods[],
+    write_methods[], flow_key_methods[];
 
 #endif

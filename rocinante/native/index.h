@@ -1,6 +1,7 @@
-/* A hash index that finds the row of a key. `_compiled.pyi` describes it. Does not depend on Python. The buckets belong
-   to the index, the keys to the table. Nothing outside the arrays is touched, whatever they contain, even if another
-   process writes them during a look-up. */
+/* A hash index from keys to row numbers; `_compiled.pyi` describes the design. Does not depend on Python.
+
+   The index owns the buckets, and the table owns the keys. No function accesses memory outside these arrays, whatever
+   they contain, even if another process writes to them during a lookup. */
 #ifndef ROCINANTE_INDEX_H
 #define ROCINANTE_INDEX_H
 
@@ -8,67 +9,70 @@
 #include <stdint.h>
 
 enum {
-    LANES = 8, /* of a bucket */
+    BUCKET_SLOTS = 8,
     PAGE_BUCKETS = 128,
-    PAGE_ROWS = 552,
-    SWEPT_ROWS = 128,
+    PAGE_ROWS = 552, /* average number of rows per page above which the next page is split */
+    REMOVALS_PER_SWEEP = 128,
 };
 
-/* A line of the processor's cache. */
+/* Occupies one CPU cache line. */
 typedef struct {
-    uint32_t tags[LANES], rows[LANES];
+    uint32_t tags[BUCKET_SLOTS], rows[BUCKET_SLOTS];
 } bucket;
 
 typedef struct {
-    uint8_t *keys; /* by row */
-    uint64_t capacity; /* rows that there is room for */
-    size_t key_bytes; /* a multiple of 8 */
+    uint8_t *keys;     /* indexed by row */
+    uint64_t capacity; /* number of rows that `keys` can hold */
+    size_t key_bytes;  /* a multiple of 8 */
     bucket *buckets;
     uint64_t pages_max;
-    uint64_t *secrets; /* two for each 8 bytes of a key */
-    uint64_t count; /* rows in the index */
-    uint64_t left; /* lanes that were given up in a full bucket */
-    uint64_t swept; /* rows that went since the last page was swept of them */
-    uint32_t size, split; /* pages: size + split; size is a power of 2 */
-    uint64_t after; /* the row behind the last one that was taken */
-    uint32_t sweep_at; /* the page that is swept next */
-    uint32_t ready; /* pages whose memory was asked for */
+    uint64_t *secrets;         /* hash parameters: two for every 8 bytes of a key */
+    uint64_t count;            /* rows in the index */
+    uint64_t tombstones;       /* slots whose row was removed while the bucket was full */
+    uint64_t removals;         /* rows removed since the last sweep for tombstones */
+    uint32_t size, split;      /* size + split pages are in use; size is a power of 2 */
+    uint64_t predicted_row;    /* the row after the last one that `index_find_or_add` returned */
+    uint32_t sweep_page;       /* the next page to sweep */
+    uint32_t prefaulted_pages; /* pages whose memory has been requested from the kernel */
 } row_index;
 
-/* Keys that stand anywhere, `stride` bytes from one to the next. */
+/* A strided array of keys. */
 typedef struct {
     const uint8_t *first;
     ptrdiff_t stride;
     size_t count;
 } key_list;
 
-static inline const uint8_t *key_at(const key_list *keys, size_t number) {
-    return keys->first + (ptrdiff_t)number * keys->stride;
+static inline const uint8_t *key_at(const key_list *keys, size_t i) {
+    return keys->first + (ptrdiff_t)i * keys->stride;
 }
 
-/* The row of one key, -1 where there is none. */
+/* Returns the row of a key, or -1 if it is missing. */
 int64_t index_find_one(const row_index *index, const uint8_t *key);
 
-/* Writes the row of each key into `rows` (int64; -1: there is none). Returns how many were found. */
+/* Writes the row of each key to `rows` (int64; -1 if missing). Returns the number of keys found. */
 size_t index_find(const row_index *index, const key_list *keys, uint8_t *rows);
 
-/* Gives a row to each key for which `rows` has -1: those of `reused` (int64) first, then those from `next` on. The keys
-   are written into their rows. If a key is given several times, all of them get the row of the last one, and the other
-   rows are written to `unused` (int64, with room for all), in order. Returns the number of these, or -1 if a page was
-   full and the index had no room for more pages: some keys were added then. */
+/* Assigns a row to each key whose entry in `rows` is -1, and stores the key in that row. Rows are allocated from
+   `reused` (int64) first, then consecutively from `next_row`.
+
+   All occurrences of a duplicate key get the row of the last occurrence. The surplus rows are written in order to
+   `unused` (int64, with capacity for all keys). Returns their number, or -1 if a page was full and the index could not
+   grow; some keys may have been added in that case. */
 int64_t index_add(
-    row_index *index, const key_list *keys, uint8_t *rows, const uint8_t *reused, size_t reused_count, uint64_t next,
-    uint8_t *unused);
+    row_index *index, const key_list *keys, uint8_t *rows, const uint8_t *reused, size_t reused_count,
+    uint64_t next_row, uint8_t *unused);
 
-/* Does `index_find`, and `index_add` for the keys that are missing, with one look at each key. Rows come from the end
-   of `free` (uint32), then from `next` on, and the table must have them. The state of a row in `free` is 0, that of a
-   row in the index is not. Returns the same as `index_add`. `taken`: how many rows were taken. */
-int64_t index_take(
-    row_index *index, const key_list *keys, uint8_t *rows, const uint8_t *free, size_t free_count, uint64_t next,
-    const uint8_t *states, uint8_t *unused, size_t *taken);
+/* Combines `index_find` and `index_add`, with one probe per key. Rows are allocated from the end of `free_rows`
+   (uint32) first, then consecutively from `next_row`; the caller ensures that the table has them. `states` must be 0
+   for rows in `free_rows` and nonzero for rows in the index. Stores the number of allocated rows in `*allocated`, and
+   returns the same as `index_add`. */
+int64_t index_find_or_add(
+    row_index *index, const key_list *keys, uint8_t *rows, const uint8_t *free_rows, size_t free_count,
+    uint64_t next_row, const uint8_t *states, uint8_t *unused, size_t *allocated);
 
-/* Takes rows (int64), each given once, out of the index. Their keys stay in the table. Returns 0 if a row is not in the
-   index; the rows before it are out then. */
+/* Removes distinct `rows` (int64) from the index. Their keys stay in the table. Returns 0 at the first row that is not
+   in the index; the preceding rows remain removed. */
 int index_remove(row_index *index, const uint8_t *rows, size_t count);
 
 #endif

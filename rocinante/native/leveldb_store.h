@@ -1,11 +1,12 @@
-/* LevelDB, by the C interface of the library that plyvel has loaded, and what the types that read from it share. */
-#ifndef ROCINANTE_ORDERED_H
-#define ROCINANTE_ORDERED_H
+/* LevelDB's C API, resolved from the library that plyvel has loaded, and helpers shared by the types that read from a
+   database. */
+#ifndef ROCINANTE_LEVELDB_STORE_H
+#define ROCINANTE_LEVELDB_STORE_H
 
 #include "glue.h"
 
-/* The used part of leveldb/c.h, as (result, name, arguments). */
-#define LEVELDB(CALL)                                                                                                  \
+/* The subset of leveldb/c.h that is used, as (return type, name, parameters). */
+#define LEVELDB_FUNCTIONS(CALL)                                                                                        \
     CALL(void *, options_create, (void))                                                                               \
     CALL(void, options_destroy, (void *))                                                                              \
     CALL(void, options_set_create_if_missing, (void *, unsigned char))                                                 \
@@ -48,54 +49,57 @@
     CALL(void, compact_range, (void *, const char *, size_t, const char *, size_t))                                    \
     CALL(void, free, (void *))
 
-#define DECLARE(result, name, given) result(*name) given;
+#define DECLARE(result, name, params) result(*name) params;
 extern struct leveldb {
-    LEVELDB(DECLARE)
+    LEVELDB_FUNCTIONS(DECLARE)
 } leveldb;
 
 typedef struct {
     PyObject_HEAD
-    void *db, *cache, *filter, *reads;
-    double looked_s, waited_s; /* when the last look-up ended, and the last one that had to wait for the disk */
+    void *db, *cache, *filter, *read_options;
+    double last_lookup_s;    /* when the last lookup finished */
+    double last_disk_wait_s; /* when the last lookup that waited for the disk finished */
 } NativeLevelDb;
 
 typedef struct {
-    const char *at;
-    size_t bytes;
+    const char *data;
+    size_t size;
 } slice;
 
-/* Whether the database is open. If not, an exception is set. */
-int is_open(const NativeLevelDb *self);
+/* Returns whether the database is open. If not, sets RuntimeError. */
+int check_open(const NativeLevelDb *self);
 
-/* Whether this is an NativeLevelDb. */
-int is_ordered(PyObject *given);
+/* Returns whether `obj` is a NativeLevelDb. */
+int is_leveldb(PyObject *obj);
 
-/* Raises OSError with LevelDB's text, and frees it. Returns NULL. */
-PyObject *failed(char *error);
+/* Raises OSError with LevelDB's error message and frees the message. Returns NULL. */
+PyObject *raise_leveldb_error(char *error);
 
-/* How a walk over records ended. */
-typedef enum { RIGHT, NO_MEMORY, FAILED, DAMAGED } outcome;
+/* The result of a scan over records. */
+typedef enum { SCAN_OK, SCAN_NO_MEMORY, SCAN_DB_ERROR, SCAN_CORRUPT } scan_status;
 
-/* Closes the iterator of a walk, which may be NULL, and tells whether LevelDB has failed. */
-outcome end_reading(void *iterator, outcome found, char **error);
+/* Destroys a scan's iterator, which may be NULL. Returns SCAN_DB_ERROR if LevelDB reported an error, and `status`
+   otherwise. */
+scan_status finish_scan(void *iter, scan_status status, char **error);
 
-/* Whether a walk ended well. If not, an exception is set, and `error` is freed. */
-int is_right(outcome found, char *error);
+/* Returns whether a scan succeeded. If not, sets an exception and frees `error`. */
+int check_scan_status(scan_status status, char *error);
 
-/* The time that look-ups take. They are timed without the interpreter's lock, so that a busy process does not seem to
-   have a slow disk. On a busy machine a thread may also lose its processor meanwhile; then it has not slept. */
+/* Detects lookups that wait for the disk. They are timed without the GIL, so that a busy process does not appear to
+   have a slow disk. On a busy host a lookup may also be slow because its thread is preempted, so it counts only if the
+   thread has also had a voluntary context switch. */
 typedef struct {
     double last_s;
-    long sleeps;
+    long voluntary_switches;
     int has_waited;
-} stopwatch;
+} lookup_timer;
 
-stopwatch begin_looking(void);
+lookup_timer lookup_timer_start(void);
 
-/* Called after each look-up. */
-void has_looked(stopwatch *timed);
+/* Must be called after each lookup. */
+void lookup_timer_lap(lookup_timer *timer);
 
-/* Called with the interpreter's lock. */
-void note_pace(NativeLevelDb *self, const stopwatch *timed);
+/* Publishes the timer's results for `lookup_times`. Requires the GIL. */
+void record_lookup_times(NativeLevelDb *self, const lookup_timer *timer);
 
 #endif

@@ -1,107 +1,115 @@
-/* Encodes the writes of the log, in the form of storage/wal_format.py. */
+/* Encodes WAL frames in the format that `storage/wal_format.py` describes. */
 #include "glue.h"
 
 #include "bytes.h"
 #include "checksum.h"
 
-enum { ARGUMENTS = 5, STATE_FIELDS = 5, HARD_FIELDS = 3, ENTRY_FIELDS = 4, NUMBERS = 6 };
-enum { HEAD_BYTES = 36, FIXED_BYTES = 56, COUNT_BYTES = 4, ENTRY_BYTES = 17, FRAME_BYTES_MAX = 128 * 1024 };
+enum { ENCODE_FRAME_ARGS = 5, STATE_FIELDS = 5, HARD_STATE_FIELDS = 3, ENTRY_FIELDS = 4, STATE_U64_FIELDS = 6 };
+enum {
+    FRAME_HEADER_BYTES = 36,
+    STATE_BYTES = 56,
+    COUNT_BYTES = 4,
+    ENTRY_HEADER_BYTES = 17,
+    FRAME_BYTES_MAX = 128 * 1024
+};
 
-/* A number in a tuple that should have this many fields. Returns 0 with an exception if it is anything else. */
-static int number_at(PyObject *fields, Py_ssize_t count, Py_ssize_t at, uint64_t *number) {
-    if (!PyTuple_Check(fields) || PyTuple_Size(fields) < count) {
-        PyErr_Format(PyExc_TypeError, "a tuple of %zd fields is expected", count);
+/* Reads an unsigned integer from a tuple of at least `count` items. Returns 0 with an exception set on failure. */
+static int get_u64(PyObject *tuple, Py_ssize_t count, Py_ssize_t position, uint64_t *out) {
+    if (!PyTuple_Check(tuple) || PyTuple_Size(tuple) < count) {
+        PyErr_Format(PyExc_TypeError, "expected a tuple of %zd fields", count);
         return 0;
     }
-    *number = PyLong_AsUnsignedLongLong(PyTuple_GetItem(fields, at));
-    return *number != UINT64_MAX || !PyErr_Occurred();
+    *out = PyLong_AsUnsignedLongLong(PyTuple_GetItem(tuple, position));
+    return *out != UINT64_MAX || !PyErr_Occurred();
 }
 
-/* Writes the numbers of the state. Returns the place after them; NULL with an exception. */
-static uint8_t *put_state(uint8_t *at, PyObject *state, size_t meta_bytes) {
-    uint64_t numbers[1 + NUMBERS];
-    for (int n = 0; n < STATE_FIELDS - 1; n++)
-        if (!number_at(state, STATE_FIELDS, n, &numbers[n])) return NULL;
-    PyObject *hard = PyTuple_GetItem(state, STATE_FIELDS - 1);
-    for (int n = 0; n < HARD_FIELDS; n++)
-        if (!number_at(hard, HARD_FIELDS, n, &numbers[STATE_FIELDS - 1 + n])) return NULL;
-    put_big32(at, (uint32_t)numbers[0]);
-    at += 4;
-    for (int n = 1; n <= NUMBERS; n++, at += 8) put_big64(at, numbers[n]);
-    put_big32(at, (uint32_t)meta_bytes);
-    return at + 4;
+/* Writes the log state and the length of the metadata. Returns a pointer past them, or NULL with an exception set. */
+static uint8_t *put_state(uint8_t *p, PyObject *state, size_t meta_bytes) {
+    uint64_t values[1 + STATE_U64_FIELDS];
+    for (int i = 0; i < STATE_FIELDS - 1; i++)
+        if (!get_u64(state, STATE_FIELDS, i, &values[i])) return NULL;
+    PyObject *hard_state = PyTuple_GetItem(state, STATE_FIELDS - 1);
+    for (int i = 0; i < HARD_STATE_FIELDS; i++)
+        if (!get_u64(hard_state, HARD_STATE_FIELDS, i, &values[STATE_FIELDS - 1 + i])) return NULL;
+    store_be32(p, (uint32_t)values[0]);
+    p += 4;
+    for (int i = 1; i <= STATE_U64_FIELDS; i++, p += 8) store_be64(p, values[i]);
+    store_be32(p, (uint32_t)meta_bytes);
+    return p + 4;
 }
 
-/* Writes the entries: first their terms, kinds and lengths, then their data. Returns 0 with an exception. */
-static int put_entries(uint8_t *at, PyObject *entries, Py_ssize_t count, const uint8_t *end) {
-    uint8_t *data = at + ENTRY_BYTES * count;
-    for (Py_ssize_t n = 0; n < count; n++, at += ENTRY_BYTES) {
-        PyObject *entry = PyTuple_GetItem(entries, n);
+/* Writes the term, kind and length of every entry, followed by the data of every entry. Returns 0 with an exception set
+   on failure. */
+static int put_entries(uint8_t *p, PyObject *entries, Py_ssize_t count, const uint8_t *end) {
+    uint8_t *data = p + ENTRY_HEADER_BYTES * count;
+    for (Py_ssize_t i = 0; i < count; i++, p += ENTRY_HEADER_BYTES) {
+        PyObject *entry = PyTuple_GetItem(entries, i);
         uint64_t term, kind;
-        char *from;
-        Py_ssize_t bytes;
-        if (!number_at(entry, ENTRY_FIELDS, 1, &term) || !number_at(entry, ENTRY_FIELDS, 2, &kind)) return 0;
-        if (PyBytes_AsStringAndSize(PyTuple_GetItem(entry, 3), &from, &bytes) < 0) return 0;
-        put_big64(at, term);
-        at[8] = (uint8_t)kind;
-        put_big64(at + 9, (uint64_t)bytes);
-        if (bytes > end - data) {
-            PyErr_SetString(PyExc_ValueError, "the frame has another size");
+        char *src;
+        Py_ssize_t size;
+        if (!get_u64(entry, ENTRY_FIELDS, 1, &term) || !get_u64(entry, ENTRY_FIELDS, 2, &kind)) return 0;
+        if (PyBytes_AsStringAndSize(PyTuple_GetItem(entry, 3), &src, &size) < 0) return 0;
+        store_be64(p, term);
+        p[8] = (uint8_t)kind;
+        store_be64(p + 9, (uint64_t)size);
+        if (size > end - data) {
+            PyErr_SetString(PyExc_ValueError, "entries do not match the frame size");
             return 0;
         }
-        memcpy(data, from, (size_t)bytes);
-        data += bytes;
+        memcpy(data, src, (size_t)size);
+        data += size;
     }
-    if (data != end) PyErr_SetString(PyExc_ValueError, "the frame has another size");
+    if (data != end) PyErr_SetString(PyExc_ValueError, "entries do not match the frame size");
     return data == end;
 }
 
-/* The size of the entries in a frame; -1 with an exception. */
-static Py_ssize_t measure(PyObject *entries, Py_ssize_t count) {
-    Py_ssize_t bytes = ENTRY_BYTES * count;
-    for (Py_ssize_t n = 0; n < count; n++) {
-        PyObject *entry = PyTuple_GetItem(entries, n);
+/* Returns the encoded size of the entries, or -1 with an exception set. */
+static Py_ssize_t entries_size(PyObject *entries, Py_ssize_t count) {
+    Py_ssize_t size = ENTRY_HEADER_BYTES * count;
+    for (Py_ssize_t i = 0; i < count; i++) {
+        PyObject *entry = PyTuple_GetItem(entries, i);
         PyObject *data = PyTuple_Check(entry) && PyTuple_Size(entry) >= ENTRY_FIELDS ? PyTuple_GetItem(entry, 3) : NULL;
         if (!data || !PyBytes_Check(data)) {
-            PyErr_SetString(PyExc_TypeError, "an entry with its data is expected");
+            PyErr_SetString(PyExc_TypeError, "expected an entry whose data is bytes");
             return -1;
         }
-        bytes += PyBytes_Size(data);
+        size += PyBytes_Size(data);
     }
-    return bytes;
+    return size;
 }
 
-static PyObject *encode_frame(PyObject *module, PyObject *const *given, Py_ssize_t given_count) {
+static PyObject *encode_frame(PyObject *module, PyObject *const *args, Py_ssize_t nargs) {
     (void)module;
     char *meta;
     Py_ssize_t meta_bytes;
-    if (!takes(given_count, ARGUMENTS) || PyBytes_AsStringAndSize(given[3], &meta, &meta_bytes) < 0) return NULL;
-    uint64_t use = PyLong_AsUnsignedLongLong(given[0]), sequence = PyLong_AsUnsignedLongLong(given[1]);
+    if (!check_arg_count(nargs, ENCODE_FRAME_ARGS) || PyBytes_AsStringAndSize(args[3], &meta, &meta_bytes) < 0)
+        return NULL;
+    uint64_t segment_nonce = PyLong_AsUnsignedLongLong(args[0]), sequence = PyLong_AsUnsignedLongLong(args[1]);
     if (PyErr_Occurred()) return NULL;
-    if (!checksum_is_quick() || !PyTuple_Check(given[4])) return Py_NewRef(Py_None);
-    Py_ssize_t count = PyTuple_Size(given[4]), entries_bytes = measure(given[4], count);
+    if (!checksum_is_supported() || !PyTuple_Check(args[4])) return Py_NewRef(Py_None);
+    Py_ssize_t count = PyTuple_Size(args[4]), entries_bytes = entries_size(args[4], count);
     if (entries_bytes < 0) return NULL;
-    Py_ssize_t body_bytes = FIXED_BYTES + meta_bytes + COUNT_BYTES + entries_bytes;
-    if (HEAD_BYTES + body_bytes >= FRAME_BYTES_MAX) return Py_NewRef(Py_None);
-    PyObject *result = PyBytes_FromStringAndSize(NULL, HEAD_BYTES + body_bytes);
+    Py_ssize_t body_bytes = STATE_BYTES + meta_bytes + COUNT_BYTES + entries_bytes;
+    if (FRAME_HEADER_BYTES + body_bytes >= FRAME_BYTES_MAX) return Py_NewRef(Py_None);
+    PyObject *result = PyBytes_FromStringAndSize(NULL, FRAME_HEADER_BYTES + body_bytes);
     if (!result) return NULL;
-    uint8_t *head = (uint8_t *)PyBytes_AsString(result), *body = head + HEAD_BYTES;
-    uint8_t *at = put_state(body, given[2], (size_t)meta_bytes);
-    if (at) {
-        memcpy(at, meta, (size_t)meta_bytes);
-        put_big32(at + meta_bytes, (uint32_t)count);
-        at = put_entries(at + meta_bytes + COUNT_BYTES, given[4], count, body + body_bytes) ? at : NULL;
+    uint8_t *header = (uint8_t *)PyBytes_AsString(result), *body = header + FRAME_HEADER_BYTES;
+    uint8_t *p = put_state(body, args[2], (size_t)meta_bytes);
+    if (p) {
+        memcpy(p, meta, (size_t)meta_bytes);
+        store_be32(p + meta_bytes, (uint32_t)count);
+        p = put_entries(p + meta_bytes + COUNT_BYTES, args[4], count, body + body_bytes) ? p : NULL;
     }
-    if (!at) {
+    if (!p) {
         Py_DECREF(result);
         return NULL;
     }
-    memcpy(head + 4, "FRAM", 4);
-    put_big64(head + 8, use);
-    put_big64(head + 16, sequence);
-    put_big64(head + 24, (uint64_t)body_bytes);
-    put_big32(head + 32, checksum(body, (size_t)body_bytes, 0));
-    put_big32(head, checksum(head + 4, HEAD_BYTES - 4, 0));
+    memcpy(header + 4, "FRAM", 4);
+    store_be64(header + 8, segment_nonce);
+    store_be64(header + 16, sequence);
+    store_be64(header + 24, (uint64_t)body_bytes);
+    store_be32(header + 32, checksum(body, (size_t)body_bytes, 0));
+    store_be32(header, checksum(header + 4, FRAME_HEADER_BYTES - 4, 0));
     return result;
 }
 

@@ -2,343 +2,355 @@
 
 #include "bytes.h"
 
-#define COMMON 8, 8, 4, 2, 1, 1, 8, 8, 8, 8
+#define COMMON_FIELD_BYTES 8, 8, 4, 2, 1, 1, 8, 8, 8, 8
 
-static const layout V4 = {1, 4, 16, 74, 7, 23, {2, 1, 1, 4, 4, 2, 2, COMMON, 4, 2, 4, 4, 2, 2}};
-static const layout V6 = {2, 5, 40, 110, 9, 28, {2, 1, 1, 8, 8, 8, 8, 2, 2, COMMON, 8, 8, 2, 8, 8, 8, 8, 2, 2}};
+static const record_layout V4 = {1, 4, 16, 74, 7, 23, {2, 1, 1, 4, 4, 2, 2, COMMON_FIELD_BYTES, 4, 2, 4, 4, 2, 2}};
+static const record_layout V6 = {
+    2, 5, 40, 110, 9, 28, {2, 1, 1, 8, 8, 8, 8, 2, 2, COMMON_FIELD_BYTES, 8, 8, 2, 8, 8, 8, 8, 2, 2}};
 
-/* The columns of a value that no rule is about: both times, the mark, the counters. */
-static const uint64_t WITHOUT_RULES = 0x3C7;
+/* The value columns that validation ignores: both timestamps, the mark and the counters. */
+static const uint64_t UNCHECKED_VALUE_COLUMNS = 0x3C7;
 
-enum { REVERSED = 0x1, HAS_BACKEND = 0x20, HAS_REPLY = 0x40, BACKEND_V4 = 0x80, REPLY_V4 = 0x100, KNOWN = 0x1FF };
+enum { REVERSED = 0x1, HAS_BACKEND = 0x20, HAS_REPLY = 0x40, BACKEND_V4 = 0x80, REPLY_V4 = 0x100, KNOWN_FLAGS = 0x1FF };
 enum { ICMP = 1, ICMPV6 = 58, TCP_STATE_MAX = 9 };
 
 static const uint8_t MAGIC[5] = {'R', 'F', 'B', '1', 1};
 
-static size_t record_bytes(const layout *of) { return (size_t)of->key_bytes + of->value_bytes; }
+static size_t record_bytes(const record_layout *layout) { return (size_t)layout->key_bytes + layout->value_bytes; }
 
-static int has_header(const uint8_t *bytes, size_t size) {
-    return size >= HEADER_BYTES && !memcmp(bytes, MAGIC, sizeof MAGIC) && !big16(bytes + 6) && big32(bytes + 8);
+static int has_header(const uint8_t *data, size_t size) {
+    return size >= HEADER_BYTES && !memcmp(data, MAGIC, sizeof MAGIC) && !load_be16(data + 6) && load_be32(data + 8);
 }
 
-int packed_read(packed_batch *batch, const uint8_t *bytes, size_t size) {
-    if (!has_header(bytes, size)) return 0;
-    const layout *of = bytes[5] == V4.packed_kind ? &V4 : bytes[5] == V6.packed_kind ? &V6 : NULL;
-    if (!of) return 0;
-    batch->layout = of;
-    batch->count = big32(bytes + 8);
-    uint64_t whole = HEADER_BYTES + (uint64_t)batch->count * record_bytes(of);
-    if (whole > (uint64_t)size * RATIO_MAX || whole > PTRDIFF_MAX) return 0;
-    size_t at = HEADER_BYTES;
+int packed_parse(packed_batch *batch, const uint8_t *data, size_t size) {
+    if (!has_header(data, size)) return 0;
+    const record_layout *layout = data[5] == V4.packed_kind ? &V4 : data[5] == V6.packed_kind ? &V6 : NULL;
+    if (!layout) return 0;
+    batch->layout = layout;
+    batch->count = load_be32(data + 8);
+    uint64_t unpacked_size = HEADER_BYTES + (uint64_t)batch->count * record_bytes(layout);
+    if (unpacked_size > (uint64_t)size * RATIO_MAX || unpacked_size > PTRDIFF_MAX) return 0;
+    size_t pos = HEADER_BYTES;
     unsigned offset = 0;
-    for (unsigned n = 0; n < of->columns; n++) {
-        column *each = &batch->columns[n];
-        unsigned field = of->field_bytes[n];
-        if (size - at < 1 + field) return 0;
-        unsigned width = bytes[at];
-        if (width > field || (width & (width - 1))) return 0;
-        *each = (column){(uint8_t)field, (uint8_t)width, (uint8_t)offset, big(bytes + at + 1, field), NULL};
-        at += 1 + field;
-        each->differences = bytes + at;
-        if (width && (size - at) / width < batch->count) return 0;
-        at += (size_t)width * batch->count;
-        offset += field;
+    for (unsigned i = 0; i < layout->columns; i++) {
+        column *col = &batch->columns[i];
+        unsigned field_bytes = layout->field_bytes[i];
+        if (size - pos < 1 + field_bytes) return 0;
+        unsigned width = data[pos];
+        if (width > field_bytes || (width & (width - 1))) return 0;
+        *col = (column){
+            (uint8_t)field_bytes, (uint8_t)width, (uint8_t)offset, load_be(data + pos + 1, field_bytes), NULL};
+        pos += 1 + field_bytes;
+        col->deltas = data + pos;
+        if (width && (size - pos) / width < batch->count) return 0;
+        pos += (size_t)width * batch->count;
+        offset += field_bytes;
     }
-    return at == size;
+    return pos == size;
 }
 
-/* --- the form that packing makes: a difference is 0, and one needs the upper half of its width */
+/* --- canonical form: some delta is 0, and some delta needs the upper half of the column's width */
 
-/* The compiler makes these loops work on many numbers at a time. */
-#define TIGHT(BITS, UPPER)                                                                                             \
-    static int is_tight##BITS(const uint8_t *differences, uint32_t count) {                                            \
-        uint##BITS##_t all = 0, is_zero = 0;                                                                           \
-        for (uint32_t n = 0; n < count; n++) {                                                                         \
-            uint##BITS##_t value = own##BITS(differences + (size_t)n * (BITS / 8));                                    \
-            all |= value;                                                                                              \
-            is_zero |= value == 0;                                                                                     \
+/* These loops are written so that the compiler vectorizes them. */
+#define DEFINE_DELTA_CHECKS(BITS, UPPER)                                                                               \
+    static int is_minimal##BITS(const uint8_t *deltas, uint32_t count) {                                               \
+        uint##BITS##_t all_bits = 0, has_zero = 0;                                                                     \
+        for (uint32_t i = 0; i < count; i++) {                                                                         \
+            uint##BITS##_t value = load##BITS(deltas + (size_t)i * (BITS / 8));                                        \
+            all_bits |= value;                                                                                         \
+            has_zero |= value == 0;                                                                                    \
         }                                                                                                              \
-        return is_zero && (BIG##BITS(all) & (UPPER));                                                                  \
+        return has_zero && (SWAP_BE##BITS(all_bits) & (UPPER));                                                        \
     }                                                                                                                  \
-    static int is_over##BITS(const uint8_t *differences, uint32_t count, uint##BITS##_t room) {                        \
-        uint##BITS##_t over = 0;                                                                                       \
-        for (uint32_t n = 0; n < count; n++) over |= big##BITS(differences + (size_t)n * (BITS / 8)) > room;           \
-        return over != 0;                                                                                              \
+    static int any_exceeds##BITS(const uint8_t *deltas, uint32_t count, uint##BITS##_t delta_max) {                    \
+        uint##BITS##_t exceeds = 0;                                                                                    \
+        for (uint32_t i = 0; i < count; i++) exceeds |= load_be##BITS(deltas + (size_t)i * (BITS / 8)) > delta_max;    \
+        return exceeds != 0;                                                                                           \
     }
 
-TIGHT(8, 0xFF)
-TIGHT(16, 0xFF00)
-TIGHT(32, 0xFFFF0000)
-TIGHT(64, 0xFFFFFFFF00000000)
+DEFINE_DELTA_CHECKS(8, 0xFF)
+DEFINE_DELTA_CHECKS(16, 0xFF00)
+DEFINE_DELTA_CHECKS(32, 0xFFFF0000)
+DEFINE_DELTA_CHECKS(64, 0xFFFFFFFF00000000)
 
-/* No difference may be greater than `room`, or base and difference together would not fit into the field. */
-#define CHECK(BITS)                                                                                                    \
-    return is_tight##BITS(each->differences, count) &&                                                                 \
-           (most(BITS / 8) <= room || !is_over##BITS(each->differences, count, (uint##BITS##_t)room));
+/* No delta may exceed `delta_max`, or base + delta would overflow the field. */
+#define RETURN_IS_CANONICAL(BITS)                                                                                      \
+    return is_minimal##BITS(col->deltas, count) &&                                                                     \
+           (max_for_width(BITS / 8) <= delta_max || !any_exceeds##BITS(col->deltas, count, (uint##BITS##_t)delta_max));
 
-static int column_is_tight(const column *each, uint32_t count) {
-    uint64_t room = most(each->field_bytes) - each->base;
-    switch (each->width) {
+static int column_is_canonical(const column *col, uint32_t count) {
+    uint64_t delta_max = max_for_width(col->field_bytes) - col->base;
+    switch (col->width) {
     case 0:
         return 1;
     case 1:
-        CHECK(8)
+        RETURN_IS_CANONICAL(8)
     case 2:
-        CHECK(16)
+        RETURN_IS_CANONICAL(16)
     case 4:
-        CHECK(32)
+        RETURN_IS_CANONICAL(32)
     default:
-        CHECK(64)
+        RETURN_IS_CANONICAL(64)
     }
 }
 
-int packed_is_tight(const packed_batch *batch) {
-    for (unsigned n = 0; n < batch->layout->columns; n++)
-        if (!column_is_tight(&batch->columns[n], batch->count)) return 0;
+int packed_is_canonical(const packed_batch *batch) {
+    for (unsigned i = 0; i < batch->layout->columns; i++)
+        if (!column_is_canonical(&batch->columns[i], batch->count)) return 0;
     return 1;
 }
 
-/* --- records out of columns */
+/* --- unpacking */
 
-#define SPREAD(FIELD, WIDTH)                                                                                           \
-    for (uint32_t n = 0; n < count; n++, to += stride, from += WIDTH / 8)                                              \
-        put_big##FIELD(to, (uint##FIELD##_t)(base + big##WIDTH(from)));                                                \
+#define DECODE_COLUMN(FIELD, WIDTH)                                                                                    \
+    for (uint32_t i = 0; i < count; i++, dst += stride, src += WIDTH / 8)                                              \
+        store_be##FIELD(dst, (uint##FIELD##_t)(base + load_be##WIDTH(src)));                                           \
     return;
 
-/* The values of a column that varies, from number `at` on. */
-static void spread(const column *of, uint32_t at, uint32_t count, uint8_t *to, size_t stride) {
-    const uint8_t *from = of->differences + (size_t)at * of->width;
-    uint64_t base = of->base;
-    switch (of->field_bytes * 16 + of->width) {
+/* Decodes `count` values of a non-constant column, beginning at record `start`. */
+static void decode_column(const column *col, uint32_t start, uint32_t count, uint8_t *dst, size_t stride) {
+    const uint8_t *src = col->deltas + (size_t)start * col->width;
+    uint64_t base = col->base;
+    switch (col->field_bytes * 16 + col->width) {
     case 0x11:
-        SPREAD(8, 8)
+        DECODE_COLUMN(8, 8)
     case 0x21:
-        SPREAD(16, 8)
+        DECODE_COLUMN(16, 8)
     case 0x22:
-        SPREAD(16, 16)
+        DECODE_COLUMN(16, 16)
     case 0x41:
-        SPREAD(32, 8)
+        DECODE_COLUMN(32, 8)
     case 0x42:
-        SPREAD(32, 16)
+        DECODE_COLUMN(32, 16)
     case 0x44:
-        SPREAD(32, 32)
+        DECODE_COLUMN(32, 32)
     case 0x81:
-        SPREAD(64, 8)
+        DECODE_COLUMN(64, 8)
     case 0x82:
-        SPREAD(64, 16)
+        DECODE_COLUMN(64, 16)
     case 0x84:
-        SPREAD(64, 32)
+        DECODE_COLUMN(64, 32)
     default:
-        SPREAD(64, 64)
+        DECODE_COLUMN(64, 64)
     }
 }
 
-void packed_begin(packed_part *part, const packed_batch *batch, unsigned first, unsigned stop, uint64_t without) {
-    part->batch = batch;
-    part->first = first;
-    part->stop = stop;
-    part->without = without;
-    part->offset = batch->columns[first].offset;
-    part->bytes = batch->columns[stop - 1].offset + batch->columns[stop - 1].field_bytes - part->offset;
+void packed_cursor_init(
+    packed_cursor *cursor, const packed_batch *batch, unsigned first, unsigned stop, uint64_t skip_mask) {
+    cursor->batch = batch;
+    cursor->first = first;
+    cursor->stop = stop;
+    cursor->skip_mask = skip_mask;
+    cursor->offset = batch->columns[first].offset;
+    cursor->stride = batch->columns[stop - 1].offset + batch->columns[stop - 1].field_bytes - cursor->offset;
     uint32_t count = batch->count < BLOCK_RECORDS ? batch->count : BLOCK_RECORDS;
-    memset(part->records, 0, part->bytes);
-    for (unsigned n = first; n < stop; n++) { /* a column with one value is written once, for every block */
-        const column *each = &batch->columns[n];
-        if (!each->width) put_big(part->records + each->offset - part->offset, each->field_bytes, each->base);
+    memset(cursor->records, 0, cursor->stride);
+    for (unsigned i = first; i < stop; i++) { /* constant columns are written once and reused by every block */
+        const column *col = &batch->columns[i];
+        if (!col->width) store_be(cursor->records + col->offset - cursor->offset, col->field_bytes, col->base);
     }
-    for (uint32_t n = 1; n < count; n++) memcpy(part->records + n * part->bytes, part->records, part->bytes);
+    for (uint32_t i = 1; i < count; i++) memcpy(cursor->records + i * cursor->stride, cursor->records, cursor->stride);
 }
 
-uint32_t packed_next(packed_part *part, uint32_t at) {
-    const packed_batch *batch = part->batch;
-    uint32_t left = batch->count - at, count = left < BLOCK_RECORDS ? left : BLOCK_RECORDS;
-    for (unsigned n = part->first; n < part->stop; n++) {
-        const column *each = &batch->columns[n];
-        if (each->width && !(part->without >> n & 1))
-            spread(each, at, count, part->records + each->offset - part->offset, part->bytes);
+uint32_t packed_cursor_read(packed_cursor *cursor, uint32_t start) {
+    const packed_batch *batch = cursor->batch;
+    uint32_t remaining = batch->count - start, count = remaining < BLOCK_RECORDS ? remaining : BLOCK_RECORDS;
+    for (unsigned i = cursor->first; i < cursor->stop; i++) {
+        const column *col = &batch->columns[i];
+        if (col->width && !(cursor->skip_mask >> i & 1))
+            decode_column(col, start, count, cursor->records + col->offset - cursor->offset, cursor->stride);
     }
     return count;
 }
 
-/* --- the rules of the format (`columns.suspect_fields`) */
+/* --- record validation; must match `fallback/batches.py` */
 
-static inline int is_disordered(const uint8_t *key, int wide, int *same_ends) {
-    unsigned address = wide ? 16 : 4;
-    const uint8_t *ports = key + 4 + 2 * address;
-    int order = wide ? memcmp(key + 4, key + 20, 16) : (big32(key + 4) > big32(key + 8)) - (big32(key + 4) < big32(key + 8));
-    unsigned a_port = big16(ports), b_port = big16(ports + 2), protocol = key[3];
-    *same_ends = !order && a_port == b_port;
-    return key[2] != (wide ? 6 : 4) || order > 0 || (!order && a_port > b_port) ||
+/* Returns whether a key has the wrong family, is not in canonical order, or is ICMP with two different ports. */
+static inline int key_is_invalid(const uint8_t *key, int is_v6, int *same_endpoints) {
+    unsigned address_bytes = is_v6 ? 16 : 4;
+    const uint8_t *ports = key + 4 + 2 * address_bytes;
+    int order = is_v6 ? memcmp(key + 4, key + 20, 16)
+                      : (load_be32(key + 4) > load_be32(key + 8)) - (load_be32(key + 4) < load_be32(key + 8));
+    unsigned a_port = load_be16(ports), b_port = load_be16(ports + 2), protocol = key[3];
+    *same_endpoints = !order && a_port == b_port;
+    return key[2] != (is_v6 ? 6 : 4) || order > 0 || (!order && a_port > b_port) ||
            (a_port != b_port && (protocol == ICMP || protocol == ICMPV6));
 }
 
-/* Whether any of these 4 to 16 bytes is not 0. */
-static inline int any(const uint8_t *at, unsigned bytes) {
-    if (bytes < 8) return own32(at) != 0;
-    return (own64(at) | own64(at + bytes - 8)) != 0;
+/* Returns whether any of 4 to 16 bytes is nonzero. */
+static inline int any_nonzero(const uint8_t *p, unsigned size) {
+    if (size < 8) return load32(p) != 0;
+    return (load64(p) | load64(p + size - 8)) != 0;
 }
 
-static inline int is_suspect(const uint8_t *key, const uint8_t *value, int wide) {
-    unsigned address = wide ? 16 : 4, flags = big16(value + 20);
-    const uint8_t *backend = value + 56, *source = backend + address + 2, *destination = source + address;
-    int same_ends, bad = is_disordered(key, wide, &same_ends);
-    bad |= (same_ends && (flags & REVERSED)) || value[22] > TCP_STATE_MAX || value[23] || flags > KNOWN;
-    if (!(flags & HAS_BACKEND)) bad |= any(backend, address) || own16(backend + address);
+static inline int record_is_invalid(const uint8_t *key, const uint8_t *value, int is_v6) {
+    unsigned address_bytes = is_v6 ? 16 : 4, flags = load_be16(value + 20);
+    const uint8_t *backend = value + 56, *source = backend + address_bytes + 2, *destination = source + address_bytes;
+    int same_endpoints, invalid = key_is_invalid(key, is_v6, &same_endpoints);
+    invalid |= (same_endpoints && (flags & REVERSED)) || value[22] > TCP_STATE_MAX || value[23] || flags > KNOWN_FLAGS;
+    if (!(flags & HAS_BACKEND)) invalid |= any_nonzero(backend, address_bytes) || load16(backend + address_bytes);
     if (!(flags & HAS_REPLY))
-        bad |= any(source, address) || any(destination, address) || own32(destination + address);
-    if (!(flags & (BACKEND_V4 | REPLY_V4))) return bad;
-    if (!wide) return 1;
-    if (flags & BACKEND_V4) bad |= !(flags & HAS_BACKEND) || any(backend + 4, 12);
-    if (flags & REPLY_V4) bad |= !(flags & HAS_REPLY) || any(source + 4, 12) || any(destination + 4, 12);
-    return bad;
+        invalid |= any_nonzero(source, address_bytes) || any_nonzero(destination, address_bytes) ||
+                   load32(destination + address_bytes);
+    if (!(flags & (BACKEND_V4 | REPLY_V4))) return invalid;
+    if (!is_v6) return 1;
+    if (flags & BACKEND_V4) invalid |= !(flags & HAS_BACKEND) || any_nonzero(backend + 4, 12);
+    if (flags & REPLY_V4)
+        invalid |= !(flags & HAS_REPLY) || any_nonzero(source + 4, 12) || any_nonzero(destination + 4, 12);
+    return invalid;
 }
 
-/* Callers pass a constant as `wide`. */
-static inline __attribute__((always_inline)) uint32_t scan(const uint8_t *records, uint32_t count, int wide) {
-    size_t key_bytes = wide ? 40 : 16, bytes = wide ? 150 : 90;
-    for (uint32_t n = 0; n < count; n++, records += bytes)
-        if (is_suspect(records, records + key_bytes, wide)) return n;
+/* Callers pass a constant as `is_v6` so that the loop is specialized. */
+static inline __attribute__((always_inline)) uint32_t find_invalid(const uint8_t *records, uint32_t count, int is_v6) {
+    size_t key_bytes = is_v6 ? 40 : 16, stride = is_v6 ? 150 : 90;
+    for (uint32_t i = 0; i < count; i++, records += stride)
+        if (record_is_invalid(records, records + key_bytes, is_v6)) return i;
     return count;
 }
 
-uint32_t fixed_suspect(const layout *of, const uint8_t *records, uint32_t count) {
-    return of == &V6 ? scan(records, count, 1) : scan(records, count, 0);
+uint32_t fixed_find_invalid(const record_layout *layout, const uint8_t *records, uint32_t count) {
+    return layout == &V6 ? find_invalid(records, count, 1) : find_invalid(records, count, 0);
 }
 
-int packed_is_sound(const packed_batch *batch) {
-    const layout *of = batch->layout;
-    packed_part part;
-    packed_begin(&part, batch, 0, of->columns, WITHOUT_RULES << of->key_columns);
-    for (uint32_t at = 0, count; at < batch->count; at += count) {
-        count = packed_next(&part, at);
-        if (fixed_suspect(of, part.records, count) < count) return 0;
+int packed_records_valid(const packed_batch *batch) {
+    const record_layout *layout = batch->layout;
+    packed_cursor cursor;
+    packed_cursor_init(&cursor, batch, 0, layout->columns, UNCHECKED_VALUE_COLUMNS << layout->key_columns);
+    for (uint32_t start = 0, count; start < batch->count; start += count) {
+        count = packed_cursor_read(&cursor, start);
+        if (fixed_find_invalid(layout, cursor.records, count) < count) return 0;
     }
     return 1;
 }
 
-int fixed_have_times(const layout *of, const uint8_t *records, uint32_t count) {
-    size_t stride = record_bytes(of);
-    for (const uint8_t *at = records + of->key_bytes; count; count--, at += stride)
-        if (!big64(at) || !big64(at + 8)) return 0;
+int fixed_has_timestamps(const record_layout *layout, const uint8_t *records, uint32_t count) {
+    size_t stride = record_bytes(layout);
+    for (const uint8_t *p = records + layout->key_bytes; count; count--, p += stride)
+        if (!load_be64(p) || !load_be64(p + 8)) return 0;
     return 1;
 }
 
 int fixed_may_be_mapped(const uint8_t *record) {
-    return !big64(record + 4) && !big64(record + 20);
+    return !load_be64(record + 4) && !load_be64(record + 20);
 }
 
-/* --- columns out of records */
+/* --- packing */
 
-const layout *fixed_read(const uint8_t *bytes, size_t size, uint32_t *count) {
-    if (!has_header(bytes, size)) return NULL;
-    const layout *of = bytes[5] == V4.kind ? &V4 : bytes[5] == V6.kind ? &V6 : NULL;
-    *count = big32(bytes + 8);
-    return of && size - HEADER_BYTES == (uint64_t)*count * record_bytes(of) ? of : NULL;
+const record_layout *fixed_parse(const uint8_t *data, size_t size, uint32_t *count) {
+    if (!has_header(data, size)) return NULL;
+    const record_layout *layout = data[5] == V4.kind ? &V4 : data[5] == V6.kind ? &V6 : NULL;
+    *count = load_be32(data + 8);
+    return layout && size - HEADER_BYTES == (uint64_t)*count * record_bytes(layout) ? layout : NULL;
 }
 
-#define RANGE(BITS)                                                                                                    \
-    for (uint32_t n = 0; n < count; n++, from += stride) {                                                             \
-        uint##BITS##_t value = big##BITS(from);                                                                        \
+#define UPDATE_RANGE(BITS)                                                                                             \
+    for (uint32_t i = 0; i < count; i++, src += stride) {                                                              \
+        uint##BITS##_t value = load_be##BITS(src);                                                                     \
         low = value < low ? value : low;                                                                               \
         high = value > high ? value : high;                                                                            \
     }                                                                                                                  \
     break;
 
-/* Widen the range from `least` to `greatest` by the values of a field. */
-static void take_range(
-    const uint8_t *from, size_t stride, uint32_t count, unsigned bytes, uint64_t *least, uint64_t *greatest) {
-    uint64_t low = *least, high = *greatest;
-    switch (bytes) {
+/* Widens the range [*min, *max] to include the values of a field. */
+static void update_range(
+    const uint8_t *src, size_t stride, uint32_t count, unsigned field_bytes, uint64_t *min, uint64_t *max) {
+    uint64_t low = *min, high = *max;
+    switch (field_bytes) {
     case 1:
-        RANGE(8)
+        UPDATE_RANGE(8)
     case 2:
-        RANGE(16)
+        UPDATE_RANGE(16)
     case 4:
-        RANGE(32)
+        UPDATE_RANGE(32)
     default:
-        RANGE(64)
+        UPDATE_RANGE(64)
     }
-    *least = low;
-    *greatest = high;
+    *min = low;
+    *max = high;
 }
 
-size_t packed_plan(packed_batch *plan, const layout *of, const uint8_t *records, uint32_t count) {
-    uint64_t least[COLUMNS_MAX], greatest[COLUMNS_MAX];
-    size_t bytes = record_bytes(of), size = HEADER_BYTES;
-    for (unsigned n = 0; n < of->columns; n++) {
-        least[n] = UINT64_MAX;
-        greatest[n] = 0;
+size_t packed_plan(packed_batch *plan, const record_layout *layout, const uint8_t *records, uint32_t count) {
+    uint64_t min[COLUMNS_MAX], max[COLUMNS_MAX];
+    size_t stride = record_bytes(layout), size = HEADER_BYTES;
+    for (unsigned i = 0; i < layout->columns; i++) {
+        min[i] = UINT64_MAX;
+        max[i] = 0;
     }
-    for (uint32_t first = 0; first < count; first += BLOCK_RECORDS) { /* a block stays in the cache for all its fields */
-        uint32_t some = count - first < BLOCK_RECORDS ? count - first : BLOCK_RECORDS;
-        const uint8_t *field = records + first * bytes;
-        for (unsigned n = 0; n < of->columns; field += of->field_bytes[n++])
-            take_range(field, bytes, some, of->field_bytes[n], &least[n], &greatest[n]);
+    for (uint32_t first = 0; first < count; first += BLOCK_RECORDS) { /* a block stays cached for all its fields */
+        uint32_t block_count = count - first < BLOCK_RECORDS ? count - first : BLOCK_RECORDS;
+        const uint8_t *field = records + first * stride;
+        for (unsigned i = 0; i < layout->columns; field += layout->field_bytes[i++])
+            update_range(field, stride, block_count, layout->field_bytes[i], &min[i], &max[i]);
     }
-    plan->layout = of;
+    plan->layout = layout;
     plan->count = count;
-    for (unsigned n = 0, offset = 0; n < of->columns; offset += of->field_bytes[n++]) {
-        uint64_t span = greatest[n] - least[n];
-        unsigned width = !span ? 0 : span <= most(1) ? 1 : span <= most(2) ? 2 : span <= most(4) ? 4 : 8;
-        plan->columns[n] = (column){of->field_bytes[n], (uint8_t)width, (uint8_t)offset, least[n], NULL};
-        size += 1 + of->field_bytes[n] + (size_t)width * count;
+    for (unsigned i = 0, offset = 0; i < layout->columns; offset += layout->field_bytes[i++]) {
+        uint64_t span = max[i] - min[i];
+        unsigned width = !span                      ? 0
+                         : span <= max_for_width(1) ? 1
+                         : span <= max_for_width(2) ? 2
+                         : span <= max_for_width(4) ? 4
+                                                    : 8;
+        plan->columns[i] = (column){layout->field_bytes[i], (uint8_t)width, (uint8_t)offset, min[i], NULL};
+        size += 1 + layout->field_bytes[i] + (size_t)width * count;
     }
     return size;
 }
 
-#define GATHER(FIELD, WIDTH)                                                                                           \
-    for (uint32_t n = 0; n < count; n++, from += stride, to += WIDTH / 8)                                              \
-        put_big##WIDTH(to, (uint##WIDTH##_t)(big##FIELD(from) - base));                                                \
+#define ENCODE_COLUMN(FIELD, WIDTH)                                                                                    \
+    for (uint32_t i = 0; i < count; i++, src += stride, dst += WIDTH / 8)                                              \
+        store_be##WIDTH(dst, (uint##WIDTH##_t)(load_be##FIELD(src) - base));                                           \
     return;
 
-static void gather(const column *of, const uint8_t *from, size_t stride, uint32_t count, uint8_t *to) {
-    uint64_t base = of->base;
-    switch (of->field_bytes * 16 + of->width) {
+static void encode_column(const column *col, const uint8_t *src, size_t stride, uint32_t count, uint8_t *dst) {
+    uint64_t base = col->base;
+    switch (col->field_bytes * 16 + col->width) {
     case 0x11:
-        GATHER(8, 8)
+        ENCODE_COLUMN(8, 8)
     case 0x21:
-        GATHER(16, 8)
+        ENCODE_COLUMN(16, 8)
     case 0x22:
-        GATHER(16, 16)
+        ENCODE_COLUMN(16, 16)
     case 0x41:
-        GATHER(32, 8)
+        ENCODE_COLUMN(32, 8)
     case 0x42:
-        GATHER(32, 16)
+        ENCODE_COLUMN(32, 16)
     case 0x44:
-        GATHER(32, 32)
+        ENCODE_COLUMN(32, 32)
     case 0x81:
-        GATHER(64, 8)
+        ENCODE_COLUMN(64, 8)
     case 0x82:
-        GATHER(64, 16)
+        ENCODE_COLUMN(64, 16)
     case 0x84:
-        GATHER(64, 32)
+        ENCODE_COLUMN(64, 32)
     default:
-        GATHER(64, 64)
+        ENCODE_COLUMN(64, 64)
     }
 }
 
-void packed_write(const packed_batch *plan, const uint8_t *records, uint8_t *to) {
-    const layout *of = plan->layout;
+void packed_write(const packed_batch *plan, const uint8_t *records, uint8_t *dst) {
+    const record_layout *layout = plan->layout;
     uint8_t *start[COLUMNS_MAX];
-    size_t bytes = record_bytes(of);
-    memcpy(to, MAGIC, sizeof MAGIC);
-    to[5] = of->packed_kind;
-    put_big16(to + 6, 0);
-    put_big32(to + 8, plan->count);
-    to += HEADER_BYTES;
-    for (unsigned n = 0; n < of->columns; n++) {
-        const column *each = &plan->columns[n];
-        to[0] = each->width;
-        put_big(to + 1, each->field_bytes, each->base);
-        start[n] = to + 1 + each->field_bytes;
-        to = start[n] + (size_t)each->width * plan->count;
+    size_t stride = record_bytes(layout);
+    memcpy(dst, MAGIC, sizeof MAGIC);
+    dst[5] = layout->packed_kind;
+    store_be16(dst + 6, 0);
+    store_be32(dst + 8, plan->count);
+    dst += HEADER_BYTES;
+    for (unsigned i = 0; i < layout->columns; i++) {
+        const column *col = &plan->columns[i];
+        dst[0] = col->width;
+        store_be(dst + 1, col->field_bytes, col->base);
+        start[i] = dst + 1 + col->field_bytes;
+        dst = start[i] + (size_t)col->width * plan->count;
     }
     for (uint32_t first = 0; first < plan->count; first += BLOCK_RECORDS) {
-        uint32_t some = plan->count - first < BLOCK_RECORDS ? plan->count - first : BLOCK_RECORDS;
-        for (unsigned n = 0; n < of->columns; n++) {
-            const column *each = &plan->columns[n];
-            if (each->width)
-                gather(each, records + first * bytes + each->offset, bytes, some, start[n] + (size_t)first * each->width);
+        uint32_t block_count = plan->count - first < BLOCK_RECORDS ? plan->count - first : BLOCK_RECORDS;
+        for (unsigned i = 0; i < layout->columns; i++) {
+            const column *col = &plan->columns[i];
+            if (col->width)
+                encode_column(col, records + first * stride + col->offset, stride, block_count,
+                              start[i] + (size_t)first * col->width);
         }
     }
 }

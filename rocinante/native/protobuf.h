@@ -1,4 +1,4 @@
-/* Writes the fields of protobuf messages. */
+/* Encodes protobuf fields. Each `put_` function returns a pointer past the bytes that it wrote. */
 #ifndef ROCINANTE_PROTOBUF_H
 #define ROCINANTE_PROTOBUF_H
 
@@ -6,34 +6,34 @@
 #include <stdint.h>
 #include <string.h>
 
-enum { DELIMITED = 2 };
+enum { WIRE_TYPE_LEN = 2 };
 
-static inline size_t varint_bytes(uint64_t number) {
-    size_t bytes = 1;
-    for (; number >= 0x80; number >>= 7) bytes++;
-    return bytes;
+static inline size_t varint_bytes(uint64_t value) {
+    size_t size = 1;
+    for (; value >= 0x80; value >>= 7) size++;
+    return size;
 }
 
-static inline uint8_t *put_varint(uint8_t *at, uint64_t number) {
-    for (; number >= 0x80; number >>= 7) *at++ = (uint8_t)(number | 0x80);
-    *at++ = (uint8_t)number;
-    return at;
+static inline uint8_t *put_varint(uint8_t *p, uint64_t value) {
+    for (; value >= 0x80; value >>= 7) *p++ = (uint8_t)(value | 0x80);
+    *p++ = (uint8_t)value;
+    return p;
 }
 
-/* protobuf leaves out a field that is 0. */
-static inline uint8_t *put_field(uint8_t *at, int field, uint64_t number) {
-    if (!number) return at;
-    *at++ = (uint8_t)(field << 3);
-    return put_varint(at, number);
+/* Writes a varint field, or nothing if the value is 0: protobuf omits default values. */
+static inline uint8_t *put_varint_field(uint8_t *p, int field, uint64_t value) {
+    if (!value) return p;
+    *p++ = (uint8_t)(field << 3);
+    return put_varint(p, value);
 }
 
-static inline size_t delimited_bytes(size_t bytes) { return 1 + varint_bytes(bytes) + bytes; }
+static inline size_t delimited_bytes(size_t size) { return 1 + varint_bytes(size) + size; }
 
-static inline uint8_t *put_delimited(uint8_t *at, int field, const void *content, size_t bytes) {
-    *at++ = (uint8_t)(field << 3 | DELIMITED);
-    at = put_varint(at, bytes);
-    memcpy(at, content, bytes);
-    return at + bytes;
+static inline uint8_t *put_delimited(uint8_t *p, int field, const void *data, size_t size) {
+    *p++ = (uint8_t)(field << 3 | WIRE_TYPE_LEN);
+    p = put_varint(p, size);
+    memcpy(p, data, size);
+    return p + size;
 }
 
 #endif

@@ -1,286 +1,296 @@
-/* The types `SnapshotScanner` and `PositionScanner`: walk over all keys of a store, and find the versions that a snapshot needs.
+/* The `SnapshotScanner` and `PositionScanner` types: scan all keys of a store for the versions that a snapshot needs.
    `state/kv/records.py` describes the records.
 
-   A node reads millions of keys for this while it serves. So all of the work is done without the interpreter's lock. */
+   A node scans millions of keys this way while it serves requests, so all work is done without the GIL. */
 #include "leveldb_store.h"
 
+#include "byte_buffer.h"
 #include "records.h"
-#include "text.h"
 
-/* What a snapshot has of a version beside its key and value, with the sizes of both (`state/snapshot/encode.py`). */
-enum { VERSION_BYTES = 43, KEY_SIZE_BYTES = 2 };
+/* Size of a version in a snapshot, excluding its key and value but including their length fields
+   (`state/snapshot/encode.py`). */
+enum { VERSION_OVERHEAD_BYTES = 43, KEY_SIZE_BYTES = 2 };
 
-/* Of a place. */
+/* Flags of a position. */
 enum { IS_DELETION = 1, IS_NEWEST = 2 };
 
 typedef struct {
-    uint64_t main;
-    uint32_t sub;
-    uint8_t fields[24]; /* create, version and lease, as they are in the record */
-    int is_value;
-} version;
+    uint64_t main_rev;
+    uint32_t sub_rev;
+    uint8_t fields[24]; /* create revision, version and lease, as encoded in the record */
+    int has_value;
+} key_version;
 
+/* The instance struct of both types. */
 typedef struct {
     PyObject_HEAD
     NativeLevelDb *keys, *values;
     int64_t compacted, revision;
-    size_t most;       /* the size of a section, or the number of places, with which a part ends */
-    text name;         /* the present key as a record "k" has it, without the place */
-    version *versions; /* those of the present key that are still to be taken, the newest one first */
-    size_t count, room;
-    int is_over;
+    size_t limit;          /* section size in bytes, or number of positions, that ends a chunk */
+    byte_buffer prefix;    /* the current key as encoded in its "k" records, without the position */
+    key_version *versions; /* versions of the current key that are not emitted yet, newest first */
+    size_t count, capacity;
+    int is_exhausted;
 } SnapshotScanner;
 
-static int is_same(const text *name, const char *entry, size_t bytes) {
-    return bytes == name->used + PLACE_BYTES && !memcmp(entry, name->at, name->used);
+static int has_prefix(const byte_buffer *prefix, const char *db_key, size_t size) {
+    return size == prefix->used + POSITION_BYTES && !memcmp(db_key, prefix->data, prefix->used);
 }
 
-/* The key at the iterator, if it is another record "k" of the present key. */
-static const uint8_t *same_key(const SnapshotScanner *self, void *at) {
-    size_t bytes;
-    const char *entry = leveldb.iter_valid(at) ? leveldb.iter_key(at, &bytes) : NULL;
-    return entry && is_same(&self->name, entry, bytes) ? (const uint8_t *)entry : NULL;
+/* Returns the database key at the iterator if it is a "k" record of the current key, and NULL otherwise. */
+static const uint8_t *peek_current_key(const SnapshotScanner *self, void *iter) {
+    size_t size;
+    const char *db_key = leveldb.iter_valid(iter) ? leveldb.iter_key(iter, &size) : NULL;
+    return db_key && has_prefix(&self->prefix, db_key, size) ? (const uint8_t *)db_key : NULL;
 }
 
-static int add_version(SnapshotScanner *self, const uint8_t *place, const uint8_t *head) {
-    if (self->count == self->room) {
-        size_t room = 2 * self->room + 16;
-        version *versions = realloc(self->versions, room * sizeof *versions);
+static int add_version(SnapshotScanner *self, const uint8_t *position, const uint8_t *meta) {
+    if (self->count == self->capacity) {
+        size_t capacity = 2 * self->capacity + 16;
+        key_version *versions = realloc(self->versions, capacity * sizeof *versions);
         if (!versions) return 0;
         self->versions = versions;
-        self->room = room;
+        self->capacity = capacity;
     }
-    version *each = &self->versions[self->count++];
-    each->main = ~big64(place);
-    each->sub = ~big32(place + 8);
-    memcpy(each->fields, head, sizeof each->fields);
-    each->is_value = big64(head + 8) != 0;
+    key_version *version = &self->versions[self->count++];
+    version->main_rev = ~load_be64(position);
+    version->sub_rev = ~load_be32(position + 8);
+    memcpy(version->fields, meta, sizeof version->fields);
+    version->has_value = load_be64(meta + 8) != 0;
     return 1;
 }
 
-/* Goes on behind all records of the present key. */
-static void seek_next(SnapshotScanner *self, void *at) {
-    uint8_t *last = &self->name.at[self->name.used - 1];
-    (*last)++; /* a name ends with 0 0 */
-    leveldb.iter_seek(at, (char *)self->name.at, self->name.used);
+/* Seeks past all records of the current key. */
+static void seek_next_key(SnapshotScanner *self, void *iter) {
+    uint8_t *last = &self->prefix.data[self->prefix.used - 1];
+    (*last)++; /* the prefix ends with 0 0 */
+    leveldb.iter_seek(iter, (char *)self->prefix.data, self->prefix.used);
     (*last)--;
 }
 
-/* Goes to the newest version of the present key that this revision can see. Returns 0 without memory. */
-static int seek_version(SnapshotScanner *self, void *at) {
-    size_t used = self->name.used;
-    uint8_t *place = extend(&self->name, PLACE_BYTES);
-    if (!place) return 0;
-    put_place(place, ~(uint64_t)self->revision, 0);
-    leveldb.iter_seek(at, (char *)self->name.at, self->name.used);
-    self->name.used = used;
+/* Seeks to the newest version of the current key that is visible at `self->revision`. Returns 0 if out of memory. */
+static int seek_visible_version(SnapshotScanner *self, void *iter) {
+    size_t used = self->prefix.used;
+    uint8_t *position = byte_buffer_extend(&self->prefix, POSITION_BYTES);
+    if (!position) return 0;
+    put_position(position, ~(uint64_t)self->revision, 0);
+    leveldb.iter_seek(iter, (char *)self->prefix.data, self->prefix.used);
+    self->prefix.used = used;
     return 1;
 }
 
-/* Takes the next key with the versions of it that are needed, which may be none. */
-static outcome take_key(SnapshotScanner *self, void *at) {
-    size_t bytes;
-    const char *entry = leveldb.iter_valid(at) ? leveldb.iter_key(at, &bytes) : NULL;
-    if (!entry || !bytes || *entry != 'k') {
-        self->is_over = 1;
-        return RIGHT;
+/* Advances to the next key and loads the versions of it that the snapshot needs, possibly none. */
+static scan_status load_next_key(SnapshotScanner *self, void *iter) {
+    size_t size;
+    const char *db_key = leveldb.iter_valid(iter) ? leveldb.iter_key(iter, &size) : NULL;
+    if (!db_key || !size || *db_key != 'k') {
+        self->is_exhausted = 1;
+        return SCAN_OK;
     }
-    if (bytes < 3 + PLACE_BYTES) return DAMAGED;
-    self->name.used = 0;
-    uint8_t *name = extend(&self->name, bytes - PLACE_BYTES);
-    if (!name) return NO_MEMORY;
-    memcpy(name, entry, bytes - PLACE_BYTES);
+    if (size < 3 + POSITION_BYTES) return SCAN_CORRUPT;
+    self->prefix.used = 0;
+    uint8_t *prefix = byte_buffer_extend(&self->prefix, size - POSITION_BYTES);
+    if (!prefix) return SCAN_NO_MEMORY;
+    memcpy(prefix, db_key, size - POSITION_BYTES);
 
     const uint8_t *record;
-    int is_sought = 0;
-    while ((record = same_key(self, at))) {
-        const uint8_t *place = record + self->name.used;
-        if ((int64_t)~big64(place) > self->revision) {
-            if (is_sought++) return DAMAGED;
-            if (!seek_version(self, at)) return NO_MEMORY;
+    int has_seeked = 0;
+    while ((record = peek_current_key(self, iter))) {
+        const uint8_t *position = record + self->prefix.used;
+        if ((int64_t)~load_be64(position) > self->revision) {
+            if (has_seeked++) return SCAN_CORRUPT;
+            if (!seek_visible_version(self, iter)) return SCAN_NO_MEMORY;
             continue;
         }
-        const uint8_t *head = (const uint8_t *)leveldb.iter_value(at, &bytes);
-        if (bytes != HEAD_BYTES) return DAMAGED;
-        if (!add_version(self, place, head)) return NO_MEMORY;
-        leveldb.iter_next(at);
-        const version *last = &self->versions[self->count - 1];
-        int64_t main = (int64_t)last->main;
-        if (main > self->compacted) continue;
-        if (!last->is_value && main < self->compacted) self->count--;
-        if (same_key(self, at)) seek_next(self, at); /* no reader can see older ones */
+        const uint8_t *meta = (const uint8_t *)leveldb.iter_value(iter, &size);
+        if (size != VERSION_META_BYTES) return SCAN_CORRUPT;
+        if (!add_version(self, position, meta)) return SCAN_NO_MEMORY;
+        leveldb.iter_next(iter);
+        const key_version *last = &self->versions[self->count - 1];
+        int64_t main_rev = (int64_t)last->main_rev;
+        if (main_rev > self->compacted) continue;
+        if (!last->has_value && main_rev < self->compacted) self->count--;
+        if (peek_current_key(self, iter)) seek_next_key(self, iter); /* older versions are not visible to any read */
         break;
     }
-    return RIGHT;
+    return SCAN_OK;
 }
 
-/* Opens an iterator behind the present key. */
-static void *go_on(SnapshotScanner *self, stopwatch *timed) {
-    void *at = leveldb.create_iterator(self->keys->db, self->keys->reads);
-    if (self->name.used) seek_next(self, at);
-    else leveldb.iter_seek(at, "k", 1);
-    has_looked(timed);
-    return at;
+/* Opens an iterator positioned after the current key. */
+static void *resume_scan(SnapshotScanner *self, lookup_timer *timer) {
+    void *iter = leveldb.create_iterator(self->keys->db, self->keys->read_options);
+    if (self->prefix.used) seek_next_key(self, iter);
+    else leveldb.iter_seek(iter, "k", 1);
+    lookup_timer_lap(timer);
+    return iter;
 }
 
-/* --- sections */
+/* --- snapshot sections */
 
-/* Writes the key of a name "k", in which each NUL is 0 255. Returns its end. */
-static uint8_t *put_key(uint8_t *to, const text *name) {
-    const uint8_t *at = name->at + 1, *end = name->at + name->used - 2;
-    for (; at < end; at += *at ? 1 : 2) *to++ = *at;
-    return to;
+/* Writes the key in a "k" record prefix, unescaping 0 255 to NUL. Returns a pointer past it. */
+static uint8_t *put_unescaped_key(uint8_t *dst, const byte_buffer *prefix) {
+    const uint8_t *src = prefix->data + 1, *end = prefix->data + prefix->used - 2;
+    for (; src < end; src += *src ? 1 : 2) *dst++ = *src;
+    return dst;
 }
 
-/* Appends one version of the present key. `record` is that of its value; NULL: it is a deletion. */
-static outcome put_version(const SnapshotScanner *self, const version *each, text *section, const uint8_t *record, size_t bytes) {
+/* Appends one version of the current key. `record` is its "r" record, or NULL for a deletion. */
+static scan_status put_version(
+    const SnapshotScanner *self, const key_version *version, byte_buffer *section, const uint8_t *record,
+    size_t record_bytes) {
     size_t used = section->used;
-    uint8_t *to = extend(section, VERSION_BYTES + self->name.used + bytes);
-    if (!to) return NO_MEMORY;
-    uint8_t *end = put_key(to + KEY_SIZE_BYTES, &self->name);
-    size_t key_bytes = (size_t)(end - to) - KEY_SIZE_BYTES, value_bytes = 0;
+    uint8_t *dst = byte_buffer_extend(section, VERSION_OVERHEAD_BYTES + self->prefix.used + record_bytes);
+    if (!dst) return SCAN_NO_MEMORY;
+    uint8_t *end = put_unescaped_key(dst + KEY_SIZE_BYTES, &self->prefix);
+    size_t key_bytes = (size_t)(end - dst) - KEY_SIZE_BYTES, value_bytes = 0;
     if (record) {
-        if (bytes < RECORD_BYTES + key_bytes || big16(record + KEY_SIZE_AT) != key_bytes ||
-            memcmp(record + RECORD_BYTES, to + KEY_SIZE_BYTES, key_bytes))
-            return DAMAGED; /* it is another key's */
-        value_bytes = bytes - RECORD_BYTES - key_bytes;
+        if (record_bytes < RECORD_HEADER_BYTES + key_bytes || load_be16(record + KEY_SIZE_OFFSET) != key_bytes ||
+            memcmp(record + RECORD_HEADER_BYTES, dst + KEY_SIZE_BYTES, key_bytes))
+            return SCAN_CORRUPT; /* the record belongs to another key */
+        value_bytes = record_bytes - RECORD_HEADER_BYTES - key_bytes;
     }
-    put_big16(to, (uint16_t)key_bytes);
-    to = put_place(end, each->main, each->sub);
-    memcpy(to, each->fields, sizeof each->fields);
-    to += sizeof each->fields;
-    *to = (uint8_t)each->is_value;
-    put_big32(to + 1, (uint32_t)value_bytes);
-    if (record) memcpy(to + 5, record + RECORD_BYTES + key_bytes, value_bytes);
-    section->used = used + VERSION_BYTES + key_bytes + value_bytes;
-    return RIGHT;
+    store_be16(dst, (uint16_t)key_bytes);
+    dst = put_position(end, version->main_rev, version->sub_rev);
+    memcpy(dst, version->fields, sizeof version->fields);
+    dst += sizeof version->fields;
+    *dst = (uint8_t)version->has_value;
+    store_be32(dst + 1, (uint32_t)value_bytes);
+    if (record) memcpy(dst + 5, record + RECORD_HEADER_BYTES + key_bytes, value_bytes);
+    section->used = used + VERSION_OVERHEAD_BYTES + key_bytes + value_bytes;
+    return SCAN_OK;
 }
 
-static outcome read_version(const SnapshotScanner *self, const version *each, text *section, stopwatch *timed, char **error) {
-    if (!each->is_value) return put_version(self, each, section, NULL, 0);
-    uint8_t place[1 + PLACE_BYTES] = {'r'};
-    put_place(place + 1, each->main, each->sub);
-    size_t bytes;
-    char *record = leveldb.get(self->values->db, self->values->reads, (char *)place, sizeof place, &bytes, error);
-    has_looked(timed);
-    if (*error) return FAILED;
-    outcome found = record ? put_version(self, each, section, (uint8_t *)record, bytes) : DAMAGED;
+/* Fetches the value of a version, if it has one, and appends the version to `section`. */
+static scan_status read_version(
+    const SnapshotScanner *self, const key_version *version, byte_buffer *section, lookup_timer *timer, char **error) {
+    if (!version->has_value) return put_version(self, version, section, NULL, 0);
+    uint8_t db_key[1 + POSITION_BYTES] = {'r'};
+    put_position(db_key + 1, version->main_rev, version->sub_rev);
+    size_t size;
+    char *record =
+        leveldb.get(self->values->db, self->values->read_options, (char *)db_key, sizeof db_key, &size, error);
+    lookup_timer_lap(timer);
+    if (*error) return SCAN_DB_ERROR;
+    scan_status status = record ? put_version(self, version, section, (uint8_t *)record, size) : SCAN_CORRUPT;
     if (record) leveldb.free(record);
-    return found;
+    return status;
 }
 
-static PyObject *next_section(PyObject *given) {
-    SnapshotScanner *self = (SnapshotScanner *)given;
-    if (!is_open(self->keys) || !is_open(self->values)) return NULL;
-    text section = {NULL, 0, 0};
+static PyObject *next_section(PyObject *op) {
+    SnapshotScanner *self = (SnapshotScanner *)op;
+    if (!check_open(self->keys) || !check_open(self->values)) return NULL;
+    byte_buffer section = {NULL, 0, 0};
     size_t count = 0;
     char *error = NULL;
-    void *at = NULL;
-    outcome found = RIGHT;
-    stopwatch timed;
+    void *iter = NULL;
+    scan_status status = SCAN_OK;
+    lookup_timer timer;
     Py_BEGIN_ALLOW_THREADS;
-    timed = begin_looking();
-    while (found == RIGHT && !self->is_over && section.used < self->most)
+    timer = lookup_timer_start();
+    while (status == SCAN_OK && !self->is_exhausted && section.used < self->limit)
         if (self->count) {
-            found = read_version(self, &self->versions[--self->count], &section, &timed, &error);
+            status = read_version(self, &self->versions[--self->count], &section, &timer, &error);
             count++;
         } else {
-            if (!at) at = go_on(self, &timed);
-            found = take_key(self, at);
+            if (!iter) iter = resume_scan(self, &timer);
+            status = load_next_key(self, iter);
         }
-    found = end_reading(at, found, &error);
+    status = finish_scan(iter, status, &error);
     Py_END_ALLOW_THREADS;
-    note_pace(self->values, &timed);
-    PyObject *made = NULL;
-    if (is_right(found, error) && count)
-        made = Py_BuildValue("(Nn)", bytes_or_none(section.at, section.used), (Py_ssize_t)count);
-    free(section.at);
-    return made;
+    record_lookup_times(self->values, &timer);
+    PyObject *result = NULL;
+    if (check_scan_status(status, error) && count)
+        result = Py_BuildValue("(Nn)", bytes_or_none(section.data, section.used), (Py_ssize_t)count);
+    free(section.data);
+    return result;
 }
 
-/* --- places */
+/* --- positions */
 
-/* Moves the versions of the present key to the places. Returns 0 without memory. */
-static int put_places(SnapshotScanner *self, text *mains, text *subs, text *flags) {
-    for (size_t n = 0; n < self->count; n++) {
-        const version *each = &self->versions[n];
-        uint8_t *main = extend(mains, sizeof each->main), *sub = extend(subs, sizeof each->sub), *flag = extend(flags, 1);
-        if (!main || !sub || !flag) return 0;
-        put_own64(main, each->main);
-        put_own32(sub, each->sub);
-        *flag = (uint8_t)((each->is_value ? 0 : IS_DELETION) | (n ? 0 : IS_NEWEST));
+/* Moves the positions of the current key's versions to the output buffers. Returns 0 if out of memory. */
+static int put_positions(SnapshotScanner *self, byte_buffer *main_revs, byte_buffer *sub_revs, byte_buffer *flags) {
+    for (size_t i = 0; i < self->count; i++) {
+        const key_version *version = &self->versions[i];
+        uint8_t *main_rev = byte_buffer_extend(main_revs, sizeof version->main_rev),
+                *sub_rev = byte_buffer_extend(sub_revs, sizeof version->sub_rev), *flag = byte_buffer_extend(flags, 1);
+        if (!main_rev || !sub_rev || !flag) return 0;
+        store64(main_rev, version->main_rev);
+        store32(sub_rev, version->sub_rev);
+        *flag = (uint8_t)((version->has_value ? 0 : IS_DELETION) | (i ? 0 : IS_NEWEST));
     }
     self->count = 0;
     return 1;
 }
 
-static PyObject *next_places(PyObject *given) {
-    SnapshotScanner *self = (SnapshotScanner *)given;
-    if (!is_open(self->keys)) return NULL;
-    text mains = {NULL, 0, 0}, subs = mains, flags = mains;
+static PyObject *next_positions(PyObject *op) {
+    SnapshotScanner *self = (SnapshotScanner *)op;
+    if (!check_open(self->keys)) return NULL;
+    byte_buffer main_revs = {NULL, 0, 0}, sub_revs = main_revs, flags = main_revs;
     char *error = NULL;
-    void *at = NULL;
-    outcome found = RIGHT;
-    stopwatch timed;
+    void *iter = NULL;
+    scan_status status = SCAN_OK;
+    lookup_timer timer;
     Py_BEGIN_ALLOW_THREADS;
-    timed = begin_looking();
-    while (found == RIGHT && !self->is_over && flags.used < self->most) {
-        if (!at) at = go_on(self, &timed);
-        found = take_key(self, at);
-        if (found == RIGHT && !put_places(self, &mains, &subs, &flags)) found = NO_MEMORY;
+    timer = lookup_timer_start();
+    while (status == SCAN_OK && !self->is_exhausted && flags.used < self->limit) {
+        if (!iter) iter = resume_scan(self, &timer);
+        status = load_next_key(self, iter);
+        if (status == SCAN_OK && !put_positions(self, &main_revs, &sub_revs, &flags)) status = SCAN_NO_MEMORY;
     }
-    found = end_reading(at, found, &error);
+    status = finish_scan(iter, status, &error);
     Py_END_ALLOW_THREADS;
-    note_pace(self->keys, &timed);
-    PyObject *made = NULL;
-    if (is_right(found, error) && flags.used)
-        made = Py_BuildValue("(NNN)", bytes_or_none(mains.at, mains.used), bytes_or_none(subs.at, subs.used),
-                             bytes_or_none(flags.at, flags.used));
-    free(mains.at);
-    free(subs.at);
-    free(flags.at);
-    return made;
+    record_lookup_times(self->keys, &timer);
+    PyObject *result = NULL;
+    if (check_scan_status(status, error) && flags.used)
+        result = Py_BuildValue("(NNN)", bytes_or_none(main_revs.data, main_revs.used),
+                               bytes_or_none(sub_revs.data, sub_revs.used), bytes_or_none(flags.data, flags.used));
+    free(main_revs.data);
+    free(sub_revs.data);
+    free(flags.data);
+    return result;
 }
 
-/* --- the types */
+/* --- type definitions */
 
-static void dealloc(PyObject *given) {
-    SnapshotScanner *self = (SnapshotScanner *)given;
-    free(self->name.at);
+static void dealloc(PyObject *op) {
+    SnapshotScanner *self = (SnapshotScanner *)op;
+    free(self->prefix.data);
     free(self->versions);
     Py_XDECREF((PyObject *)self->keys);
     Py_XDECREF((PyObject *)self->values);
-    free_object(given);
+    free_object(op);
 }
 
-static PyObject *new(PyTypeObject *type, PyObject *given, PyObject *names) {
+static PyObject *new(PyTypeObject *type, PyObject *args, PyObject *kwargs) {
     PyObject *keys, *values;
     long long compacted, revision;
-    Py_ssize_t most;
-    static char *known[] = {"", "", "compacted", "revision", "limit", NULL};
-    if (!PyArg_ParseTupleAndKeywords(given, names, "OO$LLn", known, &keys, &values, &compacted, &revision, &most))
+    Py_ssize_t limit;
+    static char *keywords[] = {"", "", "compacted", "revision", "limit", NULL};
+    if (!PyArg_ParseTupleAndKeywords(args, kwargs, "OO$LLn", keywords, &keys, &values, &compacted, &revision, &limit))
         return NULL;
-    if (!is_ordered(keys) || !is_ordered(values) || most < 1) {
-        PyErr_SetString(PyExc_TypeError, "two databases and a number are expected");
+    if (!is_leveldb(keys) || !is_leveldb(values) || limit < 1) {
+        PyErr_SetString(PyExc_TypeError, "expected two NativeLevelDb objects and a positive limit");
         return NULL;
     }
-    SnapshotScanner *self = make_object(type);
+    SnapshotScanner *self = alloc_object(type);
     if (!self) return NULL;
     self->keys = (NativeLevelDb *)Py_NewRef(keys);
     self->values = (NativeLevelDb *)Py_NewRef(values);
     self->compacted = compacted;
     self->revision = revision;
-    self->most = (size_t)most;
+    self->limit = (size_t)limit;
     return (PyObject *)self;
 }
 
-#define SLOTS(next)                                                                                                    \
+#define SCANNER_SLOTS(next)                                                                                            \
     {{Py_tp_new, new},                                                                                                 \
      {Py_tp_dealloc, dealloc},                                                                                         \
      {Py_tp_iter, PyObject_SelfIter},                                                                                  \
      {Py_tp_iternext, next},                                                                                           \
      {0, NULL}}
-static PyType_Slot kept_slots[] = SLOTS(next_section), places_slots[] = SLOTS(next_places);
+static PyType_Slot snapshot_slots[] = SCANNER_SLOTS(next_section), position_slots[] = SCANNER_SLOTS(next_positions);
 
-PyType_Spec kept_spec = {"rocinante.native._compiled.SnapshotScanner", sizeof(SnapshotScanner), 0, Py_TPFLAGS_DEFAULT, kept_slots};
-PyType_Spec places_spec = {"rocinante.native._compiled.PositionScanner", sizeof(SnapshotScanner), 0, Py_TPFLAGS_DEFAULT, places_slots};
+PyType_Spec snapshot_scanner_spec = {"rocinante.native._compiled.SnapshotScanner", sizeof(SnapshotScanner), 0,
+                                     Py_TPFLAGS_DEFAULT, snapshot_slots};
+PyType_Spec position_scanner_spec = {"rocinante.native._compiled.PositionScanner", sizeof(SnapshotScanner), 0,
+                                     Py_TPFLAGS_DEFAULT, position_slots};

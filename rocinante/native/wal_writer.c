@@ -1,62 +1,61 @@
-/* The type `NativeWalWriter`: hands writes of the log to the thread `disk`, which carries them out without the interpreter's
-   lock.
+/* The `NativeWalWriter` type: passes a WAL write to the WAL writer thread, which executes it without the GIL.
 
-   The thread that hands a write over has that lock, and keeps it until all of its work is done. If the disk waited for
-   it, a follower would take half as long again for a single entry. */
+   The submitting thread holds the GIL until it has finished all its work. If the write had to wait for the GIL, a
+   follower would take 50% longer for a single entry. */
 #include "glue.h"
 
 #include <errno.h>
 #include <time.h>
 #include <unistd.h>
 
-enum { WORKS, RESTS, IS_CLAIMED };
-enum { HAND_ARGUMENTS = 6 };
+enum { RUNNING, IDLE, CLAIMED };
+enum { SUBMIT_ARGS = 6 };
 
 typedef struct {
-    PyObject *data; /* bytes */
-    const char *at;
-    size_t bytes;
-    int file;
-    off_t place;
-} piece;
+    PyObject *owner; /* the bytes object that owns `data` */
+    const char *data;
+    size_t size;
+    int fd;
+    off_t offset;
+} file_write;
 
 typedef struct {
     PyObject_HEAD
-    PyThread_type_lock bell; /* open while the thread has a reason to wake */
-    int is_rung;             /* whether it is open */
-    int state;               /* of the thread */
-    piece frame, mark;
-    int is_handed; /* whether these wait for the disk. It is read without the interpreter's lock */
+    PyThread_type_lock wakeup; /* unlocked while a wakeup is pending */
+    int is_signaled;           /* whether `wakeup` is unlocked */
+    int state;                 /* of the writer thread */
+    file_write frame, mark;
+    int is_pending; /* whether `frame` and `mark` are waiting to be written; read without the GIL */
 } NativeWalWriter;
 
-static int is_handed(const NativeWalWriter *self) { return __atomic_load_n(&self->is_handed, __ATOMIC_ACQUIRE); }
+static int is_pending(const NativeWalWriter *self) { return __atomic_load_n(&self->is_pending, __ATOMIC_ACQUIRE); }
 
-static void drop_pieces(NativeWalWriter *self) {
-    Py_CLEAR(self->frame.data);
-    Py_CLEAR(self->mark.data);
-    __atomic_store_n(&self->is_handed, 0, __ATOMIC_RELEASE);
+static void clear_pending(NativeWalWriter *self) {
+    Py_CLEAR(self->frame.owner);
+    Py_CLEAR(self->mark.owner);
+    __atomic_store_n(&self->is_pending, 0, __ATOMIC_RELEASE);
 }
 
-/* --- the disk */
+/* --- file I/O */
 
-/* Returns 0, or the number of the error. */
-static int write_piece(const piece *given) {
-    const char *at = given->at;
-    off_t place = given->place;
-    for (size_t left = given->bytes; left;) {
-        ssize_t written = pwrite(given->file, at, left, place);
+/* Writes all bytes, retrying partial and interrupted writes. Returns 0 or an errno value. */
+static int write_fully(const file_write *request) {
+    const char *p = request->data;
+    off_t offset = request->offset;
+    for (size_t remaining = request->size; remaining;) {
+        ssize_t written = pwrite(request->fd, p, remaining, offset);
         if (written < 0 && errno == EINTR) continue;
         if (written < 0) return errno;
         if (!written) return ENOSPC;
-        at += written;
-        place += written;
-        left -= (size_t)written;
+        p += written;
+        offset += written;
+        remaining -= (size_t)written;
     }
     return 0;
 }
 
-static int sync_file(int file) {
-    while (fdatasync(file))
+static int sync_file(int fd) {
+    while (fdatasync(fd))
         if (errno != EINTR) return errno;
     return 0;
 }
@@ -67,125 +66,127 @@ static double now_s(void) {
     return (double)now.tv_sec + (double)now.tv_nsec / 1e9;
 }
 
-/* The mark is written last: everything that it tells of is on the disk. */
-static int carry_out(const NativeWalWriter *self, double *took_s) {
-    double began_s = now_s();
-    int error = write_piece(&self->frame);
-    if (!error) error = sync_file(self->frame.file);
-    if (!error) error = write_piece(&self->mark);
-    *took_s = now_s() - began_s;
+/* Writes and syncs the frame, then writes the high-water mark. The mark comes last so that it refers only to durable
+   data. Returns 0 or an errno value. */
+static int execute_pending(const NativeWalWriter *self, double *elapsed_s) {
+    double start_s = now_s();
+    int error = write_fully(&self->frame);
+    if (!error) error = sync_file(self->frame.fd);
+    if (!error) error = write_fully(&self->mark);
+    *elapsed_s = now_s() - start_s;
     return error;
 }
 
-/* --- the thread that hands over */
+/* --- called by the submitting thread */
 
-static void open_bell(NativeWalWriter *self) {
-    if (self->is_rung) return;
-    self->is_rung = 1;
-    PyThread_release_lock(self->bell);
+static void signal_wakeup(NativeWalWriter *self) {
+    if (self->is_signaled) return;
+    self->is_signaled = 1;
+    PyThread_release_lock(self->wakeup);
 }
 
-static PyObject *ring(PyObject *given, PyObject *nothing) {
-    (void)nothing;
-    open_bell((NativeWalWriter *)given);
+static PyObject *wake(PyObject *op, PyObject *unused) {
+    (void)unused;
+    signal_wakeup((NativeWalWriter *)op);
     return Py_NewRef(Py_None);
 }
 
-static PyObject *claim(PyObject *given, PyObject *nothing) {
-    (void)nothing;
-    NativeWalWriter *self = (NativeWalWriter *)given;
-    if (self->state != RESTS || self->is_rung) return Py_NewRef(Py_False);
-    self->state = IS_CLAIMED;
+static PyObject *claim(PyObject *op, PyObject *unused) {
+    (void)unused;
+    NativeWalWriter *self = (NativeWalWriter *)op;
+    if (self->state != IDLE || self->is_signaled) return Py_NewRef(Py_False);
+    self->state = CLAIMED;
     return Py_NewRef(Py_True);
 }
 
-static PyObject *let_it_go(PyObject *given, PyObject *nothing) {
-    (void)nothing;
-    NativeWalWriter *self = (NativeWalWriter *)given;
-    if (self->state == IS_CLAIMED) self->state = RESTS;
-    open_bell(self);
+static PyObject *release(PyObject *op, PyObject *unused) {
+    (void)unused;
+    NativeWalWriter *self = (NativeWalWriter *)op;
+    if (self->state == CLAIMED) self->state = IDLE;
+    signal_wakeup(self);
     return Py_NewRef(Py_None);
 }
 
-/* Takes (descriptor, place, bytes). Returns 0 with an exception. */
-static int take_piece(piece *taken, PyObject *const *given) {
-    char *at;
-    Py_ssize_t bytes;
-    long file = PyLong_AsLong(given[0]);
-    long long place = PyLong_AsLongLong(given[1]);
-    if (PyErr_Occurred() || PyBytes_AsStringAndSize(given[2], &at, &bytes) < 0) return 0;
-    *taken = (piece){given[2], at, (size_t)bytes, (int)file, (off_t)place};
+/* Parses the arguments (fd, offset, data). Returns 0 with an exception set on failure. */
+static int parse_file_write(file_write *out, PyObject *const *args) {
+    char *data;
+    Py_ssize_t size;
+    long fd = PyLong_AsLong(args[0]);
+    long long offset = PyLong_AsLongLong(args[1]);
+    if (PyErr_Occurred() || PyBytes_AsStringAndSize(args[2], &data, &size) < 0) return 0;
+    *out = (file_write){args[2], data, (size_t)size, (int)fd, (off_t)offset};
     return 1;
 }
 
-static PyObject *hand(PyObject *given, PyObject *const *arguments, Py_ssize_t count) {
-    NativeWalWriter *self = (NativeWalWriter *)given;
-    piece frame, mark;
-    if (!takes(count, HAND_ARGUMENTS) || !take_piece(&frame, arguments) || !take_piece(&mark, arguments + 3)) return NULL;
-    if (self->state != IS_CLAIMED || is_handed(self)) {
-        PyErr_SetString(PyExc_RuntimeError, "the thread was not claimed");
+static PyObject *submit(PyObject *op, PyObject *const *args, Py_ssize_t nargs) {
+    NativeWalWriter *self = (NativeWalWriter *)op;
+    file_write frame, mark;
+    if (!check_arg_count(nargs, SUBMIT_ARGS) || !parse_file_write(&frame, args) || !parse_file_write(&mark, args + 3))
+        return NULL;
+    if (self->state != CLAIMED || is_pending(self)) {
+        PyErr_SetString(PyExc_RuntimeError, "the writer thread was not claimed");
         return NULL;
     }
-    Py_INCREF(frame.data);
-    Py_INCREF(mark.data);
+    Py_INCREF(frame.owner);
+    Py_INCREF(mark.owner);
     self->frame = frame;
     self->mark = mark;
-    __atomic_store_n(&self->is_handed, 1, __ATOMIC_RELEASE);
-    open_bell(self);
+    __atomic_store_n(&self->is_pending, 1, __ATOMIC_RELEASE);
+    signal_wakeup(self);
     return Py_NewRef(Py_None);
 }
 
-/* --- the thread `disk` */
+/* --- called by the writer thread */
 
-static PyObject *wait_for_work(PyObject *given, PyObject *nothing) {
-    (void)nothing;
-    NativeWalWriter *self = (NativeWalWriter *)given;
-    double took_s = 0;
-    int is_awake = 0, is_done = 0, error = 0;
-    self->state = RESTS;
+static PyObject *wait_for_work(PyObject *op, PyObject *unused) {
+    (void)unused;
+    NativeWalWriter *self = (NativeWalWriter *)op;
+    double elapsed_s = 0;
+    int skip_wait = 0, is_done = 0, error = 0;
+    self->state = IDLE;
     do {
         Py_BEGIN_ALLOW_THREADS;
-        if (!is_awake) PyThread_acquire_lock(self->bell, WAIT_LOCK);
-        if (is_handed(self)) {
-            error = carry_out(self, &took_s);
+        if (!skip_wait) PyThread_acquire_lock(self->wakeup, WAIT_LOCK);
+        if (is_pending(self)) {
+            error = execute_pending(self, &elapsed_s);
             is_done = 1;
         }
         Py_END_ALLOW_THREADS;
-        /* A write may have been handed over just before this thread got the interpreter's lock. The bell, which was
-           open for another reason, does not open again for it. */
-        is_awake = !is_done && is_handed(self);
-        if (!is_awake) self->is_rung = 0;
-    } while (!is_done && (is_awake || self->state == IS_CLAIMED));
-    self->state = WORKS;
+        /* A write may have been submitted just before this thread reacquired the GIL. `is_signaled` was still set from
+           the earlier wakeup, so that write did not unlock `wakeup` again. */
+        skip_wait = !is_done && is_pending(self);
+        if (!skip_wait) self->is_signaled = 0;
+    } while (!is_done && (skip_wait || self->state == CLAIMED));
+    self->state = RUNNING;
     if (!is_done) return Py_NewRef(Py_None);
-    drop_pieces(self);
-    if (!error) return PyFloat_FromDouble(took_s);
+    clear_pending(self);
+    if (!error) return PyFloat_FromDouble(elapsed_s);
     errno = error;
     return PyErr_SetFromErrno(PyExc_OSError);
 }
 
-/* --- the type */
+/* --- type definition */
 
-static void dealloc(PyObject *given) {
-    NativeWalWriter *self = (NativeWalWriter *)given;
-    if (self->bell) {
-        if (!self->is_rung) PyThread_release_lock(self->bell); /* a lock must be open when it is freed */
-        PyThread_free_lock(self->bell);
+static void dealloc(PyObject *op) {
+    NativeWalWriter *self = (NativeWalWriter *)op;
+    if (self->wakeup) {
+        if (!self->is_signaled) PyThread_release_lock(self->wakeup); /* must be unlocked to be freed */
+        PyThread_free_lock(self->wakeup);
     }
-    drop_pieces(self);
-    free_object(given);
+    clear_pending(self);
+    free_object(op);
 }
 
-static PyObject *new(PyTypeObject *type, PyObject *given, PyObject *names) {
-    if (!PyArg_ParseTuple(given, "") || (names && PyDict_Size(names))) {
+static PyObject *new(PyTypeObject *type, PyObject *args, PyObject *kwargs) {
+    if (!PyArg_ParseTuple(args, "") || (kwargs && PyDict_Size(kwargs))) {
         if (!PyErr_Occurred()) PyErr_SetString(PyExc_TypeError, "NativeWalWriter takes no arguments");
         return NULL;
     }
-    NativeWalWriter *self = make_object(type);
+    NativeWalWriter *self = alloc_object(type);
     if (!self) return NULL;
-    self->bell = PyThread_allocate_lock();
-    if (self->bell) {
-        PyThread_acquire_lock(self->bell, WAIT_LOCK);
+    self->wakeup = PyThread_allocate_lock();
+    if (self->wakeup) {
+        PyThread_acquire_lock(self->wakeup, WAIT_LOCK);
         return (PyObject *)self;
     }
     Py_DECREF(self);
@@ -193,13 +194,14 @@ static PyObject *new(PyTypeObject *type, PyObject *given, PyObject *names) {
 }
 
 static PyMethodDef methods[] = {
-    {"wake", ring, METH_NOARGS, NULL},
+    {"wake", wake, METH_NOARGS, NULL},
     {"claim", claim, METH_NOARGS, NULL},
-    {"release", let_it_go, METH_NOARGS, NULL},
-    {"submit", (PyCFunction)(void (*)(void))hand, METH_FASTCALL, NULL},
+    {"release", release, METH_NOARGS, NULL},
+    {"submit", (PyCFunction)(void (*)(void))submit, METH_FASTCALL, NULL},
     {"wait", wait_for_work, METH_NOARGS, NULL},
     {NULL, NULL, 0, NULL}};
 
 static PyType_Slot slots[] = {{Py_tp_new, new}, {Py_tp_dealloc, dealloc}, {Py_tp_methods, methods}, {0, NULL}};
 
-PyType_Spec handover_spec = {"rocinante.native._compiled.NativeWalWriter", sizeof(NativeWalWriter), 0, Py_TPFLAGS_DEFAULT, slots};
+PyType_Spec wal_writer_spec = {"rocinante.native._compiled.NativeWalWriter", sizeof(NativeWalWriter), 0,
+                               Py_TPFLAGS_DEFAULT, slots};

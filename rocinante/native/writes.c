@@ -1,4 +1,5 @@
-/* Reads writes of single keys, alone or at the beginning of an entry (`state/command.py`, `state/kv/single_key.py`). */
+/* Parses single-key writes, either from one request or from the start of a log entry (`state/command.py`,
+   `state/kv/single_key.py`). */
 #include "glue.h"
 
 #include "bytes.h"
@@ -6,246 +7,260 @@
 
 enum {
     LENGTH_BYTES = 4,
-    HEADER_BYTES = 25, /* of a command: `state/command.py` */
+    COMMAND_HEADER_BYTES = 25, /* see `state/command.py` */
     KEY_BYTES_MAX = 1024,
-    VALUE_BYTES_MAX = 512 * 1024, /* all rules allow such a value */
-    NUMBER_BITS = 64,
+    VALUE_BYTES_MAX = 512 * 1024, /* every cluster version accepts values up to this size */
+    VARINT_BITS = 64,
 };
 enum { KV_PUT = 1, KV_DELETE, KV_TXN };
 
 /* --- protobuf */
 
-/* A message whose fields are read in the order of their numbers, in which every encoder writes them. */
+/* Reads the fields of a message in ascending order of field number, the order in which all encoders write them. */
 typedef struct {
-    const uint8_t *at, *end; /* NULL: there is no such message */
-    int is_bad;
-} message;
+    const uint8_t *pos, *end; /* NULL: the message is absent */
+    int is_malformed;
+} pb_reader;
 
-static int has(const message *from, int field, int type) { return from->at < from->end && *from->at == (field << 3 | type); }
+static int next_is(const pb_reader *reader, int field, int wire_type) {
+    return reader->pos < reader->end && *reader->pos == (field << 3 | wire_type);
+}
 
-static uint64_t read_varint(message *from) {
-    uint64_t number = 0;
-    const uint8_t *first = from->at;
-    for (int shift = 0; from->at < from->end && shift < NUMBER_BITS; shift += 7) {
-        uint8_t byte = *from->at++;
-        number |= (uint64_t)(byte & 0x7f) << shift;
+static uint64_t read_varint(pb_reader *reader) {
+    uint64_t value = 0;
+    const uint8_t *first = reader->pos;
+    for (int shift = 0; reader->pos < reader->end && shift < VARINT_BITS; shift += 7) {
+        uint8_t byte = *reader->pos++;
+        value |= (uint64_t)(byte & 0x7f) << shift;
         if (byte >= 0x80) continue;
-        /* Not every version of protobuf reads a number with more bytes than it needs. */
-        if ((size_t)(from->at - first) != varint_bytes(number) || (shift == NUMBER_BITS - 1 && byte > 1)) break;
-        return number;
+        /* Reject overlong varints, which not every protobuf version accepts. */
+        if ((size_t)(reader->pos - first) != varint_bytes(value) || (shift == VARINT_BITS - 1 && byte > 1)) break;
+        return value;
     }
-    from->is_bad = 1;
+    reader->is_malformed = 1;
     return 0;
 }
 
-/* The next field if it has this number, otherwise 0. */
-static uint64_t take_number(message *from, int field) {
-    if (!has(from, field, 0)) return 0;
-    from->at++;
-    return read_varint(from);
+/* Reads the next field if it is this varint field. Otherwise returns 0. */
+static uint64_t read_varint_field(pb_reader *reader, int field) {
+    if (!next_is(reader, field, 0)) return 0;
+    reader->pos++;
+    return read_varint(reader);
 }
 
-/* The next field if it has this number, otherwise a missing message. */
-static message take_part(message *from, int field) {
-    message part = {NULL, NULL, 0};
-    if (!has(from, field, DELIMITED)) return part;
-    from->at++;
-    uint64_t bytes = read_varint(from);
-    if (from->is_bad || bytes > (uint64_t)(from->end - from->at)) {
-        from->is_bad = 1;
-        return part;
+/* Reads the next field if it is this length-delimited field. Otherwise returns an absent message. */
+static pb_reader read_delimited_field(pb_reader *reader, int field) {
+    pb_reader sub = {NULL, NULL, 0};
+    if (!next_is(reader, field, WIRE_TYPE_LEN)) return sub;
+    reader->pos++;
+    uint64_t size = read_varint(reader);
+    if (reader->is_malformed || size > (uint64_t)(reader->end - reader->pos)) {
+        reader->is_malformed = 1;
+        return sub;
     }
-    part.at = from->at;
-    part.end = from->at += bytes;
-    return part;
+    sub.pos = reader->pos;
+    sub.end = reader->pos += size;
+    return sub;
 }
 
-static size_t bytes_of(const message *part) { return (size_t)(part->end - part->at); }
+static size_t remaining_bytes(const pb_reader *sub) { return (size_t)(sub->end - sub->pos); }
 
-/* Whether all of a message was read. A missing one was not. */
-static int is_read(const message *from) { return from->at && !from->is_bad && from->at == from->end; }
+/* Returns whether a message is present, well-formed and read to its end. */
+static int is_fully_parsed(const pb_reader *reader) {
+    return reader->pos && !reader->is_malformed && reader->pos == reader->end;
+}
 
 /* --- requests */
 
 typedef struct {
-    message key, value; /* a missing value: the key is deleted */
+    pb_reader key, value; /* an absent value means a deletion */
     uint64_t lease;
-    int has_condition, reads; /* `reads`: the answer has the key if the condition does not hold */
-    uint64_t place, result, operand;
+    int has_condition;
+    int reads_on_failure; /* whether the response includes the key if the condition fails */
+    uint64_t version_field, compare_result, operand;
 } single_write;
 
-static int is_key(const message *key) { return key->at && key->at < key->end && bytes_of(key) <= KEY_BYTES_MAX; }
-
-static int same(const message *one, const message *other) {
-    return other->at && bytes_of(one) == bytes_of(other) && !memcmp(one->at, other->at, bytes_of(one));
+static int is_valid_key(const pb_reader *key) {
+    return key->pos && key->pos < key->end && remaining_bytes(key) <= KEY_BYTES_MAX;
 }
 
-static int read_put(message request, single_write *found) {
-    found->key = take_part(&request, 1);
-    found->value = take_part(&request, 2);
-    found->lease = take_number(&request, 3);
-    if (!found->value.at) found->value.at = found->value.end = request.end;
-    return is_read(&request) && is_key(&found->key) && bytes_of(&found->value) <= VALUE_BYTES_MAX;
+static int bytes_equal(const pb_reader *a, const pb_reader *b) {
+    return b->pos && remaining_bytes(a) == remaining_bytes(b) && !memcmp(a->pos, b->pos, remaining_bytes(a));
 }
 
-static int read_delete(message request, single_write *found) {
-    found->key = take_part(&request, 1);
-    return is_read(&request) && is_key(&found->key);
+static int parse_put(pb_reader request, single_write *out) {
+    out->key = read_delimited_field(&request, 1);
+    out->value = read_delimited_field(&request, 2);
+    out->lease = read_varint_field(&request, 3);
+    if (!out->value.pos) out->value.pos = out->value.end = request.end;
+    return is_fully_parsed(&request) && is_valid_key(&out->key) && remaining_bytes(&out->value) <= VALUE_BYTES_MAX;
 }
 
-/* Reads a Compare of a number of the written key. */
-static int read_condition(message compare, single_write *found) {
-    enum { RESULT = 1, TARGET, OF, RESULTS = 4, TARGETS = 5 };
-    /* By target: the field of the number to compare with, and the place of the compared one in a Version. */
-    static const uint8_t operands[TARGETS] = {4, 5, 6, 0, 8}, places[TARGETS] = {3, 2, 0, 0, 5};
-    found->result = take_number(&compare, RESULT);
-    uint64_t target = take_number(&compare, TARGET);
-    message key = take_part(&compare, OF);
-    if (found->result >= RESULTS || target >= TARGETS || !operands[target]) return 0;
-    found->operand = take_number(&compare, operands[target]);
-    found->place = places[target];
-    found->has_condition = 1;
-    return is_read(&compare) && same(&found->key, &key);
+static int parse_delete(pb_reader request, single_write *out) {
+    out->key = read_delimited_field(&request, 1);
+    return is_fully_parsed(&request) && is_valid_key(&out->key);
 }
 
-static int read_txn(message request, single_write *found) {
+/* Parses a Compare, which must test a numeric attribute of the key that is written. */
+static int parse_compare(pb_reader compare, single_write *out) {
+    enum { RESULT = 1, TARGET, KEY, RESULT_COUNT = 4, TARGET_COUNT = 5 };
+    /* Indexed by compare target: the field number of the operand, and the index of the attribute in a `Version`. */
+    static const uint8_t operand_fields[TARGET_COUNT] = {4, 5, 6, 0, 8}, version_fields[TARGET_COUNT] = {3, 2, 0, 0, 5};
+    out->compare_result = read_varint_field(&compare, RESULT);
+    uint64_t target = read_varint_field(&compare, TARGET);
+    pb_reader key = read_delimited_field(&compare, KEY);
+    if (out->compare_result >= RESULT_COUNT || target >= TARGET_COUNT || !operand_fields[target]) return 0;
+    out->operand = read_varint_field(&compare, operand_fields[target]);
+    out->version_field = version_fields[target];
+    out->has_condition = 1;
+    return is_fully_parsed(&compare) && bytes_equal(&out->key, &key);
+}
+
+static int parse_txn(pb_reader request, single_write *out) {
     enum { COMPARE = 1, SUCCESS, FAILURE, RANGE = 1, PUT, DELETE };
-    message compare = take_part(&request, COMPARE), success = take_part(&request, SUCCESS);
-    message failure = take_part(&request, FAILURE);
-    if (!is_read(&request) || !success.at) return 0;
-    message put = take_part(&success, PUT);
-    if (!(put.at ? read_put(put, found) : read_delete(take_part(&success, DELETE), found)) || !is_read(&success)) return 0;
-    if (compare.at && !read_condition(compare, found)) return 0;
-    if (!failure.at) return 1;
-    message range = take_part(&failure, RANGE), key = take_part(&range, 1);
-    found->reads = 1;
-    return found->has_condition && is_read(&failure) && is_read(&range) && same(&found->key, &key);
+    pb_reader compare = read_delimited_field(&request, COMPARE), success = read_delimited_field(&request, SUCCESS);
+    pb_reader failure = read_delimited_field(&request, FAILURE);
+    if (!is_fully_parsed(&request) || !success.pos) return 0;
+    pb_reader put = read_delimited_field(&success, PUT);
+    if (!(put.pos ? parse_put(put, out) : parse_delete(read_delimited_field(&success, DELETE), out)) ||
+        !is_fully_parsed(&success))
+        return 0;
+    if (compare.pos && !parse_compare(compare, out)) return 0;
+    if (!failure.pos) return 1;
+    pb_reader range = read_delimited_field(&failure, RANGE), key = read_delimited_field(&range, 1);
+    out->reads_on_failure = 1;
+    return out->has_condition && is_fully_parsed(&failure) && is_fully_parsed(&range) && bytes_equal(&out->key, &key);
 }
 
-/* Returns 0 for any other request. */
-static int read_request(int kind, const uint8_t *raw, size_t bytes, single_write *found) {
-    message request = {raw, raw + bytes, 0};
-    memset(found, 0, sizeof *found);
+/* Parses a single-key write. Returns 0 for any other request. */
+static int parse_request(int kind, const uint8_t *raw, size_t size, single_write *out) {
+    pb_reader request = {raw, raw + size, 0};
+    memset(out, 0, sizeof *out);
     switch (kind) {
     case KV_PUT:
-        return read_put(request, found);
+        return parse_put(request, out);
     case KV_DELETE:
-        return read_delete(request, found);
+        return parse_delete(request, out);
     case KV_TXN:
-        return read_txn(request, found);
+        return parse_txn(request, out);
     default:
         return 0;
     }
 }
 
-static PyObject *made_of(int kind, const single_write *found) {
-    const message *key = &found->key, *value = &found->value;
-    PyObject *name = bytes_or_none(key->at, bytes_of(key));
-    PyObject *content = bytes_or_none(value->at, value->at ? bytes_of(value) : 0);
-    int64_t lease = (int64_t)found->lease;
-    if (!found->has_condition) return Py_BuildValue("(NNLiO)", name, content, lease, kind, Py_None);
-    return Py_BuildValue("(NNLi(iiLO))", name, content, lease, kind, (int)found->place, (int)found->result,
-                         (int64_t)found->operand, found->reads ? Py_True : Py_False);
+/* Builds the `SingleWrite` tuple that `state/kv/single_key.py` defines. */
+static PyObject *build_write(int kind, const single_write *write) {
+    const pb_reader *key = &write->key, *value = &write->value;
+    PyObject *key_obj = bytes_or_none(key->pos, remaining_bytes(key));
+    PyObject *value_obj = bytes_or_none(value->pos, value->pos ? remaining_bytes(value) : 0);
+    int64_t lease = (int64_t)write->lease;
+    if (!write->has_condition) return Py_BuildValue("(NNLiO)", key_obj, value_obj, lease, kind, Py_None);
+    return Py_BuildValue("(NNLi(iiLO))", key_obj, value_obj, lease, kind, (int)write->version_field,
+                         (int)write->compare_result, (int64_t)write->operand,
+                         write->reads_on_failure ? Py_True : Py_False);
 }
 
-static PyObject *parse_write(PyObject *module, PyObject *const *given, Py_ssize_t count) {
+static PyObject *parse_write(PyObject *module, PyObject *const *args, Py_ssize_t nargs) {
     (void)module;
-    if (!takes(count, 2)) return NULL;
-    long kind = PyLong_AsLong(given[0]);
+    if (!check_arg_count(nargs, 2)) return NULL;
+    long kind = PyLong_AsLong(args[0]);
     if (kind == -1 && PyErr_Occurred()) return NULL;
     if (kind < KV_PUT || kind > KV_TXN) return Py_NewRef(Py_None);
-    buffers held = {.count = 0};
-    size_t bytes;
-    const uint8_t *raw = hold(&held, given[1], 0, &bytes);
-    single_write found;
-    if (!raw) return let_go(&held, NULL);
-    return let_go(&held, read_request((int)kind, raw, bytes, &found) ? made_of((int)kind, &found) : Py_NewRef(Py_None));
+    buffer_set bufs = {.count = 0};
+    size_t size;
+    const uint8_t *raw = acquire_buffer(&bufs, args[1], 0, &size);
+    single_write write;
+    if (!raw) return release_buffers(&bufs, NULL);
+    return release_buffers(
+        &bufs, parse_request((int)kind, raw, size, &write) ? build_write((int)kind, &write) : Py_NewRef(Py_None));
 }
 
-/* --- entries */
+/* --- log entries */
 
 typedef struct {
     int kind;
     uint64_t session, seq, ack;
-    size_t bytes;
+    size_t size;
 } frame;
 
-/* Reads the frame of such a write with a session. Returns 0 for anything else. */
-static int read_frame(const uint8_t *data, size_t bytes, frame *found, single_write *content) {
-    if (bytes < LENGTH_BYTES + HEADER_BYTES) return 0;
-    size_t command_bytes = big32(data);
+/* Parses a length-prefixed command. Returns 0 unless it is a single-key write with a session. */
+static int parse_frame(const uint8_t *data, size_t size, frame *out, single_write *write) {
+    if (size < LENGTH_BYTES + COMMAND_HEADER_BYTES) return 0;
+    size_t command_bytes = load_be32(data);
     const uint8_t *command = data + LENGTH_BYTES;
-    if (command_bytes < HEADER_BYTES || command_bytes > bytes - LENGTH_BYTES) return 0;
-    found->kind = command[0];
-    found->session = big64(command + 1);
-    found->seq = big64(command + 9);
-    found->ack = big64(command + 17);
-    found->bytes = LENGTH_BYTES + command_bytes;
-    return found->session && read_request(found->kind, command + HEADER_BYTES, command_bytes - HEADER_BYTES, content);
+    if (command_bytes < COMMAND_HEADER_BYTES || command_bytes > size - LENGTH_BYTES) return 0;
+    out->kind = command[0];
+    out->session = load_be64(command + 1);
+    out->seq = load_be64(command + 9);
+    out->ack = load_be64(command + 17);
+    out->size = LENGTH_BYTES + command_bytes;
+    return out->session &&
+           parse_request(out->kind, command + COMMAND_HEADER_BYTES, command_bytes - COMMAND_HEADER_BYTES, write);
 }
 
-static PyObject *parse_writes(PyObject *module, PyObject *given) {
+static PyObject *parse_writes(PyObject *module, PyObject *obj) {
     (void)module;
-    buffers held = {.count = 0};
-    size_t bytes, at = 0;
-    const uint8_t *data = hold(&held, given, 0, &bytes);
+    buffer_set bufs = {.count = 0};
+    size_t size, offset = 0;
+    const uint8_t *data = acquire_buffer(&bufs, obj, 0, &size);
     PyObject *runs = data ? PyList_New(0) : NULL, *writes = NULL, *result = NULL;
-    frame before = {0}, each;
-    single_write content;
-    int done = runs != NULL;
-    while (done && read_frame(data + at, bytes - at, &each, &content)) {
-        if (!writes || !each.seq || each.session != before.session || each.seq != before.seq + 1 || each.ack != before.ack) {
-            PyObject *run = Py_BuildValue("(KKKn[])", each.session, each.seq, each.ack, (Py_ssize_t)at);
-            done = run && PyList_Append(runs, run) == 0;
-            writes = done ? PyTuple_GetItem(run, 4) : NULL; /* the list of runs holds it */
+    frame previous = {0}, current;
+    single_write write;
+    int ok = runs != NULL;
+    while (ok && parse_frame(data + offset, size - offset, &current, &write)) {
+        if (!writes || !current.seq || current.session != previous.session || current.seq != previous.seq + 1 ||
+            current.ack != previous.ack) {
+            PyObject *run = Py_BuildValue("(KKKn[])", current.session, current.seq, current.ack, (Py_ssize_t)offset);
+            ok = run && PyList_Append(runs, run) == 0;
+            writes = ok ? PyTuple_GetItem(run, 4) : NULL; /* borrowed; `runs` keeps it alive */
             Py_XDECREF(run);
         }
-        PyObject *made = done ? made_of(each.kind, &content) : NULL;
-        done = made && PyList_Append(writes, made) == 0;
-        Py_XDECREF(made);
-        before = each;
-        at += each.bytes;
+        PyObject *write_obj = ok ? build_write(current.kind, &write) : NULL;
+        ok = write_obj && PyList_Append(writes, write_obj) == 0;
+        Py_XDECREF(write_obj);
+        previous = current;
+        offset += current.size;
     }
-    if (done) result = Py_BuildValue("(On)", runs, (Py_ssize_t)at);
+    if (ok) result = Py_BuildValue("(On)", runs, (Py_ssize_t)offset);
     Py_XDECREF(runs);
-    return let_go(&held, result);
+    return release_buffers(&bufs, result);
 }
 
-static PyObject *count_writes(PyObject *module, PyObject *given) {
+static PyObject *count_writes(PyObject *module, PyObject *obj) {
     (void)module;
-    buffers held = {.count = 0};
-    size_t bytes, at = 0;
-    const uint8_t *data = hold(&held, given, 0, &bytes);
-    if (!data) return let_go(&held, NULL);
-    frame each;
-    single_write content;
+    buffer_set bufs = {.count = 0};
+    size_t size, offset = 0;
+    const uint8_t *data = acquire_buffer(&bufs, obj, 0, &size);
+    if (!data) return release_buffers(&bufs, NULL);
+    frame current;
+    single_write write;
     Py_ssize_t count = 0;
-    for (; read_frame(data + at, bytes - at, &each, &content); count++) at += each.bytes;
-    return let_go(&held, Py_BuildValue("(nn)", count, (Py_ssize_t)at));
+    for (; parse_frame(data + offset, size - offset, &current, &write); count++) offset += current.size;
+    return release_buffers(&bufs, Py_BuildValue("(nn)", count, (Py_ssize_t)offset));
 }
 
-static PyObject *headers(PyObject *module, PyObject *const *given, Py_ssize_t count) {
+static PyObject *encode_headers(PyObject *module, PyObject *const *args, Py_ssize_t nargs) {
     enum { HEADER = 1, REVISION = 3 };
     (void)module;
-    if (!takes(count, 2)) return NULL;
-    uint64_t revision = PyLong_AsUnsignedLongLong(given[0]);
-    Py_ssize_t wanted = PyLong_AsSsize_t(given[1]);
+    if (!check_arg_count(nargs, 2)) return NULL;
+    uint64_t revision = PyLong_AsUnsignedLongLong(args[0]);
+    Py_ssize_t count = PyLong_AsSsize_t(args[1]);
     if (PyErr_Occurred()) return NULL;
-    PyObject *made = PyList_New(wanted > 0 ? wanted : 0);
-    for (Py_ssize_t n = 0; made && n < wanted; n++, revision++) {
-        uint8_t header[16] = {HEADER << 3 | DELIMITED};
-        uint8_t *end = put_field(header + 2, REVISION, revision);
+    PyObject *result = PyList_New(count > 0 ? count : 0);
+    for (Py_ssize_t i = 0; result && i < count; i++, revision++) {
+        uint8_t header[16] = {HEADER << 3 | WIRE_TYPE_LEN};
+        uint8_t *end = put_varint_field(header + 2, REVISION, revision);
         header[1] = (uint8_t)(end - header - 2);
-        PyObject *each = PyBytes_FromStringAndSize((char *)header, end - header);
-        if (!each) Py_CLEAR(made);
-        if (each) PyList_SetItem(made, n, each);
+        PyObject *item = PyBytes_FromStringAndSize((char *)header, end - header);
+        if (!item) Py_CLEAR(result);
+        if (item) PyList_SetItem(result, i, item);
     }
-    return made;
+    return result;
 }
 
 PyMethodDef write_methods[] = {
     {"count_writes", count_writes, METH_O, NULL},
-    {"encode_headers", (PyCFunction)(void (*)(void))headers, METH_FASTCALL, NULL},
+    {"encode_headers", (PyCFunction)(void (*)(void))encode_headers, METH_FASTCALL, NULL},
     {"parse_write", (PyCFunction)(void (*)(void))parse_write, METH_FASTCALL, NULL},
     {"parse_writes", parse_writes, METH_O, NULL},
     {NULL, NULL, 0, NULL}};

@@ -119,7 +119,7 @@ class Index:
             return 0, b""
         reused = free[max(0, len(free) - new) :][::-1].astype(np.int64)
         if first + new - len(reused) > len(self._keys):
-            raise IndexError("the table has no such rows")
+            raise IndexError("rows are out of range")
         return new, self.add(keys, rows, reused, first)
 
     def add(self, keys: NDArray[Any] | bytes, rows: I64, reused: I64, first: int) -> bytes:

@@ -104,16 +104,16 @@ def test_what_is_no_batch_is_refused_before_anything_is_written() -> None:
     for broken in (b"", small[:11], small[:-1], small + b"\0", GOOD, small[:8] + b"\xff" * 4 + small[12:]):
         assert not compiled.is_canonical_packed(broken)
         for ask in (compiled.has_invalid_records, compiled.unpack):
-            with pytest.raises(ValueError, match="no packed batch"):
+            with pytest.raises(ValueError, match="not a packed batch"):
                 ask(broken)
     for broken in (b"", GOOD[:-1], GOOD + b"\0", small):
         for ask in (compiled.pack, compiled.find_invalid_record):
-            with pytest.raises(ValueError, match="no batch of a fixed kind"):
+            with pytest.raises(ValueError, match="not a batch of a fixed kind"):
                 ask(broken)
     keys = bytearray(64 * 16)
     compiled.unpack_keys(small, keys)
     assert bytes(keys) == b"".join(GOOD[at : at + 16] for at in range(12, len(GOOD), 90))
-    with pytest.raises(ValueError, match="another length"):
+    with pytest.raises(ValueError, match="size does not match"):
         compiled.unpack_keys(small, bytearray(64 * 16 - 1))
     with pytest.raises((BufferError, TypeError)):
         compiled.unpack_keys(small, bytes(64 * 16))

@@ -113,7 +113,7 @@ def test_an_index_that_cannot_grow_says_so() -> None:
     indexed = Indexed(secrets=bytes(32))
     count = LANES * PAGE_BUCKETS + 1
     rows = np.full(count, -1, np.int64)
-    with pytest.raises(MemoryError, match="no room"):
+    with pytest.raises(MemoryError, match="index is full"):
         indexed.index.add(indexed.packed(range(count)), rows, np.empty(0, np.int64), 0)
 
 
@@ -135,12 +135,12 @@ def test_what_cannot_be_is_refused_and_changes_nothing() -> None:
         b"",
     )
     assert known.tolist() == [2, 0, 1]
-    with pytest.raises(ValueError, match="each row a state"):
+    with pytest.raises(ValueError, match="one state per row"):
         index.find_or_add(one, row, np.empty(0, np.uint32), 3, indexed.states[1:])
     with pytest.raises(OverflowError):
         index.add(one, row, none, -1)
     for keys, rows in ((one[1:], row), (one, np.empty(2, np.int64)), (one, np.empty(1, np.int32))):
-        with pytest.raises(ValueError, match=r"bytes are expected|needs a place"):
+        with pytest.raises(ValueError, match=r"expected items of|one output row per key"):
             index.find(keys, rows)
     for removed in ([CAPACITY], [-1], [7], [0, 0]):
         with pytest.raises(ValueError, match="not in the index"):
@@ -153,7 +153,7 @@ def test_what_cannot_be_is_refused_and_changes_nothing() -> None:
         (0, b"", page),
         (16, bytes(32), page[:-1]),
     ):
-        with pytest.raises(ValueError, match="cannot be made"):
+        with pytest.raises(ValueError, match="invalid keys"):
             native.compiled.Index(indexed.keys, buckets, key_bytes, secrets)
 
 
@@ -183,7 +183,7 @@ def test_another_index_over_the_same_arrays_goes_on() -> None:
     found = np.empty(6_000, np.int64)
     other.find(indexed.packed(range(6_000)), found)
     assert found.tolist() == [indexed.expected.get(number, -1) for number in range(6_000)]
-    with pytest.raises((TypeError, ValueError), match=r"for reading only|read-only"):
+    with pytest.raises((TypeError, ValueError), match="read-only"):
         other.remove(np.array([1], np.int64))
 
 

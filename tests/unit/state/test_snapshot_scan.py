@@ -76,6 +76,6 @@ def test_a_value_that_is_missing_or_of_another_key_is_refused(other: bytes | str
     assert store.walks is not None
     found = store.walks.sections(-1, 3, 1)
     assert next(found)[1] == 1
-    with pytest.raises(StorageError, match="do not belong together"):
+    with pytest.raises(StorageError, match="are inconsistent"):
         next(found)
     assert len(told) == 1
