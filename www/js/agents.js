@@ -1,7 +1,7 @@
 // The table of the agents beside the cluster, with their hosts and their state.
 import { byId, h, setClass, setText } from "./dom.js";
 import { behind, compact, duration } from "./format.js";
-import { Rows } from "./rows.js";
+import { Rows } from "./keyed-list.js";
 
 const LEVELS = { ready: "good", "not ready": "warn", silent: "bad" };
 const COVERED_LEAST = 0.99;

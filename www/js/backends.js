@@ -3,9 +3,9 @@
 import { get } from "./api.js";
 import { byId, h, setAttribute, setClass, setText } from "./dom.js";
 import { bytes, compact, count, lasting, share, stateName } from "./format.js";
-import { Repeating } from "./repeating.js";
+import { Repeating } from "./polling-view.js";
 import { address } from "./router.js";
-import { Rows } from "./rows.js";
+import { Rows } from "./keyed-list.js";
 
 const REFRESH_MS = 3000;
 const KINDS = { backends: "Backends", services: "Services" };

@@ -1,16 +1,16 @@
 // All about one address: its flows, the servers that it sticks to, and its limits, with what can be done about each.
 import { call, get, post, query } from "./api.js";
-import { cutQuestion, cutResult } from "./cut-texts.js";
+import { cutQuestion, cutResult } from "./cut-messages.js";
 import { ask } from "./dialog.js";
 import { byId, setText, toast } from "./dom.js";
 import { showFlow } from "./flow-details.js";
 import { flowKey, makeRow as makeFlowRow } from "./flow-row.js";
 import { count } from "./format.js";
 import { isAbout, limitKey, makeRow as makeLimitRow } from "./limits.js";
-import { Repeating } from "./repeating.js";
-import { enable } from "./rights.js";
+import { Repeating } from "./polling-view.js";
+import { enable } from "./permissions.js";
 import { address } from "./router.js";
-import { Rows } from "./rows.js";
+import { Rows } from "./keyed-list.js";
 import { makeRow as makeStickRow, stickKey } from "./stick-row.js";
 import { clearEntry, isOfUsers, pathOf } from "./sticks.js";
 

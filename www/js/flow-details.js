@@ -1,11 +1,11 @@
 // A dialog with all details of one flow. It is updated while it is open, and has a button to delete the flow.
 import { call, get, post, query } from "./api.js";
-import { cutQuestion, cutResult } from "./cut-texts.js";
+import { cutQuestion, cutResult } from "./cut-messages.js";
 import { ask, closeDialogs, look } from "./dialog.js";
 import { h, setText, toast } from "./dom.js";
-import { pageAt } from "./elsewhere.js";
+import { pageAt } from "./node-urls.js";
 import { bytes, count, endpoint, expires, isNever, time } from "./format.js";
-import { enable } from "./rights.js";
+import { enable } from "./permissions.js";
 
 const REFRESH_MS = 2500;
 /** The states of connections that have ended: there is nothing to cut off. */

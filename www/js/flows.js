@@ -1,15 +1,15 @@
 // The flow table. The node filters and pages the flows, and the page's address has the filter.
 import { get, query } from "./api.js";
-import { copyButton } from "./copying.js";
+import { copyButton } from "./clipboard.js";
 import { csvButton } from "./csv.js";
 import { byId, h, setAttribute, setText } from "./dom.js";
 import { showFlow } from "./flow-details.js";
-import { inOrder, isOrder, nextOrder, rankOf } from "./flow-order.js";
+import { inOrder, isOrder, nextOrder, rankOf } from "./flow-sort.js";
 import { flowKey, makeRow } from "./flow-row.js";
 import { count, endpoint, stateName } from "./format.js";
 import { PagedTable } from "./paged-table.js";
 import { address, parse } from "./router.js";
-import { Rows } from "./rows.js";
+import { Rows } from "./keyed-list.js";
 
 const STATES = ["SYN_SENT", "SYN_SENT2", "SYN_RECV", "ESTABLISHED", "FIN_WAIT", "CLOSE_WAIT", "LAST_ACK", "TIME_WAIT", "CLOSE", "NONE"];
 const FIELDS = ["address", "port", "protocol", "backend", "origin"];

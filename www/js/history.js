@@ -5,7 +5,7 @@ import { clusterNow } from "./clock.js";
 import { byId, h, setAttribute, setText } from "./dom.js";
 import { bytes, compact, duration, share } from "./format.js";
 import { IncidentList, incidentsOf } from "./incidents.js";
-import { Repeating } from "./repeating.js";
+import { Repeating } from "./polling-view.js";
 import { address } from "./router.js";
 
 const RANGES = [

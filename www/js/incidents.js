@@ -2,7 +2,7 @@
 import { h, setAttribute, setClass, setText } from "./dom.js";
 import { lasting, momentOf } from "./format.js";
 import { address } from "./router.js";
-import { Rows } from "./rows.js";
+import { Rows } from "./keyed-list.js";
 
 /**
  * The incidents of an answer of /v1/history/events, newest first: {kind, subject, level, text, from_ms, to_ms, times,

@@ -2,11 +2,11 @@
 import { get, keyName, keyPath, query } from "./api.js";
 import { csvButton } from "./csv.js";
 import { byId, h, setAttribute, setText } from "./dom.js";
-import { Editor, isSameKey } from "./editor.js";
+import { Editor, isSameKey } from "./key-editor.js";
 import { count } from "./format.js";
-import { allows, ownPrefixes } from "./rights.js";
+import { allows, ownPrefixes } from "./permissions.js";
 import { address } from "./router.js";
-import { Rows } from "./rows.js";
+import { Rows } from "./keyed-list.js";
 
 const PAGE = 500;
 const REFRESH_MS = 2500;

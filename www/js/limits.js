@@ -3,10 +3,10 @@ import { get } from "./api.js";
 import { letIn } from "./client.js";
 import { byId, h, setText } from "./dom.js";
 import { compact, count, duration, isAddress, rate } from "./format.js";
-import { Repeating } from "./repeating.js";
-import { enable } from "./rights.js";
+import { Repeating } from "./polling-view.js";
+import { enable } from "./permissions.js";
 import { address } from "./router.js";
-import { Rows } from "./rows.js";
+import { Rows } from "./keyed-list.js";
 
 const REFRESH_MS = 2000;
 /** The address in a limited key: `192.0.2.7`, or `address=192.0.2.7`. */

@@ -2,11 +2,11 @@
 import { post } from "./api.js";
 import { ask } from "./dialog.js";
 import { byId, h, setAttribute, setClass, setText, toast } from "./dom.js";
-import { pageAt } from "./elsewhere.js";
+import { pageAt } from "./node-urls.js";
 import { behind, compact, duration, linkLevel, rate } from "./format.js";
 import { LinkMap } from "./link-map.js";
-import { enable } from "./rights.js";
-import { Rows } from "./rows.js";
+import { enable } from "./permissions.js";
+import { Rows } from "./keyed-list.js";
 
 const WORDS = { live: "live", syncing: "fetching all", paused: "paused", starting: "starting", down: "down", refused: "refused" };
 /** A larger clock skew is a problem, as in `rocinante status`. */

@@ -3,7 +3,7 @@ import { get } from "./api.js";
 import { byId, h, setAttribute, setClass, setText } from "./dom.js";
 import { bytes, count } from "./format.js";
 import { address } from "./router.js";
-import { Rows } from "./rows.js";
+import { Rows } from "./keyed-list.js";
 
 const REFRESH_MS = 2000;
 const COMMANDS_MAX = 6;

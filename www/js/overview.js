@@ -3,15 +3,15 @@ import { Agents } from "./agents.js";
 import { call, post } from "./api.js";
 import { ask } from "./dialog.js";
 import { byId, h, setClass, setText, toast } from "./dom.js";
-import { pageOf } from "./elsewhere.js";
-import { FirstSteps } from "./first-steps.js";
+import { pageOf } from "./node-urls.js";
+import { FirstSteps } from "./getting-started.js";
 import { bytes, compact, count, duration, heard, rate, roleName, share } from "./format.js";
 import { IncidentList } from "./incidents.js";
-import { LastHour } from "./last-hour.js";
+import { LastHour } from "./timeline.js";
 import { Links } from "./links.js";
-import { enable } from "./rights.js";
+import { enable } from "./permissions.js";
 import { Sparkline } from "./sparkline.js";
-import { Unusual } from "./unusual.js";
+import { Unusual } from "./anomalies.js";
 
 const TILES = [
   { name: "entries", label: "Log entries", unit: "per second", total: (status) => `${count(status.applied)} applied` },

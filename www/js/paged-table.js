@@ -1,7 +1,7 @@
 // A table that the node searches and pages. It is read again and again while its view is open.
 import { byId, setAttribute, setText } from "./dom.js";
 import { count } from "./format.js";
-import { Repeating } from "./repeating.js";
+import { Repeating } from "./polling-view.js";
 
 const PAGE = 50;
 const REFRESH_MS = 2500;

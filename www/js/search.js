@@ -1,7 +1,7 @@
 // Searches nodes, datacenters, flows, backends, stick tables, limits and keys for a text.
 import { get, query } from "./api.js";
 import { flowsOf } from "./backends.js";
-import { pageOf } from "./elsewhere.js";
+import { pageOf } from "./node-urls.js";
 import { count, isAddress } from "./format.js";
 import { isAbout } from "./limits.js";
 import { address } from "./router.js";

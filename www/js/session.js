@@ -1,7 +1,7 @@
 // The button for login and logout. Callers who have logged in can log out; callers without a token can log in.
 import { call } from "./api.js";
 import { byId, setText } from "./dom.js";
-import { learnRights } from "./rights.js";
+import { learnRights } from "./permissions.js";
 
 /** The address of the login page, which leads back to the present view. */
 export const loginAddress = () => `/login${location.hash}`;

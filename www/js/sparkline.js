@@ -2,7 +2,7 @@
 import { ceilingOf } from "./chart.js";
 import { h, setText, shape } from "./dom.js";
 import { compact } from "./format.js";
-import { WINDOW_MS } from "./live.js";
+import { WINDOW_MS } from "./cluster-store.js";
 
 const WIDTH = 240;
 const HEIGHT = 48;

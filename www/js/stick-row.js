@@ -1,5 +1,5 @@
 // One entry of a stick table as a row: the server that it sticks to, and its counters.
-import { enable } from "./rights.js";
+import { enable } from "./permissions.js";
 import { h, setClass, setText } from "./dom.js";
 import { bytes, compact, duration } from "./format.js";
 

@@ -4,9 +4,9 @@ import { ask } from "./dialog.js";
 import { byId, h, setText, toast } from "./dom.js";
 import { count } from "./format.js";
 import { PagedTable } from "./paged-table.js";
-import { enable } from "./rights.js";
+import { enable } from "./permissions.js";
 import { address } from "./router.js";
-import { Rows } from "./rows.js";
+import { Rows } from "./keyed-list.js";
 import { makeRow, stickKey } from "./stick-row.js";
 
 const FIELDS = ["table", "key", "server"];

@@ -2,7 +2,7 @@
 import { textOf } from "./api.js";
 import { h, setText } from "./dom.js";
 import { hexDump } from "./hex.js";
-import { TextValue } from "./text-value.js";
+import { TextValue } from "./text-buffer.js";
 
 export class ValueField {
   /** `changed()` is called after each edit. */

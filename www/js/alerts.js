@@ -1,11 +1,11 @@
 // The list of all problems, the worst first, each with its duration and the next step: a remedy, a place that shows
 // more, a command, the runbook, and a text for the chat.
-import { copyButton } from "./copying.js";
+import { copyButton } from "./clipboard.js";
 import { h, setAttribute, setClass, setText } from "./dom.js";
 import { lasting } from "./format.js";
 import { WORDS } from "./health.js";
-import { stepOf } from "./next-step.js";
-import { Rows } from "./rows.js";
+import { stepOf } from "./alert-link.js";
+import { Rows } from "./keyed-list.js";
 import { openRunbook } from "./runbook.js";
 
 export class Concerns {

@@ -1,5 +1,5 @@
 // Where a problem can be looked into: the button beside it leads there.
-import { pageAt, pageOf } from "./elsewhere.js";
+import { pageAt, pageOf } from "./node-urls.js";
 import { graphsAt } from "./incidents.js";
 import { address } from "./router.js";
 

@@ -1,11 +1,11 @@
 // The backends, services and clients whose flows differ most from those of the hour before, and who makes their growth.
 import { get } from "./api.js";
 import { flowsOf } from "./backends.js";
-import { makeCurve } from "./curve.js";
+import { makeCurve } from "./area-chart.js";
 import { byId, h, setAttribute, setClass, setText } from "./dom.js";
 import { count, isAddress, share } from "./format.js";
 import { address } from "./router.js";
-import { Rows } from "./rows.js";
+import { Rows } from "./keyed-list.js";
 
 /** The nodes compare once a minute. */
 const REFRESH_MS = 20_000;

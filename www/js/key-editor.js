@@ -4,7 +4,7 @@ import { call, get, keyName, keyPath, revisionOf, toBytes } from "./api.js";
 import { ask } from "./dialog.js";
 import { byId, h, setText, toast } from "./dom.js";
 import { bytes as sizeOf, count } from "./format.js";
-import { enable } from "./rights.js";
+import { enable } from "./permissions.js";
 import { ValueField } from "./value-field.js";
 
 const VALUE_BYTES_MAX = 512 * 1024;

@@ -2,11 +2,11 @@
 // them a curve of how long a write took. So what broke first is the leftmost colour.
 import { get } from "./api.js";
 import { ticksOf } from "./chart.js";
-import { makeCurve } from "./curve.js";
+import { makeCurve } from "./area-chart.js";
 import { byId, h, setClass, setText } from "./dom.js";
 import { behind, duration, minuteOf, share } from "./format.js";
 import { graphsAt, spanOf } from "./incidents.js";
-import { Rows } from "./rows.js";
+import { Rows } from "./keyed-list.js";
 
 export const HOUR_MS = 3_600_000;
 const POINTS = 120;

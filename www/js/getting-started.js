@@ -1,5 +1,5 @@
 // Three things to try in a cluster without keys and agents.
-import { copyButton } from "./copying.js";
+import { copyButton } from "./clipboard.js";
 import { byId, h } from "./dom.js";
 import { openRunbook } from "./runbook.js";
 
