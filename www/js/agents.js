@@ -1,42 +1,42 @@
-// The table of the agents beside the cluster, with their hosts and their state.
+// Table of the agents that report to the cluster, with their hosts and states.
 import { byId, h, setClass, setText } from "./dom.js";
-import { behind, compact, duration } from "./format.js";
-import { Rows } from "./keyed-list.js";
+import { formatCompact, formatDuration, formatLag } from "./format.js";
+import { KeyedList } from "./keyed-list.js";
 
-const LEVELS = { ready: "good", "not ready": "warn", silent: "bad" };
-const COVERED_LEAST = 0.99;
+const STATE_LEVELS = { ready: "good", "not ready": "warn", silent: "bad" };
+const COVERAGE_MIN = 0.99;
 
-export class Agents {
+export class AgentTable {
   constructor() {
-    this.rows = new Rows(byId("agents-rows"), { key: (agent) => agent.instance, make: () => makeRow() });
+    this.rows = new KeyedList(byId("agents-rows"), { key: (agent) => agent.instance, create: () => createRow() });
   }
 
   update({ agents }) {
     byId("agents").hidden = !agents.length;
-    if (agents.length) this.rows.show(agents, { hold: true });
+    if (agents.length) this.rows.show(agents, { isRefresh: true });
   }
 }
 
-function makeRow() {
+function createRow() {
   const state = h("span");
   const host = h("strong");
-  const place = h("span", { class: "faint" });
-  const cells = Object.fromEntries([["kind", "Agent"], ["covered", "Covered"], ["waiting", "Waiting"], ["lag", "Behind"], ["about", "What it says"]].map(([name, label]) => [name, h("td", { "data-label": label })]));
-  for (const name of ["covered", "waiting", "lag"]) setClass(cells[name], "num");
-  const root = h("tr", {}, cells.kind, h("td", { class: "clip", "data-label": "Host" }, host, " ", place), h("td", { "data-label": "State" }, state), cells.covered, cells.waiting, cells.lag, cells.about);
+  const listenOn = h("span", { class: "muted" });
+  const cells = Object.fromEntries([["kind", "Agent"], ["coverage", "Coverage"], ["pending", "Pending"], ["lag", "Lag"], ["details", "Details"]].map(([name, label]) => [name, h("td", { "data-label": label })]));
+  for (const name of ["coverage", "pending", "lag"]) setClass(cells[name], "num");
+  const root = h("tr", {}, cells.kind, h("td", { class: "clip", "data-label": "Host" }, host, " ", listenOn), h("td", { "data-label": "State" }, state), cells.coverage, cells.pending, cells.lag, cells.details);
   return {
     root,
     update(agent) {
       setText(cells.kind, agent.kind);
       setText(host, agent.host);
-      setText(place, agent.place);
+      setText(listenOn, agent.place);
       setText(state, agent.state);
-      setClass(state, `role ${LEVELS[agent.state] ?? "idle"}`);
-      setText(cells.covered, agent.coverage === null ? "–" : `${(Math.floor(agent.coverage * 1000) / 10).toFixed(1)} %`);
-      setClass(cells.covered, `num${agent.coverage !== null && agent.coverage < COVERED_LEAST ? " late" : ""}`);
-      setText(cells.waiting, compact(agent.waiting));
-      setText(cells.lag, agent.lag_ms < 1000 ? duration(agent.lag_ms) : behind(agent.lag_ms));
-      setText(cells.about, agent.state === "silent" ? `has said nothing for ${duration(agent.heard_ms)}` : agent.problem || agent.about);
+      setClass(state, `role ${STATE_LEVELS[agent.state] ?? "idle"}`);
+      setText(cells.coverage, agent.coverage === null ? "–" : `${(Math.floor(agent.coverage * 1000) / 10).toFixed(1)} %`);
+      setClass(cells.coverage, `num${agent.coverage !== null && agent.coverage < COVERAGE_MIN ? " degraded" : ""}`);
+      setText(cells.pending, formatCompact(agent.waiting));
+      setText(cells.lag, agent.lag_ms < 1000 ? formatDuration(agent.lag_ms) : formatLag(agent.lag_ms));
+      setText(cells.details, agent.state === "silent" ? `no report for ${formatDuration(agent.heard_ms)}` : agent.problem || agent.about);
     },
   };
 }

@@ -1,55 +1,55 @@
-// The list of all problems, the worst first, each with its duration and the next step: a remedy, a place that shows
-// more, a command, the runbook, and a text for the chat.
+// List of active alerts, most severe first. Each shows its age and next steps: remediation advice, a link to details, a
+// command, the runbook, and a summary to paste into a chat.
+import { alertLink } from "./alert-link.js";
 import { copyButton } from "./clipboard.js";
 import { h, setAttribute, setClass, setText } from "./dom.js";
-import { lasting } from "./format.js";
-import { WORDS } from "./health.js";
-import { stepOf } from "./alert-link.js";
-import { Rows } from "./keyed-list.js";
+import { formatAge } from "./format.js";
+import { LEVEL_LABELS } from "./health.js";
+import { KeyedList } from "./keyed-list.js";
 import { openRunbook } from "./runbook.js";
 
-export class Concerns {
+export class AlertList {
   constructor(container) {
     this.container = container;
-    this.rows = new Rows(container, { key: (concern) => JSON.stringify([concern.kind, concern.subject, concern.kind === "alarm" ? concern.text : ""]), make });
+    this.rows = new KeyedList(container, { key: (alert) => JSON.stringify([alert.kind, alert.subject, alert.kind === "alarm" ? alert.text : ""]), create: createRow });
   }
 
-  /** `nowMs`: the cluster's time. */
-  show(concerns, nowMs, live) {
-    this.container.hidden = !concerns.length;
-    this.rows.show(concerns.map((concern, place) => ({ ...concern, nowMs, isWorst: !place, step: stepOf(concern, live) })), { hold: true });
+  /** Renders the alerts. `nowMs` is the cluster time. */
+  show(alerts, nowMs, store) {
+    this.container.hidden = !alerts.length;
+    this.rows.show(alerts.map((alert, index) => ({ ...alert, nowMs, isMostSevere: !index, details: alertLink(alert, store) })), { isRefresh: true });
   }
 }
 
-function make() {
-  const word = h("span", { class: "unseen" });
+function createRow() {
+  const severity = h("span", { class: "sr-only" });
   const text = h("strong");
   const since = h("span", { class: "since" });
   const advice = h("span", { class: "advice" });
-  const step = h("a");
+  const detailsLink = h("a");
   const command = h("code");
-  const copied = h("span", { class: "to-copy" }, command, copyButton("Copy", () => command.textContent));
-  const link = h("a", { target: "_blank", rel: "noopener", onclick: openRunbook }, "Runbook");
+  const commandBox = h("span", { class: "copyable" }, command, copyButton("Copy", () => command.textContent));
+  const runbookLink = h("a", { target: "_blank", rel: "noopener", onclick: openRunbook }, "Runbook");
   let effect = "";
-  const chat = copyButton("Copy for the chat", () => [`${text.textContent} ${since.textContent}`.trim(), effect, advice.textContent, command.textContent, location.href].filter(Boolean).join("\n"));
-  const root = h("li", {}, h("p", {}, word, text, " ", since), h("p", { class: "what-to-do" }, advice), h("p", { class: "steps" }, step, copied, link, chat));
-  const update = (concern) => {
-    ({ effect } = concern);
-    setClass(root, `concern ${concern.level}`);
-    setText(word, `${WORDS[concern.level] ?? concern.level}: `);
-    setText(text, concern.text);
-    setText(since, concern.since_ms ? `for ${lasting(concern.nowMs - concern.since_ms)}` : "");
-    setText(advice, concern.advice ? `What to do: ${concern.advice}.` : "");
-    step.hidden = !concern.step;
-    setClass(step, concern.isWorst ? "button primary" : "button");
-    setText(step, concern.step?.text ?? "");
-    if (concern.step) setAttribute(step, "href", concern.step.url);
-    copied.hidden = !concern.command;
-    setText(command, concern.command ?? "");
-    link.hidden = !concern.runbook;
-    if (concern.runbook) {
-      setAttribute(link, "href", `docs/operations.md#${encodeURIComponent(concern.runbook)}`);
-      setAttribute(link, "aria-label", `Runbook: ${concern.text}`);
+  const copySummary = copyButton("Copy summary", () => [`${text.textContent} ${since.textContent}`.trim(), effect, advice.textContent, command.textContent, location.href].filter(Boolean).join("\n"));
+  const root = h("li", {}, h("p", {}, severity, text, " ", since), h("p", { class: "remediation" }, advice), h("p", { class: "alert-actions" }, detailsLink, commandBox, runbookLink, copySummary));
+  const update = (alert) => {
+    ({ effect } = alert);
+    setClass(root, `alert ${alert.level}`);
+    setText(severity, `${LEVEL_LABELS[alert.level] ?? alert.level}: `);
+    setText(text, alert.text);
+    setText(since, alert.since_ms ? `for ${formatAge(alert.nowMs - alert.since_ms)}` : "");
+    setText(advice, alert.advice ? `Suggested action: ${alert.advice}.` : "");
+    detailsLink.hidden = !alert.details;
+    setClass(detailsLink, alert.isMostSevere ? "button primary" : "button");
+    setText(detailsLink, alert.details?.text ?? "");
+    if (alert.details) setAttribute(detailsLink, "href", alert.details.url);
+    commandBox.hidden = !alert.command;
+    setText(command, alert.command ?? "");
+    runbookLink.hidden = !alert.runbook;
+    if (alert.runbook) {
+      setAttribute(runbookLink, "href", `docs/operations.md#${encodeURIComponent(alert.runbook)}`);
+      setAttribute(runbookLink, "aria-label", `Runbook: ${alert.text}`);
     }
   };
   return { root, update };

@@ -1,27 +1,28 @@
-// The backends, services and clients whose flows differ most from those of the hour before, and who makes their growth.
+// Anomalies panel: the backends, services and clients whose flow counts deviate most from the previous hour, and the
+// top contributors to their growth.
 import { get } from "./api.js";
-import { flowsOf } from "./backends.js";
-import { makeCurve } from "./area-chart.js";
+import { createAreaChart } from "./area-chart.js";
+import { flowsUrl } from "./backends.js";
 import { byId, h, setAttribute, setClass, setText } from "./dom.js";
-import { count, isAddress, share } from "./format.js";
-import { address } from "./router.js";
-import { Rows } from "./keyed-list.js";
+import { formatCount, formatPercent, isAddress } from "./format.js";
+import { KeyedList } from "./keyed-list.js";
+import { viewUrl } from "./router.js";
 
-/** The nodes compare once a minute. */
+/** The nodes recompute the comparison once per minute. */
 const REFRESH_MS = 20_000;
-/** Minutes after which the nodes know what is ordinary. */
-const LEARNING = 10;
-/** The share of unanswered connections from which on it is a part of the cause. */
-const UNANSWERED = 0.2;
+/** Minutes of data that the nodes need for a baseline. */
+const BASELINE_MINUTES = 10;
+/** Minimum fraction of unreplied connections that is reported as a cause. */
+const UNREPLIED_FRACTION_MIN = 0.2;
 
-export class Unusual {
+export class Anomalies {
   constructor() {
-    this.rows = new Rows(byId("unusual-rows"), { key: ({ kind, name }) => `${kind} ${name}`, make });
+    this.rows = new KeyedList(byId("anomalies-rows"), { key: ({ kind, name }) => `${kind} ${name}`, create: createRow });
     this.nextAt = 0;
   }
 
-  update({ cut }) {
-    if (!cut && performance.now() >= this.nextAt) this.load();
+  update({ isDisconnected }) {
+    if (!isDisconnected && performance.now() >= this.nextAt) this.load();
   }
 
   async load() {
@@ -30,62 +31,62 @@ export class Unusual {
     try {
       this.show(await get("/v1/history/changes"));
     } catch (error) {
-      byId("unusual").hidden = true;
-      if ([401, 403, 404].includes(error.status)) waitMs = Infinity; // the caller may not read flows, or the node is older
+      byId("anomalies").hidden = true;
+      if ([401, 403, 404].includes(error.status)) waitMs = Infinity; // the user may not read flows, or an older node lacks this route
     }
     this.nextAt = performance.now() + waitMs;
   }
 
   show({ minutes, changes }) {
-    byId("unusual").hidden = !minutes;
-    const nothing = "No backend, service or client has twice the flows of the hour before, or half of them.";
-    const learning = `Collecting a baseline (${LEARNING + 1 - minutes} min left).`;
-    setText(byId("unusual-sub"), minutes <= LEARNING ? learning : changes.length ? "Flows now, against the hour before" : nothing);
-    this.rows.show(changes, { hold: true });
-    byId("unusual-rows").closest(".table-wrap").hidden = !changes.length;
+    byId("anomalies").hidden = !minutes;
+    const noAnomalies = "No backend, service or client has doubled or halved its flow count since the previous hour.";
+    const collecting = `Collecting a baseline (${BASELINE_MINUTES + 1 - minutes} min left).`;
+    setText(byId("anomalies-sub"), minutes <= BASELINE_MINUTES ? collecting : changes.length ? "Current flows compared with the previous hour" : noAnomalies);
+    this.rows.show(changes, { isRefresh: true });
+    byId("anomalies-rows").closest(".table-wrap").hidden = !changes.length;
   }
 }
 
-function make({ kind, name }) {
+function createRow({ kind, name }) {
   const cell = (label, className, ...content) => h("td", { class: className, "data-label": label }, ...content);
-  const curve = makeCurve();
-  const cells = { flows: cell("Flows", "num"), curve: cell("Last hour", "curve", curve.svg), change: cell("Change", "change"), cause: cell("Cause", "cause") };
-  const root = h("tr", {}, cell("Who", "first name", h("a", { href: placeOf(kind, name) }, name), h("small", { class: "faint" }, kind)), ...Object.values(cells));
-  let shown = "";
+  const chart = createAreaChart();
+  const cells = { flows: cell("Flows", "num"), curve: cell("Last hour", "trend", chart.svg), change: cell("Change", "change"), cause: cell("Cause", "cause") };
+  const root = h("tr", {}, cell("Name", "first name", h("a", { href: detailsUrl(kind, name) }, name), h("small", { class: "muted" }, kind)), ...Object.values(cells));
+  let rendered = "";
   const update = (change) => {
-    setText(cells.flows, count(change.flows));
-    setText(cells.change, changeOf(change));
-    setClass(cells.change, `change${change.flows > change.usual ? " more" : ""}`);
-    const now = JSON.stringify(change);
-    if (now === shown) return;
-    shown = now;
+    setText(cells.flows, formatCount(change.flows));
+    setText(cells.change, formatChange(change));
+    setClass(cells.change, `change${change.flows > change.usual ? " increase" : ""}`);
+    const serialized = JSON.stringify(change);
+    if (serialized === rendered) return;
+    rendered = serialized;
     const last = change.curve.length - 1;
-    curve.draw(change.curve.map((value, place) => ({ x: last ? place / last : 1, value })), Math.max(1, ...change.curve));
-    setAttribute(curve.svg, "class", change.flows > change.usual ? "more" : null);
-    cells.cause.replaceChildren(...causeOf(change));
+    chart.draw(change.curve.map((value, index) => ({ x: last ? index / last : 1, value })), Math.max(1, ...change.curve));
+    setAttribute(chart.svg, "class", change.flows > change.usual ? "increase" : null);
+    cells.cause.replaceChildren(...renderCause(change));
   };
   return { root, update };
 }
 
-const placeOf = (kind, name) => (kind === "client" ? address("client", { address: name }) : flowsOf({ kind: `${kind}s`, name, address: kind === "service" ? name.split(" ").at(-1) : "" }));
+const detailsUrl = (kind, name) => (kind === "client" ? viewUrl("client", { address: name }) : flowsUrl({ kind: `${kind}s`, name, address: kind === "service" ? name.split(" ").at(-1) : "" }));
 
-/** "×10 for 2 min". */
-function changeOf({ flows, usual, curve }) {
-  const isOther = (value) => Math.abs(value - usual) > Math.abs(flows - usual) / 2;
-  const minutes = [...curve].reverse().findIndex((value) => !isOther(value));
-  const time = minutes > 0 ? ` for ${minutes} min` : "";
-  if (!usual) return `new${time}`;
-  if (!flows) return `none left${time}`;
-  const times = flows / usual;
-  return `${times >= 1 ? `×${times < 10 ? times.toFixed(1) : count(times)}` : `−${share(1 - times)}`}${time}`;
+/** Formats the size and duration of a change, such as "×10 for 2 min". */
+function formatChange({ flows, usual: baseline, curve }) {
+  const isAnomalous = (value) => Math.abs(value - baseline) > Math.abs(flows - baseline) / 2;
+  const minutes = [...curve].reverse().findIndex((value) => !isAnomalous(value));
+  const age = minutes > 0 ? ` for ${minutes} min` : "";
+  if (!baseline) return `new${age}`;
+  if (!flows) return `dropped to 0${age}`;
+  const ratio = flows / baseline;
+  return `${ratio >= 1 ? `×${ratio < 10 ? ratio.toFixed(1) : formatCount(ratio)}` : `−${formatPercent(1 - ratio)}`}${age}`;
 }
 
-function causeOf({ makers, unanswered, flows, usual }) {
-  const links = makers.map((maker) => h("a", { href: placeOf(isAddress(maker.name) ? "client" : "backend", maker.name) }, maker.name));
-  const made = makers.reduce((sum, maker) => sum + maker.share, 0);
-  const words = [];
-  if (makers.length) words.push(`${share(Math.min(1, made))} of the growth`);
-  else if (flows > usual) words.push("spread over many clients");
-  if (unanswered >= UNANSWERED) words.push(`${share(unanswered)} of the connections have no answer`);
-  return [...links.flatMap((link) => [link, " "]), h("span", { class: "faint" }, words.join(", "))];
+function renderCause({ makers: contributors, unanswered: unreplied, flows, usual: baseline }) {
+  const links = contributors.map((contributor) => h("a", { href: detailsUrl(isAddress(contributor.name) ? "client" : "backend", contributor.name) }, contributor.name));
+  const growthShare = contributors.reduce((sum, contributor) => sum + contributor.share, 0);
+  const causes = [];
+  if (contributors.length) causes.push(`${formatPercent(Math.min(1, growthShare))} of the growth`);
+  else if (flows > baseline) causes.push("spread over many clients");
+  if (unreplied >= UNREPLIED_FRACTION_MIN) causes.push(`${formatPercent(unreplied)} of connections unreplied`);
+  return [...links.flatMap((link) => [link, " "]), h("span", { class: "muted" }, causes.join(", "))];
 }

@@ -1,4 +1,4 @@
-// Calls of this node's public REST interface. The page uses no other interface.
+// Client for this node's public REST API. The web UI uses no other interface.
 export class ApiError extends Error {
   constructor(status, code, message) {
     super(message);
@@ -10,10 +10,10 @@ export class ApiError extends Error {
 const TIMEOUT_MS = 10_000;
 
 /**
- * With this header the node does not challenge the browser for a password when the session has ended. Otherwise the
- * browser might open its own dialog over the page.
+ * Stops the node from sending a password challenge after the session has expired. The browser might otherwise open its
+ * own login dialog on top of the UI.
  */
-const NO_DIALOG = { "X-Requested-With": "XMLHttpRequest" };
+const XHR_HEADERS = { "X-Requested-With": "XMLHttpRequest" };
 
 async function send(method, path, { body, headers = {}, timeoutMs = TIMEOUT_MS } = {}) {
   let response;
@@ -21,35 +21,35 @@ async function send(method, path, { body, headers = {}, timeoutMs = TIMEOUT_MS }
     response = await fetch(path, {
       method,
       body,
-      headers: { ...NO_DIALOG, ...headers },
+      headers: { ...XHR_HEADERS, ...headers },
       cache: "no-store",
-      credentials: "same-origin", // sends the session's cookie, if the node requires a login
+      credentials: "same-origin", // sends the session cookie if the node requires a login
       signal: AbortSignal.timeout(timeoutMs),
     });
   } catch (error) {
-    throw new ApiError(0, "UNREACHABLE", error.name === "TimeoutError" ? "No answer in time" : "This node does not answer");
+    throw new ApiError(0, "UNREACHABLE", error.name === "TimeoutError" ? "Request timed out" : "This node is not responding");
   }
   if (response.ok) return response;
-  const answer = await response.json().catch(() => ({}));
-  const problem = answer.error ?? { code: "UNKNOWN", message: `HTTP status ${response.status}` };
-  throw new ApiError(response.status, problem.code, problem.message.replace(/`([^`]*)`/g, "“$1”"));
+  const payload = await response.json().catch(() => ({}));
+  const failure = payload.error ?? { code: "UNKNOWN", message: `HTTP status ${response.status}` };
+  throw new ApiError(response.status, failure.code, failure.message.replace(/`([^`]*)`/g, "“$1”"));
 }
 
-/** Makes a request and returns the answer's JSON. Throws ApiError. */
-export async function call(method, path, options) {
+/** Sends a request and returns the JSON body of the response. Throws ApiError. */
+export async function requestJson(method, path, options) {
   const response = await send(method, path, options);
   return response.json().catch(() => ({}));
 }
 
-export const get = (path) => call("GET", path);
+export const get = (path) => requestJson("GET", path);
 export const post = (path, value = {}, options = {}) =>
-  call("POST", path, { body: JSON.stringify(value), headers: { "Content-Type": "application/json" }, ...options });
+  requestJson("POST", path, { body: JSON.stringify(value), headers: { "Content-Type": "application/json" }, ...options });
 
-export function query(parameters) {
+export function queryString(parameters) {
   const search = new URLSearchParams();
   for (const [name, value] of Object.entries(parameters)) {
-    for (const one of Array.isArray(value) ? value : [value]) {
-      if (one !== "" && one !== null && one !== undefined) search.append(name, one);
+    for (const item of Array.isArray(value) ? value : [value]) {
+      if (item !== "" && item !== null && item !== undefined) search.append(name, item);
     }
   }
   const text = search.toString();
@@ -58,13 +58,13 @@ export function query(parameters) {
 
 const decoder = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 
-/** The bytes of a key or value from the REST API's JSON. */
+/** Decodes a key or value from its JSON representation to bytes. */
 export function toBytes(text, encoding) {
   if (encoding !== "base64") return new TextEncoder().encode(text);
   return Uint8Array.from(atob(text), (character) => character.charCodeAt(0));
 }
 
-/** A path that ends in a name. All special bytes of the name are percent-encoded, so that it stays one segment. */
+/** Appends `name` (bytes) to a path. Percent-encodes all special bytes, so that the name stays one path segment. */
 export function bytePath(prefix, name) {
   let path = prefix;
   for (const byte of name) {
@@ -76,8 +76,8 @@ export function bytePath(prefix, name) {
 
 export const keyPath = (key) => bytePath("/v1/kv/", toBytes(key.key, key.key_encoding));
 
-/** The revision of the key's last write, as this node knows it; 0: the key does not exist. */
-export async function revisionOf(key) {
+/** Returns the revision of the key's last write according to this node, or 0 if the key does not exist. */
+export async function fetchRevision(key) {
   try {
     const response = await send("HEAD", `${keyPath(key)}?serializable`);
     return Number.parseInt(response.headers.get("ETag").replaceAll('"', ""), 10);
@@ -87,14 +87,14 @@ export async function revisionOf(key) {
   }
 }
 
-/** A key as people see it: bytes that are not text become \\xNN. */
+/** Formats a key for display. Unprintable bytes of a binary key are escaped as \xNN. */
 export function keyName(key) {
   if (key.key_encoding !== "base64") return key.key;
   return [...toBytes(key.key, "base64")].map((byte) => (byte >= 32 && byte < 127 ? String.fromCharCode(byte) : `\\x${byte.toString(16).padStart(2, "0")}`)).join("");
 }
 
-/** The bytes as text, which encodes to exactly the same bytes. Null if they are not UTF-8, or have a zero byte. */
-export function textOf(bytes) {
+/** Decodes bytes losslessly as UTF-8. Returns null if they are invalid UTF-8 or contain a NUL byte. */
+export function decodeText(bytes) {
   try {
     const text = decoder.decode(bytes);
     return text.includes("\0") ? null : text;

@@ -1,40 +1,40 @@
-// The backends and services with the most flows: their present traffic and their busiest clients. A click shows the
-// flows.
+// Backends view: the top backends or services by flow count, with their current traffic and top clients. Each row links
+// to its flows.
 import { get } from "./api.js";
 import { byId, h, setAttribute, setClass, setText } from "./dom.js";
-import { bytes, compact, count, lasting, share, stateName } from "./format.js";
-import { Repeating } from "./polling-view.js";
-import { address } from "./router.js";
-import { Rows } from "./keyed-list.js";
+import { formatAge, formatBytes, formatCompact, formatCount, formatPercent, stateName } from "./format.js";
+import { KeyedList } from "./keyed-list.js";
+import { PollingView } from "./polling-view.js";
+import { viewUrl } from "./router.js";
 
 const REFRESH_MS = 3000;
 const KINDS = { backends: "Backends", services: "Services" };
-const ORDERS = { flows: (carrier) => carrier.flows, traffic: (carrier) => carrier.bytes_per_second ?? 0 };
-/** Without a sample from some seconds ago, the rate is not known yet. */
-const rateOf = (value) => (value === null ? "measuring …" : `${bytes(value)}/s`);
+const SORT_KEYS = { flows: (target) => target.flows, traffic: (target) => target.bytes_per_second ?? 0 };
+/** Formats a byte rate. The rate is null until the node has a sample that is a few seconds old. */
+const formatByteRate = (value) => (value === null ? "measuring…" : `${formatBytes(value)}/s`);
 
-export class Backends extends Repeating {
+export class BackendsView extends PollingView {
   constructor(router) {
     super();
     this.kind = "backends";
     this.order = "flows";
-    this.buttons = Object.entries(KINDS).map(([kind, text]) => h("button", { type: "button", onclick: () => router.go(this.address({ kind })) }, text));
+    this.buttons = Object.entries(KINDS).map(([kind, text]) => h("button", { type: "button", onclick: () => router.go(this.url({ kind })) }, text));
     byId("backends-kinds").append(...this.buttons);
-    this.heads = [...byId("backends-table").querySelectorAll("[data-order]")];
-    for (const head of this.heads) head.firstElementChild.addEventListener("click", () => router.go(this.address({ order: head.dataset.order })));
-    this.rows = new Rows(byId("backends-rows"), { key: (carrier) => `${carrier.kind} ${carrier.name} ${carrier.address}`, make: makeRow });
+    this.headers = [...byId("backends-table").querySelectorAll("[data-order]")];
+    for (const header of this.headers) header.firstElementChild.addEventListener("click", () => router.go(this.url({ order: header.dataset.order })));
+    this.rows = new KeyedList(byId("backends-rows"), { key: (target) => `${target.kind} ${target.name} ${target.address}`, create: createRow });
   }
 
-  address(changes = {}) {
+  url(changes = {}) {
     const { kind, order } = { kind: this.kind, order: this.order, ...changes };
-    return address("backends", { of: kind === "backends" ? "" : kind, order: order === "flows" ? "" : order });
+    return viewUrl("backends", { of: kind === "backends" ? "" : kind, order: order === "flows" ? "" : order });
   }
 
   open(parameters) {
     this.kind = parameters.get("of") === "services" ? "services" : "backends";
     this.order = parameters.get("order") === "traffic" ? "traffic" : "flows";
-    this.buttons.forEach((button, place) => setAttribute(button, "aria-pressed", String(Object.keys(KINDS)[place] === this.kind)));
-    for (const head of this.heads) setAttribute(head, "aria-sort", head.dataset.order === this.order ? "descending" : null);
+    this.buttons.forEach((button, index) => setAttribute(button, "aria-pressed", String(Object.keys(KINDS)[index] === this.kind)));
+    for (const header of this.headers) setAttribute(header, "aria-sort", header.dataset.order === this.order ? "descending" : null);
     setText(byId("backends-title"), KINDS[this.kind]);
     setText(byId("backends-name"), this.kind === "backends" ? "Backend" : "Service");
     this.isOpen = true;
@@ -44,77 +44,77 @@ export class Backends extends Repeating {
   async load() {
     clearTimeout(this.timer);
     const { kind } = this;
-    const note = byId("backends-empty");
+    const message = byId("backends-empty");
     try {
-      const found = await get(`/v1/${kind}`);
+      const result = await get(`/v1/${kind}`);
       if (!this.isOpen || kind !== this.kind) return;
-      this.show(found);
+      this.show(result);
     } catch (error) {
       if (!this.isOpen || kind !== this.kind) return;
-      note.hidden = false;
-      setText(note, error.status === 404 ? "This node is of a version that does not add up its flows. “rocinante flow count” does." : error.message);
+      message.hidden = false;
+      setText(message, error.status === 404 ? "This node's version does not aggregate flows. Use “rocinante flow count” instead." : error.message);
     }
-    this.repeat(REFRESH_MS);
+    this.scheduleRefresh(REFRESH_MS);
   }
 
-  show(found) {
-    const { carriers } = found;
-    const about = found.is_exact ? "" : "about ";
-    setText(byId("backends-sub"), `${about}${count(found.count)} with ${count(found.flows)} flows${found.bytes_per_second === null ? "" : `, ${rateOf(found.bytes_per_second)}`}`);
-    setText(byId("backends-first"), firstOf(found, this.kind));
-    const largest = Math.max(...carriers.map((carrier) => carrier.share), 0);
-    const inOrder = [...carriers].sort((one, other) => ORDERS[this.order](other) - ORDERS[this.order](one));
-    this.rows.show(inOrder.map((carrier) => ({ ...carrier, kind: this.kind, part: carrier.share / largest, about })), { hold: true });
-    byId("backends-table").hidden = !carriers.length;
+  show(result) {
+    const { carriers: targets } = result;
+    const approxPrefix = result.is_exact ? "" : "about ";
+    setText(byId("backends-sub"), `${approxPrefix}${formatCount(result.count)} with ${formatCount(result.flows)} flows${result.bytes_per_second === null ? "" : `, ${formatByteRate(result.bytes_per_second)}`}`);
+    setText(byId("backends-summary"), describeTop(result, this.kind));
+    const largest = Math.max(...targets.map((target) => target.share), 0);
+    const sorted = [...targets].sort((a, b) => SORT_KEYS[this.order](b) - SORT_KEYS[this.order](a));
+    this.rows.show(sorted.map((target) => ({ ...target, kind: this.kind, barFraction: target.share / largest, approxPrefix })), { isRefresh: true });
+    byId("backends-table").hidden = !targets.length;
     const empty = byId("backends-empty");
-    empty.hidden = carriers.length > 0;
-    setText(empty, found.flows ? "The flows name no backend." : "There are no flows yet.");
+    empty.hidden = targets.length > 0;
+    setText(empty, result.flows ? "No flow has a backend." : "No flows yet.");
   }
 }
 
-/** A sentence that names the backend with the most flows, and since when it has had them. */
-function firstOf({ carriers, first_since_ms: since, now_ms: now }, kind) {
-  const [first] = carriers;
-  if (!first) return "";
-  const time = kind === "services" ? "" : since ? `, for ${lasting(now - since)}` : ", for less than a minute";
-  return `${first.name} has most flows: ${share(first.share)}${time}.`;
+/** Returns a sentence that names the top backend or service and, for a backend, how long it has been on top. */
+function describeTop({ carriers: targets, first_since_ms: since, now_ms: now }, kind) {
+  const [top] = targets;
+  if (!top) return "";
+  const age = kind === "services" ? "" : since ? `, for ${formatAge(now - since)}` : ", for less than a minute";
+  return `${top.name} has the most flows: ${formatPercent(top.share)}${age}.`;
 }
 
-function makeRow({ kind }) {
+function createRow({ kind }) {
   const name = h("a");
-  const where = h("small", { class: "faint mono" });
+  const addressLabel = h("small", { class: "muted mono" });
   const bar = h("span", { class: "bar", "aria-hidden": "true" });
   const cell = (label, className, ...content) => h("td", { class: className, "data-label": label }, ...content);
-  const cells = { flows: cell("Flows", "num"), share: cell("Share", "share"), traffic: cell("Traffic now", "num"), states: cell("States", "states"), clients: cell("Busiest clients", "clients") };
-  const part = h("span");
-  cells.share.append(part, bar);
-  const root = h("tr", {}, cell(KINDS[kind].slice(0, -1), "first name", name, where), cells.flows, cells.share, cells.traffic, cells.states, cells.clients);
-  let shown = "";
-  const update = (carrier) => {
-    setText(name, carrier.name);
-    setClass(name, kind === "services" || carrier.name === carrier.address ? "endpoint" : "");
-    setText(where, kind === "backends" && carrier.address !== carrier.name ? carrier.address : ""); // several may have the same name
-    setAttribute(name, "href", flowsOf(carrier));
-    const about = carrier.about ? "≈ " : "";
-    setText(cells.flows, `${about}${count(carrier.flows)}`);
-    setText(part, share(carrier.share));
-    bar.style.setProperty("--part", carrier.part.toFixed(3));
-    setText(cells.traffic, rateOf(carrier.bytes_per_second));
-    const details = JSON.stringify([carrier.states, carrier.clients]);
-    if (details === shown) return;
-    shown = details;
-    const states = Object.entries(carrier.states).sort(([, one], [, other]) => other - one);
-    cells.states.replaceChildren(...states.map(([state, number]) => h("span", {}, `${state === "NONE" ? "UDP/other" : stateName(state)} ${about}${compact(number)}`)));
-    const clients = carrier.clients.map((client) => h("a", { href: flowsOf(carrier, client.address) }, client.address, h("small", { class: "faint" }, client.bytes_per_second ? ` ${rateOf(client.bytes_per_second)}` : ` ${about}${compact(client.flows)}`)));
+  const cells = { flows: cell("Flows", "num"), share: cell("Share", "share"), traffic: cell("Current traffic", "num"), states: cell("States", "states"), clients: cell("Top clients", "clients") };
+  const shareLabel = h("span");
+  cells.share.append(shareLabel, bar);
+  const root = h("tr", {}, cell(KINDS[kind].slice(0, -1), "first name", name, addressLabel), cells.flows, cells.share, cells.traffic, cells.states, cells.clients);
+  let rendered = "";
+  const update = (target) => {
+    setText(name, target.name);
+    setClass(name, kind === "services" || target.name === target.address ? "endpoint" : "");
+    setText(addressLabel, kind === "backends" && target.address !== target.name ? target.address : ""); // names are not unique
+    setAttribute(name, "href", flowsUrl(target));
+    const approxPrefix = target.approxPrefix ? "≈ " : "";
+    setText(cells.flows, `${approxPrefix}${formatCount(target.flows)}`);
+    setText(shareLabel, formatPercent(target.share));
+    bar.style.setProperty("--fraction", target.barFraction.toFixed(3));
+    setText(cells.traffic, formatByteRate(target.bytes_per_second));
+    const details = JSON.stringify([target.states, target.clients]);
+    if (details === rendered) return;
+    rendered = details;
+    const states = Object.entries(target.states).sort(([, countA], [, countB]) => countB - countA);
+    cells.states.replaceChildren(...states.map(([state, flows]) => h("span", {}, `${state === "NONE" ? "UDP/other" : stateName(state)} ${approxPrefix}${formatCompact(flows)}`)));
+    const clients = target.clients.map((client) => h("a", { href: flowsUrl(target, client.address) }, client.address, h("small", { class: "muted" }, client.bytes_per_second ? ` ${formatByteRate(client.bytes_per_second)}` : ` ${approxPrefix}${formatCompact(client.flows)}`)));
     cells.clients.replaceChildren(...clients);
     setClass(cells.clients, "clients mono");
   };
   return { root, update };
 }
 
-/** The address of the flow list for a backend or a service, or for only one client of it. */
-export function flowsOf(carrier, client = "") {
-  if (carrier.kind === "backends") return address("flows", { backend: carrier.address || carrier.name, address: client });
-  const [, host, port] = /^\[?(.*?)\]?:(\d+)$/.exec(carrier.address);
-  return address("flows", { address: client || host, port });
+/** Returns the URL of the flows of a backend or service, optionally filtered by client. */
+export function flowsUrl(target, client = "") {
+  if (target.kind === "backends") return viewUrl("flows", { backend: target.address || target.name, address: client });
+  const [, host, port] = /^\[?(.*?)\]?:(\d+)$/.exec(target.address);
+  return viewUrl("flows", { address: client || host, port });
 }

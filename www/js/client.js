@@ -1,120 +1,120 @@
-// All about one address: its flows, the servers that it sticks to, and its limits, with what can be done about each.
-import { call, get, post, query } from "./api.js";
-import { cutQuestion, cutResult } from "./cut-messages.js";
-import { ask } from "./dialog.js";
+// Client view: the flows, stick table entries and rate limits of one IP address, with the actions on each.
+import { get, post, queryString, requestJson } from "./api.js";
+import { cutResultToast, cutWarning } from "./cut-messages.js";
+import { confirmDialog } from "./dialog.js";
 import { byId, setText, toast } from "./dom.js";
 import { showFlow } from "./flow-details.js";
-import { flowKey, makeRow as makeFlowRow } from "./flow-row.js";
-import { count } from "./format.js";
-import { isAbout, limitKey, makeRow as makeLimitRow } from "./limits.js";
-import { Repeating } from "./polling-view.js";
-import { enable } from "./permissions.js";
-import { address } from "./router.js";
-import { Rows } from "./keyed-list.js";
-import { makeRow as makeStickRow, stickKey } from "./stick-row.js";
-import { clearEntry, isOfUsers, pathOf } from "./sticks.js";
+import { createRow as createFlowRow, flowKey } from "./flow-row.js";
+import { formatCount } from "./format.js";
+import { KeyedList } from "./keyed-list.js";
+import { createRow as createLimitRow, limitKey, matchesLimitKey } from "./limits.js";
+import { setEnabled } from "./permissions.js";
+import { PollingView } from "./polling-view.js";
+import { viewUrl } from "./router.js";
+import { createRow as createStickRow, stickKey } from "./stick-row.js";
+import { clearEntry, isUserTable, stickTablePath } from "./sticks.js";
 
-const FLOWS = 20;
-const STICKS = 50;
+const FLOWS_MAX = 20;
+const STICK_ENTRIES_MAX = 50;
 const REFRESH_MS = 2500;
 
-const flowCount = (number) => `${count(number)} ${number === 1 ? "flow" : "flows"}`;
+const flowCount = (count) => `${formatCount(count)} ${count === 1 ? "flow" : "flows"}`;
 
-export class Client extends Repeating {
-  constructor(live) {
+export class ClientView extends PollingView {
+  constructor(store) {
     super();
-    this.live = live;
-    this.who = "";
-    const flowRows = (id) => new Rows(byId(id), { key: flowKey, make: (flow) => makeFlowRow(flow, ({ id, origin }) => showFlow(id, origin, live)) });
-    this.parts = {
-      flows: flowRows("client-flows"),
-      served: flowRows("client-served"),
-      sticks: new Rows(byId("client-sticks"), { key: stickKey, make: (entry) => makeStickRow(entry, (now) => clearEntry(now).then(() => this.load())) }),
-      limits: new Rows(byId("client-limits"), { key: limitKey, make: makeLimitRow }),
+    this.store = store;
+    this.clientAddress = "";
+    const createFlowList = (id) => new KeyedList(byId(id), { key: flowKey, create: (flow) => createFlowRow(flow, ({ id, origin }) => showFlow(id, origin, store)) });
+    this.sections = {
+      flows: createFlowList("client-flows"),
+      served: createFlowList("client-served"),
+      sticks: new KeyedList(byId("client-sticks"), { key: stickKey, create: (entry) => createStickRow(entry, (current) => clearEntry(current).then(() => this.load())) }),
+      limits: new KeyedList(byId("client-limits"), { key: limitKey, create: createLimitRow }),
     };
-    byId("client-cut").addEventListener("click", () => this.cut());
+    byId("client-cut").addEventListener("click", () => this.cutFlows());
   }
 
-  address() {
-    return address("client", { address: this.who });
+  url() {
+    return viewUrl("client", { address: this.clientAddress });
   }
 
   open(parameters) {
-    const who = parameters.get("address") ?? "";
-    if (this.isOpen && who === this.who) return;
-    this.who = who;
+    const address = parameters.get("address") ?? "";
+    if (this.isOpen && address === this.clientAddress) return;
+    this.clientAddress = address;
     this.isOpen = true;
-    setText(byId("client-title"), who || "Nobody");
-    byId("client-more").href = address("flows", { address: who });
-    byId("client-served-all").href = address("flows", { backend: who });
+    setText(byId("client-title"), address || "No address");
+    byId("client-more").href = viewUrl("flows", { address });
+    byId("client-served-all").href = viewUrl("flows", { backend: address });
     this.load();
   }
 
   async load() {
     clearTimeout(this.timer);
-    const { who } = this;
+    const { clientAddress: address } = this;
     const [flows, served, sticks, limits] = await Promise.allSettled([
-      get(`/v1/flows${query({ address: who, limit: FLOWS, count: true, consistency: "stale" })}`),
-      get(`/v1/flows${query({ backend: who, limit: FLOWS, count: true, consistency: "stale" })}`),
-      get(`${pathOf("")}${query({ key: who, limit: STICKS, consistency: "stale" })}`),
+      get(`/v1/flows${queryString({ address, limit: FLOWS_MAX, count: true, consistency: "stale" })}`),
+      get(`/v1/flows${queryString({ backend: address, limit: FLOWS_MAX, count: true, consistency: "stale" })}`),
+      get(`${stickTablePath("")}${queryString({ key: address, limit: STICK_ENTRIES_MAX, consistency: "stale" })}`),
       get("/v1/limits?consistency=stale"),
     ]);
-    if (!this.isOpen || who !== this.who) return;
-    this.matching = flows.value?.matching ?? flows.value?.flows.length ?? 0;
-    const asBackend = who ? (served.value?.matching ?? served.value?.flows.length ?? 0) : 0;
-    this.show("served", served, (found) => found.flows, "");
-    byId("client-backend").hidden = !asBackend && !(served.reason && flows.value);
-    this.show("flows", flows, (found) => found.flows, asBackend || served.reason ? "No flow has it as its source or destination." : "It has no flow.");
-    this.show("sticks", sticks, (found) => found.entries.filter(isOfUsers), "No load balancer remembers it.");
-    this.show("limits", limits, (found) => found.limited.filter((one) => isAbout(one, who)), "No limit refuses it now.");
-    setText(byId("client-sub"), [asBackend && `${flowCount(asBackend)} as a backend`, (this.matching || !asBackend) && flowCount(this.matching)].filter(Boolean).join(", "));
-    setText(byId("client-cut"), this.matching === 1 ? "Cut off its flow …" : `Cut off all ${count(this.matching)} …`);
-    byId("client-cut").hidden = !this.matching;
-    enable(byId("client-cut"), true, "write_flows");
-    byId("client-more").hidden = this.matching <= FLOWS;
-    this.repeat(REFRESH_MS);
+    if (!this.isOpen || address !== this.clientAddress) return;
+    this.matchCount = flows.value?.matching ?? flows.value?.flows.length ?? 0;
+    const backendFlowCount = address ? (served.value?.matching ?? served.value?.flows.length ?? 0) : 0;
+    this.show("served", served, (result) => result.flows, "");
+    byId("client-backend").hidden = !backendFlowCount && !(served.reason && flows.value);
+    this.show("flows", flows, (result) => result.flows, backendFlowCount || served.reason ? "No flows from or to this address." : "No flows.");
+    this.show("sticks", sticks, (result) => result.entries.filter(isUserTable), "No stick table entries.");
+    this.show("limits", limits, (result) => result.limited.filter((limit) => matchesLimitKey(limit, address)), "Not currently rate limited.");
+    setText(byId("client-sub"), [backendFlowCount && `${flowCount(backendFlowCount)} as a backend`, (this.matchCount || !backendFlowCount) && flowCount(this.matchCount)].filter(Boolean).join(", "));
+    setText(byId("client-cut"), this.matchCount === 1 ? "Cut flow…" : `Cut all ${formatCount(this.matchCount)} flows…`);
+    byId("client-cut").hidden = !this.matchCount;
+    setEnabled(byId("client-cut"), true, "write_flows");
+    byId("client-more").hidden = this.matchCount <= FLOWS_MAX;
+    this.scheduleRefresh(REFRESH_MS);
   }
 
-  /** Shows one part, or why it cannot be read. */
-  show(name, { value, reason }, thingsOf, nothing) {
-    const things = value ? thingsOf(value) : [];
-    this.parts[name].show(things, { hold: true });
-    byId(`client-${name}`).closest("table").hidden = !things.length;
-    byId(`client-no-${name}`).hidden = things.length > 0;
-    setText(byId(`client-no-${name}`), reason?.message ?? nothing);
+  /** Renders one section from a settled promise: its rows, or the error. */
+  show(name, { value, reason }, getItems, emptyMessage) {
+    const items = value ? getItems(value) : [];
+    this.sections[name].show(items, { isRefresh: true });
+    byId(`client-${name}`).closest("table").hidden = !items.length;
+    byId(`client-no-${name}`).hidden = items.length > 0;
+    setText(byId(`client-no-${name}`), reason?.message ?? emptyMessage);
   }
 
-  async cut() {
-    const { who } = this;
-    let number = 0;
+  async cutFlows() {
+    const { clientAddress: address } = this;
+    let cutCount = 0;
     let gateways;
-    const done = await ask({
-      title: `Cut off all flows of ${who}?`,
-      text: await cutQuestion(this.live),
-      confirm: "Cut off",
+    const confirmed = await confirmDialog({
+      title: `Cut all flows of ${address}?`,
+      text: await cutWarning(this.store),
+      confirmLabel: "Cut flows",
       danger: true,
-      work: async () => {
+      onConfirm: async () => {
         let cursor = "";
         do {
-          const part = await post(`/v1/flows/cut${query({ address: who, cursor })}`);
-          number += part.cut;
-          ({ cursor, gateways } = part);
+          const batch = await post(`/v1/flows/cut${queryString({ address, cursor })}`);
+          cutCount += batch.cut;
+          ({ cursor, gateways } = batch);
         } while (cursor);
       },
     });
-    if (!done) return;
-    toast(...cutResult(number, gateways, `${count(number)} ${number === 1 ? "flow is" : "flows are"} cut off.`));
+    if (!confirmed) return;
+    toast(...cutResultToast(cutCount, gateways, `${flowCount(cutCount)} cut.`));
     this.load();
   }
 }
 
-/** Asks whether to let a limited key begin anew. */
-export async function letIn({ name, key }) {
-  const done = await ask({
-    title: "Let this key in?",
-    text: "What it has used of its present windows is given back, at all front ends.",
-    confirm: "Let in",
-    work: () => call("DELETE", `/v1/limits${query({ name, key })}`),
+/** Resets the counters of a rate-limited key after confirmation. */
+export async function resetLimit({ name, key }) {
+  const confirmed = await confirmDialog({
+    title: "Reset the rate limit for this key?",
+    text: "Its usage in the current windows is cleared on all frontends.",
+    confirmLabel: "Reset",
+    onConfirm: () => requestJson("DELETE", `/v1/limits${queryString({ name, key })}`),
   });
-  if (done) toast("It begins anew.");
+  if (confirmed) toast("Rate limit reset.");
 }

@@ -1,21 +1,21 @@
-// Copies text for the user. A page without TLS has no clipboard of its own, except on this host.
+// Copies text to the clipboard. Without TLS the Clipboard API is available only on localhost, hence the fallback.
 import { h, toast } from "./dom.js";
 
-export async function copy(text) {
+export async function copyToClipboard(text) {
   try {
     await navigator.clipboard.writeText(text);
   } catch {
-    const field = h("textarea", { class: "unseen", value: text, "aria-hidden": "true" });
+    const field = h("textarea", { class: "sr-only", value: text, "aria-hidden": "true" });
     (document.querySelector("dialog[open]") ?? document.body).append(field);
     const focused = document.activeElement;
     field.select();
     const isCopied = document.execCommand("copy");
     field.remove();
     focused?.focus?.();
-    if (!isCopied) return toast("This browser does not let the page copy.", "bad");
+    if (!isCopied) return toast("The browser denied access to the clipboard.", "bad");
   }
   return toast("Copied.");
 }
 
-/** A button that copies what `textOf()` returns. */
-export const copyButton = (label, textOf) => h("button", { type: "button", class: "quiet", onclick: () => copy(textOf()) }, label);
+/** Creates a button that copies the result of `getText()`. */
+export const copyButton = (label, getText) => h("button", { type: "button", class: "quiet", onclick: () => copyToClipboard(getText()) }, label);

@@ -1,9 +1,9 @@
-// The cluster's time. This host's clock may be wrong, and what ends in the cluster ends by the cluster's clock.
-let aheadMs = 0;
+// Cluster time. The browser's clock may be wrong, and deadlines expire by the cluster's clock.
+let offsetMs = 0;
 
-/** Takes the cluster's time from an answer that has just come. */
-export const setNow = (ms) => {
-  aheadMs = ms - Date.now();
+/** Sets the clock offset from the timestamp of a response that has just arrived. */
+export const syncClock = (ms) => {
+  offsetMs = ms - Date.now();
 };
 
-export const clusterNow = () => Date.now() + aheadMs;
+export const clusterNow = () => Date.now() + offsetMs;

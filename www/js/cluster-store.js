@@ -1,87 +1,86 @@
-// Keeps this node's status up to date while the page is visible. Each request costs the node some processor time, and
-// many pages may be open, so what seldom changes is read seldom.
+// Polls this node's status while the tab is visible and notifies listeners. Each request costs the node CPU time and
+// many tabs may be open, so data that rarely changes is polled less often.
 import { get } from "./api.js";
-import { setNow } from "./clock.js";
-import { incidentsOf } from "./incidents.js";
+import { syncClock } from "./clock.js";
+import { parseIncidents } from "./incidents.js";
 
 const WEEK_S = 7 * 86_400;
 /**
- * What the page reads beside the status, and how often. All of it is read a second after a problem or the leader has
- * changed, too.
+ * Resources polled in addition to the status. All are also refreshed one second after the alerts or the leader change.
  */
 const SOURCES = [
-  { name: "links", path: "/v1/links", everyMs: 2000, emptyMs: 30_000, of: ({ links }) => links },
-  { name: "agents", path: "/v1/agents", everyMs: 5000, emptyMs: 30_000, of: ({ agents }) => agents },
-  { name: "incidents", path: `/v1/history/events?seconds=${WEEK_S}&limit=200`, everyMs: 10_000, emptyMs: 10_000, of: incidentsOf },
+  { name: "links", path: "/v1/links", intervalMs: 2000, emptyIntervalMs: 30_000, parse: ({ links }) => links },
+  { name: "agents", path: "/v1/agents", intervalMs: 5000, emptyIntervalMs: 30_000, parse: ({ agents }) => agents },
+  { name: "incidents", path: `/v1/history/events?seconds=${WEEK_S}&limit=200`, intervalMs: 10_000, emptyIntervalMs: 10_000, parse: parseIncidents },
 ];
-const SOON_MS = 1000;
-/** The status is read every two seconds. This is less, because timers are not exact. */
-const STATUS_MS = 1900;
-const SILENCE_MS = 4500;
-/** A longer time between two looks means that the tab was hidden or frozen, or that the computer slept. */
-const PAUSE_MS = 2000;
-/** The time span of the curves. */
+const REFRESH_AFTER_CHANGE_MS = 1000;
+/** The status is polled every two seconds. This is slightly less to allow for timer jitter. */
+const STATUS_INTERVAL_MS = 1900;
+const UNREACHABLE_AFTER_MS = 4500;
+/** A longer gap between two ticks means that the tab was hidden or frozen, or that the computer was suspended. */
+const TICK_GAP_MAX_MS = 2000;
+/** Time range of the sparklines. */
 export const WINDOW_MS = 60_000;
-const NOW_MS = 3500;
+const AVERAGE_WINDOW_MS = 3500;
 
-/** Rates per second, as {at, entries, flows, keys}, newest last; null: unknown. */
-class Rates {
+/** Samples of per-second rates as {at, entries, flows, keys}, oldest first. Unknown rates are null. */
+class RateSamples {
   constructor() {
     this.samples = [];
   }
 
-  /** Takes the node's own figures, which it measures once a second. */
+  /** Adds a sample from the node's own metrics, which it measures once per second. */
   add(at, { entries_per_second: entries = null, flows_per_second: flows = null, keys_per_second: keys = null }) {
     this.samples.push({ at, entries, flows, keys });
-    while (at - this.samples[0].at > WINDOW_MS + NOW_MS) this.samples.shift();
+    while (at - this.samples[0].at > WINDOW_MS + AVERAGE_WINDOW_MS) this.samples.shift();
   }
 
-  /** Takes the rates from before the page was open, as the node's history has them. */
-  addPast({ nodes, first_ms: first, step_ms: step, count, now_ms: now }, id) {
-    const { figures } = nodes.find((node) => node.id === id) ?? {};
-    if (!figures) return;
-    const begins = this.samples[0]?.at ?? performance.now();
-    const at = (place) => performance.now() - (now - first - place * step);
-    const past = Array.from({ length: count }, (_, place) => ({ at: at(place), entries: figures.entries_per_second[place], flows: figures.flows_per_second[place], keys: figures.keys_per_second[place] }));
-    this.samples.unshift(...past.filter((sample) => sample.at < begins));
+  /** Prepends samples from the node's history, to cover the time before the UI was opened. */
+  backfill({ nodes, first_ms: startMs, step_ms: step, count, now_ms: now }, id) {
+    const { figures: metrics } = nodes.find((node) => node.id === id) ?? {};
+    if (!metrics) return;
+    const oldestAt = this.samples[0]?.at ?? performance.now();
+    const sampleTime = (index) => performance.now() - (now - startMs - index * step);
+    const past = Array.from({ length: count }, (_, index) => ({ at: sampleTime(index), entries: metrics.entries_per_second[index], flows: metrics.flows_per_second[index], keys: metrics.keys_per_second[index] }));
+    this.samples.unshift(...past.filter((sample) => sample.at < oldestAt));
   }
 
-  /** The mean rate of the last seconds. */
-  now(name) {
+  /** Returns the mean rate over the last few seconds. */
+  current(name) {
     const newest = this.samples.at(-1)?.at;
-    const values = this.samples.filter((sample) => newest - sample.at < NOW_MS && sample[name] !== null).map((sample) => sample[name]);
+    const values = this.samples.filter((sample) => newest - sample.at < AVERAGE_WINDOW_MS && sample[name] !== null).map((sample) => sample[name]);
     return values.length ? values.reduce((sum, value) => sum + value, 0) / values.length : null;
   }
 }
 
-export class Live {
+export class ClusterStore {
   constructor() {
     this.status = null;
-    this.rates = new Rates();
-    this.seenAt = -Infinity;
-    this.lookedAt = -Infinity;
-    /** When the page last resumed its requests. The node cannot be blamed for the silence before that. */
+    this.rates = new RateSamples();
+    this.lastSeenAt = -Infinity;
+    this.lastTickAt = -Infinity;
+    /** Time at which polling last resumed. The time before it does not count toward the unreachable timeout. */
     this.resumedAt = -Infinity;
-    this.link = "connecting";
+    this.connection = "connecting";
     this.listeners = [];
-    this.polling = false;
+    this.isPolling = false;
     /** The links to other datacenters. */
     this.links = [];
     this.agents = [];
     /** The latest incidents. */
     this.incidents = [];
     this.sources = SOURCES.map((source) => ({ ...source, nextAt: -Infinity }));
-    /** The leader and the problems of the last status. */
-    this.sign = "";
+    /** Serialized leader, term and alerts of the last status, for change detection. */
+    this.fingerprint = "";
   }
 
-  /** Whether the page has lost its node: the data is old, and no action is possible. */
-  get cut() {
-    return this.link === "unreachable" || this.link === "refused";
+  /** Whether the node is unreachable or rejects the session. The data is then stale and actions are disabled. */
+  get isDisconnected() {
+    return this.connection === "unreachable" || this.connection === "unauthorized";
   }
 
-  get isSilent() {
-    return performance.now() - Math.max(this.seenAt, this.resumedAt) > SILENCE_MS;
+  get isTimedOut() {
+    return performance.now() - Math.max(this.lastSeenAt, this.resumedAt) > UNREACHABLE_AFTER_MS;
   }
 
   onChange(listener) {
@@ -89,75 +88,75 @@ export class Live {
   }
 
   start() {
-    document.addEventListener("visibilitychange", () => this.look());
-    setInterval(() => this.look(), 1000);
-    this.look();
+    document.addEventListener("visibilitychange", () => this.tick());
+    setInterval(() => this.tick(), 1000);
+    this.tick();
   }
 
-  /** Runs once a second. */
-  look() {
-    if (document.hidden || this.link === "refused") return; // without a session each request would be refused
+  /** Runs once per second and starts the requests that are due. */
+  tick() {
+    if (document.hidden || this.connection === "unauthorized") return; // without a session, every request would be rejected
     const now = performance.now();
-    if (now - this.lookedAt > PAUSE_MS) this.resumedAt = now;
-    this.lookedAt = now;
-    if (now - this.seenAt >= STATUS_MS) this.poll();
-    if (this.status && this.isSilent) this.setLink("unreachable");
-    if (!this.cut) for (const source of this.sources) if (now >= source.nextAt) this.read(source);
-    this.tell();
+    if (now - this.lastTickAt > TICK_GAP_MAX_MS) this.resumedAt = now;
+    this.lastTickAt = now;
+    if (now - this.lastSeenAt >= STATUS_INTERVAL_MS) this.pollStatus();
+    if (this.status && this.isTimedOut) this.setConnection("unreachable");
+    if (!this.isDisconnected) for (const source of this.sources) if (now >= source.nextAt) this.pollSource(source);
+    this.notify();
   }
 
-  async read(source) {
+  async pollSource(source) {
     source.nextAt = Infinity;
-    let waitMs = source.everyMs;
+    let waitMs = source.intervalMs;
     try {
-      const found = source.of(await get(source.path));
-      this[source.name] = found;
-      if (!found.length) waitMs = source.emptyMs;
+      const items = source.parse(await get(source.path));
+      this[source.name] = items;
+      if (!items.length) waitMs = source.emptyIntervalMs;
     } catch (error) {
-      if (error.status === 404) waitMs = Infinity; // a node of an older version; the status shows whether this one answers
+      if (error.status === 404) waitMs = Infinity; // an older node lacks this route; the status poll detects other failures
     }
     source.nextAt = Math.min(source.nextAt, performance.now() + waitMs);
   }
 
-  async poll() {
-    if (this.polling) return;
-    this.polling = true;
+  async pollStatus() {
+    if (this.isPolling) return;
+    this.isPolling = true;
     try {
-      this.take(await get("/v1/status"));
+      this.handleStatus(await get("/v1/status"));
     } catch (error) {
-      if (error.status === 401) this.setLink("refused");
-      else if (this.isSilent || !this.status) this.setLink("unreachable");
+      if (error.status === 401) this.setConnection("unauthorized");
+      else if (this.isTimedOut || !this.status) this.setConnection("unreachable");
     } finally {
-      this.polling = false;
+      this.isPolling = false;
     }
   }
 
-  take(status) {
-    this.seenAt = performance.now();
-    this.seenTime = Date.now();
-    if (status.now_ms) setNow(status.now_ms); // nodes of an older version do not send it
-    if (!this.status) this.readPast(status.id);
-    const sign = JSON.stringify([status.leader, status.term, status.headline?.concerns.map(({ kind, subject }) => [kind, subject])]);
-    if (sign !== this.sign) for (const source of this.sources) source.nextAt = Math.min(source.nextAt, this.seenAt + SOON_MS);
-    this.sign = sign;
+  handleStatus(status) {
+    this.lastSeenAt = performance.now();
+    this.lastSeenEpochMs = Date.now();
+    if (status.now_ms) syncClock(status.now_ms); // older nodes do not send it
+    if (!this.status) this.backfillRates(status.id);
+    const fingerprint = JSON.stringify([status.leader, status.term, status.headline?.concerns.map(({ kind, subject }) => [kind, subject])]);
+    if (fingerprint !== this.fingerprint) for (const source of this.sources) source.nextAt = Math.min(source.nextAt, this.lastSeenAt + REFRESH_AFTER_CHANGE_MS);
+    this.fingerprint = fingerprint;
     this.status = status;
-    this.rates.add(this.seenAt, status.figures?.[status.id] ?? {});
-    this.link = "live";
-    this.tell();
+    this.rates.add(this.lastSeenAt, status.figures?.[status.id] ?? {});
+    this.connection = "live";
+    this.notify();
   }
 
-  async readPast(id) {
-    const figures = ["entries", "flows", "keys"].map((name) => `figure=${name}_per_second`).join("&");
-    const series = await get(`/v1/history?seconds=60&points=12&${figures}`).catch(() => null); // older versions have no history
-    if (series) this.rates.addPast(series, id);
+  async backfillRates(id) {
+    const metricParams = ["entries", "flows", "keys"].map((name) => `figure=${name}_per_second`).join("&");
+    const series = await get(`/v1/history?seconds=60&points=12&${metricParams}`).catch(() => null); // older versions have no history
+    if (series) this.rates.backfill(series, id);
   }
 
-  setLink(link) {
-    this.link = link;
-    this.tell();
+  setConnection(connection) {
+    this.connection = connection;
+    this.notify();
   }
 
-  tell() {
+  notify() {
     for (const listener of this.listeners) listener(this);
   }
 }

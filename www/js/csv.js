@@ -1,45 +1,45 @@
-// Saves a list as a CSV file, all of its pages. The browser makes the file from the node's answers.
+// Exports all pages of a list as a CSV file. The browser builds the file from the API responses.
 import { h, toast } from "./dom.js";
-import { count } from "./format.js";
+import { formatCount } from "./format.js";
 
 const ROWS_MAX = 100_000;
 /**
- * The positions at which a spreadsheet could see the start of a formula. It may trim spaces, and if it splits at
- * semicolons or tabs it ignores our quotes, so a cell can also start after one of these or after a line break.
+ * Matches the positions where a spreadsheet could see the start of a formula. It may trim spaces, and it ignores our
+ * quotes if it splits on semicolons or tabs, so a cell can also start after one of those or after a line break.
  */
-const FORMULA = /^(?=[\t\r])|(?<=^|[;\t\r\n])(?=(?:[^\S\t\r\n]|")*[=+\-@])/g;
+const FORMULA_START = /^(?=[\t\r])|(?<=^|[;\t\r\n])(?=(?:[^\S\t\r\n]|")*[=+\-@])/g;
 
-function cell(value) {
-  const text = typeof value === "string" ? value.replace(FORMULA, "'") : String(value ?? "");
+function escapeCell(value) {
+  const text = typeof value === "string" ? value.replace(FORMULA_START, "'") : String(value ?? "");
   return /[",;\t\r\n]/.test(text) ? `"${text.replaceAll('"', '""')}"` : text;
 }
 
 /**
- * A button that saves `<name>.csv`. `read(cursor)` returns a page as {things, cursor}. `columns` has the function of each
- * column, which returns the value of a thing.
+ * Creates a button that downloads `<name>.csv`. `fetchPage(cursor)` returns {items, cursor}. `columns` maps each column
+ * name to a function that extracts its value from an item.
  */
-export function csvButton(name, columns, read) {
-  const save = async () => {
+export function csvButton(name, columns, fetchPage) {
+  const download = async () => {
     button.disabled = true;
     const rows = [Object.keys(columns)];
     let cursor = "";
     try {
       do {
-        const page = await read(cursor);
+        const page = await fetchPage(cursor);
         ({ cursor } = page);
-        for (const thing of page.things) rows.push(Object.values(columns).map((of) => of(thing)));
+        for (const item of page.items) rows.push(Object.values(columns).map((getValue) => getValue(item)));
       } while (cursor && rows.length <= ROWS_MAX);
-      const url = URL.createObjectURL(new Blob([rows.map((row) => `${row.map(cell).join(",")}\r\n`).join("")], { type: "text/csv" }));
+      const url = URL.createObjectURL(new Blob([rows.map((row) => `${row.map(escapeCell).join(",")}\r\n`).join("")], { type: "text/csv" }));
       h("a", { href: url, download: `${name}.csv` }).click();
-      setTimeout(() => URL.revokeObjectURL(url), 60_000); // the browser may still read it
-      const number = count(rows.length - 1);
-      toast(cursor ? `Saved the first ${number}. A narrower filter saves the others.` : `Saved ${number}.`);
+      setTimeout(() => URL.revokeObjectURL(url), 60_000); // the download may still be in progress
+      const rowCount = formatCount(rows.length - 1);
+      toast(cursor ? `Exported the first ${rowCount} rows. Narrow the filter to export the rest.` : `Rows exported: ${rowCount}.`);
     } catch (error) {
       toast(error.message, "bad");
     } finally {
       button.disabled = false;
     }
   };
-  const button = h("button", { type: "button", class: "quiet", onclick: save }, "Save as CSV");
+  const button = h("button", { type: "button", class: "quiet", onclick: download }, "Export CSV");
   return button;
 }

@@ -1,19 +1,19 @@
-// The texts of the dialogs that cut connections off. Only gateways close connections; without one, records are only marked.
+// Messages for cutting connections. Only gateways close connections; without one, the records are only marked.
 import { get } from "./api.js";
-import { count } from "./format.js";
+import { formatCount } from "./format.js";
 
-const connected = (gateways) => (gateways === 1 ? "1 gateway is connected" : `${count(gateways)} gateways are connected`);
+const describeGateways = (gateways) => (gateways === 1 ? "1 gateway is connected" : `${formatCount(gateways)} gateways are connected`);
 
-/** What a cut will do. The page's own list of agents may be 30 s old, so it only serves if the request fails. */
-export async function cutQuestion(live) {
-  const { agents } = await get("/v1/agents").catch(() => live);
+/** Describes the effect of a cut. The cached agent list may be 30 s old, so it is used only if the request fails. */
+export async function cutWarning(store) {
+  const { agents } = await get("/v1/agents").catch(() => store);
   const gateways = agents.filter((agent) => agent.kind === "conntrack" && agent.state !== "silent").length;
-  if (!gateways) return "No gateway is connected to this cluster, so no connection will be closed here. The records are only marked as cut off.";
-  return `${connected(gateways)}. Gateways close the connections permanently, and both ends see them break. New connections of the same client are not blocked.`;
+  if (!gateways) return "No gateway is connected to this cluster, so no connection will be closed here. The records are only marked as cut.";
+  return `${describeGateways(gateways)}. Gateways close the connections permanently, and both endpoints see them drop. New connections from the same client are not blocked.`;
 }
 
-/** The arguments of the toast after `number` records were marked. An older node does not report `gateways`. */
-export function cutResult(number, gateways, success) {
-  if (number && gateways === 0) return [`${count(number)} ${number === 1 ? "record" : "records"} marked. No gateway is connected to this cluster, so no connection was closed here.`, "bad"];
-  return [number && gateways ? `${success} ${connected(gateways)}.` : success];
+/** Returns the toast() arguments after `count` records were marked. Older nodes do not report `gateways`. */
+export function cutResultToast(count, gateways, successMessage) {
+  if (count && gateways === 0) return [`${formatCount(count)} ${count === 1 ? "record" : "records"} marked. No gateway is connected to this cluster, so no connection was closed here.`, "bad"];
+  return [count && gateways ? `${successMessage} ${describeGateways(gateways)}.` : successMessage];
 }

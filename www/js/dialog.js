@@ -1,23 +1,23 @@
-// Modal dialogs: questions and details. They close with the view over which they were opened.
+// Modal dialogs for confirmations and details. They close when the user navigates away.
 import { h } from "./dom.js";
 
-const opened = new Set();
+const openDialogs = new Set();
 
-/** Closes all dialogs. Called when another view is shown. */
+/** Closes all dialogs. Called on navigation. */
 export function closeDialogs() {
-  for (const dialog of [...opened].reverse()) dialog.close();
+  for (const dialog of [...openDialogs].reverse()) dialog.close();
 }
 
-export const hasDialog = () => opened.size > 0;
+export const hasDialog = () => openDialogs.size > 0;
 
-function open(title, form, isWide = false) {
+function openModal(title, form, isWide = false) {
   const dialog = h("dialog", { "aria-label": title, class: isWide ? "wide" : null }, form);
   document.body.append(dialog);
-  opened.add(dialog);
+  openDialogs.add(dialog);
   dialog.showModal();
   return new Promise((resolve) => {
     dialog.addEventListener("close", () => {
-      opened.delete(dialog);
+      openDialogs.delete(dialog);
       dialog.remove();
       resolve();
     });
@@ -25,43 +25,42 @@ function open(title, form, isWide = false) {
 }
 
 /**
- * Asks a question. `fields` are elements between the text and the buttons; `confirm` and `cancel` are the buttons'
- * labels. The dialog stays open until `work` (async, may throw) is done. Resolves to true if the user confirmed and
- * `work` succeeded.
+ * Shows a confirmation dialog, with the `fields` elements between the text and the buttons. The dialog stays open until
+ * `onConfirm` (async, may throw) completes. Resolves to true if the user confirmed and `onConfirm` succeeded.
  */
-export async function ask({ title, text, fields = [], confirm, cancel = "Cancel", danger = false, work = async () => {} }) {
-  let done = false;
-  let working = null;
-  const problem = h("p", { class: "form-error", role: "alert", hidden: true });
-  const go = h("button", { type: "submit", class: danger ? "danger" : "primary" }, confirm);
-  const leave = h("button", { type: "button", onclick: () => form.parentElement.close() }, cancel);
+export async function confirmDialog({ title, text, fields = [], confirmLabel, cancelLabel = "Cancel", danger = false, onConfirm = async () => {} }) {
+  let succeeded = false;
+  let pending = null;
+  const errorMessage = h("p", { class: "form-error", role: "alert", hidden: true });
+  const confirmButton = h("button", { type: "submit", class: danger ? "danger" : "primary" }, confirmLabel);
+  const cancelButton = h("button", { type: "button", onclick: () => form.parentElement.close() }, cancelLabel);
   const submit = async (event) => {
     event.preventDefault();
-    go.disabled = true;
-    problem.hidden = true;
+    confirmButton.disabled = true;
+    errorMessage.hidden = true;
     try {
-      await work();
-      done = true;
+      await onConfirm();
+      succeeded = true;
       form.parentElement?.close();
     } catch (error) {
-      problem.textContent = error.message;
-      problem.hidden = false;
-      go.disabled = false;
+      errorMessage.textContent = error.message;
+      errorMessage.hidden = false;
+      confirmButton.disabled = false;
     }
   };
-  const form = h("form", { method: "dialog", onsubmit: (event) => (working = submit(event)) }, h("h2", {}, title), text ? h("p", {}, text) : null, ...fields, problem, h("div", { class: "buttons" }, leave, go));
-  const closed = open(title, form);
-  (form.querySelector("input, select, textarea") ?? leave).focus();
+  const form = h("form", { method: "dialog", onsubmit: (event) => (pending = submit(event)) }, h("h2", {}, title), text ? h("p", {}, text) : null, ...fields, errorMessage, h("div", { class: "buttons" }, cancelButton, confirmButton));
+  const closed = openModal(title, form);
+  (form.querySelector("input, select, textarea") ?? cancelButton).focus();
   await closed;
-  await working; // the dialog may be closed during the work, whose result counts all the same
-  return done;
+  await pending; // the dialog can close while onConfirm is running; its result still counts
+  return succeeded;
 }
 
-/** Shows details, with `actions` (buttons) beside the one that closes the dialog. Resolves when it is closed. */
-export function look({ title, content, actions = [], isWide = false }) {
-  const leave = h("button", { type: "submit", class: "primary" }, "Close");
-  const form = h("form", { method: "dialog" }, h("h2", {}, title), ...content, h("div", { class: "buttons" }, ...actions, leave));
-  const closed = open(title, form, isWide);
-  leave.focus();
+/** Shows a dialog with a Close button and optional `actions` buttons. Resolves when the dialog closes. */
+export function showDialog({ title, content, actions = [], isWide = false }) {
+  const closeButton = h("button", { type: "submit", class: "primary" }, "Close");
+  const form = h("form", { method: "dialog" }, h("h2", {}, title), ...content, h("div", { class: "buttons" }, ...actions, closeButton));
+  const closed = openModal(title, form, isWide);
+  closeButton.focus();
   return closed;
 }

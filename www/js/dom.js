@@ -1,11 +1,11 @@
-// Creates elements without innerHTML, so that data from the cluster is always text, never markup.
+// DOM helpers. They avoid innerHTML, so data from the cluster is never interpreted as markup.
 
-const TURNING = /[\u200e\u200f\u202a-\u202e\u2066-\u2069]/g;
+const BIDI_CONTROLS = /[\u200e\u200f\u202a-\u202e\u2066-\u2069]/g;
 
-/** Shows characters that change the writing direction by their code, so that a name looks as it is stored. */
-export const steady = (text) => String(text).replace(TURNING, (letter) => `\\u${letter.charCodeAt(0).toString(16)}`);
+/** Escapes bidirectional control characters, so that a name is displayed as it is stored. */
+export const escapeBidi = (text) => String(text).replace(BIDI_CONTROLS, (character) => `\\u${character.charCodeAt(0).toString(16)}`);
 
-/** h("p", {class: "x", onclick: f}, "text", child): null children are left out. */
+/** Creates an element, as in h("p", {class: "x", onclick: f}, "text", child). Skips null children. */
 export function h(tag, attributes = {}, ...children) {
   const element = document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) {
@@ -14,12 +14,12 @@ export function h(tag, attributes = {}, ...children) {
     else if (name === "value") element.value = value;
     else element.setAttribute(name, value === true ? "" : String(value));
   }
-  element.append(...children.flat().filter((child) => child !== null && child !== undefined && child !== false).map((child) => (typeof child === "string" ? steady(child) : child)));
+  element.append(...children.flat().filter((child) => child !== null && child !== undefined && child !== false).map((child) => (typeof child === "string" ? escapeBidi(child) : child)));
   return element;
 }
 
-/** An element of a drawing (SVG). */
-export function shape(tag, attributes = {}, text = "") {
+/** Creates an SVG element. */
+export function svgElement(tag, attributes = {}, text = "") {
   const element = document.createElementNS("http://www.w3.org/2000/svg", tag);
   for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
   element.textContent = text;
@@ -28,10 +28,10 @@ export function shape(tag, attributes = {}, text = "") {
 
 export const byId = (id) => document.getElementById(id);
 
-/** Sets an element's text only if it has changed. So selections and the focus stay, and screen readers stay quiet. */
+/** Sets the text only if it has changed, which preserves selection and focus and keeps screen readers quiet. */
 export function setText(element, text) {
-  const wanted = steady(text);
-  if (element.textContent !== wanted) element.textContent = wanted;
+  const escaped = escapeBidi(text);
+  if (element.textContent !== escaped) element.textContent = escaped;
 }
 
 export function setClass(element, name) {

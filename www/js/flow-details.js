@@ -1,108 +1,110 @@
-// A dialog with all details of one flow. It is updated while it is open, and has a button to delete the flow.
-import { call, get, post, query } from "./api.js";
-import { cutQuestion, cutResult } from "./cut-messages.js";
-import { ask, closeDialogs, look } from "./dialog.js";
+// Dialog with the details of one flow and buttons to delete or cut it. It refreshes while it is open.
+import { get, post, queryString, requestJson } from "./api.js";
+import { cutResultToast, cutWarning } from "./cut-messages.js";
+import { closeDialogs, confirmDialog, showDialog } from "./dialog.js";
 import { h, setText, toast } from "./dom.js";
-import { pageAt } from "./node-urls.js";
-import { bytes, count, endpoint, expires, isNever, time } from "./format.js";
-import { enable } from "./permissions.js";
+import { formatBytes, formatCount, formatDateTime, formatEndpoint, formatExpiry, isNever } from "./format.js";
+import { endpointUrl } from "./node-urls.js";
+import { setEnabled } from "./permissions.js";
 
 const REFRESH_MS = 2500;
-/** The states of connections that have ended: there is nothing to cut off. */
-const ENDED = ["TIME_WAIT", "CLOSE"];
+/** TCP states of closed connections, which cannot be cut. */
+const CLOSED_STATES = ["TIME_WAIT", "CLOSE"];
 
-function deadline(ms) {
+function formatDeadline(ms) {
   if (!ms) return "none";
-  return isNever(ms) ? "never" : `${time(ms)} (in ${expires(ms)})`;
+  return isNever(ms) ? "never" : `${formatDateTime(ms)} (in ${formatExpiry(ms)})`;
 }
 
-function describe(flow) {
+function flowProperties(flow) {
   return {
     Protocol: flow.zone ? `${flow.protocol}, zone ${flow.zone}` : flow.protocol,
-    Source: endpoint(flow.source),
-    Destination: endpoint(flow.destination),
-    Reply: flow.reply ? `${endpoint(flow.reply.source)} to ${endpoint(flow.reply.destination)}` : "the way back, no NAT",
+    Source: formatEndpoint(flow.source),
+    Destination: formatEndpoint(flow.destination),
+    Reply: flow.reply ? `${formatEndpoint(flow.reply.source)} to ${formatEndpoint(flow.reply.destination)}` : "reverse of the original (no NAT)",
     State: `${flow.tcp_state}${flow.flags.length ? ` (${flow.flags.join(", ")})` : ""}`,
-    Backend: [flow.backend_name, flow.backend && endpoint(flow.backend)].filter(Boolean).join(" at ") || "–",
-    Out: `${bytes(flow.bytes_original)} in ${count(flow.packets_original)} packets`,
-    Back: `${bytes(flow.bytes_reply)} in ${count(flow.packets_reply)} packets`,
+    Backend: [flow.backend_name, flow.backend && formatEndpoint(flow.backend)].filter(Boolean).join(" at ") || "–",
+    "Original traffic": `${formatBytes(flow.bytes_original)} in ${formatCount(flow.packets_original)} packets`,
+    "Reply traffic": `${formatBytes(flow.bytes_reply)} in ${formatCount(flow.packets_reply)} packets`,
     Mark: `0x${flow.mark.toString(16)}`,
-    Updated: time(flow.updated_ms),
-    Deadline: deadline(flow.deadline_ms),
+    Updated: formatDateTime(flow.updated_ms),
+    Deadline: formatDeadline(flow.deadline_ms),
     Origin: flow.origin,
-    Id: flow.id,
+    ID: flow.id,
   };
 }
 
-/** A note for a flow of another datacenter. It can only be cut off there, so the note links to that datacenter's page. */
-function elsewhere(origin, { links }) {
+/**
+ * Returns the note for a flow of another datacenter. The flow can be cut only there, so the note links to its web UI.
+ */
+function remoteFlowNote(origin, { links }) {
   const endpoint = links.find((link) => link.datacenter === origin)?.endpoint;
-  const where = endpoint ? h("a", { href: `${pageAt(endpoint)}${location.hash}`, rel: "noopener" }, `the page of ${origin}`) : `a page of ${origin}`;
-  return [`This flow belongs to ${origin}. To cut it off, use `, where, "."];
+  const target = endpoint ? h("a", { href: `${endpointUrl(endpoint)}${location.hash}`, rel: "noopener" }, `the web UI of ${origin}`) : `the web UI of ${origin}`;
+  return [`This flow belongs to ${origin}. To cut it, use `, target, "."];
 }
 
-/** Shows the flow of this id and origin until its dialog is closed. */
-export async function showFlow(id, origin, live) {
+/** Shows the flow with this ID and origin. Resolves when the dialog closes. */
+export async function showFlow(id, origin, store) {
   const path = `/v1/flows/${encodeURIComponent(id)}`;
-  const note = h("p", { role: "status" }, "Asking this node …");
-  const list = h("dl", { class: "facts pick" });
+  const statusMessage = h("p", { role: "status" }, "Loading…");
+  const list = h("dl", { class: "properties selectable" });
   let flow = null;
-  const remove = h("button", { type: "button", class: "danger-quiet", disabled: true, onclick: () => removeFlow(path, flow) }, "Delete this record …");
-  const cut = h("button", { type: "button", class: "danger-quiet", id: "flow-cut", disabled: true, onclick: () => cutFlow(flow, live) }, "Cut off …");
-  const foreign = h("p", { class: "note", hidden: true });
+  const deleteButton = h("button", { type: "button", class: "danger-quiet", disabled: true, onclick: () => deleteFlow(path, flow) }, "Delete record…");
+  const cutButton = h("button", { type: "button", class: "danger-quiet", id: "flow-cut", disabled: true, onclick: () => cutFlow(flow, store) }, "Cut connection…");
+  const remoteNote = h("p", { class: "note", hidden: true });
   const update = async () => {
     try {
-      flow = await get(`${path}${query({ origin, consistency: "stale" })}`);
-      const isOwn = flow.origin === live.status?.datacenter;
-      const isLinked = live.links.some((link) => link.datacenter === flow.origin);
-      enable(remove, isOwn || isLinked, "write_flows");
-      enable(cut, isOwn && !ENDED.includes(flow.tcp_state), "write_flows");
-      if (!isOwn && foreign.hidden) foreign.append(...elsewhere(flow.origin, live));
-      foreign.hidden = isOwn;
-      setText(note, "");
-      const facts = Object.entries(describe(flow));
-      if (!list.children.length) list.append(...facts.map(([name]) => h("div", {}, h("dt", {}, name), h("dd", { class: "mono" }))));
-      facts.forEach(([, value], place) => setText(list.children[place].lastChild, value));
+      flow = await get(`${path}${queryString({ origin, consistency: "stale" })}`);
+      const isLocal = flow.origin === store.status?.datacenter;
+      const isLinked = store.links.some((link) => link.datacenter === flow.origin);
+      setEnabled(deleteButton, isLocal || isLinked, "write_flows");
+      setEnabled(cutButton, isLocal && !CLOSED_STATES.includes(flow.tcp_state), "write_flows");
+      if (!isLocal && remoteNote.hidden) remoteNote.append(...remoteFlowNote(flow.origin, store));
+      remoteNote.hidden = isLocal;
+      setText(statusMessage, "");
+      const properties = Object.entries(flowProperties(flow));
+      if (!list.children.length) list.append(...properties.map(([name]) => h("div", {}, h("dt", {}, name), h("dd", { class: "mono" }))));
+      properties.forEach(([, value], index) => setText(list.children[index].lastChild, value));
     } catch (error) {
-      remove.disabled = cut.disabled = true;
-      const gone = flow ? "This flow is not in the table any more. This is what was last known of it." : "This flow is not in the table: it has ended, or was deleted.";
-      setText(note, error.status === 404 ? gone : error.message);
+      deleteButton.disabled = cutButton.disabled = true;
+      const notFoundMessage = flow ? "This flow is no longer in the table. Showing its last known state." : "Flow not found: it has expired or was deleted.";
+      setText(statusMessage, error.status === 404 ? notFoundMessage : error.message);
     }
   };
-  const closed = look({ title: "Flow", content: [note, foreign, list], actions: [remove, cut] });
+  const closed = showDialog({ title: "Flow", content: [statusMessage, remoteNote, list], actions: [deleteButton, cutButton] });
   update();
   const timer = setInterval(update, REFRESH_MS);
   await closed;
   clearInterval(timer);
 }
 
-async function cutFlow(flow, live) {
+async function cutFlow(flow, store) {
   let result;
-  const done = await ask({
-    title: "Cut this connection off?",
-    text: await cutQuestion(live),
-    fields: [h("p", { class: "key-title mono" }, `${flow.protocol} ${endpoint(flow.source)} to ${endpoint(flow.destination)}`)],
-    confirm: "Cut off",
+  const confirmed = await confirmDialog({
+    title: "Cut this connection?",
+    text: await cutWarning(store),
+    fields: [h("p", { class: "key-title mono" }, `${flow.protocol} ${formatEndpoint(flow.source)} to ${formatEndpoint(flow.destination)}`)],
+    confirmLabel: "Cut connection",
     danger: true,
-    work: async () => {
-      result = await post(`/v1/flows/cut${query({ id: flow.id })}`);
+    onConfirm: async () => {
+      result = await post(`/v1/flows/cut${queryString({ id: flow.id })}`);
     },
   });
-  if (!done) return;
-  toast(...cutResult(result.cut, result.gateways, result.cut ? "The connection is cut off." : "The connection had ended already."));
+  if (!confirmed) return;
+  toast(...cutResultToast(result.cut, result.gateways, result.cut ? "Connection cut." : "The connection was already closed."));
   closeDialogs();
 }
 
-async function removeFlow(path, flow) {
-  const deleted = await ask({
+async function deleteFlow(path, flow) {
+  const deleted = await confirmDialog({
     title: "Delete this record?",
-    text: "The flow is deleted here and in all linked datacenters: a load balancer that takes it over does not know its backend. An agent that still sees it writes it again.",
-    fields: [h("p", { class: "key-title mono" }, `${flow.protocol} ${endpoint(flow.source)} to ${endpoint(flow.destination)}`)],
-    confirm: "Delete",
+    text: "The flow is deleted here and in all linked datacenters, so a load balancer that takes it over will not know its backend. An agent that still tracks the flow will write it again.",
+    fields: [h("p", { class: "key-title mono" }, `${flow.protocol} ${formatEndpoint(flow.source)} to ${formatEndpoint(flow.destination)}`)],
+    confirmLabel: "Delete",
     danger: true,
-    work: () => call("DELETE", path),
+    onConfirm: () => requestJson("DELETE", path),
   });
   if (!deleted) return;
-  toast("The record is deleted.");
+  toast("Record deleted.");
   closeDialogs();
 }

@@ -1,49 +1,49 @@
-// One flow as a row of the table.
+// Table row for one flow.
 import { h, setClass, setText } from "./dom.js";
-import { bytes, compact, endpoint, expires, stateName } from "./format.js";
+import { formatBytes, formatCompact, formatEndpoint, formatExpiry, stateName } from "./format.js";
 
-const LONG = 24;
+const LONG_TEXT_LENGTH = 24;
 
 export const flowKey = (flow) => `${flow.id} ${flow.origin}`;
-export const backendName = (flow) => flow.backend_name || (flow.backend ? endpoint(flow.backend) : "–");
+export const backendName = (flow) => flow.backend_name || (flow.backend ? formatEndpoint(flow.backend) : "–");
 
-/** Creates {root, update} for a flow. `open(flow)` shows its details. */
-export function makeRow(first, open) {
-  let flow = first;
-  const cell = (label, name, ...content) => h("td", { class: name, "data-label": label }, ...content);
-  const address = (label, text) => cell(label, text.length > LONG ? "mono long" : "mono", text);
+/** Returns {root, update} for a flow. `showDetails(flow)` is called when the user clicks Details. */
+export function createRow(initial, showDetails) {
+  let flow = initial;
+  const cell = (label, className, ...content) => h("td", { class: className, "data-label": label }, ...content);
+  const addressCell = (label, text) => cell(label, text.length > LONG_TEXT_LENGTH ? "mono long" : "mono", text);
   const state = h("span");
   const backend = cell("Backend", "");
-  const traffic = ["→", "←"].map((arrow) => ({ arrow, size: h("span"), packets: h("small", { class: "faint" }) }));
-  const left = cell("Expires in", "num");
-  const name = `${endpoint(flow.source)} to ${endpoint(flow.destination)}`;
+  const traffic = ["→", "←"].map((arrow) => ({ arrow, size: h("span"), packets: h("small", { class: "muted" }) }));
+  const expiry = cell("Expires in", "num");
+  const name = `${formatEndpoint(flow.source)} to ${formatEndpoint(flow.destination)}`;
   const root = h(
     "tr",
     {},
     cell("Protocol", "first", String(flow.protocol)),
-    address("Source", endpoint(flow.source)),
-    address("Destination", endpoint(flow.destination)),
+    addressCell("Source", formatEndpoint(flow.source)),
+    addressCell("Destination", formatEndpoint(flow.destination)),
     cell("State", "first", state),
     backend,
-    cell("Traffic", "traffic", ...traffic.map((way) => h("span", {}, `${way.arrow} `, way.size, " ", way.packets))),
-    left,
+    cell("Traffic", "traffic", ...traffic.map((direction) => h("span", {}, `${direction.arrow} `, direction.size, " ", direction.packets))),
+    expiry,
     cell("Origin", "clip", flow.origin),
-    cell("", "end", h("button", { type: "button", class: "quiet", "aria-label": `Details of ${name}`, onclick: () => open(flow) }, "Details")),
+    cell("", "end", h("button", { type: "button", class: "quiet", "aria-label": `Details for ${name}`, onclick: () => showDetails(flow) }, "Details")),
   );
-  const update = (now) => {
-    flow = now;
-    const none = flow.tcp_state === "NONE";
-    setText(state, none ? "–" : stateName(flow.tcp_state));
-    setClass(state, none ? "faint" : `state state-${flow.tcp_state.toLowerCase()}`);
+  const update = (latest) => {
+    flow = latest;
+    const isStateless = flow.tcp_state === "NONE";
+    setText(state, isStateless ? "–" : stateName(flow.tcp_state));
+    setClass(state, isStateless ? "muted" : `state state-${flow.tcp_state.toLowerCase()}`);
     const target = backendName(flow);
     setText(backend, target);
-    setClass(backend, flow.backend_name ? "clip" : target.length > LONG ? "mono long" : "mono");
-    const ways = [[flow.bytes_original, flow.packets_original], [flow.bytes_reply, flow.packets_reply]];
-    ways.forEach(([size, packets], place) => {
-      setText(traffic[place].size, bytes(size));
-      setText(traffic[place].packets, `${compact(packets)} pkt`);
+    setClass(backend, flow.backend_name ? "clip" : target.length > LONG_TEXT_LENGTH ? "mono long" : "mono");
+    const counters = [[flow.bytes_original, flow.packets_original], [flow.bytes_reply, flow.packets_reply]];
+    counters.forEach(([size, packets], index) => {
+      setText(traffic[index].size, formatBytes(size));
+      setText(traffic[index].packets, `${formatCompact(packets)} pkt`);
     });
-    setText(left, expires(flow.deadline_ms));
+    setText(expiry, formatExpiry(flow.deadline_ms));
   };
   return { root, update };
 }

@@ -1,34 +1,34 @@
-// The flow table. The node filters and pages the flows, and the page's address has the filter.
-import { get, query } from "./api.js";
+// Flows view. The node filters and paginates the flows, and the URL holds the filter.
+import { get, queryString } from "./api.js";
 import { copyButton } from "./clipboard.js";
 import { csvButton } from "./csv.js";
 import { byId, h, setAttribute, setText } from "./dom.js";
 import { showFlow } from "./flow-details.js";
-import { inOrder, isOrder, nextOrder, rankOf } from "./flow-sort.js";
-import { flowKey, makeRow } from "./flow-row.js";
-import { count, endpoint, stateName } from "./format.js";
+import { createRow, flowKey } from "./flow-row.js";
+import { isValidSort, nextSort, serverOrder, sortFlows } from "./flow-sort.js";
+import { formatCount, formatEndpoint, stateName } from "./format.js";
+import { KeyedList } from "./keyed-list.js";
 import { PagedTable } from "./paged-table.js";
-import { address, parse } from "./router.js";
-import { Rows } from "./keyed-list.js";
+import { parseRoute, viewUrl } from "./router.js";
 
-const STATES = ["SYN_SENT", "SYN_SENT2", "SYN_RECV", "ESTABLISHED", "FIN_WAIT", "CLOSE_WAIT", "LAST_ACK", "TIME_WAIT", "CLOSE", "NONE"];
-const FIELDS = ["address", "port", "protocol", "backend", "origin"];
-const SAVED_AT_ONCE = 1000;
+const TCP_STATES = ["SYN_SENT", "SYN_SENT2", "SYN_RECV", "ESTABLISHED", "FIN_WAIT", "CLOSE_WAIT", "LAST_ACK", "TIME_WAIT", "CLOSE", "NONE"];
+const FILTER_FIELDS = ["address", "port", "protocol", "backend", "origin"];
+const EXPORT_PAGE_SIZE = 1000;
 const COLUMNS = {
   protocol: (flow) => flow.protocol,
-  source: (flow) => endpoint(flow.source),
-  destination: (flow) => endpoint(flow.destination),
+  source: (flow) => formatEndpoint(flow.source),
+  destination: (flow) => formatEndpoint(flow.destination),
   tcp_state: (flow) => flow.tcp_state,
-  backend: (flow) => flow.backend && endpoint(flow.backend),
+  backend: (flow) => flow.backend && formatEndpoint(flow.backend),
   ...Object.fromEntries(["backend_name", "packets_original", "bytes_original", "packets_reply", "bytes_reply", "updated_ms", "deadline_ms", "origin", "id"].map((name) => [name, (flow) => flow[name]])),
 };
 
-export class Flows extends PagedTable {
-  constructor(router, live) {
+export class FlowsView extends PagedTable {
+  constructor(router, store) {
     super("flows", router);
-    this.live = live;
+    this.store = store;
     this.filter = { state: [] };
-    this.rows = new Rows(byId("flows-rows"), { key: flowKey, make: (flow) => makeRow(flow, (now) => this.details(now)) });
+    this.rows = new KeyedList(byId("flows-rows"), { key: flowKey, create: (flow) => createRow(flow, (current) => this.openDetails(current)) });
     this.form.addEventListener("submit", (event) => {
       event.preventDefault();
       this.search(this.filter.state);
@@ -37,101 +37,101 @@ export class Flows extends PagedTable {
       this.form.reset();
       this.search([]);
     });
-    const more = byId("flows-more");
-    more.addEventListener("click", () => {
+    const filtersButton = byId("flows-more");
+    filtersButton.addEventListener("click", () => {
       const isOpen = this.form.classList.toggle("open");
-      setAttribute(more, "aria-expanded", String(isOpen));
+      setAttribute(filtersButton, "aria-expanded", String(isOpen));
     });
-    this.chips = STATES.map((state) =>
-      h("button", { type: "button", class: `chip state-${state.toLowerCase()}`, "aria-pressed": "false", onclick: () => this.toggle(state) }, state === "NONE" ? "no TCP state" : stateName(state)),
+    this.chips = TCP_STATES.map((state) =>
+      h("button", { type: "button", class: `chip state-${state.toLowerCase()}`, "aria-pressed": "false", onclick: () => this.toggleState(state) }, state === "NONE" ? "no TCP state" : stateName(state)),
     );
     byId("flows-states").append(...this.chips);
-    byId("flows-copy").append(copyButton("Copy as a command", () => this.command()), csvButton("flows", COLUMNS, (cursor) => this.readAll(cursor)));
-    this.heads = [...byId("flows-table").querySelectorAll("[data-sort]")];
-    for (const head of this.heads) head.firstElementChild.addEventListener("click", () => this.sort(head.dataset.sort));
+    byId("flows-copy").append(copyButton("Copy as command", () => this.cliCommand()), csvButton("flows", COLUMNS, (cursor) => this.fetchExportPage(cursor)));
+    this.headers = [...byId("flows-table").querySelectorAll("[data-sort]")];
+    for (const header of this.headers) header.firstElementChild.addEventListener("click", () => this.sort(header.dataset.sort));
   }
 
-  /** The command that lists the flows of the present filter. */
-  command() {
+  /** Returns the CLI command that lists the flows matching the current filter. */
+  cliCommand() {
     const options = Object.entries(this.filter).filter(([, value]) => value.length);
-    const quoted = (value) => (/^[\w.:/,[\]-]+$/.test(value) ? value : `'${value.replaceAll("'", "'\\''")}'`);
-    return ["rocinante", "-c", this.live.status.endpoint, "flow", "list", ...options.flatMap(([name, value]) => [`--${name}`, quoted(String(value))])].join(" ");
+    const shellQuote = (value) => (/^[\w.:/,[\]-]+$/.test(value) ? value : `'${value.replaceAll("'", "'\\''")}'`);
+    return ["rocinante", "-c", this.store.status.endpoint, "flow", "list", ...options.flatMap(([name, value]) => [`--${name}`, shellQuote(String(value))])].join(" ");
   }
 
-  /** A large page of all flows that match, for a file. */
-  async readAll(cursor) {
-    const page = await get(`/v1/flows${query({ ...this.filter, limit: SAVED_AT_ONCE, cursor, consistency: "stale" })}`);
-    return { things: page.flows, cursor: page.cursor };
+  /** Fetches one page of matching flows for the CSV export. */
+  async fetchExportPage(cursor) {
+    const page = await get(`/v1/flows${queryString({ ...this.filter, limit: EXPORT_PAGE_SIZE, cursor, consistency: "stale" })}`);
+    return { items: page.flows, cursor: page.cursor };
   }
 
-  toggle(state) {
+  toggleState(state) {
     const { state: states } = this.filter;
-    this.search(states.includes(state) ? states.filter((one) => one !== state) : [...states, state]);
+    this.search(states.includes(state) ? states.filter((other) => other !== state) : [...states, state]);
   }
 
   search(states) {
-    const filter = Object.fromEntries(FIELDS.map((name) => [name, this.form.elements[name].value.trim()]));
-    this.go(address("flows", { ...filter, state: states, sort: this.asked.sort }));
+    const filter = Object.fromEntries(FILTER_FIELDS.map((name) => [name, this.form.elements[name].value.trim()]));
+    this.go(viewUrl("flows", { ...filter, state: states, sort: this.params.sort }));
   }
 
-  /** Sorts by a column. Begins with the first page, because the node may return the flows in another order. */
+  /** Sorts by a column. Returns to the first page, because the node may return the flows in a different order. */
   sort(column) {
-    this.router.go(this.address({ sort: nextOrder(column, this.asked.sort), page: 1, cursor: "" }));
+    this.router.go(this.url({ sort: nextSort(column, this.params.sort), page: 1, cursor: "" }));
   }
 
-  /** The address of the present view with these changes. */
-  address(changes = {}) {
-    const { sort, page, cursor } = { ...this.asked, ...changes };
-    return address("flows", { ...this.filter, sort, page: page > 1 ? page : "", cursor, flow: changes.flow, of: changes.of });
+  /** Returns the URL of the current view with `changes` applied. */
+  url(changes = {}) {
+    const { sort, page, cursor } = { ...this.params, ...changes };
+    return viewUrl("flows", { ...this.filter, sort, page: page > 1 ? page : "", cursor, flow: changes.flow, of: changes.of });
   }
 
   open(parameters) {
-    const text = (name) => parameters.get(name) ?? "";
-    const filter = { ...Object.fromEntries(FIELDS.map((name) => [name, text(name)])), state: parameters.getAll("state").filter((state) => STATES.includes(state)) };
-    const asked = { sort: isOrder(text("sort")) ? text("sort") : "", ...this.pageIn(parameters) };
-    const isSame = this.isOpen && JSON.stringify([filter, asked]) === JSON.stringify([this.filter, this.asked]);
+    const param = (name) => parameters.get(name) ?? "";
+    const filter = { ...Object.fromEntries(FILTER_FIELDS.map((name) => [name, param(name)])), state: parameters.getAll("state").filter((state) => TCP_STATES.includes(state)) };
+    const params = { sort: isValidSort(param("sort")) ? param("sort") : "", ...this.parsePage(parameters) };
+    const isUnchanged = this.isOpen && JSON.stringify([filter, params]) === JSON.stringify([this.filter, this.params]);
     this.filter = filter;
-    this.asked = asked;
+    this.params = params;
     this.isOpen = true;
-    if (!isSame) {
-      for (const name of FIELDS) this.form.elements[name].value = filter[name];
-      this.showAsked();
+    if (!isUnchanged) {
+      for (const name of FILTER_FIELDS) this.form.elements[name].value = filter[name];
+      this.renderControls();
       this.load();
     }
-    if (text("flow")) this.watch(text("flow"), text("of"));
+    if (param("flow")) this.showDetailsDialog(param("flow"), param("of"));
   }
 
-  showAsked() {
-    this.chips.forEach((chip, place) => chip.setAttribute("aria-pressed", String(this.filter.state.includes(STATES[place]))));
-    const { sort } = this.asked;
-    for (const head of this.heads) {
-      const way = sort.startsWith("-") ? "descending" : "ascending";
-      setAttribute(head, "aria-sort", sort.replace(/^-/, "") === head.dataset.sort ? way : null);
+  renderControls() {
+    this.chips.forEach((chip, index) => chip.setAttribute("aria-pressed", String(this.filter.state.includes(TCP_STATES[index]))));
+    const { sort } = this.params;
+    for (const header of this.headers) {
+      const direction = sort.startsWith("-") ? "descending" : "ascending";
+      setAttribute(header, "aria-sort", sort.replace(/^-/, "") === header.dataset.sort ? direction : null);
     }
   }
 
-  details(flow) {
-    this.router.go(this.address({ flow: flow.id, of: flow.origin }));
+  openDetails(flow) {
+    this.router.go(this.url({ flow: flow.id, of: flow.origin }));
   }
 
-  async watch(id, origin) {
-    await showFlow(id, origin, this.live);
-    if (parse(location.hash).parameters.get("flow") !== id) return; // the dialog was closed because the user went to another address
-    this.router.back(this.address());
-    this.load({ hold: true });
+  async showDetailsDialog(id, origin) {
+    await showFlow(id, origin, this.store);
+    if (parseRoute(location.hash).parameters.get("flow") !== id) return; // the dialog closed because the user navigated away
+    this.router.back(this.url());
+    this.load({ isRefresh: true });
   }
 
-  async find(isWanted) {
+  async fetchResults(isCurrent) {
     let total = 0;
     let matching = null;
-    const read = async (part) => {
+    const fetchBatch = async (paging) => {
       const count = this.isFiltered && matching === null ? "true" : "";
-      const found = await get(`/v1/flows${query({ ...this.filter, order: rankOf(this.asked.sort), count, ...part, consistency: "stale" })}`);
-      ({ total } = found);
-      matching ??= found.matching ?? null;
-      return { rows: found.flows, cursor: found.cursor };
+      const result = await get(`/v1/flows${queryString({ ...this.filter, order: serverOrder(this.params.sort), count, ...paging, consistency: "stale" })}`);
+      ({ total } = result);
+      matching ??= result.matching ?? null;
+      return { rows: result.flows, cursor: result.cursor };
     };
-    const page = await this.readPage(read, isWanted);
+    const page = await this.fetchPage(fetchBatch, isCurrent);
     return { ...page, total, matching: matching ?? total };
   }
 
@@ -139,20 +139,20 @@ export class Flows extends PagedTable {
     return Object.values(this.filter).some((value) => value.length > 0);
   }
 
-  show({ rows, cursor, total, matching }, hold) {
-    const { page, sort } = this.asked;
-    setText(byId("flows-sub"), this.isFiltered ? `${count(matching)} of ${count(total)} match` : `${count(total)} in the table`);
-    this.showPage({ rows: inOrder(rows, sort), cursor }, hold, this.nothing(page, total));
-    const isWhole = page === 1 && !cursor;
+  show({ rows, cursor, total, matching }, isRefresh) {
+    const { page, sort } = this.params;
+    setText(byId("flows-sub"), this.isFiltered ? `${formatCount(matching)} of ${formatCount(total)} match` : `${formatCount(total)} in the table`);
+    this.showPage({ rows: sortFlows(rows, sort), cursor }, isRefresh, this.emptyMessage(page, total));
+    const isSinglePage = page === 1 && !cursor;
     const note = byId("flows-note");
-    note.hidden = !sort || Boolean(rankOf(sort)) || isWhole;
-    setText(note, "Sorted within this page only. By traffic and by expiry the node sorts all that match.");
+    note.hidden = !sort || Boolean(serverOrder(sort)) || isSinglePage;
+    setText(note, "Sorted within this page only. Sort by traffic or expiry to sort all matching flows.");
   }
 
-  nothing(page, total) {
-    if (page > 1) return "There are no more flows: the page before was the last.";
-    if (!total) return "There are no flows yet. Write some with POST /v1/flows, or start “rocinante agent sniff”.";
-    const hint = this.filter.backend ? " A backend is found by its address and port, or by its whole name." : "";
-    return this.isFiltered ? `None of the ${count(total)} flows matches.${hint}` : "All flows have ended; the node is about to forget them.";
+  emptyMessage(page, total) {
+    if (page > 1) return "No more flows. The previous page was the last.";
+    if (!total) return "No flows yet. Write some with POST /v1/flows, or start “rocinante agent sniff”.";
+    const hint = this.filter.backend ? " Enter a backend as address and port, or by its full name." : "";
+    return this.isFiltered ? `None of the ${formatCount(total)} flows matches.${hint}` : "All flows have expired and will be removed shortly.";
   }
 }

@@ -1,47 +1,44 @@
-// Numbers and times for people. Times have 24 hours everywhere, as those of `rocinante events` have.
+// Formats numbers and times for display. Times always use the 24-hour clock, like `rocinante events`.
 import { clusterNow } from "./clock.js";
 
-const clock = new Intl.DateTimeFormat(undefined, { hour: "2-digit", minute: "2-digit", second: "2-digit", hourCycle: "h23" });
-const minute = new Intl.DateTimeFormat(undefined, { hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
-const day = new Intl.DateTimeFormat(undefined, { weekday: "short", day: "numeric", month: "short" });
-const moment = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium", hourCycle: "h23" });
+const timeFormat = new Intl.DateTimeFormat(undefined, { hour: "2-digit", minute: "2-digit", second: "2-digit", hourCycle: "h23" });
+const minuteFormat = new Intl.DateTimeFormat(undefined, { hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
+const dayFormat = new Intl.DateTimeFormat(undefined, { weekday: "short", day: "numeric", month: "short" });
+const dateTimeFormat = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium", hourCycle: "h23" });
 
-/** The time zone of all times on the page: "UTC+01:00", or "UTC". */
-export const zone = () => new Intl.DateTimeFormat("en", { timeZoneName: "longOffset" }).formatToParts().find(({ type }) => type === "timeZoneName").value.replace("GMT", "UTC").replace("+00:00", "");
+/** Returns the time zone of all displayed times, such as "UTC+01:00" or "UTC". */
+export const timeZoneName = () => new Intl.DateTimeFormat("en", { timeZoneName: "longOffset" }).formatToParts().find(({ type }) => type === "timeZoneName").value.replace("GMT", "UTC").replace("+00:00", "");
 
-export const timeOf = (ms) => clock.format(ms);
-export const minuteOf = (ms) => minute.format(ms);
+export const formatTime = (ms) => timeFormat.format(ms);
+export const formatMinute = (ms) => minuteFormat.format(ms);
 
-/** The time of an event, with the day if it is not today. */
-export function momentOf(ms, nowMs) {
-  return new Date(ms).toDateString() === new Date(nowMs).toDateString() ? clock.format(ms) : `${day.format(ms)}, ${clock.format(ms)}`;
+/** Formats the time of an event, including the date unless it is today. */
+export function formatEventTime(ms, nowMs) {
+  return new Date(ms).toDateString() === new Date(nowMs).toDateString() ? timeFormat.format(ms) : `${dayFormat.format(ms)}, ${timeFormat.format(ms)}`;
 }
 
-/**
- * A duration. After the first minute it has whole minutes only, because a line that changes every second is hard to
- * read.
- */
-export function lasting(ms) {
-  if (ms < 60_000) return duration(1000 * Math.max(1, Math.floor(ms / 1000)));
-  return ms < 3_600_000 ? `${Math.floor(ms / 60_000)} min` : duration(ms);
+/** Formats an age. Omits seconds after the first minute, because text that changes every second is hard to read. */
+export function formatAge(ms) {
+  if (ms < 60_000) return formatDuration(1000 * Math.max(1, Math.floor(ms / 1000)));
+  return ms < 3_600_000 ? `${Math.floor(ms / 60_000)} min` : formatDuration(ms);
 }
 
 export const isAddress = (text) => /^\d+\.\d+\.\d+\.\d+$|^[\da-f]*:[\da-f]*:[\da-f:.]*$/i.test(text);
 
-const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
-const short = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 });
+const integerFormat = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
+const compactFormat = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 });
 
-export const count = (number) => whole.format(number);
+export const formatCount = (number) => integerFormat.format(number);
 
-export function rate(number) {
+export function formatRate(number) {
   if (number === null || !Number.isFinite(number)) return "–";
-  if (number >= 100_000) return short.format(number);
-  return number > 0 && number < 10 ? number.toFixed(1) : whole.format(number);
+  if (number >= 100_000) return compactFormat.format(number);
+  return number > 0 && number < 10 ? number.toFixed(1) : integerFormat.format(number);
 }
 
-export const compact = (number) => (number < 10_000 ? whole.format(number) : short.format(number));
+export const formatCompact = (number) => (number < 10_000 ? integerFormat.format(number) : compactFormat.format(number));
 
-export function bytes(number) {
+export function formatBytes(number) {
   const units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
   let unit = 0;
   let value = number;
@@ -52,13 +49,13 @@ export function bytes(number) {
   return `${unit && value < 100 ? value.toFixed(1) : Math.round(value)} ${units[unit]}`;
 }
 
-/** A share in percent: of a total, or of one processor core. */
-export function share(part) {
-  const percent = 100 * part;
+/** Formats a fraction (of a total, or of one CPU core) as a percentage. */
+export function formatPercent(fraction) {
+  const percent = 100 * fraction;
   return `${percent && percent < 10 ? percent.toFixed(1) : Math.round(percent)} %`;
 }
 
-export function duration(ms) {
+export function formatDuration(ms) {
   const seconds = Math.round(ms / 1000);
   if (ms < 1000) return `${Math.max(0, Math.round(ms))} ms`;
   if (seconds < 60) return `${seconds} s`;
@@ -67,38 +64,41 @@ export function duration(ms) {
   return `${Math.floor(seconds / 86400)} d ${Math.floor((seconds % 86400) / 3600)} h`;
 }
 
-/** A lag in a few characters. */
-export function behind(ms) {
+/** Formats a lag in a few characters. */
+export function formatLag(ms) {
   if (ms < 10_000) return `${(ms / 1000).toFixed(1)} s`;
-  const [unit, size] = [["d", 86_400_000], ["h", 3_600_000], ["min", 60_000]].find(([, each]) => ms >= 2 * each) ?? ["s", 1000];
-  return `${Math.floor(ms / size)} ${unit}`;
+  const [unit, sizeMs] = [["d", 86_400_000], ["h", 3_600_000], ["min", 60_000]].find(([, unitMs]) => ms >= 2 * unitMs) ?? ["s", 1000];
+  return `${Math.floor(ms / sizeMs)} ${unit}`;
 }
 
-export function heard(ms) {
+export function formatAgo(ms) {
   if (ms < 0) return "never";
-  return ms < 1500 ? "just now" : `${duration(ms)} ago`;
+  return ms < 1500 ? "just now" : `${formatDuration(ms)} ago`;
 }
 
-/** Whether a deadline means "never". JSON has numbers that are too large for JavaScript as text. */
+/** Returns whether a deadline means "never". The API encodes integers too large for JavaScript as strings. */
 export const isNever = (deadlineMs) => typeof deadlineMs === "string";
 
-export function expires(deadlineMs, now = clusterNow()) {
+export function formatExpiry(deadlineMs, now = clusterNow()) {
   if (!deadlineMs) return "–";
   if (isNever(deadlineMs)) return "never";
-  return deadlineMs <= now ? "due" : duration(deadlineMs - now);
+  return deadlineMs <= now ? "expired" : formatDuration(deadlineMs - now);
 }
 
-/** A moment. A flow without a time has 0, and each takeover by another datacenter adds a millisecond. */
-export const time = (ms) => (ms >= 86_400_000 ? moment.format(ms) : "–");
+/**
+ * Formats a timestamp. Values near 0 mean unset: a flow without a timestamp has 0, and each takeover by another
+ * datacenter adds 1 ms.
+ */
+export const formatDateTime = (ms) => (ms >= 86_400_000 ? dateTimeFormat.format(ms) : "–");
 
-export function endpoint({ address, port }) {
+export function formatEndpoint({ address, port }) {
   return address.includes(":") ? `[${address}]:${port}` : `${address}:${port}`;
 }
 
 export const stateName = (name) => name.toLowerCase().replaceAll("_", " ");
 
-/** The level of a link's state. */
+/** Maps a link state to a severity level. */
 export const linkLevel = (state) => ({ live: "good", syncing: "warn", down: "bad", refused: "bad" })[state] ?? "idle";
 
-/** The name of a role as people see it. */
+/** Returns the display name of a role. */
 export const roleName = (role) => ({ not_ready: "not ready", "": "unknown" })[role] ?? role;

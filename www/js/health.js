@@ -1,58 +1,55 @@
-// The headline of the page: the node's own headline, or the fact that the node does not answer, which only the page
-// knows.
-import { duration } from "./format.js";
+// Health summary at the top of every view. It comes from the node, except when the node is unreachable, which only the
+// browser can detect.
+import { formatDuration } from "./format.js";
 
-export const WORDS = { bad: "Trouble", warn: "Attention", unknown: "Not known whether all is well" };
+export const LEVEL_LABELS = { bad: "Critical", warn: "Warning", unknown: "Health unknown" };
 
 /**
- * Returns {level: good|unknown|warn|bad|idle, text, concerns, isStuck}. With isStuck the page of another node is of
- * more use.
+ * Returns {level: good|unknown|warn|bad|idle, text, alerts, suggestPeers}. `suggestPeers` is set if the web UI of
+ * another node would be more useful. With alerts, `oneLine` is the text for views that do not list them.
  */
-export function describe(live) {
-  const { status, link } = live;
-  if (link === "refused") return { level: "bad", text: "Not let in: your session has ended, or the access tokens have changed.", concerns: [] };
-  if (!status) return link === "unreachable" ? { level: "bad", text: "Not reachable: this node does not answer.", concerns: [] } : { level: "idle", text: "Asking this node …", concerns: [] };
-  if (link === "unreachable") {
-    const silence = duration(5000 * Math.round((Date.now() - live.seenTime) / 5000));
-    return { level: "bad", isStuck: true, text: `Not reachable: ${status.name} has not answered for ${silence}. What you see is older than that.`, concerns: [] };
+export function healthSummary(store) {
+  const { status, connection } = store;
+  if (connection === "unauthorized") return { level: "bad", text: "Unauthorized: your session has expired, or the access tokens have changed.", alerts: [] };
+  if (!status) return connection === "unreachable" ? { level: "bad", text: "Unreachable: this node is not responding.", alerts: [] } : { level: "idle", text: "Loading…", alerts: [] };
+  if (connection === "unreachable") {
+    const elapsed = formatDuration(5000 * Math.round((Date.now() - store.lastSeenEpochMs) / 5000));
+    return { level: "bad", suggestPeers: true, text: `Unreachable: ${status.name} has not responded for ${elapsed}. The data shown is stale.`, alerts: [] };
   }
-  const isStuck = !status.ready || !status.leader;
-  const headline = status.headline ?? ofItself(status);
-  const [worst] = headline.concerns;
-  if (!worst) return { ...headline, isStuck };
-  const word = WORDS[headline.level] ?? headline.level;
-  return { ...headline, inOne: headline.text, text: [`${word}.`, worst.effect, headline.state].filter(Boolean).join(" "), isStuck };
+  const suggestPeers = !status.ready || !status.leader;
+  const { concerns: alerts, ...headline } = status.headline ?? legacyHeadline(status);
+  const [mostSevere] = alerts;
+  if (!mostSevere) return { ...headline, alerts, suggestPeers };
+  const label = LEVEL_LABELS[headline.level] ?? headline.level;
+  return { ...headline, alerts, oneLine: headline.text, text: [`${label}.`, mostSevere.effect, headline.state].filter(Boolean).join(" "), suggestPeers };
 }
 
-/**
- * A headline for a node of an older version, which only knows its own problems. So the cluster is never reported as
- * good.
- */
-function ofItself(status) {
-  const concerns = status.alarms.map((alarm) => concern("alarm", "warn", status.name, alarm));
-  if (!status.ready) concerns.unshift(concern("not-ready", "bad", status.name, `${status.name} takes no part in the cluster (${status.not_ready_reason || "starting"})`));
-  else if (!status.leader) concerns.unshift(concern("no-leader", "bad", status.name, `there is no leader in term ${status.term}`));
-  for (const peer of status.peers) if (!peer.connected) concerns.push(concern("member-silent", "warn", peer.name, `${peer.name} does not answer`));
-  concerns.push(concern("untold", "unknown", status.name, `${status.name} runs ${status.version}, which does not know the alarms of other nodes, links and agents`));
+/** Builds a `headline` for an older node, which knows only its own alarms. It never reports the cluster as healthy. */
+function legacyHeadline(status) {
+  const alerts = status.alarms.map((alarm) => createAlert("alarm", "warn", status.name, alarm));
+  if (!status.ready) alerts.unshift(createAlert("not-ready", "bad", status.name, `${status.name} is not ready (${status.not_ready_reason || "starting"})`));
+  else if (!status.leader) alerts.unshift(createAlert("no-leader", "bad", status.name, `no leader in term ${status.term}`));
+  for (const peer of status.peers) if (!peer.connected) alerts.push(createAlert("member-silent", "warn", peer.name, `${peer.name} is not responding`));
+  alerts.push(createAlert("untold", "unknown", status.name, `${status.name} runs ${status.version}, which does not report the alarms of other nodes, links and agents`));
   const connected = `${1 + status.peers.filter((peer) => peer.connected).length} of ${1 + status.peers.length} connected.`;
-  const state = status.leader ? `${status.leader_name} leads in term ${status.term}, ${connected}` : connected;
-  return { level: concerns[0].level, concerns, state, text: `${WORDS[concerns[0].level]}: ${concerns[0].text}. ${state}` };
+  const state = status.leader ? `${status.leader_name} is the leader in term ${status.term}, ${connected}` : connected;
+  return { level: alerts[0].level, concerns: alerts, state, text: `${LEVEL_LABELS[alerts[0].level]}: ${alerts[0].text}. ${state}` };
 }
 
-const concern = (kind, level, subject, text) => ({ kind, level, subject, text, advice: "", runbook: "", since_ms: 0 });
+const createAlert = (kind, level, subject, text) => ({ kind, level, subject, text, advice: "", runbook: "", since_ms: 0 });
 
-/** The title of the browser's tab. It begins with the worst problem, because a tab shows only a few words. */
-export function title({ level, concerns }, status, view) {
-  const where = `${view ? `${view} – ` : ""}${status.name} in ${status.cluster} – Rocinante`;
-  if (level === "good" || level === "idle") return where;
-  return concerns.length ? `(${concerns.length}) ${concerns[0].text} – ${where}` : `! ${where}`;
+/** Returns the title of the browser tab. The most severe alert comes first, because a tab shows only a few words. */
+export function documentTitle({ level, alerts }, status, view) {
+  const base = `${view ? `${view} – ` : ""}${status.name} in ${status.cluster} – Rocinante`;
+  if (level === "good" || level === "idle") return base;
+  return alerts.length ? `(${alerts.length}) ${alerts[0].text} – ${base}` : `! ${base}`;
 }
 
-/** Lasting facts that a user must not overlook. */
-export function notices(live) {
-  const { status } = live;
+/** Returns notices about permanent conditions that the user must not overlook. */
+export function persistentNotices(store) {
+  const { status } = store;
   if (!status) return [];
-  const found = [];
-  if (status.storage === "memory") found.push({ level: "warn", text: "Memory storage: this node keeps nothing on disk. What it holds is gone when it stops." });
-  return found;
+  const notices = [];
+  if (status.storage === "memory") notices.push({ level: "warn", text: "In-memory storage: this node does not persist data. Its data is lost when it stops." });
+  return notices;
 }

@@ -1,21 +1,21 @@
-// The editor of one key: shows, changes, creates and deletes it. It asks before it discards the user's edits, and
-// before it overwrites a change that others made meanwhile.
-import { call, get, keyName, keyPath, revisionOf, toBytes } from "./api.js";
-import { ask } from "./dialog.js";
+// Editor that views, updates, creates and deletes one key. It prompts before discarding unsaved edits and before
+// overwriting a concurrent change.
+import { fetchRevision, get, keyName, keyPath, requestJson, toBytes } from "./api.js";
+import { confirmDialog } from "./dialog.js";
 import { byId, h, setText, toast } from "./dom.js";
-import { bytes as sizeOf, count } from "./format.js";
-import { enable } from "./permissions.js";
+import { formatBytes, formatCount } from "./format.js";
+import { setEnabled } from "./permissions.js";
 import { ValueField } from "./value-field.js";
 
 const VALUE_BYTES_MAX = 512 * 1024;
 
-export const isSameKey = (one, other) => one === other || (Boolean(one && other) && keyPath(one) === keyPath(other));
+export const isSameKey = (a, b) => a === b || (Boolean(a && b) && keyPath(a) === keyPath(b));
 
-export class Editor {
-  /** `written(key)` is called when the user has created, changed or deleted a key here; null: deleted. */
-  constructor({ written }) {
+export class KeyEditor {
+  /** `onWrite(key)` is called after the user creates or updates a key, and with null after a deletion. */
+  constructor({ onWrite }) {
     this.root = byId("keys-editor");
-    this.written = written;
+    this.onWrite = onWrite;
     this.close();
     addEventListener("beforeunload", (event) => {
       if (this.isDirty) event.preventDefault();
@@ -24,284 +24,283 @@ export class Editor {
 
   get isDirty() {
     if (!this.field) return false;
-    return !this.field.holds(this.saved) || (this.name !== null && this.name.value !== this.name.defaultValue);
+    return !this.field.equals(this.savedValue) || (this.nameInput !== null && this.nameInput.value !== this.nameInput.defaultValue);
   }
 
-  close(text = "Choose a key to see its value.") {
-    this.key = null; // the open key; null: none, or a new one
-    this.name = null; // the input field for the name of a new key
+  close(text = "Select a key to view its value.") {
+    this.key = null; // the open key; null if there is none or it is new
+    this.nameInput = null; // the input field for the name of a new key
     this.field = null;
-    this.saved = new Uint8Array(); // the value at `revision`
+    this.savedValue = new Uint8Array(); // the value at `revision`
     this.revision = 0;
-    this.isDisputed = false; // others have changed the key meanwhile, and the user has not decided yet which value to keep
-    this.isOld = false; // the value was read without a leader
-    this.isGoing = false; // the user deletes the key, so a check that does not find it reports nothing
+    this.hasConflict = false; // a concurrent change is waiting for the user to resolve it
+    this.isStale = false; // the value was read without a leader
+    this.isDeleting = false; // a deletion is in flight, so a missing key is not a conflict
     this.root.replaceChildren(h("p", { class: "empty" }, text));
   }
 
-  /** The question to ask before the key is closed; null if there are no unsaved edits. */
-  get question() {
+  /** Function that prompts the user to discard unsaved edits, or null if there are none. */
+  get discardPrompt() {
     if (!this.isDirty) return null;
-    const name = this.key ? keyName(this.key) : this.name.value;
+    const name = this.key ? keyName(this.key) : this.nameInput.value;
     return () =>
-      ask({
-        title: "Throw away what you changed?",
-        text: "It is not saved.",
+      confirmDialog({
+        title: "Discard unsaved changes?",
+        text: "Your changes will be lost.",
         fields: name ? [h("p", { class: "key-title mono" }, name)] : [],
-        confirm: "Throw away",
-        cancel: "Keep editing",
+        confirmLabel: "Discard",
+        cancelLabel: "Keep editing",
         danger: true,
       });
   }
 
-  /** Opens a key. With `again` the present message stays until the answer comes. */
-  async open(key, { again = false } = {}) {
+  /** Opens a key. With `isRetry`, the current message stays until the response arrives. */
+  async open(key, { isRetry = false } = {}) {
     if (this.key && isSameKey(key, this.key)) return;
-    if (!again) this.close("Asking this node …");
+    if (!isRetry) this.close("Loading…");
     this.key = key;
     try {
-      const { found, isOld } = await this.read(key);
+      const { entry, isStale } = await this.read(key);
       if (this.key !== key) return;
-      this.showKey(found);
-      if (isOld) this.showOld();
-      if (this.root.getBoundingClientRect().top > innerHeight / 2) this.root.scrollIntoView(); // below the list, on a phone
+      this.showKey(entry);
+      if (isStale) this.showStaleWarning();
+      if (this.root.getBoundingClientRect().top > innerHeight / 2) this.root.scrollIntoView(); // on a phone, the editor is below the list
     } catch (error) {
       if (this.key !== key) return;
-      this.close(error.status === 404 ? `There is no key ${keyName(key)}.` : error.message);
+      this.close(error.status === 404 ? `Key ${keyName(key)} not found.` : error.message);
     }
   }
 
-  /** Reads the key from the cluster. Without a leader it reads this node's own copy, which may be old. */
+  /** Reads the key from the cluster. Without a leader, falls back to this node's possibly stale copy. */
   async read(key) {
     try {
-      return { found: await get(keyPath(key)), isOld: false };
+      return { entry: await get(keyPath(key)), isStale: false };
     } catch (error) {
       if (error.status !== 503) throw error;
-      return { found: await get(`${keyPath(key)}?serializable`), isOld: true };
+      return { entry: await get(`${keyPath(key)}?serializable`), isStale: true };
     }
   }
 
-  showOld() {
-    this.isOld = true;
-    this.trouble.replaceChildren(h("p", {}, "As this node knows it: the cluster has no leader now, so the value may be old, and nothing can be saved."));
-    this.trouble.hidden = false;
+  showStaleWarning() {
+    this.isStale = true;
+    this.alertBox.replaceChildren(h("p", {}, "Read from this node only: the cluster has no leader, so the value may be stale and cannot be saved."));
+    this.alertBox.hidden = false;
     this.update();
   }
 
-  showKey(found) {
-    this.field = new ValueField({ changed: () => this.update() });
-    this.facts = h("dl", { class: "facts inline" });
-    this.trouble = h("div", { class: "trouble", role: "alert", hidden: true });
-    this.save = h("button", { type: "submit", class: "primary", id: "key-save", title: "Ctrl+S" }, "Save");
-    this.removal = h("button", { type: "button", class: "danger-quiet", id: "key-delete", onclick: () => this.remove() }, "Delete …");
-    this.revert = h("button", { type: "button", id: "key-revert", onclick: () => this.undo() }, "Undo changes");
-    const path = keyPath(found);
+  showKey(entry) {
+    this.field = new ValueField({ onChange: () => this.update() });
+    this.properties = h("dl", { class: "properties inline" });
+    this.alertBox = h("div", { class: "editor-alert", role: "alert", hidden: true });
+    this.saveButton = h("button", { type: "submit", class: "primary", id: "key-save", title: "Ctrl+S" }, "Save");
+    this.deleteButton = h("button", { type: "button", class: "danger-quiet", id: "key-delete", onclick: () => this.remove() }, "Delete…");
+    this.revertButton = h("button", { type: "button", id: "key-revert", onclick: () => this.revert() }, "Revert changes");
+    const path = keyPath(entry);
     this.show(
-      h("h2", { class: "key-title mono" }, keyName(found)),
-      this.facts,
+      h("h2", { class: "key-title mono" }, keyName(entry)),
+      this.properties,
       this.field.root,
-      this.trouble,
+      this.alertBox,
       h(
         "div",
         { class: "buttons" },
-        this.removal,
-        h("a", { class: "button", href: `${path}?raw`, download: keyName(found).split("/").filter(Boolean).at(-1) ?? "value" }, "Download"),
+        this.deleteButton,
+        h("a", { class: "button", href: `${path}?raw`, download: keyName(entry).split("/").filter(Boolean).at(-1) ?? "value" }, "Download"),
         this.fileButton(),
-        this.revert,
-        this.save,
+        this.revertButton,
+        this.saveButton,
       ),
     );
-    this.take(found);
+    this.resetTo(entry);
   }
 
-  /** Shows the form for a new key. `back` is the address without it. */
-  showNew(prefix, back) {
+  /** Shows the form for a new key. Its Cancel button links to `cancelUrl`. */
+  showNew(prefix, cancelUrl) {
     this.close();
-    this.name = h("input", { name: "key", id: "key-name", required: true, autocomplete: "off", spellcheck: "false", value: prefix });
-    this.name.defaultValue = prefix;
-    this.field = new ValueField({ changed: () => this.update() });
-    this.trouble = h("div", { class: "trouble", role: "alert", hidden: true });
-    this.save = h("button", { type: "submit", class: "primary", id: "key-save", title: "Ctrl+S" }, "Create");
+    this.nameInput = h("input", { name: "key", id: "key-name", required: true, autocomplete: "off", spellcheck: "false", value: prefix });
+    this.nameInput.defaultValue = prefix;
+    this.field = new ValueField({ onChange: () => this.update() });
+    this.alertBox = h("div", { class: "editor-alert", role: "alert", hidden: true });
+    this.saveButton = h("button", { type: "submit", class: "primary", id: "key-save", title: "Ctrl+S" }, "Create");
     this.show(
       h("h2", {}, "New key"),
-      h("label", { class: "field" }, "Key", this.name),
+      h("label", { class: "field" }, "Key", this.nameInput),
       this.field.root,
-      this.trouble,
-      h("div", { class: "buttons" }, h("a", { class: "button", href: back }, "Cancel"), this.fileButton(), this.save),
+      this.alertBox,
+      h("div", { class: "buttons" }, h("a", { class: "button", href: cancelUrl }, "Cancel"), this.fileButton(), this.saveButton),
     );
-    this.name.focus();
+    this.nameInput.focus();
   }
 
-  show(...parts) {
+  show(...children) {
     const submit = (event) => {
       event.preventDefault();
-      this.write();
+      this.save();
     };
-    const form = h("form", { onsubmit: submit }, ...parts);
+    const form = h("form", { onsubmit: submit }, ...children);
     form.addEventListener("keydown", (event) => {
       if (!(event.ctrlKey || event.metaKey) || event.key !== "s") return;
       event.preventDefault();
-      if (!this.save.disabled) form.requestSubmit();
+      if (!this.saveButton.disabled) form.requestSubmit();
     });
     this.root.replaceChildren(form);
   }
 
   fileButton() {
-    const file = h("input", { type: "file", id: "key-file", class: "unseen", tabindex: "-1", "aria-label": "A file with the value" });
-    file.addEventListener("change", () => this.load(file));
-    return [file, h("button", { type: "button", onclick: () => file.click() }, "From a file …")];
+    const file = h("input", { type: "file", id: "key-file", class: "sr-only", tabindex: "-1", "aria-label": "File that contains the value" });
+    file.addEventListener("change", () => this.loadFile(file));
+    return [file, h("button", { type: "button", onclick: () => file.click() }, "Load from file…")];
   }
 
-  async load(input) {
+  async loadFile(input) {
     const [file] = input.files;
     input.value = "";
     if (!file) return;
     if (file.size > VALUE_BYTES_MAX) {
-      toast(`${file.name} has ${sizeOf(file.size)}; a value has at most ${sizeOf(VALUE_BYTES_MAX)}.`, "bad");
+      toast(`${file.name} is ${formatBytes(file.size)}; the maximum value size is ${formatBytes(VALUE_BYTES_MAX)}.`, "bad");
       return;
     }
     const { field } = this;
     const content = new Uint8Array(await file.arrayBuffer());
-    if (!field.holds(this.saved) && !(await this.question())) return;
+    if (!field.equals(this.savedValue) && !(await this.discardPrompt())) return;
     field.bytes = content;
     this.update();
   }
 
-  /** Shows the cluster's present value, and continues from it. */
-  take(found) {
-    const value = toBytes(found.value, found.value_encoding);
-    if (!this.field.holds(value)) this.field.bytes = value;
-    this.saved = value;
-    this.base(found);
+  /** Replaces the editor's content with the stored value. */
+  resetTo(entry) {
+    const value = toBytes(entry.value, entry.value_encoding);
+    if (!this.field.equals(value)) this.field.bytes = value;
+    this.savedValue = value;
+    this.rebase(entry);
   }
 
-  /** Makes the user's text an edit of this revision. */
-  base(found) {
-    this.revision = found.mod_revision;
-    const facts = { Revision: count(found.mod_revision), "Made at": count(found.create_revision), Version: count(found.version), Size: sizeOf(this.saved.length), Form: "" };
-    if (!this.facts.children.length) this.facts.append(...Object.keys(facts).map((name) => h("div", {}, h("dt", {}, name), h("dd"))));
-    Object.values(facts).forEach((text, place) => setText(this.facts.children[place].lastChild, text));
-    this.settle();
+  /** Rebases the user's edits on the revision of `entry`. */
+  rebase(entry) {
+    this.revision = entry.mod_revision;
+    const properties = { Revision: formatCount(entry.mod_revision), "Create revision": formatCount(entry.create_revision), Version: formatCount(entry.version), Size: formatBytes(this.savedValue.length), Format: "" };
+    if (!this.properties.children.length) this.properties.append(...Object.keys(properties).map((name) => h("div", {}, h("dt", {}, name), h("dd"))));
+    Object.values(properties).forEach((text, index) => setText(this.properties.children[index].lastChild, text));
+    this.clearAlert();
     this.update();
   }
 
-  settle() {
-    this.isDisputed = false;
-    this.isOld = false;
-    this.trouble.hidden = true;
+  clearAlert() {
+    this.hasConflict = false;
+    this.isStale = false;
+    this.alertBox.hidden = true;
   }
 
   update() {
     if (!this.key) return;
-    setText(this.facts.lastChild.lastChild, this.field.form);
+    setText(this.properties.lastChild.lastChild, this.field.formatLabel);
     const isDirty = this.isDirty;
-    enable(this.save, isDirty && !this.isDisputed && !this.isOld, "write_keys");
-    enable(this.removal, !this.isOld, "write_keys");
-    this.revert.disabled = !isDirty;
+    setEnabled(this.saveButton, isDirty && !this.hasConflict && !this.isStale, "write_keys");
+    setEnabled(this.deleteButton, !this.isStale, "write_keys");
+    this.revertButton.disabled = !isDirty;
   }
 
-  async undo() {
-    if (!(await this.question?.())) return;
-    this.field.bytes = this.saved;
+  async revert() {
+    if (!(await this.discardPrompt?.())) return;
+    this.field.bytes = this.savedValue;
     this.update();
-    this.check();
+    this.checkForChanges();
   }
 
-  /** Saves the edited value, unless the key has changed since it was read. */
-  async write() {
-    const key = this.key ?? { key: this.name.value, key_encoding: "utf-8" };
+  /** Saves the edited value unless the key has changed since it was read. */
+  async save() {
+    const key = this.key ?? { key: this.nameInput.value, key_encoding: "utf-8" };
     const { field } = this;
     const value = field.bytes;
     const condition = this.revision ? { "If-Match": `"${this.revision}"` } : { "If-None-Match": "*" };
-    this.save.disabled = true;
-    this.settle();
+    this.saveButton.disabled = true;
+    this.clearAlert();
     try {
-      const answer = await call("PUT", keyPath(key), { body: value, headers: { "Content-Type": "application/octet-stream", ...condition } });
+      const result = await requestJson("PUT", keyPath(key), { body: value, headers: { "Content-Type": "application/octet-stream", ...condition } });
       toast(this.key ? "Saved." : "Created.");
       if (field !== this.field) return;
-      this.saved = value;
-      this.revision = answer.revision;
-      if (this.name) this.close();
-      else await this.check(true);
-      this.written(key);
+      this.savedValue = value;
+      this.revision = result.revision;
+      if (this.nameInput) this.close();
+      else await this.checkForChanges(true);
+      this.onWrite(key);
     } catch (error) {
       if (field !== this.field) return;
-      if (error.status === 409 && this.key) await this.check(true);
-      else this.complain(error.status === 409 ? "There is a key of this name already." : error.message);
+      if (error.status === 409 && this.key) await this.checkForChanges(true);
+      else this.showError(error.status === 409 ? "A key with this name already exists." : error.message);
     }
   }
 
-  complain(message) {
-    this.trouble.replaceChildren(h("p", {}, message));
-    this.trouble.hidden = false;
-    this.save.disabled = false;
+  showError(message) {
+    this.alertBox.replaceChildren(h("p", {}, message));
+    this.alertBox.hidden = false;
+    this.saveButton.disabled = false;
   }
 
   /**
-   * Checks whether others have changed the key. Without unsaved edits the new value is shown; otherwise the user has to
-   * decide.
+   * Checks for a concurrent change. Loads the new value if there are no unsaved edits, and shows a conflict otherwise.
    */
-  async check(always = false) {
+  async checkForChanges(force = false) {
     const { key, field } = this;
-    if (!key || !field || this.isGoing) return;
-    const isPast = () => field !== this.field || this.isGoing;
-    if (!always && !this.isOld && ((await revisionOf(key)) === this.revision || isPast())) return;
-    const found = await get(keyPath(key)).catch((error) => {
+    if (!key || !field || this.isDeleting) return;
+    const isSuperseded = () => field !== this.field || this.isDeleting;
+    if (!force && !this.isStale && ((await fetchRevision(key)) === this.revision || isSuperseded())) return;
+    const entry = await get(keyPath(key)).catch((error) => {
       if (error.status === 404) return null;
       throw error;
     });
-    if (isPast()) return;
-    if (found && (found.mod_revision === this.revision || !this.isDirty)) {
-      if (this.isDirty) this.base(found);
-      else this.take(found);
-    } else this.showConflict(found);
+    if (isSuperseded()) return;
+    if (entry && (entry.mod_revision === this.revision || !this.isDirty)) {
+      if (this.isDirty) this.rebase(entry);
+      else this.resetTo(entry);
+    } else this.showConflict(entry);
   }
 
-  /** Asks the user which value to keep. `found` is the cluster's present one; null: the key was deleted. */
-  showConflict(found) {
-    const theirs = new ValueField({ rows: 6, readonly: true, label: "What the cluster has now" });
-    if (found) theirs.bytes = toBytes(found.value, found.value_encoding);
-    const keep = () => {
-      this.saved = found ? theirs.bytes : new Uint8Array();
-      this.revision = found?.mod_revision ?? 0;
-      this.write();
+  /** Prompts the user to resolve a conflict. `entry` is the stored key, or null if it was deleted. */
+  showConflict(entry) {
+    const theirs = new ValueField({ rows: 6, readonly: true, label: "Current value in the cluster" });
+    if (entry) theirs.bytes = toBytes(entry.value, entry.value_encoding);
+    const overwrite = () => {
+      this.savedValue = entry ? theirs.bytes : new Uint8Array();
+      this.revision = entry?.mod_revision ?? 0;
+      this.save();
     };
-    this.trouble.replaceChildren(
-      h("p", {}, found ? "Somebody else changed this key meanwhile. What you typed is not saved." : "This key was deleted meanwhile. Above is what was known of it."),
-      ...(found ? [theirs.root] : []),
+    this.alertBox.replaceChildren(
+      h("p", {}, entry ? "This key was modified by another client. Your changes have not been saved." : "This key was deleted by another client or has expired. Its last known value is shown above."),
+      ...(entry ? [theirs.root] : []),
       h(
         "div",
         { class: "buttons" },
-        found ? h("button", { type: "button", id: "key-theirs", onclick: () => this.take(found) }, "Take theirs") : null,
-        h("button", { type: "button", id: "key-mine", class: "danger", onclick: keep }, found ? "Save mine over it" : "Make it again"),
+        entry ? h("button", { type: "button", id: "key-theirs", onclick: () => this.resetTo(entry) }, "Use current value") : null,
+        h("button", { type: "button", id: "key-mine", class: "danger", onclick: overwrite }, entry ? "Overwrite" : "Recreate"),
       ),
     );
-    this.trouble.hidden = false;
-    this.isDisputed = true;
+    this.alertBox.hidden = false;
+    this.hasConflict = true;
     this.update();
   }
 
   async remove() {
     const { key, revision } = this;
-    const lost = this.isDirty ? "What you changed is thrown away with it. " : "";
-    const done = await ask({
+    const discardNote = this.isDirty ? "Your unsaved changes will be discarded. " : "";
+    const confirmed = await confirmDialog({
       title: "Delete this key?",
-      fields: [h("p", { class: "key-title mono" }, keyName(key)), h("p", {}, `${lost}Its older revisions can be read until they are compacted.`)],
-      confirm: "Delete",
+      fields: [h("p", { class: "key-title mono" }, keyName(key)), h("p", {}, `${discardNote}Older revisions remain readable until they are compacted.`)],
+      confirmLabel: "Delete",
       danger: true,
-      work: async () => {
-        this.isGoing = true;
+      onConfirm: async () => {
+        this.isDeleting = true;
         try {
-          await call("DELETE", keyPath(key), { headers: { "If-Match": `"${revision}"` } });
+          await requestJson("DELETE", keyPath(key), { headers: { "If-Match": `"${revision}"` } });
         } catch (error) {
-          this.isGoing = false;
-          throw error.status === 409 ? new Error("Somebody else changed this key meanwhile. Look at it again first.") : error;
+          this.isDeleting = false;
+          throw error.status === 409 ? new Error("This key was modified by another client. Review it before deleting it.") : error;
         }
       },
     });
-    if (!done) return;
+    if (!confirmed) return;
     toast("Deleted.");
     if (isSameKey(key, this.key)) this.close();
-    this.written(null);
+    this.onWrite(null);
   }
 }

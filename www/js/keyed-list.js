@@ -1,79 +1,78 @@
-// A list of elements for a list of things. An update changes only the elements whose things have changed, so that
-// focus, selection and scroll position stay.
+// Renders a list of items as keyed DOM elements. Updates happen in place, which preserves focus, selection and scroll
+// position.
 
-export class Rows {
-  /** `key(thing)` identifies a thing. `make(thing)` creates {root, update(thing)}, once for each key that is shown. */
-  constructor(container, { key, make }) {
+export class KeyedList {
+  /**
+   * `key(item)` identifies an item. `create(item)` returns {root, update(item)} and is called once per displayed key.
+   */
+  constructor(container, { key, create }) {
     this.container = container;
     this.key = key;
-    this.make = make;
-    this.parts = new Map();
+    this.create = create;
+    this.rowsByKey = new Map();
   }
 
-  /** Whether the user has selected text in this list, perhaps to copy it. */
-  get isSelected() {
+  /** Whether the user has selected text in this list, for example to copy it. */
+  get hasSelection() {
     const selection = getSelection();
     return selection.rangeCount > 0 && !selection.isCollapsed && selection.getRangeAt(0).intersectsNode(this.container);
   }
 
   /**
-   * Shows these things, in this order. With `hold`, a list with selected text keeps its rows in their places, and rows
-   * whose thing no longer exists are marked. Returns whether the rows were kept.
+   * Renders the items in order. With `isRefresh`, a list that contains selected text is frozen: its rows keep their
+   * positions, and rows of removed items are dimmed. Returns whether the list was frozen.
    */
-  show(things, { hold = false } = {}) {
-    const wanted = new Map(things.map((thing) => [this.key(thing), thing]));
-    if (hold && this.isSelected) {
+  show(items, { isRefresh = false } = {}) {
+    const itemsByKey = new Map(items.map((item) => [this.key(item), item]));
+    if (isRefresh && this.hasSelection) {
       const range = getSelection().getRangeAt(0);
-      for (const [key, part] of this.parts) {
-        part.root.classList.toggle("gone", !wanted.has(key));
-        if (wanted.has(key) && !range.intersectsNode(part.root)) part.update(wanted.get(key));
+      for (const [key, row] of this.rowsByKey) {
+        row.root.classList.toggle("removed", !itemsByKey.has(key));
+        if (itemsByKey.has(key) && !range.intersectsNode(row.root)) row.update(itemsByKey.get(key));
       }
       return true;
     }
-    const lost = this.drop(wanted);
-    for (const [key, thing] of wanted) {
-      if (!this.parts.has(key)) this.parts.set(key, this.make(thing));
-      const part = this.parts.get(key);
-      part.root.classList.remove("gone");
-      part.update(thing);
+    const focusIndex = this.removeMissing(itemsByKey);
+    for (const [key, item] of itemsByKey) {
+      if (!this.rowsByKey.has(key)) this.rowsByKey.set(key, this.create(item));
+      const row = this.rowsByKey.get(key);
+      row.root.classList.remove("removed");
+      row.update(item);
     }
-    this.arrange([...wanted.keys()].map((key) => this.parts.get(key).root));
-    if (lost >= 0) this.focus(hold ? lost : 0);
+    this.reorder([...itemsByKey.keys()].map((key) => this.rowsByKey.get(key).root));
+    if (focusIndex >= 0) this.restoreFocus(isRefresh ? focusIndex : 0);
     return false;
   }
 
-  /** Sets the focus after the focused row was removed: to the row in its place, or to the first row of a new list. */
-  focus(place) {
+  /** Restores the focus after the focused row was removed: to the row now at its index, or the first of a new list. */
+  restoreFocus(index) {
     const { children } = this.container;
-    const root = children[Math.min(place, children.length - 1)];
+    const root = children[Math.min(index, children.length - 1)];
     root?.querySelector("a, button")?.focus({ preventScroll: true });
   }
 
-  /** Removes the rows that are not in `wanted`. Returns the position of the one that had the focus, or -1. */
-  drop(wanted) {
-    let lost = -1;
-    for (const [key, part] of this.parts) {
-      if (wanted.has(key)) continue;
-      if (part.root.contains(document.activeElement)) lost = [...this.container.children].indexOf(part.root);
-      part.root.remove();
-      this.parts.delete(key);
+  /** Removes the rows that are not in `itemsByKey`. Returns the index of the removed row that had the focus, or -1. */
+  removeMissing(itemsByKey) {
+    let focusIndex = -1;
+    for (const [key, row] of this.rowsByKey) {
+      if (itemsByKey.has(key)) continue;
+      if (row.root.contains(document.activeElement)) focusIndex = [...this.container.children].indexOf(row.root);
+      row.root.remove();
+      this.rowsByKey.delete(key);
     }
-    return lost;
+    return focusIndex;
   }
 
-  /**
-   * Puts the rows in order. The row with the focus is not moved, because it would lose the focus; the others are moved
-   * around it.
-   */
-  arrange(roots) {
+  /** Reorders the rows. Moving the focused row would blur it, so the other rows are moved around it. */
+  reorder(roots) {
     if (!roots.length) return;
-    const place = Math.max(0, roots.findIndex((root) => root.contains(document.activeElement)));
-    if (roots[place].parentNode !== this.container) this.container.prepend(roots[place]);
-    for (let at = place - 1; at >= 0; at -= 1) {
-      if (roots[at + 1].previousElementSibling !== roots[at]) roots[at + 1].before(roots[at]);
+    const anchor = Math.max(0, roots.findIndex((root) => root.contains(document.activeElement)));
+    if (roots[anchor].parentNode !== this.container) this.container.prepend(roots[anchor]);
+    for (let index = anchor - 1; index >= 0; index -= 1) {
+      if (roots[index + 1].previousElementSibling !== roots[index]) roots[index + 1].before(roots[index]);
     }
-    for (let at = place + 1; at < roots.length; at += 1) {
-      if (roots[at - 1].nextElementSibling !== roots[at]) roots[at - 1].after(roots[at]);
+    for (let index = anchor + 1; index < roots.length; index += 1) {
+      if (roots[index - 1].nextElementSibling !== roots[index]) roots[index - 1].after(roots[index]);
     }
   }
 }

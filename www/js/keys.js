@@ -1,42 +1,42 @@
-// The keys as a tree, split at "/", with the editor for one of them. The page's address has the prefix and the key.
-import { get, keyName, keyPath, query } from "./api.js";
+// Keys view: a tree of keys split at "/", and the key editor. The URL holds the prefix and the open key.
+import { get, keyName, keyPath, queryString } from "./api.js";
 import { csvButton } from "./csv.js";
 import { byId, h, setAttribute, setText } from "./dom.js";
-import { Editor, isSameKey } from "./key-editor.js";
-import { count } from "./format.js";
-import { allows, ownPrefixes } from "./permissions.js";
-import { address } from "./router.js";
-import { Rows } from "./keyed-list.js";
+import { formatCount } from "./format.js";
+import { isSameKey, KeyEditor } from "./key-editor.js";
+import { KeyedList } from "./keyed-list.js";
+import { hasPermission, readablePrefixes } from "./permissions.js";
+import { viewUrl } from "./router.js";
 
-const PAGE = 500;
+const PAGE_SIZE = 500;
 const REFRESH_MS = 2500;
-const SAVED_AT_ONCE = 200;
+const EXPORT_PAGE_SIZE = 200;
 const COLUMNS = Object.fromEntries(["key", "key_encoding", "value", "value_encoding", "mod_revision", "version", "lease"].map((name) => [name, (key) => key[name]]));
 
-/** Nodes of these versions list no folders. */
-const OLDER = /^0\.[1-3]\./;
+/** Versions that cannot group keys into folders. */
+const LEGACY_VERSIONS = /^0\.[1-3]\./;
 
-/** Joins the keys of a page to folders, as newer nodes do for all keys. */
-function inFolders(page, prefix) {
+/** Groups one page of keys into folders, as newer nodes do for all keys. */
+function groupIntoFolders(page, prefix) {
   const folders = new Map();
   const keys = page.keys.filter(({ key, key_encoding: encoding }) => {
-    const at = encoding === "utf-8" ? key.indexOf("/", prefix.length + 1) : -1;
-    if (at >= 0) folders.set(key.slice(0, at + 1), (folders.get(key.slice(0, at + 1)) ?? 0) + 1);
-    return at < 0;
+    const slash = encoding === "utf-8" ? key.indexOf("/", prefix.length + 1) : -1;
+    if (slash >= 0) folders.set(key.slice(0, slash + 1), (folders.get(key.slice(0, slash + 1)) ?? 0) + 1);
+    return slash < 0;
   });
-  return { ...page, keys, folders: [...folders].map(([name, number]) => ({ prefix: name, prefix_encoding: "utf-8", keys: number })) };
+  return { ...page, keys, folders: [...folders].map(([name, count]) => ({ prefix: name, prefix_encoding: "utf-8", keys: count })) };
 }
 
-/** A key as a parameter of the address: text unchanged, other bytes in base64. */
-const parameterOf = (key) => (key.key_encoding === "base64" ? { key64: key.key } : { key: key.key });
+/** Encodes a key as a URL parameter: text as is, binary keys in base64. */
+const keyToParams = (key) => (key.key_encoding === "base64" ? { key64: key.key } : { key: key.key });
 
-function keyIn(parameters) {
+function keyFromParams(parameters) {
   if (parameters.get("key")) return { key: parameters.get("key"), key_encoding: "utf-8" };
   const text = parameters.get("key64") ?? "";
   return text && /^(?:[\w+/]{4})*(?:[\w+/]{2}==|[\w+/]{3}=)?$/.test(text) ? { key: text, key_encoding: "base64" } : null;
 }
 
-export class Keys {
+export class KeysView {
   constructor(router) {
     this.router = router;
     this.prefix = null;
@@ -44,54 +44,54 @@ export class Keys {
     this.folders = [];
     this.cursor = "";
     this.isOpen = false;
-    this.seen = { revision: -1, at: -Infinity };
-    this.wanted = null; // the key in the address
-    this.editor = new Editor({ written: (key) => this.written(key) });
-    this.rows = new Rows(byId("keys-list"), { key: (item) => item.id, make: makeItem });
-    this.crumbs = new Rows(byId("keys-crumbs"), { key: (crumb) => crumb.id, make: makeCrumb });
+    this.lastLoad = { revision: -1, at: -Infinity };
+    this.requestedKey = null; // the key in the URL
+    this.editor = new KeyEditor({ onWrite: (key) => this.onWrite(key) });
+    this.rows = new KeyedList(byId("keys-list"), { key: (item) => item.id, create: createListItem });
+    this.breadcrumbs = new KeyedList(byId("keys-crumbs"), { key: (crumb) => crumb.id, create: createBreadcrumb });
     byId("keys-form").addEventListener("submit", (event) => {
       event.preventDefault();
-      router.go(this.address(byId("keys-prefix").value));
+      router.go(this.url(byId("keys-prefix").value));
     });
     byId("keys-more").addEventListener("click", () => this.load(true));
-    byId("keys-save").append(csvButton("keys", COLUMNS, (cursor) => this.readAll(cursor)));
+    byId("keys-save").append(csvButton("keys", COLUMNS, (cursor) => this.fetchExportPage(cursor)));
   }
 
-  /** A large page of all keys below the prefix, with their values, for a file. */
-  async readAll(cursor) {
-    const page = await get(`/v1/kv${query({ prefix: this.prefix, limit: SAVED_AT_ONCE, cursor, serializable: true })}`);
-    return { things: page.keys, cursor: page.cursor };
+  /** Fetches one page of keys and values under the prefix for the CSV export. */
+  async fetchExportPage(cursor) {
+    const page = await get(`/v1/kv${queryString({ prefix: this.prefix, limit: EXPORT_PAGE_SIZE, cursor, serializable: true })}`);
+    return { items: page.keys, cursor: page.cursor };
   }
 
-  /** The address of the list below a prefix, with the key that is open now, or with another one. */
-  address(prefix = this.prefix, open = this.opened) {
-    return address("keys", { prefix, ...open });
+  /** Returns the URL that lists a prefix. By default it keeps the current key open. */
+  url(prefix = this.prefix, editorParams = this.editorParams) {
+    return viewUrl("keys", { prefix, ...editorParams });
   }
 
-  get opened() {
-    if (this.editor.name) return { new: "yes" };
-    return this.editor.key ? parameterOf(this.editor.key) : {};
+  get editorParams() {
+    if (this.editor.nameInput) return { new: "yes" };
+    return this.editor.key ? keyToParams(this.editor.key) : {};
   }
 
-  /** The question to ask before `route` is shown; null: none. */
+  /** Navigation guard. Returns the prompt to show before navigating to `route`, or null. */
   guard(route) {
-    const stays = route.view === "keys" && (this.editor.name ? route.parameters.has("new") : isSameKey(keyIn(route.parameters), this.editor.key));
-    return stays ? null : this.editor.question;
+    const keepsEditor = route.view === "keys" && (this.editor.nameInput ? route.parameters.has("new") : isSameKey(keyFromParams(route.parameters), this.editor.key));
+    return keepsEditor ? null : this.editor.discardPrompt;
   }
 
   open(parameters) {
     const prefix = parameters.get("prefix") ?? "";
-    const key = keyIn(parameters);
-    this.wanted = key;
-    const isMoved = prefix !== this.prefix || !this.isOpen;
+    const key = keyFromParams(parameters);
+    this.requestedKey = key;
+    const needsReload = prefix !== this.prefix || !this.isOpen;
     this.isOpen = true;
     this.prefix = prefix;
     if (parameters.has("new")) {
-      if (!this.editor.name) this.editor.showNew(prefix, this.address(prefix, {}));
+      if (!this.editor.nameInput) this.editor.showNew(prefix, this.url(prefix, {}));
     } else if (!key) this.editor.close();
     else if (!isSameKey(key, this.editor.key)) this.editor.open(key);
-    byId("keys-new").href = this.address(prefix, { new: "yes" });
-    if (isMoved) {
+    byId("keys-new").href = this.url(prefix, { new: "yes" });
+    if (needsReload) {
       byId("keys-prefix").value = prefix;
       this.load();
     } else this.showList();
@@ -102,95 +102,95 @@ export class Keys {
     this.editor.close();
   }
 
-  /** Called with each status. Reads the keys again if the revision has changed, so that the writes of others appear. */
-  update({ status, cut }) {
-    byId("keys-new").hidden = !allows("write_keys");
+  /** Handles a status update. Reloads the keys if the revision has changed, to show the writes of other clients. */
+  update({ status, isDisconnected }) {
+    byId("keys-new").hidden = !hasPermission("write_keys");
     this.version = status?.version ?? this.version;
     const now = performance.now();
-    if (status?.leader && !cut && this.editor.isOld) this.editor.check().catch(() => {});
-    if (!status || cut || status.revision === this.seen.revision || now - this.seen.at < REFRESH_MS) return;
-    this.seen = { revision: status.revision, at: now };
-    if (this.keys.length + this.folders.length <= PAGE) this.load(false, { hold: true });
-    if (this.wanted && !this.editor.key) this.editor.open(this.wanted, { again: true }); // it did not exist before, but may now
-    else this.editor.check().catch(() => this.lookAgain());
+    if (status?.leader && !isDisconnected && this.editor.isStale) this.editor.checkForChanges().catch(() => {});
+    if (!status || isDisconnected || status.revision === this.lastLoad.revision || now - this.lastLoad.at < REFRESH_MS) return;
+    this.lastLoad = { revision: status.revision, at: now };
+    if (this.keys.length + this.folders.length <= PAGE_SIZE) this.load(false, { isRefresh: true });
+    if (this.requestedKey && !this.editor.key) this.editor.open(this.requestedKey, { isRetry: true }); // it may have been created since the last attempt
+    else this.editor.checkForChanges().catch(() => this.invalidate());
   }
 
-  /** Called after a failed request: the next status then counts as a new revision, and the keys are read again. */
-  lookAgain() {
-    this.seen.revision = -1;
+  /** Forces a reload on the next status update. Called after a failed request. */
+  invalidate() {
+    this.lastLoad.revision = -1;
   }
 
-  written(key) {
-    this.router.go(this.address(this.prefix, key ? parameterOf(key) : {}));
+  onWrite(key) {
+    this.router.go(this.url(this.prefix, key ? keyToParams(key) : {}));
     this.load();
   }
 
-  async load(more = false, { hold = false } = {}) {
+  async load(append = false, { isRefresh = false } = {}) {
     const { prefix } = this;
     const empty = byId("keys-empty");
     if (!this.version) return; // the first status calls `update`, which loads the keys
-    const isOlder = OLDER.test(this.version);
+    const isLegacy = LEGACY_VERSIONS.test(this.version);
     try {
-      const found = await get(`/v1/kv${query({ prefix, delimiter: isOlder ? "" : "/", limit: PAGE, cursor: more ? this.cursor : "", keys_only: true, serializable: true })}`);
-      const page = isOlder ? inFolders(found, prefix) : found;
+      const result = await get(`/v1/kv${queryString({ prefix, delimiter: isLegacy ? "" : "/", limit: PAGE_SIZE, cursor: append ? this.cursor : "", keys_only: true, serializable: true })}`);
+      const page = isLegacy ? groupIntoFolders(result, prefix) : result;
       if (prefix !== this.prefix) return;
-      this.keys = more ? [...this.keys, ...page.keys] : page.keys;
-      this.folders = more ? [...this.folders, ...page.folders] : page.folders;
+      this.keys = append ? [...this.keys, ...page.keys] : page.keys;
+      this.folders = append ? [...this.folders, ...page.folders] : page.folders;
       this.cursor = page.cursor;
-      const number = this.folders.reduce((sum, folder) => sum + folder.keys, this.keys.length) + page.remaining;
-      setText(byId("keys-sub"), `${count(number)} ${prefix ? "below this prefix" : number === 1 ? "key" : "keys"}, revision ${count(page.revision)}`);
+      const total = this.folders.reduce((sum, folder) => sum + folder.keys, this.keys.length) + page.remaining;
+      setText(byId("keys-sub"), `${formatCount(total)} ${prefix ? "under this prefix" : total === 1 ? "key" : "keys"}, revision ${formatCount(page.revision)}`);
       byId("keys-more").hidden = !page.cursor;
-      setText(byId("keys-more"), `Show more (${count(page.remaining)} left)`);
-      empty.hidden = number > 0;
-      setText(empty, prefix ? `No key begins with ${prefix}` : "There are no keys yet. Make the first one with “New key”.");
-      this.showList(hold);
+      setText(byId("keys-more"), `Show more (${formatCount(page.remaining)} remaining)`);
+      empty.hidden = total > 0;
+      setText(empty, prefix ? `No keys with the prefix ${prefix}` : "No keys yet. Click “New key” to create one.");
+      this.showList(isRefresh);
     } catch (error) {
       if (prefix !== this.prefix) return;
-      this.lookAgain();
-      if (hold && this.keys.length + this.folders.length) return; // what was read before stays visible
-      const own = [401, 403].includes(error.status) && !prefix ? ownPrefixes() : [];
+      this.invalidate();
+      if (isRefresh && this.keys.length + this.folders.length) return; // keep the previous list visible
+      const readable = [401, 403].includes(error.status) && !prefix ? readablePrefixes() : [];
       this.keys = [];
-      this.folders = own.map((each) => ({ prefix: each, prefix_encoding: "utf-8", keys: null }));
+      this.folders = readable.map((readablePrefix) => ({ prefix: readablePrefix, prefix_encoding: "utf-8", keys: null }));
       this.showList();
-      setText(byId("keys-sub"), own.length ? "You may see the keys below these prefixes" : "");
+      setText(byId("keys-sub"), readable.length ? "You have access to these prefixes" : "");
       byId("keys-more").hidden = true;
-      empty.hidden = own.length > 0;
+      empty.hidden = readable.length > 0;
       setText(empty, error.message);
     }
   }
 
-  /** Shows the folders first, with the number of keys in each, then the keys at this level. */
-  showList(hold = false) {
-    const short = (name) => name.slice(this.prefix.length) || name;
+  /** Renders the folders with their key counts, followed by the keys at this level. */
+  showList(isRefresh = false) {
+    const stripPrefix = (name) => name.slice(this.prefix.length) || name;
     const items = this.folders.map((folder) => {
       const name = keyName({ key: folder.prefix, key_encoding: folder.prefix_encoding });
-      return { id: `folder ${name}`, kind: "folder", name: short(name), note: folder.keys === null ? "" : count(folder.keys), href: this.address(name), isCurrent: false };
+      return { id: `folder ${name}`, kind: "folder", name: stripPrefix(name), note: folder.keys === null ? "" : formatCount(folder.keys), href: this.url(name), isCurrent: false };
     });
     const leaves = this.keys.map((key) => {
       const isText = key.key_encoding === "utf-8";
-      const name = isText ? short(key.key) : short(keyName(key));
-      return { id: keyPath(key), kind: "key", name, note: isText ? `v${count(key.version)}` : "binary", href: this.address(this.prefix, parameterOf(key)), isCurrent: isSameKey(key, this.editor.key) };
+      const name = isText ? stripPrefix(key.key) : stripPrefix(keyName(key));
+      return { id: keyPath(key), kind: "key", name, note: isText ? `v${formatCount(key.version)}` : "binary", href: this.url(this.prefix, keyToParams(key)), isCurrent: isSameKey(key, this.editor.key) };
     });
-    this.rows.show([...items, ...leaves], { hold });
-    this.showCrumbs();
+    this.rows.show([...items, ...leaves], { isRefresh });
+    this.showBreadcrumbs();
   }
 
-  showCrumbs() {
-    const crumbs = [{ id: "", text: "all keys", href: this.address("") }];
-    let at = 0;
+  showBreadcrumbs() {
+    const crumbs = [{ id: "", text: "all keys", href: this.url("") }];
+    let start = 0;
     for (;;) {
-      const slash = this.prefix.indexOf("/", at + (at === 0 ? 1 : 0));
+      const slash = this.prefix.indexOf("/", start + (start === 0 ? 1 : 0));
       if (slash < 0) break;
       const prefix = this.prefix.slice(0, slash + 1);
-      crumbs.push({ id: prefix, text: this.prefix.slice(at, slash + 1), href: this.address(prefix) });
-      at = slash + 1;
+      crumbs.push({ id: prefix, text: this.prefix.slice(start, slash + 1), href: this.url(prefix) });
+      start = slash + 1;
     }
-    if (at < this.prefix.length) crumbs.push({ id: this.prefix, text: `${this.prefix.slice(at)}…`, href: this.address(this.prefix) });
-    this.crumbs.show(crumbs);
+    if (start < this.prefix.length) crumbs.push({ id: this.prefix, text: `${this.prefix.slice(start)}…`, href: this.url(this.prefix) });
+    this.breadcrumbs.show(crumbs);
   }
 }
 
-function makeCrumb() {
+function createBreadcrumb() {
   const root = h("a");
   const update = ({ text, href }) => {
     setText(root, text);
@@ -199,9 +199,9 @@ function makeCrumb() {
   return { root, update };
 }
 
-function makeItem({ kind }) {
+function createListItem({ kind }) {
   const name = h("span", { class: "name" });
-  const note = h("span", { class: "faint" });
+  const note = h("span", { class: "muted" });
   const link = h("a", { class: kind }, name, note);
   const update = (item) => {
     setText(name, item.name);

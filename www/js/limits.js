@@ -1,33 +1,33 @@
-// Who is limited now: the keys that front ends refuse, the rule that each has broken, and where it was refused.
+// Limits view: the keys that are currently rate limited, the rule that each exceeded, and the frontends that reject it.
 import { get } from "./api.js";
-import { letIn } from "./client.js";
+import { resetLimit } from "./client.js";
 import { byId, h, setText } from "./dom.js";
-import { compact, count, duration, isAddress, rate } from "./format.js";
-import { Repeating } from "./polling-view.js";
-import { enable } from "./permissions.js";
-import { address } from "./router.js";
-import { Rows } from "./keyed-list.js";
+import { formatCompact, formatCount, formatDuration, formatRate, isAddress } from "./format.js";
+import { KeyedList } from "./keyed-list.js";
+import { setEnabled } from "./permissions.js";
+import { PollingView } from "./polling-view.js";
+import { viewUrl } from "./router.js";
 
 const REFRESH_MS = 2000;
-/** The address in a limited key: `192.0.2.7`, or `address=192.0.2.7`. */
-const addressIn = (key) => key.split(/[\s,;|&=]+/).find(isAddress);
-const perSecond = (value) => `${rate(value)}/s`;
+/** Extracts the IP address from a rate limit key such as `192.0.2.7` or `address=192.0.2.7`. */
+const extractAddress = (key) => key.split(/[\s,;|&=]+/).find(isAddress);
+const perSecond = (value) => `${formatRate(value)}/s`;
 
-/** Whether a limited key, such as `address=192.0.2.7`, is this text or has it as one of its parts. */
-export const isAbout = ({ key }, text) => key === text || [/[\s,;|&]+/, /[\s,;|&=]+/].some((separator) => key.split(separator).includes(text));
+/** Returns whether a rate limit key, such as `address=192.0.2.7`, equals `text` or has it as a component. */
+export const matchesLimitKey = ({ key }, text) => key === text || [/[\s,;|&]+/, /[\s,;|&=]+/].some((separator) => key.split(separator).includes(text));
 
-export const limitKey = (one) => JSON.stringify([one.name, one.key, one.window_s]);
+export const limitKey = (entry) => JSON.stringify([entry.name, entry.key, entry.window_s]);
 
-export class Limits extends Repeating {
+export class LimitsView extends PollingView {
   constructor(router) {
     super();
     this.rule = "";
-    byId("limits-all").addEventListener("click", () => router.go(address("limits")));
-    this.rows = new Rows(byId("limits-rows"), { key: limitKey, make: makeRow });
+    byId("limits-all").addEventListener("click", () => router.go(viewUrl("limits")));
+    this.rows = new KeyedList(byId("limits-rows"), { key: limitKey, create: createRow });
   }
 
-  address() {
-    return address("limits", { rule: this.rule });
+  url() {
+    return viewUrl("limits", { rule: this.rule });
   }
 
   open(parameters) {
@@ -38,58 +38,58 @@ export class Limits extends Repeating {
 
   async load() {
     clearTimeout(this.timer);
-    const note = byId("limits-empty");
+    const message = byId("limits-empty");
     try {
       const { limited } = await get("/v1/limits?consistency=stale");
       if (!this.isOpen) return;
       this.show(limited);
     } catch (error) {
       if (!this.isOpen) return;
-      note.hidden = false;
-      setText(note, error.status === 404 ? "This node is of a version that has no limits over all front ends." : error.message);
+      message.hidden = false;
+      setText(message, error.status === 404 ? "This node's version does not support global rate limits." : error.message);
     }
-    this.repeat(REFRESH_MS);
+    this.scheduleRefresh(REFRESH_MS);
   }
 
   show(limited) {
-    const shown = this.rule ? limited.filter((one) => one.name === this.rule) : limited;
-    const total = shown.reduce((sum, one) => sum + one.per_second, 0);
-    setText(byId("limits-sub"), shown.length ? `${count(shown.length)} limited now, ${perSecond(total)} refused` : "");
-    setText(byId("limits-first"), firstOf(shown));
+    const visible = this.rule ? limited.filter((entry) => entry.name === this.rule) : limited;
+    const total = visible.reduce((sum, entry) => sum + entry.per_second, 0);
+    setText(byId("limits-sub"), visible.length ? `${formatCount(visible.length)} rate limited, ${perSecond(total)} rejected` : "");
+    setText(byId("limits-summary"), describeTop(visible));
     byId("limits-all").hidden = !this.rule;
-    // In the order of their names: rows that changed places every two seconds could not be clicked.
-    this.rows.show([...shown].sort((a, b) => a.name.localeCompare(b.name) || a.key.localeCompare(b.key)), { hold: true });
-    byId("limits-table").hidden = !shown.length;
+    // Sort by name: rows that moved on every refresh would be hard to click.
+    this.rows.show([...visible].sort((a, b) => a.name.localeCompare(b.name) || a.key.localeCompare(b.key)), { isRefresh: true });
+    byId("limits-table").hidden = !visible.length;
     const empty = byId("limits-empty");
-    empty.hidden = shown.length > 0;
-    setText(empty, this.rule ? `${this.rule} limits nobody now.` : "Nobody is limited now: no front end has refused anything in the last ten seconds.");
+    empty.hidden = visible.length > 0;
+    setText(empty, this.rule ? `No keys are currently limited by ${this.rule}.` : "No keys are rate limited: no frontend has rejected a request in the last 10 seconds.");
   }
 }
 
-/** A sentence that names the key with the most refusals. */
-function firstOf([first]) {
-  return first ? `${first.key || "(empty)"} is refused most: ${perSecond(first.per_second)} by ${first.name}.` : "";
+/** Returns a sentence that names the key with the highest rejection rate. */
+function describeTop([top]) {
+  return top ? `${top.key || "(empty)"} has the most rejections: ${perSecond(top.per_second)} by ${top.name}.` : "";
 }
 
-export function makeRow(one) {
+export function createRow(entry) {
   const cell = (label, className, ...content) => h("td", { class: className, "data-label": label }, ...content);
-  const cells = { limit: cell("Allowed", ""), now: cell("Refused now", "num"), refused: cell("In this window", "num"), ends: cell("Window ends in", "num"), where: cell("Front ends", "clients") };
-  const name = one.key || "(empty)";
-  const found = addressIn(one.key);
-  const who = found ? h("a", { href: address("client", { address: found }), title: "All about it" }, name) : name;
-  const button = h("button", { type: "button", class: "quiet", "aria-label": `Let ${name} in`, onclick: () => letIn(one) }, "Let in …");
-  const root = h("tr", {}, cell("Who", "first name", who), cell("Rule", "first name", h("a", { href: address("limits", { rule: one.name }), title: "Only this rule" }, one.name)), cells.limit, cells.now, cells.refused, cells.ends, cells.where, cell("", "end", button));
-  let shown = "";
-  const update = (now) => {
-    setText(cells.limit, `${count(now.limit)} in ${duration(1000 * now.window_s).replace(/ 0 (s|min|h)$/, "")}`);
-    setText(cells.now, perSecond(now.per_second));
-    setText(cells.refused, count(now.refused));
-    setText(cells.ends, now.resets_ms > 0 ? duration(now.resets_ms) : "is over");
-    enable(button, true, "write_sticks");
-    const where = JSON.stringify(now.front_ends);
-    if (where === shown) return;
-    shown = where;
-    cells.where.replaceChildren(...now.front_ends.flatMap((each, place) => [place ? ", " : "", h("span", {}, each.name, h("small", { class: "faint" }, ` ${compact(each.refused)}`))]));
+  const cells = { limit: cell("Limit", ""), rate: cell("Rejection rate", "num"), rejected: cell("Rejected in window", "num"), resetsIn: cell("Resets in", "num"), frontends: cell("Frontends", "clients") };
+  const name = entry.key || "(empty)";
+  const address = extractAddress(entry.key);
+  const keyLabel = address ? h("a", { href: viewUrl("client", { address }), title: "Show client details" }, name) : name;
+  const button = h("button", { type: "button", class: "quiet", "aria-label": `Reset the rate limit for ${name}`, onclick: () => resetLimit(entry) }, "Reset…");
+  const root = h("tr", {}, cell("Key", "first name", keyLabel), cell("Rule", "first name", h("a", { href: viewUrl("limits", { rule: entry.name }), title: "Filter by this rule" }, entry.name)), cells.limit, cells.rate, cells.rejected, cells.resetsIn, cells.frontends, cell("", "end", button));
+  let rendered = "";
+  const update = (latest) => {
+    setText(cells.limit, `${formatCount(latest.limit)} per ${formatDuration(1000 * latest.window_s).replace(/ 0 (s|min|h)$/, "")}`);
+    setText(cells.rate, perSecond(latest.per_second));
+    setText(cells.rejected, formatCount(latest.refused));
+    setText(cells.resetsIn, latest.resets_ms > 0 ? formatDuration(latest.resets_ms) : "expired");
+    setEnabled(button, true, "write_sticks");
+    const serialized = JSON.stringify(latest.front_ends);
+    if (serialized === rendered) return;
+    rendered = serialized;
+    cells.frontends.replaceChildren(...latest.front_ends.flatMap((frontend, index) => [index ? ", " : "", h("span", {}, frontend.name, h("small", { class: "muted" }, ` ${formatCompact(frontend.refused)}`))]));
   };
   return { root, update };
 }

@@ -1,102 +1,101 @@
-// A map of the links between datacenters. This one is at the left, and the datacenters that it is linked to are beside
-// it. Those that it reaches through a hub are behind the hub. An arrow shows the direction of the flows, and its label
-// how far behind they are.
-import { setAttribute, setText, shape } from "./dom.js";
-import { behind, linkLevel } from "./format.js";
+// Topology map of the links between datacenters. The local datacenter is on the left, directly linked ones are in the
+// second column, and those reached through a hub in the third. Arrows show the direction of replication and its lag.
+import { setAttribute, setText, svgElement } from "./dom.js";
+import { formatLag, linkLevel } from "./format.js";
 
 const BOX = { width: 92, height: 30 };
-const GAP = 100;
-const ROW = 66;
+const COLUMN_GAP = 100;
+const ROW_HEIGHT = 66;
 const NAME_MAX = 10;
-/** Half of the distance between the two arrows of a link. */
-const APART = 6;
-/** The length of an arrow's level part at the other datacenter, where its label stands. */
-const LEVEL = 66;
+/** Half the distance between the two arrows of a link. */
+const ARROW_OFFSET = 6;
+/** Length of the horizontal, labeled segment of an arrow at the remote datacenter. */
+const LABEL_SEGMENT = 66;
 
-/** The position of each datacenter, as {column, row}. One that is reached through a hub is in the column behind it. */
-export function places(own, links) {
-  const found = new Map();
+/** Returns {positions, rows}, where `positions` maps each datacenter to {column, row}. */
+export function layoutDatacenters(local, links) {
+  const positions = new Map();
   const names = new Set(links.map((link) => link.datacenter));
   const isDirect = (link) => link.via === link.datacenter || !names.has(link.via);
   let row = 0;
   for (const hub of links.filter(isDirect)) {
-    const behindIt = links.filter((link) => !isDirect(link) && link.via === hub.datacenter);
-    found.set(hub.datacenter, { column: 1, row: row + Math.max(0, behindIt.length - 1) / 2 });
-    behindIt.forEach((link, at) => found.set(link.datacenter, { column: 2, row: row + at, from: hub.datacenter }));
-    row += Math.max(1, behindIt.length);
+    const spokes = links.filter((link) => !isDirect(link) && link.via === hub.datacenter);
+    positions.set(hub.datacenter, { column: 1, row: row + Math.max(0, spokes.length - 1) / 2 });
+    spokes.forEach((link, index) => positions.set(link.datacenter, { column: 2, row: row + index, from: hub.datacenter }));
+    row += Math.max(1, spokes.length);
   }
-  found.set(own, { column: 0, row: (row - 1) / 2 });
-  return { found, rows: row };
+  positions.set(local, { column: 0, row: (row - 1) / 2 });
+  return { positions, rows: row };
 }
 
 export class LinkMap {
   constructor(container) {
     this.container = container;
-    this.drawn = "";
+    this.rendered = "";
   }
 
-  /** `own` is this datacenter's name. */
-  draw(own, links) {
-    const said = JSON.stringify([own, links.map((link) => [link.datacenter, link.via, link.state, behind(link.lagMs), link.outState, behind(link.outLagMs)])]);
-    if (said === this.drawn) return;
-    this.drawn = said;
-    const { found, rows } = places(own, links);
-    const columns = Math.max(...[...found.values()].map((place) => place.column));
-    const width = (columns + 1) * BOX.width + columns * GAP + 2;
-    const height = rows * ROW;
-    const svg = shape("svg", { viewBox: `0 0 ${width} ${height}`, role: "img" });
-    setAttribute(svg, "aria-label", links.map((link) => words(own, link)).join(" "));
-    for (const link of links) svg.append(...arrows(found.get(link.datacenter), found.get(found.get(link.datacenter).from ?? own), link));
-    for (const [name, place] of found) svg.append(box(name, place, name === own));
+  /** Draws the map. `local` is the name of this datacenter. */
+  draw(local, links) {
+    const serialized = JSON.stringify([local, links.map((link) => [link.datacenter, link.via, link.state, formatLag(link.lagMs), link.outState, formatLag(link.outLagMs)])]);
+    if (serialized === this.rendered) return;
+    this.rendered = serialized;
+    const { positions, rows } = layoutDatacenters(local, links);
+    const columns = Math.max(...[...positions.values()].map((position) => position.column));
+    const width = (columns + 1) * BOX.width + columns * COLUMN_GAP + 2;
+    const height = rows * ROW_HEIGHT;
+    const svg = svgElement("svg", { viewBox: `0 0 ${width} ${height}`, role: "img" });
+    setAttribute(svg, "aria-label", links.map((link) => describeLink(local, link)).join(" "));
+    for (const link of links) svg.append(...createArrows(positions.get(link.datacenter), positions.get(positions.get(link.datacenter).from ?? local), link));
+    for (const [name, position] of positions) svg.append(createBox(name, position, name === local));
     this.container.replaceChildren(svg);
     setAttribute(this.container, "class", `panel map columns-${columns}`);
   }
 }
 
-function words(own, link) {
-  const here = { starting: "have not come yet", down: `do not come, and are ${behind(link.lagMs)} old`, refused: "are refused" }[link.state] ?? `are here, ${behind(link.lagMs)} behind`;
-  const there = { starting: "may be there or not", down: "do not get there", refused: "do not get there", paused: "do not get there, because the link is paused there" }[link.outState] ?? `are there, ${behind(link.outLagMs)} behind`;
-  return `Flows of ${link.datacenter} ${here}; those of ${own} ${there}.`;
+function describeLink(local, link) {
+  const inbound = { starting: "starting", down: `down, ${formatLag(link.lagMs)} behind`, refused: "refused" }[link.state] ?? `${formatLag(link.lagMs)} behind`;
+  const outbound = { starting: "unknown", down: "down", refused: "down", paused: `paused in ${link.datacenter}` }[link.outState] ?? `${formatLag(link.outLagMs)} behind`;
+  return `Replication from ${link.datacenter}: ${inbound}; from ${local}: ${outbound}.`;
 }
 
-const left = (place) => 1 + place.column * (BOX.width + GAP);
-const middle = (place) => (place.row + 0.5) * ROW;
+const leftX = (position) => 1 + position.column * (BOX.width + COLUMN_GAP);
+const centerY = (position) => (position.row + 0.5) * ROW_HEIGHT;
 
-function box(name, place, isOwn) {
-  const group = shape("g", { class: isOwn ? "place own" : "place" });
-  const text = shape("text", { x: left(place) + BOX.width / 2, y: middle(place) + 4.5 });
+function createBox(name, position, isLocal) {
+  const group = svgElement("g", { class: isLocal ? "datacenter local" : "datacenter" });
+  const text = svgElement("text", { x: leftX(position) + BOX.width / 2, y: centerY(position) + 4.5 });
   const letters = [...name];
   setText(text, letters.length > NAME_MAX ? `${letters.slice(0, NAME_MAX - 1).join("")}…` : name);
-  group.append(shape("title", {}, name), shape("rect", { x: left(place), y: middle(place) - BOX.height / 2, width: BOX.width, height: BOX.height, rx: 7 }), text);
+  group.append(svgElement("title", {}, name), svgElement("rect", { x: leftX(position), y: centerY(position) - BOX.height / 2, width: BOX.width, height: BOX.height, rx: 7 }), text);
   return group;
 }
 
-/** The arrow for the other datacenter's flows to this one, and below it the one for the opposite direction. */
-function arrows(far, near, link) {
-  const [x, end] = [left(near) + BOX.width + 3, left(far) - 3];
-  const bend = end - LEVEL;
-  const [y, level] = [middle(near), middle(far)];
+/** Creates the inbound arrow of a link and the outbound arrow below it. */
+function createArrows(far, near, link) {
+  const [x, end] = [leftX(near) + BOX.width + 3, leftX(far) - 3];
+  const bend = end - LABEL_SEGMENT;
+  const [y, farY] = [centerY(near), centerY(far)];
   return [
-    ...arrow([[end, level - APART], [bend, level - APART], [x, y - APART]], link.state),
-    lag(end - LEVEL / 2, level - APART - 5, link.state, link.lagMs),
-    // A datacenter that reads through a hub does not report here how far it is.
-    ...arrow([[x, y + APART], [bend, level + APART], [end, level + APART]], link.outState),
-    lag(end - LEVEL / 2, level + APART + 13, link.outState === "starting" ? "?" : link.outState, link.outLagMs),
+    ...createArrow([[end, farY - ARROW_OFFSET], [bend, farY - ARROW_OFFSET], [x, y - ARROW_OFFSET]], link.state),
+    createLagLabel(end - LABEL_SEGMENT / 2, farY - ARROW_OFFSET - 5, link.state, link.lagMs),
+    // A datacenter that replicates through a hub does not report its lag to this one.
+    ...createArrow([[x, y + ARROW_OFFSET], [bend, farY + ARROW_OFFSET], [end, farY + ARROW_OFFSET]], link.outState),
+    createLagLabel(end - LABEL_SEGMENT / 2, farY + ARROW_OFFSET + 13, link.outState === "starting" ? "?" : link.outState, link.outLagMs),
   ];
 }
 
-function arrow(points, state) {
+function createArrow(points, state) {
   const [[x1, y1], [x2, y2]] = points.slice(-2);
   const length = Math.hypot(x2 - x1, y2 - y1);
   const [dx, dy] = [(x2 - x1) / length, (y2 - y1) / length];
-  const at = (back, aside) => `${(x2 - dx * back - dy * aside).toFixed(1)} ${(y2 - dy * back + dx * aside).toFixed(1)}`;
-  const kind = `arrow ${linkLevel(state)}`;
+  const pointAt = (back, aside) => `${(x2 - dx * back - dy * aside).toFixed(1)} ${(y2 - dy * back + dx * aside).toFixed(1)}`;
+  const className = `arrow ${linkLevel(state)}`;
   return [
-    shape("path", { class: kind, d: `M${points.slice(0, -1).map((point) => point.join(" ")).join("L")}L${at(6, 0)}` }),
-    shape("path", { class: `${kind} head`, d: `M${at(0, 0)}L${at(8, 4)}L${at(8, -4)}Z` }),
+    svgElement("path", { class: className, d: `M${points.slice(0, -1).map((point) => point.join(" ")).join("L")}L${pointAt(6, 0)}` }),
+    svgElement("path", { class: `${className} head`, d: `M${pointAt(0, 0)}L${pointAt(8, 4)}L${pointAt(8, -4)}Z` }),
   ];
 }
 
-function lag(x, y, state, ms) {
-  return shape("text", { class: `lag ${linkLevel(state)}`, x, y }, ["live", "syncing"].includes(state) ? behind(ms) : state);
+function createLagLabel(x, y, state, ms) {
+  return svgElement("text", { class: `lag ${linkLevel(state)}`, x, y }, ["live", "syncing"].includes(state) ? formatLag(ms) : state);
 }

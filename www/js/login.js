@@ -1,8 +1,7 @@
-// Exchanges an access token for a session. The token is never put into an address or into storage that a script could
-// read later.
+// Exchanges an access token for a session. The token is never placed in a URL or in storage that scripts can read.
 const form = document.getElementById("login");
 const token = document.getElementById("token");
-const problem = document.getElementById("problem");
+const errorMessage = document.getElementById("login-error");
 
 async function logIn() {
   const response = await fetch("/v1/login", {
@@ -12,16 +11,16 @@ async function logIn() {
     cache: "no-store",
   });
   if (response.ok) return "";
-  const answer = await response.json().catch(() => ({}));
-  if (response.status === 401) return answer.error?.message.includes("expired") ? answer.error.message : "This token is not accepted here.";
-  return answer.error?.message ?? `The node answers with HTTP status ${response.status}.`;
+  const payload = await response.json().catch(() => ({}));
+  if (response.status === 401) return payload.error?.message.includes("expired") ? payload.error.message : "Invalid access token.";
+  return payload.error?.message ?? `The node returned HTTP status ${response.status}.`;
 }
 
 form.addEventListener("submit", async (event) => {
   event.preventDefault();
-  const text = await logIn().catch(() => "This node does not answer.");
-  problem.hidden = !text;
-  problem.textContent = text;
+  const text = await logIn().catch(() => "This node is not responding.");
+  errorMessage.hidden = !text;
+  errorMessage.textContent = text;
   if (text) {
     token.select();
     return;

@@ -1,19 +1,17 @@
-// Links to the pages of other nodes, for when this node does not answer or is not ready.
+// URLs of the web UI on other nodes, for when this node is unreachable or not ready.
 
-/** The address of a node's page, as this browser can reach it. `status` is this node's status. */
-export function pageOf(node, status) {
+/** Returns the URL at which this browser can reach a node's web UI. `status` is this node's status. */
+export function nodeUrl(node, status) {
   const host = node.address === status.address ? location.hostname : node.address.includes(":") ? `[${node.address}]` : node.address;
   return `${location.protocol}//${host}:${node.rest}/`;
 }
 
-/** The address of a node's page if only its gRPC port is known. That port serves the page, too. */
-export const pageAt = (endpoint) => `${location.protocol}//${endpoint}/`;
+/** Returns the URL of a node's web UI given only its gRPC endpoint, which also serves the UI. */
+export const endpointUrl = (endpoint) => `${location.protocol}//${endpoint}/`;
 
-/**
- * The other nodes with a page, as {name, url}: those that this node is connected to, or all if it is connected to none.
- */
-export function others(status) {
+/** Returns {name, url} for each connected peer that has a web UI, or for all such peers if none is connected. */
+export function peerLinks(status) {
   const peers = status.peers.filter((peer) => peer.rest);
   const connected = peers.filter((peer) => peer.connected);
-  return (connected.length ? connected : peers).map((peer) => ({ name: peer.name, url: pageOf(peer, status) }));
+  return (connected.length ? connected : peers).map((peer) => ({ name: peer.name, url: nodeUrl(peer, status) }));
 }

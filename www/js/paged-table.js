@@ -1,125 +1,119 @@
-// A table that the node searches and pages. It is read again and again while its view is open.
+// Base class for tables that the node filters and paginates. The table is polled while its view is open.
 import { byId, setAttribute, setText } from "./dom.js";
-import { count } from "./format.js";
-import { Repeating } from "./polling-view.js";
+import { formatCount } from "./format.js";
+import { PollingView } from "./polling-view.js";
 
-const PAGE = 50;
+const PAGE_SIZE = 50;
 const REFRESH_MS = 2500;
-/**
- * A search may go through millions of rows. The pause before the next one is this many times as long as the search took.
- */
-const REST_SHARE = 5;
+/** A query may scan millions of rows, so the delay before the next poll is this multiple of the query's duration. */
+const POLL_DELAY_FACTOR = 5;
+
+/** Strips the index from a parameter name in an error message. The API reports a single address as `address[0]`. */
+const stripParamIndex = (message) => message.replace(/^(\w+)\[0\]/, "$1");
 
 /**
- * Removes the index from a parameter's name in an error message: the REST interface calls the only address
- * `address[0]`.
+ * Subclasses provide `rows`, `url(changes)`, `fetchResults(isCurrent)`, which fetches one page, and `show(result,
+ * isRefresh)`. `params` holds the parsed URL parameters.
  */
-const plainly = (message) => message.replace(/^(\w+)\[0\]/, "$1");
-
-/**
- * A subclass has `rows`, `address(changes)`, `find(isWanted)`, which reads a page, and `show(found, hold)`. `asked` is
- * what the page's address says.
- */
-export class PagedTable extends Repeating {
-  /** `name` begins the ids of the table's elements. */
+export class PagedTable extends PollingView {
+  /** `name` is the prefix of the IDs of the table's elements. */
   constructor(name, router) {
     super();
-    Object.assign(this, { name, router, number: 0, asked: { page: 1, cursor: "" } });
-    this.before = new Map([["", null]]); // cursor of a page → cursor of the page before it
-    this.form = this.part("form");
-    this.part("back").addEventListener("click", () => this.turn(-1));
-    this.part("next").addEventListener("click", () => this.turn(1));
-    this.part("live").addEventListener("change", () => this.load({ hold: true }));
+    Object.assign(this, { name, router, requestId: 0, params: { page: 1, cursor: "" } });
+    this.previousCursors = new Map([["", null]]); // cursor of a page → cursor of the previous page
+    this.form = this.element("form");
+    this.element("back").addEventListener("click", () => this.turnPage(-1));
+    this.element("next").addEventListener("click", () => this.turnPage(1));
+    this.element("live").addEventListener("change", () => this.load({ isRefresh: true }));
   }
 
-  part(id) {
+  element(id) {
     return byId(`${this.name}-${id}`);
   }
 
-  /** Shows the search of this address, or repeats it. */
+  /** Navigates to a URL, or reruns the query if the URL is already current. */
   go(hash) {
     if (hash === location.hash) this.load();
     else this.router.go(hash);
   }
 
-  turn(step) {
-    const { page, cursor } = this.asked;
-    if (step > 0) this.before.set(this.next, cursor);
-    const known = this.before.get(cursor);
-    this.router.go(this.address(step > 0 ? { page: page + 1, cursor: this.next } : known ? { page: page - 1, cursor: known } : { page: 1, cursor: "" }));
+  turnPage(step) {
+    const { page, cursor } = this.params;
+    if (step > 0) this.previousCursors.set(this.nextCursor, cursor);
+    const previousCursor = this.previousCursors.get(cursor);
+    this.router.go(this.url(step > 0 ? { page: page + 1, cursor: this.nextCursor } : previousCursor ? { page: page - 1, cursor: previousCursor } : { page: 1, cursor: "" }));
     scrollTo(0, 0);
   }
 
-  /** The page that an address names, as {page, cursor}. */
-  pageIn(parameters) {
+  /** Returns {page, cursor} from the URL parameters. */
+  parsePage(parameters) {
     const cursor = parameters.get("cursor") ?? "";
     return { page: cursor ? Math.max(2, Number.parseInt(parameters.get("page"), 10) || 2) : 1, cursor };
   }
 
   close() {
     super.close();
-    this.number += 1;
+    this.requestId += 1;
   }
 
-  /** Loads the page, and repeats that while the view is open. A later call replaces one in progress. */
-  async load({ hold = false } = {}) {
-    const number = ++this.number;
-    const begun = performance.now();
-    const problem = this.part("error");
+  /** Loads the page and schedules the next refresh. A later call supersedes one in progress. */
+  async load({ isRefresh = false } = {}) {
+    const requestId = ++this.requestId;
+    const startedAt = performance.now();
+    const errorMessage = this.element("error");
     clearTimeout(this.timer);
-    if (!hold) this.setOld(true); // the rows do not match the new search yet
+    if (!isRefresh) this.setStale(true); // the rows are still those of the previous query
     try {
-      const found = await this.find(() => number === this.number);
-      if (number !== this.number) return;
-      problem.hidden = true;
-      this.setOld(false);
-      this.show(found, hold);
+      const result = await this.fetchResults(() => requestId === this.requestId);
+      if (requestId !== this.requestId) return;
+      errorMessage.hidden = true;
+      this.setStale(false);
+      this.show(result, isRefresh);
     } catch (error) {
-      if (number !== this.number) return;
-      const hasRows = this.rows.parts.size > 0;
-      setText(problem, this.isOld && hasRows && error.status !== 400 ? `${error.message}. The rows below are those of before.` : plainly(error.message));
-      problem.hidden = hold && error.status === 0; // then the headline above the view already says that the node does not answer
-      this.part("back").disabled = this.asked.page < 2;
-      if (error.status === 400) this.part("table").hidden = true; // the rows would be those of the last valid search
+      if (requestId !== this.requestId) return;
+      const hasRows = this.rows.rowsByKey.size > 0;
+      setText(errorMessage, this.isStale && hasRows && error.status !== 400 ? `${error.message}. Showing the previous results.` : stripParamIndex(error.message));
+      errorMessage.hidden = isRefresh && error.status === 0; // the health summary already reports an unreachable node
+      this.element("back").disabled = this.params.page < 2;
+      if (error.status === 400) this.element("table").hidden = true; // the rows belong to the last valid query
     }
-    if (this.part("live").checked) this.repeat(Math.max(REFRESH_MS, REST_SHARE * (performance.now() - begun)));
+    if (this.element("live").checked) this.scheduleRefresh(Math.max(REFRESH_MS, POLL_DELAY_FACTOR * (performance.now() - startedAt)));
   }
 
-  setOld(isOld) {
-    this.isOld = isOld;
-    const table = this.part("table");
-    table.classList.toggle("old", isOld);
-    setAttribute(table, "aria-busy", isOld ? "true" : null);
+  setStale(isStale) {
+    this.isStale = isStale;
+    const table = this.element("table");
+    table.classList.toggle("stale", isStale);
+    setAttribute(table, "aria-busy", isStale ? "true" : null);
   }
 
   /**
-   * Reads a whole page. `read({limit, cursor})` may return only a part of it, as {rows, cursor}, with the cursor of the
-   * rest.
+   * Fetches a full page. `fetchBatch({limit, cursor})` returns {rows, cursor} and may return fewer than `limit` rows.
    */
-  async readPage(read, isWanted) {
+  async fetchPage(fetchBatch, isCurrent) {
     const rows = [];
-    let { cursor } = this.asked;
+    let { cursor } = this.params;
     do {
-      const part = await read({ limit: PAGE - rows.length, cursor });
-      rows.push(...part.rows);
-      ({ cursor } = part);
-    } while (cursor && rows.length < PAGE && isWanted());
+      const batch = await fetchBatch({ limit: PAGE_SIZE - rows.length, cursor });
+      rows.push(...batch.rows);
+      ({ cursor } = batch);
+    } while (cursor && rows.length < PAGE_SIZE && isCurrent());
     return { rows, cursor };
   }
 
-  /** Shows the rows of a page, or the text `nothing` if there are none. `cursor` is that of the next page. */
-  showPage({ rows, cursor }, hold, nothing) {
-    const { page } = this.asked;
-    const first = (page - 1) * PAGE;
-    this.next = cursor;
-    const held = this.rows.show(rows, { hold });
-    const range = rows.length ? `${count(first + 1)} to ${count(first + rows.length)}` : "";
-    setText(this.part("range"), held ? `${range}, not moved while text is selected` : range);
-    this.part("back").disabled = page < 2;
-    setText(this.part("back"), page > 2 && !this.before.get(this.asked.cursor) ? "First page" : "Previous");
-    this.part("next").disabled = !cursor;
-    this.part("table").hidden = !rows.length;
-    this.part("empty").hidden = rows.length > 0;
-    setText(this.part("empty"), nothing);
+  /** Renders a page, or `emptyMessage` if it has no rows. `cursor` points to the next page. */
+  showPage({ rows, cursor }, isRefresh, emptyMessage) {
+    const { page } = this.params;
+    const offset = (page - 1) * PAGE_SIZE;
+    this.nextCursor = cursor;
+    const isFrozen = this.rows.show(rows, { isRefresh });
+    const range = rows.length ? `${formatCount(offset + 1)} to ${formatCount(offset + rows.length)}` : "";
+    setText(this.element("range"), isFrozen ? `${range}, updates paused while text is selected` : range);
+    this.element("back").disabled = page < 2;
+    setText(this.element("back"), page > 2 && !this.previousCursors.get(this.params.cursor) ? "First page" : "Previous");
+    this.element("next").disabled = !cursor;
+    this.element("table").hidden = !rows.length;
+    this.element("empty").hidden = rows.length > 0;
+    setText(this.element("empty"), emptyMessage);
   }
 }

@@ -1,35 +1,35 @@
-// The caller's rights. A button for a forbidden action is disabled, and its tooltip names the missing right.
+// Permissions of the current user. Buttons for forbidden actions are disabled, with the missing permission as tooltip.
 import { get } from "./api.js";
 
-const NAMES = { admin: "admin", write_flows: "flows: write", write_keys: "keys: write", write_sticks: "sticks: write" };
-let caller = null;
+const PERMISSION_LABELS = { admin: "admin", write_flows: "flows: write", write_keys: "keys: write", write_sticks: "sticks: write" };
+let principal = null;
 
-/** Asks the node for the caller's name and rights; null: the node does not report them. */
-export async function learnRights() {
-  caller = await get("/v1/login").catch(() => null);
-  return caller;
+/** Fetches the user's name and permissions. Returns null if the node does not report them. */
+export async function loadPermissions() {
+  principal = await get("/v1/login").catch(() => null);
+  return principal;
 }
 
-/** Whether the caller has a right. Older nodes do not report rights, so every action is tried there. */
-export const allows = (right) => caller?.may?.[right] !== false;
+/** Returns whether the user has a permission. Older nodes do not report permissions, so all actions are offered. */
+export const hasPermission = (permission) => principal?.may?.[permission] !== false;
 
-/** Whether the caller lacks any right. */
-export const isLimited = () => !Object.keys(NAMES).every(allows);
+/** Returns whether the user lacks any permission. */
+export const isRestricted = () => !Object.keys(PERMISSION_LABELS).every(hasPermission);
 
-/** The prefixes of the keys that a caller may read who may not read all. */
-export const ownPrefixes = () => (caller?.rights ?? []).flatMap((right) => /^keys: (?:read|write) (.+)$/.exec(right)?.[1] ?? []);
+/** Returns the key prefixes that a user with prefix-scoped permissions may read. */
+export const readablePrefixes = () => (principal?.rights ?? []).flatMap((permission) => /^keys: (?:read|write) (.+)$/.exec(permission)?.[1] ?? []);
 
-export const nameOfCaller = () => caller?.name ?? "";
+export const principalName = () => principal?.name ?? "";
 
-/** The tooltip that `enable` last set on each button for a missing right. */
+/** The "permission denied" tooltip that `setEnabled` last set on each button. */
 const denials = new WeakMap();
 
-/** Enables a button if the action `isPossible` and the caller has the right for it. */
-export function enable(button, isPossible, right) {
-  const isAllowed = allows(right);
-  button.disabled = !isPossible || !isAllowed;
+/** Enables a button if the action is available and the user has the permission for it. */
+export function setEnabled(button, isAvailable, permission) {
+  const isAllowed = hasPermission(permission);
+  button.disabled = !isAvailable || !isAllowed;
   if (!isAllowed) {
-    button.title = `${nameOfCaller() || "You"} may not do this: it needs the right “${NAMES[right]}”.`;
+    button.title = `Permission denied${principalName() ? ` for ${principalName()}` : ""}: requires “${PERMISSION_LABELS[permission]}”.`;
     denials.set(button, button.title);
   } else if (button.title === denials.get(button)) button.title = "";
 }

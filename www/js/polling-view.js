@@ -1,10 +1,10 @@
-// What the views share that read the node again and again while they are open.
+// Base class for views that poll the node while they are open.
 import { hasDialog } from "./dialog.js";
 
-const LOOK_MS = 1000;
+const POSTPONE_MS = 1000;
 
-/** A subclass has `load()`, which ends with `repeat`. */
-export class Repeating {
+/** Subclasses implement `load()`, which must end by calling `scheduleRefresh()`. */
+export class PollingView {
   constructor() {
     this.isOpen = false;
   }
@@ -14,12 +14,12 @@ export class Repeating {
     this.isOpen = false;
   }
 
-  /** Loads again after this time. If the page is hidden or has a dialog then, it waits for the end of that. */
-  repeat(waitMs) {
+  /** Reloads after `waitMs`. The reload is postponed while the tab is hidden or a dialog is open. */
+  scheduleRefresh(waitMs) {
     clearTimeout(this.timer);
     this.timer = setTimeout(() => {
-      if (document.hidden || hasDialog()) this.repeat(LOOK_MS);
-      else this.load({ hold: true });
+      if (document.hidden || hasDialog()) this.scheduleRefresh(POSTPONE_MS);
+      else this.load({ isRefresh: true });
     }, waitMs);
   }
 }

@@ -1,93 +1,93 @@
-// The page's address: #/view?name=value. It describes all that a view shows, so a view can be shared, reloaded, and
-// reached by the back button.
+// Hash router for URLs of the form #/view?name=value. The URL holds the full state of a view, so views can be shared,
+// reloaded and reached with the back button.
 
-/** Parses "#/keys?prefix=a%2Fb" into {view, parameters}. Any other text gives a view that does not exist. */
-export function parse(hash) {
+/** Parses "#/keys?prefix=a%2Fb" into {view, parameters}. Malformed input yields an unknown view name. */
+export function parseRoute(hash) {
   const [, view, search] = /^#?\/?([^?]*)\??(.*)$/s.exec(hash);
   return { view: view || "overview", parameters: new URLSearchParams(search) };
 }
 
-/** The address of a view. Empty parameters are left out; a list becomes several parameters of the same name. */
-export function address(view, parameters = {}) {
+/** Returns the URL of a view. Omits empty parameters and repeats a parameter for each element of an array. */
+export function viewUrl(view, parameters = {}) {
   const search = new URLSearchParams();
   for (const [name, value] of Object.entries(parameters)) {
-    for (const one of Array.isArray(value) ? value : [value]) {
-      if (one !== "" && one !== null && one !== undefined) search.append(name, one);
+    for (const item of Array.isArray(value) ? value : [value]) {
+      if (item !== "" && item !== null && item !== undefined) search.append(name, item);
     }
   }
   const text = search.toString().replaceAll("%2F", "/").replaceAll("%3A", ":").replaceAll("%2C", ",");
   return `#/${view === "overview" ? "" : view}${text ? `?${text}` : ""}`;
 }
 
-/** The page's only router. It calls `show(route)` whenever the address has changed and the guard has agreed. */
+/** Calls `onRoute(route)` whenever the URL changes and the guard allows it. There is one instance. */
 export class Router {
-  constructor(show) {
-    this.show = show;
-    this.shown = { at: 0, hash: null };
+  constructor(onRoute) {
+    this.onRoute = onRoute;
+    this.current = { at: 0, hash: null };
     this.guard = null;
-    this.asking = false;
+    this.isPrompting = false;
   }
 
   /**
-   * Sets the guard. `guard(route)` may return a function that asks the user whether to leave, and resolves to true or
-   * false.
+   * Sets the navigation guard. `guard(route)` may return a function that prompts the user and resolves to whether to
+   * navigate.
    */
-  guardWith(guard) {
+  setGuard(guard) {
     this.guard = guard;
   }
 
   start() {
-    // Some browsers report a new hash by only one of these events, some by both.
-    addEventListener("popstate", () => this.arrive());
-    addEventListener("hashchange", () => this.arrive());
-    this.arrive();
+    // Browsers report a hash change with either or both of these events.
+    addEventListener("popstate", () => this.handleNavigation());
+    addEventListener("hashchange", () => this.handleNavigation());
+    this.handleNavigation();
   }
 
-  /** Goes to an address, with a new entry in the history, as a link does. */
+  /** Navigates to a URL and adds a history entry, like a link. */
   go(hash) {
     if (hash !== location.hash) location.hash = hash;
   }
 
-  /** Replaces the address of the present entry in the history. Nothing is shown anew. */
-  rename(hash) {
-    if (this.asking || this.shown.hash !== location.hash) return; // the user is going to another address
+  /** Replaces the URL of the current history entry without rendering. */
+  replace(hash) {
+    if (this.isPrompting || this.current.hash !== location.hash) return; // another navigation is in progress
     history.replaceState(history.state, "", hash);
-    this.shown.hash = location.hash;
+    this.current.hash = location.hash;
   }
 
   /**
-   * Returns from a dialog to the address over which it was opened. Goes back in the history if the user came from
-   * there, and otherwise replaces the address.
+   * Returns from a dialog to the URL underneath it. Goes back in the history if the user came from that URL, and
+   * replaces the current URL otherwise.
    */
   back(hash) {
     if (history.state?.from === hash) history.back();
-    else this.rename(hash);
+    else this.replace(hash);
   }
 
   /**
-   * The number of the present entry in the history. Each entry stores its number, so that a user who wants to stay can
-   * be brought back, and the address from which it was opened.
+   * Returns the index of the current history entry. Each entry stores its index, so that a canceled navigation can be
+   * undone, and the URL from which it was opened.
    */
-  place() {
-    if (!Number.isInteger(history.state?.at)) history.replaceState({ at: this.shown.at + 1, from: this.shown.hash }, "");
+  historyIndex() {
+    if (!Number.isInteger(history.state?.at)) history.replaceState({ at: this.current.at + 1, from: this.current.hash }, "");
     return history.state.at;
   }
 
-  async arrive() {
-    const at = this.place();
-    if (this.asking || (at === this.shown.at && location.hash === this.shown.hash)) return;
-    const question = this.guard?.(parse(location.hash));
-    if (question) {
-      this.asking = true;
-      const leaves = await question();
-      this.asking = false;
-      if (!leaves) {
-        const way = this.shown.at - this.place();
-        if (way) history.go(way);
+  async handleNavigation() {
+    const index = this.historyIndex();
+    if (this.isPrompting || (index === this.current.at && location.hash === this.current.hash)) return;
+    const prompt = this.guard?.(parseRoute(location.hash));
+    if (prompt) {
+      this.isPrompting = true;
+      const confirmed = await prompt();
+      this.isPrompting = false;
+      if (!confirmed) {
+        const delta = this.current.at - this.historyIndex();
+        if (delta) history.go(delta);
         return;
       }
     }
-    this.shown = { at: this.place(), hash: location.hash };
-    this.show(parse(location.hash));
+    this.current = { at: this.historyIndex(), hash: location.hash };
+    this.onRoute(parseRoute(location.hash));
   }
 }

@@ -1,16 +1,16 @@
-// Shows a section of the manual in a dialog. The node serves the manual itself, so this works without the internet.
-import { look } from "./dialog.js";
+// Shows a section of the manual in a dialog. The node serves the manual, so this works without internet access.
+import { showDialog } from "./dialog.js";
 import { h } from "./dom.js";
 
-const pages = new Map();
+const pageCache = new Map();
 
-async function load(name) {
-  if (!pages.has(name)) {
+async function fetchPage(name) {
+  if (!pageCache.has(name)) {
     const response = await fetch(`docs/${name}`, { credentials: "same-origin" });
-    if (!response.ok) throw new Error("This node has no manual with it.");
-    pages.set(name, await response.text());
+    if (!response.ok) throw new Error("The manual is not installed on this node.");
+    pageCache.set(name, await response.text());
   }
-  return pages.get(name);
+  return pageCache.get(name);
 }
 
 /** Handles a click on a link to the manual. */
@@ -23,28 +23,28 @@ export function openRunbook(event) {
 async function show(name, anchor) {
   const content = h("div", { class: "runbook" });
   let title = h("h2", {}, "Runbook");
-  const turn = async (page, to) => {
+  const navigate = async (page, targetAnchor) => {
     try {
-      const section = sectionOf(await load(page), to);
-      content.replaceChildren(...render(section.lines, page, turn));
+      const section = findSection(await fetchPage(page), targetAnchor);
+      content.replaceChildren(...render(section.lines, page, navigate));
       title.textContent = section.title;
       content.scrollTop = 0;
     } catch (error) {
       content.replaceChildren(h("p", {}, error.message));
     }
   };
-  const closed = look({ title: "Runbook", content: [content], isWide: true });
+  const closed = showDialog({ title: "Runbook", content: [content], isWide: true });
   title = content.parentElement.querySelector("h2");
-  turn(name, anchor);
+  navigate(name, anchor);
   await closed;
 }
 
-/** The anchor of a heading, as the manual's own links have it. */
+/** Returns the anchor of a heading, as used by the links in the manual. */
 export const slug = (heading) =>
   heading.replace(/\[([^\]]*)\]\([^)]*\)/g, "$1").toLowerCase().replace(/[^\p{L}\p{N}_\- ]/gu, "").replaceAll(" ", "-");
 
-/** {title, lines} of the section with this anchor; the whole page if there is none. */
-export function sectionOf(text, anchor) {
+/** Returns {title, lines} of the section with this anchor, or of the entire page if there is no such section. */
+export function findSection(text, anchor) {
   const lines = text.split("\n");
   const level = (line) => /^(#{1,6}) /.exec(line)?.[1].length ?? 0;
   const first = lines.findIndex((line) => level(line) && slug(line.replace(/^#+ /, "")) === anchor);
@@ -53,45 +53,45 @@ export function sectionOf(text, anchor) {
   return { title: lines[first].replace(/^#+ /, ""), lines: lines.slice(first + 1, length < 0 ? undefined : first + 1 + length) };
 }
 
-/** Renders the part of Markdown that the manual uses. */
-function render(lines, page, turn) {
-  const text = (line) => inline(line, page, turn);
-  const found = [];
-  let at = 0;
-  const take = (test) => {
+/** Renders the subset of Markdown that the manual uses. */
+function render(lines, page, navigate) {
+  const renderText = (line) => renderInline(line, page, navigate);
+  const blocks = [];
+  let position = 0;
+  const takeWhile = (predicate) => {
     const taken = [];
-    while (at < lines.length && test(lines[at])) taken.push(lines[at++]);
+    while (position < lines.length && predicate(lines[position])) taken.push(lines[position++]);
     return taken;
   };
-  while (at < lines.length) {
-    const line = lines[at];
-    if (!line.trim()) at += 1;
-    else if (line.startsWith("#")) found.push(h("h3", {}, ...text(lines[at++].replace(/^#+ /, ""))));
+  while (position < lines.length) {
+    const line = lines[position];
+    if (!line.trim()) position += 1;
+    else if (line.startsWith("#")) blocks.push(h("h3", {}, ...renderText(lines[position++].replace(/^#+ /, ""))));
     else if (line.startsWith("```")) {
-      at += 1;
-      found.push(h("pre", {}, take((one) => !one.startsWith("```")).join("\n")));
-      at += 1;
-    } else if (line.startsWith("    ")) found.push(h("pre", {}, take((one) => one.startsWith("    ") || !one.trim()).map((one) => one.slice(4)).join("\n").trimEnd()));
-    else if (line.startsWith("|")) found.push(table(take((one) => one.startsWith("|")), text));
-    else if (/^(- |\d+\. )/.test(line)) found.push(list(take((one) => /^(- |\d+\. |\s)/.test(one) || (!one.trim() && /^\s+\S/.test(lines[at + 1] ?? ""))), text));
-    else found.push(h("p", {}, ...text(take((one) => one.trim() && !/^(#|\||```|- |\d+\. )/.test(one)).join(" "))));
+      position += 1;
+      blocks.push(h("pre", {}, takeWhile((next) => !next.startsWith("```")).join("\n")));
+      position += 1;
+    } else if (line.startsWith("    ")) blocks.push(h("pre", {}, takeWhile((next) => next.startsWith("    ") || !next.trim()).map((next) => next.slice(4)).join("\n").trimEnd()));
+    else if (line.startsWith("|")) blocks.push(renderTable(takeWhile((next) => next.startsWith("|")), renderText));
+    else if (/^(- |\d+\. )/.test(line)) blocks.push(renderList(takeWhile((next) => /^(- |\d+\. |\s)/.test(next) || (!next.trim() && /^\s+\S/.test(lines[position + 1] ?? ""))), renderText));
+    else blocks.push(h("p", {}, ...renderText(takeWhile((next) => next.trim() && !/^(#|\||```|- |\d+\. )/.test(next)).join(" "))));
   }
-  return found;
+  return blocks;
 }
 
-function table(lines, text) {
+function renderTable(lines, renderText) {
   const cells = (line) => line.replace(/^\||\|$/g, "").split(/(?<!\\)\|/).map((cell) => cell.trim());
   const [head, , ...rows] = lines;
   const names = cells(head);
   return h(
     "table",
     {},
-    names.some(Boolean) ? h("thead", {}, h("tr", {}, ...names.map((name) => h("th", { scope: "col" }, ...text(name))))) : null,
-    h("tbody", {}, ...rows.map((row) => h("tr", {}, ...cells(row).map((cell) => h("td", {}, ...text(cell)))))),
+    names.some(Boolean) ? h("thead", {}, h("tr", {}, ...names.map((name) => h("th", { scope: "col" }, ...renderText(name))))) : null,
+    h("tbody", {}, ...rows.map((row) => h("tr", {}, ...cells(row).map((cell) => h("td", {}, ...renderText(cell)))))),
   );
 }
 
-function list(lines, text) {
+function renderList(lines, renderText) {
   const isOrdered = /^\d/.test(lines[0]);
   const items = [];
   for (const line of lines) {
@@ -99,25 +99,25 @@ function list(lines, text) {
     else if (/^ {7}/.test(line)) items.at(-1)[1].push(line.slice(7));
     else if (line.trim()) items.at(-1)[0].push(line.trim());
   }
-  return h(isOrdered ? "ol" : "ul", {}, ...items.map(([words, code]) => h("li", {}, ...text(words.join(" ")), code.length ? h("pre", {}, code.join("\n")) : null)));
+  return h(isOrdered ? "ol" : "ul", {}, ...items.map(([textLines, code]) => h("li", {}, ...renderText(textLines.join(" ")), code.length ? h("pre", {}, code.join("\n")) : null)));
 }
 
-function inline(line, page, turn) {
-  const found = [];
-  for (const [whole, code, bold, label, target] of line.matchAll(/`([^`]+)`|\*\*([^*]+)\*\*|\[([^\]]+)\]\(([^)]+)\)|[^`*[]+|[`*[]/g)) {
-    if (code) found.push(h("code", {}, code));
-    else if (bold) found.push(h("strong", {}, bold));
-    else if (target) found.push(link(label, target, page, turn));
-    else found.push(whole);
+function renderInline(line, page, navigate) {
+  const nodes = [];
+  for (const [match, code, bold, label, target] of line.matchAll(/`([^`]+)`|\*\*([^*]+)\*\*|\[([^\]]+)\]\(([^)]+)\)|[^`*[]+|[`*[]/g)) {
+    if (code) nodes.push(h("code", {}, code));
+    else if (bold) nodes.push(h("strong", {}, bold));
+    else if (target) nodes.push(renderLink(label, target, page, navigate));
+    else nodes.push(match);
   }
-  return found;
+  return nodes;
 }
 
-/** A link to another part of the manual. Links to other places become plain text. */
-function link(label, target, page, turn) {
+/** Renders a link within the manual. External links become plain text. */
+function renderLink(label, target, page, navigate) {
   const [path, anchor = ""] = target.split("#");
   const isManual = (page.includes("/") ? /^(\.\.\/)?[\w-]+\.md$/ : /^([\w-]+\/)?[\w-]+\.md$/).test(path);
   if (path && !isManual) return label.replaceAll("`", "");
   const name = path ? new URL(path, `http://manual/${page}`).pathname.slice(1) : page;
-  return h("button", { type: "button", class: "textlink", onclick: () => turn(name, anchor) }, label.replaceAll("`", ""));
+  return h("button", { type: "button", class: "textlink", onclick: () => navigate(name, anchor) }, label.replaceAll("`", ""));
 }

@@ -1,14 +1,15 @@
-// The search field in the header: "/" focuses it. Enter opens the only match, or else the list of results.
+// Search box in the header. "/" focuses it. Enter opens the match if there is exactly one, and the result list
+// otherwise.
 import { byId, h, setText } from "./dom.js";
 import { isAddress } from "./format.js";
-import { address } from "./router.js";
+import { viewUrl } from "./router.js";
 import { search } from "./search.js";
 
-export class Finder {
-  constructor(router, live) {
-    const form = byId("find");
+export class SearchBox {
+  constructor(router, store) {
+    const form = byId("search-box");
     const field = form.elements.text;
-    let latest = 0;
+    let latestRequestId = 0;
     addEventListener("keydown", (event) => {
       const isTyping = event.target.closest?.("input, select, textarea, dialog");
       if (event.key !== "/" || isTyping || event.ctrlKey || event.metaKey || event.altKey) return;
@@ -23,9 +24,9 @@ export class Finder {
       event.preventDefault();
       const text = field.value.trim();
       if (!text) return;
-      const request = (latest += 1);
-      const url = await destinationOf(text, live);
-      if (request !== latest) return;
+      const requestId = (latestRequestId += 1);
+      const url = await resolveSearchUrl(text, store);
+      if (requestId !== latestRequestId) return;
       field.blur();
       if (url.startsWith("#")) router.go(url);
       else location.assign(url);
@@ -33,36 +34,36 @@ export class Finder {
   }
 }
 
-async function destinationOf(text, live) {
-  if (isAddress(text)) return address("client", { address: text });
-  const { matches } = await search(text, live);
-  return matches.length === 1 && !matches[0].isSimilar ? matches[0].url : address("search", { text });
+async function resolveSearchUrl(text, store) {
+  if (isAddress(text)) return viewUrl("client", { address: text });
+  const { matches } = await search(text, store);
+  return matches.length === 1 && !matches[0].isPartial ? matches[0].url : viewUrl("search", { text });
 }
 
-/** The view that lists the matches of a search, or says that there are none. */
-export class SearchResults {
-  constructor(live) {
-    this.live = live;
+/** Lists the results of a search. */
+export class SearchView {
+  constructor(store) {
+    this.store = store;
     this.text = "";
   }
 
-  address() {
-    return address("search", { text: this.text });
+  url() {
+    return viewUrl("search", { text: this.text });
   }
 
   async open(parameters) {
     const text = parameters.get("text") ?? "";
     this.text = text;
-    setText(byId("search-sub"), "Searching …");
+    setText(byId("search-sub"), "Searching…");
     byId("search-rows").replaceChildren();
     byId("search-hint").hidden = byId("search-errors").hidden = true;
-    const { matches, errors } = await search(text, this.live);
+    const { matches, errors } = await search(text, this.store);
     if (text !== this.text) return;
-    setText(byId("search-sub"), matches.length ? `${matches.length} ${matches.length === 1 ? "result" : "results"} for “${text}”` : `Nothing found for “${text}”`);
-    byId("search-rows").replaceChildren(...matches.map(({ label, detail, url }) => h("li", {}, h("a", { href: url }, label), " ", h("span", { class: "faint" }, detail))));
+    setText(byId("search-sub"), matches.length ? `${matches.length} ${matches.length === 1 ? "result" : "results"} for “${text}”` : `No results for “${text}”`);
+    byId("search-rows").replaceChildren(...matches.map(({ label, detail, url }) => h("li", {}, h("a", { href: url }, label), " ", h("span", { class: "muted" }, detail))));
     byId("search-hint").hidden = matches.length > 0;
     byId("search-errors").hidden = !errors.length;
-    setText(byId("search-errors"), `The search is incomplete: ${errors.join("; ")}`);
+    setText(byId("search-errors"), `Results may be incomplete: ${errors.join("; ")}`);
   }
 
   close() {}

@@ -1,23 +1,23 @@
-// The button for login and logout. Callers who have logged in can log out; callers without a token can log in.
-import { call } from "./api.js";
+// Login and logout button. It offers logout to users with a session, and login to anonymous users.
+import { requestJson } from "./api.js";
 import { byId, setText } from "./dom.js";
-import { learnRights } from "./permissions.js";
+import { loadPermissions } from "./permissions.js";
 
-/** The address of the login page, which leads back to the present view. */
-export const loginAddress = () => `/login${location.hash}`;
+/** Returns the URL of the login page, which redirects back to the current view. */
+export const loginUrl = () => `/login${location.hash}`;
 
 async function logOut() {
-  await call("DELETE", "/v1/login").catch(() => null);
+  await requestJson("DELETE", "/v1/login").catch(() => null);
   location.reload();
 }
 
 export async function showSession() {
-  const who = await learnRights();
-  if (!who || who.shown_by === "not asked" || who.shown_by === "certificate") return;
+  const principal = await loadPermissions();
+  if (!principal || principal.shown_by === "not asked" || principal.shown_by === "certificate") return;
   const button = byId("session");
-  const isKnown = who.shown_by === "token";
-  setText(button, isKnown ? "Log out" : "Log in");
-  button.title = isKnown ? `${who.name}: ${who.rights.join(", ")}` : "";
+  const isLoggedIn = principal.shown_by === "token";
+  setText(button, isLoggedIn ? "Log out" : "Log in");
+  button.title = isLoggedIn ? `${principal.name}: ${principal.rights.join(", ")}` : "";
   button.hidden = false;
-  button.addEventListener("click", () => (isKnown ? logOut() : location.assign(loginAddress())));
+  button.addEventListener("click", () => (isLoggedIn ? logOut() : location.assign(loginUrl())));
 }

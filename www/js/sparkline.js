@@ -1,49 +1,47 @@
-// A curve of a rate over the last minute, with its scale and time, and a description for screen readers.
-import { ceilingOf } from "./chart.js";
-import { h, setText, shape } from "./dom.js";
-import { compact } from "./format.js";
+// Sparkline of a rate over the last minute, with axis labels and a description for screen readers.
+import { niceCeiling } from "./chart.js";
 import { WINDOW_MS } from "./cluster-store.js";
+import { h, setText, svgElement } from "./dom.js";
+import { formatCompact } from "./format.js";
 
 const WIDTH = 240;
 const HEIGHT = 48;
-const TOP = 2;
-const GAP_MS = 7000;
+const PADDING_TOP = 2;
+const SAMPLE_GAP_MAX_MS = 7000;
 
 export class Sparkline {
   /** `label` names the rate. */
   constructor(label) {
     this.label = label;
-    this.area = shape("path", { class: "area" });
-    this.line = shape("path", { class: "line" });
-    this.svg = shape("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", "aria-hidden": "true" });
-    this.svg.append(shape("path", { class: "scale", d: `M0 ${TOP}H${WIDTH}` }), shape("path", { class: "base", d: `M0 ${HEIGHT - 1}H${WIDTH}` }), this.area, this.line);
-    this.most = h("span", { class: "most" });
-    const times = h("span", { class: "times" }, h("span", {}, "1 min ago"), h("span", {}, "now"));
-    this.root = h("div", { class: "spark", role: "img" }, this.most, this.svg, times);
+    this.area = svgElement("path", { class: "area" });
+    this.line = svgElement("path", { class: "line" });
+    this.svg = svgElement("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", "aria-hidden": "true" });
+    this.svg.append(svgElement("path", { class: "gridline", d: `M0 ${PADDING_TOP}H${WIDTH}` }), svgElement("path", { class: "baseline", d: `M0 ${HEIGHT - 1}H${WIDTH}` }), this.area, this.line);
+    this.maxLabel = h("span", { class: "axis-max" });
+    const xAxis = h("span", { class: "x-axis" }, h("span", {}, "1 min ago"), h("span", {}, "now"));
+    this.root = h("div", { class: "spark", role: "img" }, this.maxLabel, this.svg, xAxis);
   }
 
-  /**
-   * Draws [{at, value}], oldest first, as of the time `now`. A null, or a time without samples, interrupts the line.
-   */
+  /** Draws [{at, value}], oldest first, ending at `now`. A null value or a gap between samples breaks the line. */
   draw(samples, now) {
-    const seen = samples.filter((sample) => now - sample.at <= WINDOW_MS);
-    const values = seen.map((sample) => sample.value).filter((value) => value !== null);
-    const scale = ceilingOf(Math.max(1, ...values));
-    const runs = [];
-    let before = null;
-    for (const { at, value } of seen) {
+    const visible = samples.filter((sample) => now - sample.at <= WINDOW_MS);
+    const values = visible.map((sample) => sample.value).filter((value) => value !== null);
+    const yMax = niceCeiling(Math.max(1, ...values));
+    const segments = [];
+    let previousAt = null;
+    for (const { at, value } of visible) {
       if (value !== null) {
-        const point = [(WIDTH * (1 - (now - at) / WINDOW_MS)).toFixed(1), (HEIGHT - 1 - (value / scale) * (HEIGHT - 1 - TOP)).toFixed(1)];
-        if (before !== null && at - before < GAP_MS) runs.at(-1).push(point);
-        else runs.push([point]);
+        const point = [(WIDTH * (1 - (now - at) / WINDOW_MS)).toFixed(1), (HEIGHT - 1 - (value / yMax) * (HEIGHT - 1 - PADDING_TOP)).toFixed(1)];
+        if (previousAt !== null && at - previousAt < SAMPLE_GAP_MAX_MS) segments.at(-1).push(point);
+        else segments.push([point]);
       }
-      before = value === null ? null : at;
+      previousAt = value === null ? null : at;
     }
     const path = (points) => points.map((point) => point.join(" ")).join("L");
-    this.line.setAttribute("d", runs.map((run) => `M${path(run)}`).join(""));
-    this.area.setAttribute("d", runs.map((run) => `M${run[0][0]} ${HEIGHT}L${path(run)}V${HEIGHT}Z`).join(""));
-    setText(this.most, `${compact(scale)}/s`);
-    const span = values.length ? `between ${compact(Math.min(...values))} and ${compact(Math.max(...values))} per second` : "not known";
-    this.root.setAttribute("aria-label", `${this.label} in the last minute: ${span}`);
+    this.line.setAttribute("d", segments.map((segment) => `M${path(segment)}`).join(""));
+    this.area.setAttribute("d", segments.map((segment) => `M${segment[0][0]} ${HEIGHT}L${path(segment)}V${HEIGHT}Z`).join(""));
+    setText(this.maxLabel, `${formatCompact(yMax)}/s`);
+    const range = values.length ? `between ${formatCompact(Math.min(...values))} and ${formatCompact(Math.max(...values))} per second` : "no data";
+    this.root.setAttribute("aria-label", `${this.label} in the last minute: ${range}`);
   }
 }

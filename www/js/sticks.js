@@ -1,44 +1,44 @@
-// HAProxy's stick tables: finds an address, and shows the server that it sticks to and its counters.
-import { bytePath, call, get, query } from "./api.js";
-import { ask } from "./dialog.js";
+// Stick tables view: looks up entries of HAProxy stick tables and shows their servers and counters.
+import { bytePath, get, queryString, requestJson } from "./api.js";
+import { confirmDialog } from "./dialog.js";
 import { byId, h, setText, toast } from "./dom.js";
-import { count } from "./format.js";
+import { formatCount } from "./format.js";
+import { KeyedList } from "./keyed-list.js";
 import { PagedTable } from "./paged-table.js";
-import { enable } from "./permissions.js";
-import { address } from "./router.js";
-import { Rows } from "./keyed-list.js";
-import { makeRow, stickKey } from "./stick-row.js";
+import { setEnabled } from "./permissions.js";
+import { viewUrl } from "./router.js";
+import { createRow, stickKey } from "./stick-row.js";
 
-const FIELDS = ["table", "key", "server"];
-/** Tables of the cluster itself, such as those of limits, begin with this. */
-const OWN = "rocinante/";
+const FILTER_FIELDS = ["table", "key", "server"];
+/** Prefix of the cluster's internal tables, such as those for rate limits. */
+const INTERNAL_PREFIX = "rocinante/";
 
-/** The path of a table. The empty name stands for all tables. */
-export const pathOf = (table) => bytePath("/v1/stick/", new TextEncoder().encode(table));
+/** Returns the API path of a table. The empty name selects all tables. */
+export const stickTablePath = (table) => bytePath("/v1/stick/", new TextEncoder().encode(table));
 
-/** Whether a table or an entry is not of the cluster itself. */
-export const isOfUsers = ({ table }) => !table.startsWith(OWN);
+/** Returns whether a table, or the table of an entry, is not internal. */
+export const isUserTable = ({ table }) => !table.startsWith(INTERNAL_PREFIX);
 
-/** Asks whether to clear an entry. Returns whether it was cleared. */
+/** Clears an entry after confirmation. Returns whether it was cleared. */
 export async function clearEntry({ table, key, source }) {
-  const isCleared = await ask({
+  const isCleared = await confirmDialog({
     title: "Clear this entry?",
-    text: "It is removed in every datacenter. A load balancer that still has it writes it again with its next use.",
-    fields: [h("p", { class: "key-title mono" }, `${key} of ${table}`)],
-    confirm: "Clear",
+    text: "The entry is removed in every datacenter. A load balancer that still has it writes it again on next use.",
+    fields: [h("p", { class: "key-title mono" }, `${key} in ${table}`)],
+    confirmLabel: "Clear",
     danger: true,
-    work: () => call("DELETE", `${pathOf(table)}${query({ key, source })}`),
+    onConfirm: () => requestJson("DELETE", `${stickTablePath(table)}${queryString({ key, source })}`),
   });
-  if (isCleared) toast("The entry is cleared.");
+  if (isCleared) toast("Entry cleared.");
   return isCleared;
 }
 
-export class Sticks extends PagedTable {
+export class StickTablesView extends PagedTable {
   constructor(router) {
     super("sticks", router);
-    this.asked = { table: "", key: "", server: "", sum: "", page: 1, cursor: "" };
-    this.rows = new Rows(byId("sticks-rows"), { key: stickKey, make: (entry) => makeRow(entry, (now) => this.clear(now)) });
-    this.names = new Rows(byId("sticks-tables"), { key: (name) => name, make: (name) => ({ root: h("option", { value: name }, name || "all tables"), update: () => {} }) });
+    this.params = { table: "", key: "", server: "", sum: "", page: 1, cursor: "" };
+    this.rows = new KeyedList(byId("sticks-rows"), { key: stickKey, create: (entry) => createRow(entry, (current) => this.clear(current)) });
+    this.tableOptions = new KeyedList(byId("sticks-tables"), { key: (name) => name, create: (name) => ({ root: h("option", { value: name }, name || "all tables"), update: () => {} }) });
     this.form.addEventListener("submit", (event) => {
       event.preventDefault();
       this.search();
@@ -52,80 +52,80 @@ export class Sticks extends PagedTable {
   }
 
   search() {
-    const asked = Object.fromEntries(FIELDS.map((name) => [name, this.form.elements[name].value]));
-    asked.server = asked.server.trim(); // a key may begin or end with spaces, and the node ignores spaces around an address
-    this.go(address("sticks", { ...asked, sum: this.form.elements.sum.checked ? "yes" : "" }));
+    const params = Object.fromEntries(FILTER_FIELDS.map((name) => [name, this.form.elements[name].value]));
+    params.server = params.server.trim(); // do not trim the key: spaces can be part of it, and the node ignores them around an address
+    this.go(viewUrl("sticks", { ...params, sum: this.form.elements.sum.checked ? "yes" : "" }));
   }
 
-  /** The address of the present view with these changes. */
-  address(changes = {}) {
-    const asked = { ...this.asked, ...changes };
-    return address("sticks", { ...asked, page: asked.page > 1 ? asked.page : "" });
+  /** Returns the URL of the current view with `changes` applied. */
+  url(changes = {}) {
+    const params = { ...this.params, ...changes };
+    return viewUrl("sticks", { ...params, page: params.page > 1 ? params.page : "" });
   }
 
   open(parameters) {
-    const text = (name) => parameters.get(name) ?? "";
-    const asked = { ...Object.fromEntries(FIELDS.map((name) => [name, text(name)])), sum: text("sum") && "yes", ...this.pageIn(parameters) };
-    const isSame = this.isOpen && JSON.stringify(asked) === JSON.stringify(this.asked);
-    this.asked = asked;
+    const param = (name) => parameters.get(name) ?? "";
+    const params = { ...Object.fromEntries(FILTER_FIELDS.map((name) => [name, param(name)])), sum: param("sum") && "yes", ...this.parsePage(parameters) };
+    const isUnchanged = this.isOpen && JSON.stringify(params) === JSON.stringify(this.params);
+    this.params = params;
     this.isOpen = true;
-    if (isSame) return;
-    for (const name of ["key", "server"]) this.form.elements[name].value = asked[name];
-    this.form.elements.sum.checked = Boolean(asked.sum);
+    if (isUnchanged) return;
+    for (const name of ["key", "server"]) this.form.elements[name].value = params[name];
+    this.form.elements.sum.checked = Boolean(params.sum);
     this.load();
   }
 
-  async find(isWanted) {
-    const { table, key, server, sum } = this.asked;
-    const tables = (await get("/v1/stick?consistency=stale")).tables.filter(isOfUsers);
-    const read = async (part) => {
-      const { entries, cursor } = await get(`${pathOf(table)}${query({ key, server, sum, ...part, consistency: "stale" })}`);
+  async fetchResults(isCurrent) {
+    const { table, key, server, sum } = this.params;
+    const tables = (await get("/v1/stick?consistency=stale")).tables.filter(isUserTable);
+    const fetchBatch = async (paging) => {
+      const { entries, cursor } = await get(`${stickTablePath(table)}${queryString({ key, server, sum, ...paging, consistency: "stale" })}`);
       return { rows: entries, cursor };
     };
-    return { tables, ...(tables.length ? await this.readPage(read, isWanted) : { rows: [], cursor: "" }) };
+    return { tables, ...(tables.length ? await this.fetchPage(fetchBatch, isCurrent) : { rows: [], cursor: "" }) };
   }
 
-  show({ tables, rows, cursor }, hold) {
-    const { key, server, table, sum } = this.asked;
-    const names = [...new Set([...tables.map((each) => each.table), ...(table ? [table] : [])])];
-    const number = tables.reduce((all, each) => all + each.entries, 0);
-    setText(byId("sticks-sub"), `${count(number)} ${number === 1 ? "entry" : "entries"}`);
-    this.names.show(["", ...names]);
+  show({ tables, rows, cursor }, isRefresh) {
+    const { key, server, table, sum } = this.params;
+    const names = [...new Set([...tables.map((item) => item.table), ...(table ? [table] : [])])];
+    const total = tables.reduce((subtotal, item) => subtotal + item.entries, 0);
+    setText(byId("sticks-sub"), `${formatCount(total)} ${total === 1 ? "entry" : "entries"}`);
+    this.tableOptions.show(["", ...names]);
     const select = this.form.elements.table;
     if (document.activeElement !== select) select.value = table;
-    const drain = byId("sticks-drain");
-    drain.hidden = !server || !table || Boolean(key) || Boolean(sum) || rows.length === 0;
-    enable(drain, true, "write_sticks");
-    setText(drain, `Clear all that stick to ${server} …`);
-    const nothing = key || server ? "No entry is like this: the address sticks to no server, or its time was over." : "This table is empty.";
-    this.showPage({ rows, cursor }, hold, tables.length ? nothing : "There are no stick tables yet. HAProxy's come by “rocinante agent haproxy”.");
+    const drainButton = byId("sticks-drain");
+    drainButton.hidden = !server || !table || Boolean(key) || Boolean(sum) || rows.length === 0;
+    setEnabled(drainButton, true, "write_sticks");
+    setText(drainButton, `Clear all entries for ${server}…`);
+    const emptyMessage = key || server ? "No matching entries: the key is not assigned to a server, or its entry has expired." : "This table is empty.";
+    this.showPage({ rows, cursor }, isRefresh, tables.length ? emptyMessage : "No stick tables yet. Run “rocinante agent haproxy” to replicate them from HAProxy.");
   }
 
   async clear(entry) {
     if (await clearEntry(entry)) this.load();
   }
 
-  /** Clears all entries of a server, a part with each request, so that its clients are sent to other servers. */
+  /** Clears all entries of a server in batches, so that its clients are rebalanced to other servers. */
   async drain() {
-    const { table, server } = this.asked;
-    let number = 0;
-    const cleared = await ask({
-      title: `Clear all that stick to ${server}?`,
-      text: "Their next request goes to any server, at all load balancers. One that has a request under way is written again.",
+    const { table, server } = this.params;
+    let total = 0;
+    const cleared = await confirmDialog({
+      title: `Clear all entries for ${server}?`,
+      text: "On all load balancers, the next request of these clients can go to any server. Entries with a request in flight are written again.",
       fields: [h("p", { class: "key-title mono" }, `${server} in ${table}`)],
-      confirm: "Clear all",
+      confirmLabel: "Clear all",
       danger: true,
-      work: async () => {
+      onConfirm: async () => {
         let cursor = "";
         do {
-          const done = await call("DELETE", `${pathOf(table)}${query({ server, cursor })}`);
-          number += done.cleared;
-          ({ cursor } = done);
+          const batch = await requestJson("DELETE", `${stickTablePath(table)}${queryString({ server, cursor })}`);
+          total += batch.cleared;
+          ({ cursor } = batch);
         } while (cursor);
       },
     });
     if (!cleared) return;
-    toast(`${count(number)} ${number === 1 ? "entry is" : "entries are"} cleared.`);
+    toast(`${formatCount(total)} ${total === 1 ? "entry" : "entries"} cleared.`);
     this.load();
   }
 }

@@ -1,71 +1,71 @@
-// A text that is edited in a textarea. A textarea knows only "\n" as line end, so this class restores the original line
-// ends of all parts that were not edited.
+// Text buffer behind a textarea. A textarea normalizes line endings to "\n", so this class restores the original line
+// endings of all unedited text.
 
-const MARK = "\uFEFF";
-const PAST_MAX = 200;
+const BOM = "\uFEFF";
+const UNDO_HISTORY_MAX = 200;
 
-export class TextValue {
+export class TextBuffer {
   constructor(text) {
-    this.mark = text.startsWith(MARK) ? MARK : "";
-    const body = text.slice(this.mark.length);
-    this.ends = body.match(/\r\n|\r|\n/g) ?? [];
-    this.shown = body.replace(/\r\n?/g, "\n");
-    this.usual = this.kinds()[0] ?? "\n";
-    this.isMixed = this.kinds().length > 1;
-    this.past = new Map([[this.shown, this.ends]]);
+    this.bom = text.startsWith(BOM) ? BOM : "";
+    const body = text.slice(this.bom.length);
+    this.endings = body.match(/\r\n|\r|\n/g) ?? [];
+    this.normalized = body.replace(/\r\n?/g, "\n");
+    this.defaultEnding = this.endingStyles()[0] ?? "\n";
+    this.isMixed = this.endingStyles().length > 1;
+    this.undoHistory = new Map([[this.normalized, this.endings]]);
   }
 
-  /** The kinds of line ends that occur, the most frequent first. */
-  kinds() {
-    const numbers = new Map();
-    for (const end of this.ends) numbers.set(end, (numbers.get(end) ?? 0) + 1);
-    return [...numbers].sort(([, one], [, other]) => other - one).map(([end]) => end);
+  /** Returns the distinct line endings, most frequent first. */
+  endingStyles() {
+    const counts = new Map();
+    for (const ending of this.endings) counts.set(ending, (counts.get(ending) ?? 0) + 1);
+    return [...counts].sort(([, a], [, b]) => b - a).map(([ending]) => ending);
   }
 
   /**
-   * Takes over one edit. `shown` is the textarea's text after it. `caret` is the position of the caret, which is behind
-   * the inserted text, except after an undo.
+   * Applies one edit. `normalized` is the textarea's new text. `caret` is the caret position, which follows the
+   * inserted text except after an undo.
    */
-  edit(shown, caret, isUndo = false) {
-    const old = this.shown;
-    this.shown = shown;
-    if (isUndo && this.past.has(shown)) {
-      this.ends = this.past.get(shown);
+  applyEdit(normalized, caret, isUndo = false) {
+    const previous = this.normalized;
+    this.normalized = normalized;
+    if (isUndo && this.undoHistory.has(normalized)) {
+      this.endings = this.undoHistory.get(normalized);
       return;
     }
-    let tail = shown.length - caret;
-    if (!old.endsWith(shown.slice(caret))) tail = 0;
-    const room = Math.min(old.length, shown.length) - tail;
-    let head = 0;
-    while (head < room && old[head] === shown[head]) head += 1;
-    while (tail < Math.min(old.length, shown.length) - head && old.at(-1 - tail) === shown.at(-1 - tail)) tail += 1;
-    const first = lines(old, 0, head);
-    const gone = this.ends.slice(first, first + lines(old, head, old.length - tail));
-    const added = lines(shown, head, shown.length - tail);
-    const usual = gone.at(-1) ?? this.ends[first - 1] ?? this.ends[first] ?? this.usual;
-    const made = Array.from({ length: added }, (_, place) => gone[place] ?? usual);
-    this.ends = [...this.ends.slice(0, first), ...made, ...this.ends.slice(first + gone.length)];
-    if (this.isMixed && this.past.size < PAST_MAX) this.past.set(shown, this.ends);
+    let suffixLength = normalized.length - caret;
+    if (!previous.endsWith(normalized.slice(caret))) suffixLength = 0;
+    const prefixMax = Math.min(previous.length, normalized.length) - suffixLength;
+    let prefixLength = 0;
+    while (prefixLength < prefixMax && previous[prefixLength] === normalized[prefixLength]) prefixLength += 1;
+    while (suffixLength < Math.min(previous.length, normalized.length) - prefixLength && previous.at(-1 - suffixLength) === normalized.at(-1 - suffixLength)) suffixLength += 1;
+    const firstLine = countNewlines(previous, 0, prefixLength);
+    const removed = this.endings.slice(firstLine, firstLine + countNewlines(previous, prefixLength, previous.length - suffixLength));
+    const addedCount = countNewlines(normalized, prefixLength, normalized.length - suffixLength);
+    const fallback = removed.at(-1) ?? this.endings[firstLine - 1] ?? this.endings[firstLine] ?? this.defaultEnding;
+    const inserted = Array.from({ length: addedCount }, (_, index) => removed[index] ?? fallback);
+    this.endings = [...this.endings.slice(0, firstLine), ...inserted, ...this.endings.slice(firstLine + removed.length)];
+    if (this.isMixed && this.undoHistory.size < UNDO_HISTORY_MAX) this.undoHistory.set(normalized, this.endings);
   }
 
-  /** The whole text with its original line ends and byte-order mark. */
+  /** The full text with its original line endings and byte order mark. */
   get text() {
-    let place = 0;
-    return this.mark + this.shown.replace(/\n/g, () => this.ends[place++]);
+    let index = 0;
+    return this.bom + this.normalized.replace(/\n/g, () => this.endings[index++]);
   }
 
-  /** The encoding and the line ends, which the textarea does not show, in words. */
-  get form() {
+  /** Description of the encoding and line endings, which the textarea does not show. */
+  get formatLabel() {
     const names = { "\r\n": "CRLF", "\n": "LF", "\r": "CR" };
-    const kinds = this.kinds().map((end) => names[end]);
-    const parts = [kinds.length > 1 ? `mixed line ends (${kinds.join(", ")})` : kinds.length && kinds[0] !== "LF" ? `${kinds[0]} line ends` : "", this.mark ? "byte-order mark" : ""];
+    const styles = this.endingStyles().map((ending) => names[ending]);
+    const parts = [styles.length > 1 ? `mixed line endings (${styles.join(", ")})` : styles.length && styles[0] !== "LF" ? `${styles[0]} line endings` : "", this.bom ? "byte order mark" : ""];
     return ["UTF-8", ...parts.filter(Boolean)].join(", ");
   }
 }
 
-/** The number of line ends in a part of a text. */
-function lines(text, from, to) {
-  let number = 0;
-  for (let at = text.indexOf("\n", from); at >= 0 && at < to; at = text.indexOf("\n", at + 1)) number += 1;
-  return number;
+/** Counts the newlines in text[from:to]. */
+function countNewlines(text, from, to) {
+  let count = 0;
+  for (let at = text.indexOf("\n", from); at >= 0 && at < to; at = text.indexOf("\n", at + 1)) count += 1;
+  return count;
 }

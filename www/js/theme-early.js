@@ -1,9 +1,9 @@
-// Runs before the first paint, so that a chosen theme does not flash. The rest is in theme.js.
+// Applies the saved theme before the first paint to avoid a flash of the wrong theme. See also theme.js.
 (() => {
   try {
-    const chosen = localStorage.getItem("rocinante-theme");
-    if (chosen === "light" || chosen === "dark") document.documentElement.dataset.theme = chosen;
+    const saved = localStorage.getItem("rocinante-theme");
+    if (saved === "light" || saved === "dark") document.documentElement.dataset.theme = saved;
   } catch {
-    // Without storage (in private mode) the system's theme is used.
+    // Storage is unavailable (private mode), so use the system theme.
   }
 })();

@@ -1,22 +1,22 @@
-// Light or dark: the system's theme, until the user chooses one.
+// Light and dark themes. The UI follows the system theme until the user selects one.
 const root = document.documentElement;
-const system = matchMedia("(prefers-color-scheme: dark)");
+const prefersDark = matchMedia("(prefers-color-scheme: dark)");
 
 function isDark() {
-  return root.dataset.theme ? root.dataset.theme === "dark" : system.matches;
+  return root.dataset.theme ? root.dataset.theme === "dark" : prefersDark.matches;
 }
 
-export function startTheme(button) {
-  const show = () => button.setAttribute("aria-pressed", String(isDark()));
+export function initTheme(button) {
+  const updateButton = () => button.setAttribute("aria-pressed", String(isDark()));
   button.addEventListener("click", () => {
     root.dataset.theme = isDark() ? "light" : "dark";
     try {
       localStorage.setItem("rocinante-theme", root.dataset.theme);
     } catch {
-      // Without storage the choice lasts only for this visit.
+      // Storage is unavailable, so the selection lasts only for this visit.
     }
-    show();
+    updateButton();
   });
-  system.addEventListener("change", show);
-  show();
+  prefersDark.addEventListener("change", updateButton);
+  updateButton();
 }

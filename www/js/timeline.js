@@ -1,159 +1,165 @@
-// The last hour: a band for each node, each direction of a link, and the agents, with its problems in colour. Below
-// them a curve of how long a write took. So what broke first is the leftmost colour.
+// State timeline of the last hour: one band per node, per link direction and for the agents, colored during incidents.
+// A write latency chart follows. The leftmost colored span shows what failed first.
 import { get } from "./api.js";
-import { ticksOf } from "./chart.js";
-import { makeCurve } from "./area-chart.js";
+import { createAreaChart } from "./area-chart.js";
+import { timeTicks } from "./chart.js";
 import { byId, h, setClass, setText } from "./dom.js";
-import { behind, duration, minuteOf, share } from "./format.js";
-import { graphsAt, spanOf } from "./incidents.js";
-import { Rows } from "./keyed-list.js";
+import { formatDuration, formatLag, formatMinute, formatPercent } from "./format.js";
+import { formatTimeRange, historyUrl } from "./incidents.js";
+import { KeyedList } from "./keyed-list.js";
 
 export const HOUR_MS = 3_600_000;
 const POINTS = 120;
 const REFRESH_MS = 30_000;
-/** The latest points, of which the nodes may not have told yet. */
-const FRESH = 2;
+/** Number of most recent points that the nodes may not have reported yet. */
+const PENDING_POINTS = 2;
 const LEVELS = ["info", "good", "unknown", "warn", "bad"];
-const worse = (a, b) => (LEVELS.indexOf(a) > LEVELS.indexOf(b) ? a : b);
+const maxLevel = (a, b) => (LEVELS.indexOf(a) > LEVELS.indexOf(b) ? a : b);
 
-export class LastHour {
+export class Timeline {
   constructor(router) {
     this.router = router;
-    this.bands = new Rows(byId("hour-bands"), { key: (band) => band.name, make: () => this.makeBand() });
-    /** Node → the times [from, to] of the last hour of which no node knows its figures; null: those of any node. Nothing is known yet. */
+    this.bands = new KeyedList(byId("timeline-bands"), { key: (band) => band.name, create: () => this.createBand() });
+    /**
+     * Maps a node ID to the [from, to] ranges for which no node has its metrics. The null key holds the ranges without
+     * metrics of any node. Initially the entire hour is unknown.
+     */
     this.gaps = new Map([[null, [[null, null]]]]);
     this.loadedAt = -Infinity;
-    this.curve = makeCurve();
-    byId("hour-curve").append(this.curve.svg);
-    byId("hour-curve").addEventListener("click", (event) => this.go(event));
+    this.latencyChart = createAreaChart();
+    byId("latency-chart").append(this.latencyChart.svg);
+    byId("latency-chart").addEventListener("click", (event) => this.openHistory(event));
   }
 
-  update({ status, links, agents, incidents, cut }) {
+  update({ status, links, agents, incidents, isDisconnected }) {
     const nowMs = status.now_ms;
-    const problems = incidents.filter(({ level, to_ms: to, from_ms: from }) => level !== "info" && level !== "good" && (!to || (from !== to && nowMs - to < HOUR_MS)));
-    const about = (test) => problems.filter(test);
+    const recent = incidents.filter(({ level, to_ms: to, from_ms: from }) => level !== "info" && level !== "good" && (!to || (from !== to && nowMs - to < HOUR_MS)));
+    const incidentsWhere = (predicate) => recent.filter(predicate);
     const nodes = [{ ...status, connected: true }, ...status.peers].sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
     const bands = nodes.map((node) => {
-      const { processor } = (node.connected && status.figures?.[node.id]) || {};
-      const value = node.connected ? (Number.isFinite(processor) ? `${share(processor)} cpu` : "") : "no answer";
-      return { name: node.name, gaps: this.gaps.get(node.id), note: node.id === status.leader ? "leads" : "", value, problems: about(({ kind, subject }) => subject === node.name && !kind.startsWith("link-") && !kind.startsWith("agent-")) };
+      const { processor: cpu } = (node.connected && status.figures?.[node.id]) || {};
+      const value = node.connected ? (Number.isFinite(cpu) ? `${formatPercent(cpu)} CPU` : "") : "unreachable";
+      return { name: node.name, gaps: this.gaps.get(node.id), note: node.id === status.leader ? "leader" : "", value, incidents: incidentsWhere(({ kind, subject }) => subject === node.name && !kind.startsWith("link-") && !kind.startsWith("agent-")) };
     });
     for (const link of links) {
-      const there = link.datacenter;
-      const ofLink = (isOut) => about(({ kind, subject }) => subject === there && kind.startsWith("link-") && kind.startsWith("link-out-") === isOut);
-      bands.push({ name: `${there} → ${status.datacenter}`, value: link.state === "live" ? `${behind(link.lagMs)} behind` : link.state, problems: ofLink(false) });
-      bands.push({ name: `${status.datacenter} → ${there}`, value: link.outState === "live" ? `${behind(link.outLagMs)} behind` : link.outState, problems: ofLink(true) });
+      const remote = link.datacenter;
+      const linkIncidents = (isOutbound) => incidentsWhere(({ kind, subject }) => subject === remote && kind.startsWith("link-") && kind.startsWith("link-out-") === isOutbound);
+      bands.push({ name: `${remote} → ${status.datacenter}`, value: link.state === "live" ? `${formatLag(link.lagMs)} behind` : link.state, incidents: linkIncidents(false) });
+      bands.push({ name: `${status.datacenter} → ${remote}`, value: link.outState === "live" ? `${formatLag(link.outLagMs)} behind` : link.outState, incidents: linkIncidents(true) });
     }
     if (agents.length) {
-      const silent = agents.filter(({ state }) => state !== "ready").length;
-      bands.push({ name: "agents", note: String(agents.length), value: silent ? `${silent} not ready` : "all ready", problems: about(({ kind }) => kind.startsWith("agent-")) });
+      const notReady = agents.filter(({ state }) => state !== "ready").length;
+      bands.push({ name: "agents", note: String(agents.length), value: notReady ? `${notReady} not ready` : "all ready", incidents: incidentsWhere(({ kind }) => kind.startsWith("agent-")) });
     }
     this.bands.show(bands.map((band) => ({ ...band, gaps: band.gaps ?? this.gaps.get(null), nowMs })));
     this.nowMs = nowMs;
-    if (!cut && performance.now() - this.loadedAt > REFRESH_MS) this.load();
+    if (!isDisconnected && performance.now() - this.loadedAt > REFRESH_MS) this.load();
   }
 
-  makeBand() {
+  createBand() {
     const name = h("span", { class: "band-name" });
-    const note = h("span", { class: "faint" });
-    const bar = h("span", { class: "band", "aria-hidden": "true", onclick: (event) => this.go(event) });
+    const note = h("span", { class: "muted" });
+    const bar = h("span", { class: "band", "aria-hidden": "true", onclick: (event) => this.openHistory(event) });
     const value = h("span", { class: "band-value" });
-    const told = h("span", { class: "unseen" });
-    const root = h("li", {}, h("span", {}, name, " ", note), bar, value, told);
-    let drawn = "";
+    const description = h("span", { class: "sr-only" });
+    const root = h("li", {}, h("span", {}, name, " ", note), bar, value, description);
+    let rendered = "";
     const update = (band) => {
-      const level = band.problems.filter(({ to_ms: to }) => !to).reduce((worst, one) => worse(worst, one.level), "good");
+      const level = band.incidents.filter(({ to_ms: to }) => !to).reduce((worst, incident) => maxLevel(worst, incident.level), "good");
       setClass(root, `band-row ${level}`);
       setText(name, band.name);
       setText(note, band.note ?? "");
       setText(value, band.value);
-      setText(told, band.problems.map((one) => `${one.text}, ${spanOf(one, band.nowMs)}`).join("; "));
-      const unknown = band.gaps.map(([from, to]) => ({ level: "unknown", text: "not known", from_ms: from, to_ms: to, times: 1 }));
-      const spans = [...unknown, ...band.problems.flatMap((one) => episodesOf(one, band.nowMs))].map((one) => placed(one, band.nowMs)).sort((a, b) => LEVELS.indexOf(a.level) - LEVELS.indexOf(b.level));
-      const now = JSON.stringify(spans);
-      if (now === drawn) return;
-      drawn = now;
-      bar.replaceChildren(...spans.map(drawSpan));
+      setText(description, band.incidents.map((incident) => `${incident.text}, ${formatTimeRange(incident, band.nowMs)}`).join("; "));
+      const unknown = band.gaps.map(([from, to]) => ({ level: "unknown", text: "no data", from_ms: from, to_ms: to, times: 1 }));
+      const spans = [...unknown, ...band.incidents.flatMap((incident) => visibleEpisodes(incident, band.nowMs))].map((incident) => layoutSpan(incident, band.nowMs)).sort((a, b) => LEVELS.indexOf(a.level) - LEVELS.indexOf(b.level));
+      const serialized = JSON.stringify(spans);
+      if (serialized === rendered) return;
+      rendered = serialized;
+      bar.replaceChildren(...spans.map(createSpan));
     };
     return { root, update };
   }
 
-  /** Shows the graphs of the moment that was clicked. */
-  go(event) {
+  /** Opens the History view at the clicked time. */
+  openHistory(event) {
     const { left, width } = event.currentTarget.getBoundingClientRect();
-    this.router.go(graphsAt(this.nowMs - HOUR_MS * (1 - (event.clientX - left) / width)));
+    this.router.go(historyUrl(this.nowMs - HOUR_MS * (1 - (event.clientX - left) / width)));
   }
 
   async load() {
     this.loadedAt = performance.now();
     try {
       const series = await get(`/v1/history?seconds=${HOUR_MS / 1000}&points=${POINTS}&figure=commit_ms&figure=processor`);
-      this.gaps = gapsOf(series);
+      this.gaps = findGaps(series);
       this.draw(series);
     } catch {
-      // Ignored: the status shows whether the node answers, and older versions have no history.
+      // Ignore the error: the status poll reports an unreachable node, and older versions have no history.
     }
   }
 
-  /** Draws the slowest node's median of each step. */
-  draw({ nodes, count, first_ms: first, step_ms: step, now_ms: now }) {
-    const values = Array.from({ length: count }, (_, place) => {
-      const known = nodes.map(({ figures }) => figures.commit_ms[place]).filter((value) => value !== null);
-      return known.length ? Math.max(...known) : null;
+  /** Draws the highest median write latency of any node for each step. */
+  draw({ nodes, count, first_ms: startMs, step_ms: step, now_ms: now }) {
+    const values = Array.from({ length: count }, (_, index) => {
+      const samples = nodes.map(({ figures: metrics }) => metrics.commit_ms[index]).filter((value) => value !== null);
+      return samples.length ? Math.max(...samples) : null;
     });
-    const known = values.filter((value) => value !== null);
-    const usual = [...known].sort((a, b) => a - b)[known.length >> 1];
-    const latest = known.at(-1);
-    const times = latest / usual;
-    byId("hour-writes").hidden = !known.length;
-    if (!known.length) return;
-    this.curve.draw(values.map((value, place) => ({ x: 1 - (now - first - (place + 0.5) * step) / HOUR_MS, value })), Math.max(10, ...known));
-    setText(byId("hour-latest"), `${latest < 10 ? `${latest.toFixed(1)} ms` : duration(latest)}${times >= 3 ? `, ×${Math.round(times)}` : ""}`);
-    setClass(byId("hour-latest"), `band-value${times >= 3 && latest > 50 ? " late" : ""}`);
-    const ticks = ticksOf(now - HOUR_MS, now).filter((at) => now - at < 0.94 * HOUR_MS && now - at > 0.06 * HOUR_MS);
-    byId("hour-axis").replaceChildren(
-      ...ticks.map((at) => {
-        const tick = h("span", {}, minuteOf(at));
-        tick.style.left = `${100 * (1 - (now - at) / HOUR_MS)}%`;
+    const samples = values.filter((value) => value !== null);
+    const median = [...samples].sort((a, b) => a - b)[samples.length >> 1];
+    const latest = samples.at(-1);
+    const ratio = latest / median;
+    byId("latency-row").hidden = !samples.length;
+    if (!samples.length) return;
+    this.latencyChart.draw(values.map((value, index) => ({ x: 1 - (now - startMs - (index + 0.5) * step) / HOUR_MS, value })), Math.max(10, ...samples));
+    setText(byId("latency-value"), `${latest < 10 ? `${latest.toFixed(1)} ms` : formatDuration(latest)}${ratio >= 3 ? `, ×${Math.round(ratio)}` : ""}`);
+    setClass(byId("latency-value"), `band-value${ratio >= 3 && latest > 50 ? " degraded" : ""}`);
+    const ticks = timeTicks(now - HOUR_MS, now).filter((timeMs) => now - timeMs < 0.94 * HOUR_MS && now - timeMs > 0.06 * HOUR_MS);
+    byId("timeline-axis").replaceChildren(
+      ...ticks.map((timeMs) => {
+        const tick = h("span", {}, formatMinute(timeMs));
+        tick.style.left = `${100 * (1 - (now - timeMs) / HOUR_MS)}%`;
         return tick;
       }),
     );
   }
 }
 
-/** The times without figures of each node; null: without those of any node. What began just now may have none yet. */
-function gapsOf({ nodes, count, first_ms: first, step_ms: step }) {
+/** Returns the ranges without metrics by node ID, and under null those of all nodes. Skips the most recent points. */
+function findGaps({ nodes, count, first_ms: startMs, step_ms: step }) {
   const gapsWhere = (isUnknown) => {
     const gaps = [];
-    for (let place = 0; place < count - FRESH; place += 1) {
-      if (!isUnknown(place)) continue;
-      if (gaps.at(-1)?.[1] === first + place * step) gaps.at(-1)[1] += step;
-      else gaps.push([place ? first + place * step : null, first + (place + 1) * step]);
+    for (let index = 0; index < count - PENDING_POINTS; index += 1) {
+      if (!isUnknown(index)) continue;
+      if (gaps.at(-1)?.[1] === startMs + index * step) gaps.at(-1)[1] += step;
+      else gaps.push([index ? startMs + index * step : null, startMs + (index + 1) * step]);
     }
     return gaps;
   };
-  const isMissing = ({ figures }, place) => figures.processor[place] === null;
-  return new Map([[null, gapsWhere((place) => nodes.every((node) => isMissing(node, place)))], ...nodes.map((node) => [node.id, gapsWhere((place) => isMissing(node, place))])]);
+  const isMissing = ({ figures: metrics }, index) => metrics.processor[index] === null;
+  return new Map([[null, gapsWhere((index) => nodes.every((node) => isMissing(node, index)))], ...nodes.map((node) => [node.id, gapsWhere((index) => isMissing(node, index))])]);
 }
 
 /**
- * The periods of the last hour in which an incident's problem was present. A problem whose start is not known yet has
- * only just been found.
+ * Returns the periods of the last hour in which an incident was active. An incident without a start time was only just
+ * detected.
  */
-function episodesOf(incident, nowMs) {
+function visibleEpisodes(incident, nowMs) {
   const episodes = incident.episodes?.length ? incident.episodes : [incident];
   const visible = episodes.filter(({ to_ms: to }) => !to || nowMs - to < HOUR_MS);
   return visible.map(({ from_ms: from, to_ms: to }) => ({ ...incident, from_ms: from || to || nowMs, to_ms: to, times: 1 }));
 }
 
-/** Where a problem is on its band, in thousandths. Its end, and the start of a short one, may be drawn too wide. */
-function placed({ level, text, from_ms: from, to_ms: to, times }, nowMs) {
-  const place = (ms) => Math.min(1000, Math.max(0, Math.round(1000 * (1 - (nowMs - ms) / HOUR_MS))));
-  const left = place(from || nowMs - HOUR_MS);
-  return { level, left, width: place(to || nowMs) - left, title: `${text}\n${spanOf({ from_ms: from, to_ms: to, times }, nowMs).replace(/, \d.*/, "")}` };
+/**
+ * Returns the position of an incident on its band, in thousandths. Its end, and the start of a short incident, may be
+ * drawn too wide.
+ */
+function layoutSpan({ level, text, from_ms: from, to_ms: to, times }, nowMs) {
+  const toPosition = (ms) => Math.min(1000, Math.max(0, Math.round(1000 * (1 - (nowMs - ms) / HOUR_MS))));
+  const left = toPosition(from || nowMs - HOUR_MS);
+  return { level, left, width: toPosition(to || nowMs) - left, title: `${text}\n${formatTimeRange({ from_ms: from, to_ms: to, times }, nowMs).replace(/, \d.*/, "")}` };
 }
 
-function drawSpan({ level, left, width, title }) {
+function createSpan({ level, left, width, title }) {
   const span = h("i", { class: level, title });
   span.style.left = `min(${left / 10}%, 100% - 3px)`;
   span.style.width = `max(${width / 10}%, 3px)`;

@@ -1,45 +1,45 @@
-// The field for a key's value. Text can be edited; other bytes are shown in hex, and can be replaced by a file.
-import { textOf } from "./api.js";
+// Input for a key's value. Text is editable. Binary values are shown as a hex dump and can be replaced from a file.
+import { decodeText } from "./api.js";
 import { h, setText } from "./dom.js";
 import { hexDump } from "./hex.js";
-import { TextValue } from "./text-buffer.js";
+import { TextBuffer } from "./text-buffer.js";
 
 export class ValueField {
-  /** `changed()` is called after each edit. */
-  constructor({ rows = 14, readonly = false, label = "Value", changed = () => {} } = {}) {
+  /** `onChange()` is called after each edit. */
+  constructor({ rows = 14, readonly = false, label = "Value", onChange = () => {} } = {}) {
     this.readonly = readonly;
     this.label = label;
-    this.name = h("span");
-    this.area = h("textarea", { name: "value", spellcheck: "false", autocomplete: "off", rows });
-    this.root = h("label", { class: "field" }, this.name, this.area);
-    this.area.addEventListener("input", (event) => {
-      this.text.edit(this.area.value, this.area.selectionEnd, event.inputType?.startsWith("history"));
-      changed();
+    this.labelText = h("span");
+    this.textarea = h("textarea", { name: "value", spellcheck: "false", autocomplete: "off", rows });
+    this.root = h("label", { class: "field" }, this.labelText, this.textarea);
+    this.textarea.addEventListener("input", (event) => {
+      this.buffer.applyEdit(this.textarea.value, this.textarea.selectionEnd, event.inputType?.startsWith("history"));
+      onChange();
     });
     this.bytes = new Uint8Array();
   }
 
   set bytes(bytes) {
-    const text = textOf(bytes);
+    const text = decodeText(bytes);
     this.raw = bytes;
-    this.text = text === null ? null : new TextValue(text);
-    this.area.value = this.text ? this.text.shown : hexDump(bytes);
-    this.area.readOnly = this.readonly || !this.text;
-    this.area.wrap = this.text ? "soft" : "off";
-    setText(this.name, this.text ? this.label : `${this.label} (not text: shown in hex, replaced by a file)`);
+    this.buffer = text === null ? null : new TextBuffer(text);
+    this.textarea.value = this.buffer ? this.buffer.normalized : hexDump(bytes);
+    this.textarea.readOnly = this.readonly || !this.buffer;
+    this.textarea.wrap = this.buffer ? "soft" : "off";
+    setText(this.labelText, this.buffer ? this.label : `${this.label} (binary: shown as hex; load a file to replace it)`);
   }
 
   get bytes() {
-    return this.text ? new TextEncoder().encode(this.text.text) : this.raw;
+    return this.buffer ? new TextEncoder().encode(this.buffer.text) : this.raw;
   }
 
-  /** A description of the value: its encoding and line ends, or "binary". */
-  get form() {
-    return this.text ? this.text.form : "binary";
+  /** Description of the value's format: its encoding and line endings, or "binary". */
+  get formatLabel() {
+    return this.buffer ? this.buffer.formatLabel : "binary";
   }
 
-  holds(bytes) {
-    const own = this.bytes;
-    return own.length === bytes.length && own.every((byte, place) => byte === bytes[place]);
+  equals(bytes) {
+    const current = this.bytes;
+    return current.length === bytes.length && current.every((byte, index) => byte === bytes[index]);
   }
 }

@@ -17,16 +17,16 @@ def test_an_address_gives_its_flows_its_servers_and_its_limits(page: Page) -> No
     page.open()
     search(page, who)
     page.sees("client-title", who)
-    page.sees("client-no-flows", "It has no flow.")
+    page.sees("client-no-flows", "No flows.")
     page.sees("client-sticks", "app3")
     page.sees("client-limits", "shop.user")
     page.click("#client-limits button")
-    page.asks("is given back")
+    page.asks("is cleared on all frontends")
     page.click("dialog .buttons button:not([type=submit])")
     page.click("#client-sticks button")
     page.asks("removed in every datacenter")
     page.click("dialog .danger")
-    page.sees("client-no-sticks", "No load balancer remembers it.")
+    page.sees("client-no-sticks", "No stick table entries.")
     assert page.console() == []
 
 
@@ -37,7 +37,7 @@ def test_all_flows_of_an_address_are_cut_off_at_once(page: Page) -> None:
     number = page.count("#client-flows tr")
     page.sees("client-sub", f"{number} flow")
     page.click("#client-cut")
-    page.asks(f"Cut off all flows of {who}?")
+    page.asks(f"Cut all flows of {who}?")
     page.asks("No gateway is connected to this cluster, so no connection will be closed here.")
     page.click("dialog .danger")
     page.sees("toasts", "marked. No gateway is connected to this cluster")

@@ -57,7 +57,7 @@ def test_a_flow_is_looked_at_and_deleted_after_a_question(page: Page) -> None:
     assert page.node.state.flows_count() == FLOWS
     page.click("dialog .danger-quiet")
     page.click("dialog:last-of-type .danger")
-    page.sees("toasts", "The record is deleted")
+    page.sees("toasts", "Record deleted")
     page.until(lambda: page.count("dialog") == 0, "both are closed")
     page.sees("flows-sub", f"{FLOWS - 1} in the table")
 
@@ -75,9 +75,9 @@ def test_what_is_selected_and_focused_stays_while_flows_change(page: Page) -> No
     page.until(lambda: "7.0 TiB" in page.run(FIRST_TRAFFIC) != before, "the new numbers")
     assert page.run("return getSelection().toString()") == source
     assert page.count("#flows-rows tr") == 50
-    assert page.count("#flows-rows tr.gone") == 2
+    assert page.count("#flows-rows tr.removed") == 2
     page.run("getSelection().removeAllRanges()")
-    page.until(lambda: page.count("#flows-rows tr.gone") == 0, "they are gone")
+    page.until(lambda: page.count("#flows-rows tr.removed") == 0, "they are gone")
     assert page.count("#flows-rows tr") == 50
     assert page.run("return document.activeElement.tagName") == "BUTTON", "the focus went to the next row"
     assert page.run("return document.activeElement.getAttribute('aria-label')") != named
@@ -162,4 +162,4 @@ def test_an_empty_table_says_what_is_so(page: Page) -> None:
     page.sees("flows-empty", f"None of the {FLOWS} flows matches.")
     page.sees("flows-sub", f"0 of {FLOWS} match")
     page.node.delete_flows(make_flows(FLOWS))
-    page.sees("flows-empty", "There are no flows yet.")
+    page.sees("flows-empty", "No flows yet.")

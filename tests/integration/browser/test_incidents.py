@@ -126,8 +126,10 @@ NIGHTS = {
 }
 ANSWERED_S = 10
 """The longest time from the node's knowledge of a problem to all answers on the page."""
-IN_TROUBLE = "return [...document.querySelectorAll('#hour-bands .bad .band-name')].map((e) => e.innerText)"
-MARKED = "return [...document.querySelectorAll('.node:has(dd.late):has(.line.bad) h3')].map((e) => e.innerText)"
+IN_TROUBLE = "return [...document.querySelectorAll('#timeline-bands .bad .band-name')].map((e) => e.innerText)"
+MARKED = (
+    "return [...document.querySelectorAll('.node:has(dd.degraded):has(.status-line.bad) h3')].map((e) => e.innerText)"
+)
 
 
 def test_the_overview_alone_answers_five_nights_on_call(page: Page, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -136,22 +138,22 @@ def test_the_overview_alone_answers_five_nights_on_call(page: Page, monkeypatch:
     page.node._started_s -= bounds.STARTING_MS
     page.node.pass_minutes(12)
     page.open()
-    page.sees("unusual-sub", "No backend, service or client has twice the flows")
+    page.sees("anomalies-sub", "No backend, service or client has doubled or halved its flow count")
     for name, night in NIGHTS.items():
         page.sees("health-text", "Healthy")
         night.cause(page.node)
         page.until(lambda night=night: night.effect in page.node.monitor.headline().text, f"{name}: the node knows it")
         known_s = time.monotonic()
         page.sees("health-text", night.effect)
-        page.sees("concerns", night.problem)
-        page.sees("concerns", night.command)
-        page.sees("happened-rows", night.happened)
+        page.sees("alerts", night.problem)
+        page.sees("alerts", night.command)
+        page.sees("recent-incidents-rows", night.happened)
         page.until(lambda night=night: night.band in [*page.run(IN_TROUBLE), ""], f"{name}: its band in colour")
         if name == "a disk is full":
             page.until(lambda: page.run(MARKED) == ["node3"], "its card alone has the alarm's colours")
         assert time.monotonic() - known_s < ANSWERED_S, name
         if name == "a backend has ten times its flows":
-            page.sees("unusual-rows", "100 % of the growth, 50 % of the connections have no answer")
+            page.sees("anomalies-rows", "100 % of the growth, 50 % of connections unreplied")
         night.mend(page.node)
     page.sees("health-text", "Healthy")
     assert page.console() == []
@@ -163,10 +165,10 @@ def test_is_anything_wrong_anywhere_and_since_when(page: Page) -> None:
     page.sees("health-text", "Healthy")
     assert "(" not in page.driver.title
     page.node.told["node3"] = (full("node3", 750),)
-    page.sees("concerns", "node3: no room for more flows: 100 of 100 records (flows.max); more are refused for 12 min")
-    page.sees("health-text", "Trouble. Users are served, but their new connections break when a gateway")
+    page.sees("alerts", "node3: no room for more flows: 100 of 100 records (flows.max); more are refused for 12 min")
+    page.sees("health-text", "Critical. Users are served, but their new connections break when a gateway")
     page.until(lambda: page.driver.title.startswith("(1) node3: no room for more flows"), "the tab says it")
-    page.click("#concerns a[href^='docs']")
+    page.click("#alerts a[href^='docs']")
     page.asks("RocinanteFlowsNearlyFull")
     page.asks("Find out who writes so many")
     page.click("dialog .primary")
@@ -179,9 +181,9 @@ def test_which_backend_carries_most_and_since_when(page: Page) -> None:
     flows = make_flows(FLOWS)
     page.node.put_flows([replace(flow, backend=Backend(b"\x0a\x09\x00\x07", 80)) for flow in flows[:120]])
     page.open("backends")
-    page.sees("backends-first", "10.9.0.7:80 has most flows: ")
+    page.sees("backends-summary", "10.9.0.7:80 has the most flows: ")
     page.sees("backends-rows", "established")
-    page.until(lambda: ", for" in page.text("backends-first"), "since when")
+    page.until(lambda: ", for" in page.text("backends-summary"), "since when")
     page.click("#backends-rows tr:first-child a")
     page.sees("flows-sub", f"of {FLOWS} match")
     backends = "return [...document.querySelectorAll('#flows-rows [data-label=Backend]')].map((e) => e.innerText)"
@@ -197,13 +199,13 @@ def test_the_graphs_have_a_range_a_cursor_by_keyboard_and_a_table(page: Page) ->
     page.open("history?seconds=900")
     page.until(lambda: page.count("#history-charts .line[d^=M]") > 3, "curves")
     page.sees("history-events", "the configuration was reloaded")
-    page.until(lambda: page.count("#history-charts .mark") > 0, "the event is marked in them")
-    ticks = "return [...document.querySelector('.chart:not([hidden]) .times').children].map((e) => e.innerText)"
+    page.until(lambda: page.count("#history-charts .annotation") > 0, "the event is marked in them")
+    ticks = "return [...document.querySelector('.chart:not([hidden]) .x-axis').children].map((e) => e.innerText)"
     assert all(int(text.split(":")[1][:2]) % 5 == 0 for text in page.run(ticks)), "round times"
     assert len(page.run(ticks)) >= 2
     page.find(".plot").send_keys("\ue011")  # Home
     said = "return document.querySelector('.plot').getAttribute('aria-valuetext')"
-    page.until(lambda: "node1 not known" in page.run(said), "what was at the beginning")
+    page.until(lambda: "node1 no data" in page.run(said), "what was at the beginning")
     page.find(".plot").send_keys("\ue010")  # End
     page.until(lambda: page.run("return document.querySelectorAll('.cursor[d^=M]').length") > 3, "in all graphs")
     page.click(".values summary")
@@ -217,4 +219,4 @@ def test_names_that_turn_letters_round_are_shown_as_they_are(page: Page) -> None
     turned = "good\u202edab"
     page.node.told["node2"] = (Concern("alarm", Level.WARN, turned, f"{turned} {HOSTILE}", HOSTILE, "alarms"),)
     page.open()
-    page.sees("concerns", r"good\u202edab <img src=x")
+    page.sees("alerts", r"good\u202edab <img src=x")

@@ -95,7 +95,7 @@ def test_a_key_that_is_being_deleted_is_not_said_to_be_gone(page: Page) -> None:
     page.click("#key-delete")
     page.click("dialog .danger")
     page.until(lambda: page.run("return window.asked") >= 1, "the list is read anew")
-    assert page.run("return document.querySelector('#keys-editor .trouble').hidden")
+    assert page.run("return document.querySelector('#keys-editor .editor-alert').hidden")
     page.run("window.release()")
     page.sees("toasts", "Deleted.")
     assert page.console() == []
@@ -133,7 +133,7 @@ def test_bytes_that_are_no_text_are_replaced_by_a_file_only(page: Page, tmp_path
     assert value_of(page, "binary") == content
     (tmp_path / "big").write_bytes(b"x" * (512 * 1024 + 1))
     page.find("#key-file").send_keys(str(tmp_path / "big"))
-    page.sees("toasts", "a value has at most 512 KiB")
+    page.sees("toasts", "the maximum value size is 512 KiB")
 
 
 def test_it_asks_before_what_was_typed_is_gone(page: Page) -> None:
@@ -152,7 +152,7 @@ def test_it_asks_before_what_was_typed_is_gone(page: Page) -> None:
     }
     for name, leave in ways.items():
         leave()
-        page.asks("Throw away what you changed?")
+        page.asks("Discard unsaved changes?")
         page.click("dialog button[type=button]")
         page.until(lambda: page.count("dialog") == 0 and "key=motd" in page.driver.current_url, f"still there: {name}")
         assert page.run(VALUE) == text
@@ -175,8 +175,8 @@ def test_what_others_wrote_meanwhile_is_shown_and_not_overwritten(page: Page) ->
     page.run(CARET, 0)
     page.driver.switch_to.active_element.send_keys("mine ")
     page.node.put("motd", b"by a third")
-    page.sees("keys-editor", "Somebody else changed this key meanwhile")
-    assert page.run("return document.querySelector('.trouble textarea').value") == "by a third"
+    page.sees("keys-editor", "This key was modified by another client")
+    assert page.run("return document.querySelector('.editor-alert textarea').value") == "by a third"
     assert page.run("return document.querySelector('#keys-editor > form > .field textarea').value") == "mine by another"
     assert value_of(page, "motd") == b"by a third"
     page.click("#key-mine")
@@ -190,12 +190,12 @@ def test_a_save_that_others_forestalled_is_refused(page: Page) -> None:
     page.run(CARET, 0)
     page.driver.switch_to.active_element.send_keys("mine ")
     page.run("document.getElementById('key-save').click()", page.node.put("motd", b"theirs"))
-    page.sees("keys-editor", "Somebody else changed this key meanwhile")
+    page.sees("keys-editor", "This key was modified by another client")
     assert value_of(page, "motd") == b"theirs"
     page.click("#key-theirs")
     page.until(lambda: page.run(VALUE) == "theirs", "theirs")
     page.node.delete("motd")
-    page.sees("keys-editor", "This key was deleted meanwhile")
+    page.sees("keys-editor", "This key was deleted by another client")
     page.click("#key-mine")
     page.sees("toasts", "Saved.")
     assert value_of(page, "motd") == b"theirs"

@@ -14,10 +14,10 @@ from tests.support.tools import requires
 pytestmark = requires("chromium", "chromedriver")
 
 BANDS = """
-return Object.fromEntries([...document.querySelectorAll('#hour-bands > li')].map((row) =>
+return Object.fromEntries([...document.querySelectorAll('#timeline-bands > li')].map((row) =>
     [row.querySelector('.band-name').innerText, [...row.querySelectorAll('i:not(.unknown)')].map((i) => i.className)]))
 """
-INCIDENTS = "return [...document.querySelectorAll('#happened-rows li')].map((row) => row.innerText)"
+INCIDENTS = "return [...document.querySelectorAll('#recent-incidents-rows li')].map((row) => row.innerText)"
 
 
 def test_a_problem_colours_the_band_of_its_node_and_leads_to_its_graphs(page: Page) -> None:
@@ -26,13 +26,13 @@ def test_a_problem_colours_the_band_of_its_node_and_leads_to_its_graphs(page: Pa
     page.open()
     page.until(lambda: page.run(BANDS) == {"node1": [], "node2": [], "node3": ["bad"]}, lambda: str(page.run(BANDS)))
     page.until(lambda: page.run(INCIDENTS)[0].endswith("now"), "the problem that lasts comes first")
-    assert page.count("#hour-bands .bad .band-name") == 1
-    page.click_text("#happened-rows a", "the disk is nearly full")
+    assert page.count("#timeline-bands .bad .band-name") == 1
+    page.click_text("#recent-incidents-rows a", "the disk is nearly full")
     page.sees("history-events", "the disk is nearly full")
-    page.until(lambda: page.count(".chart .times.marked") > 0, "the graphs show the moment")
+    page.until(lambda: page.count(".chart .x-axis.has-cursor") > 0, "the graphs show the moment")
     page.node.told.clear()
     page.click("[data-view=overview]")
-    page.until(lambda: page.count("#hour-bands .bad .band-name") == 0, "its name is as before")
+    page.until(lambda: page.count("#timeline-bands .bad .band-name") == 0, "its name is as before")
     assert page.console() == []
 
 
@@ -42,7 +42,7 @@ def test_a_problem_that_comes_and_goes_is_one_entry(page: Page) -> None:
         page.node.monitor.note("disk-slow", "node1 is slow: a synced write takes its disk 180 ms", Level.WARN)
         page.node.monitor.note("disk-slow", "over: node1 is slow: a synced write takes its disk 180 ms", Level.GOOD)
     page.open()
-    page.sees("happened-rows", "came and went 4 times")
+    page.sees("recent-incidents-rows", "occurred 4 times")
     incidents = page.run(INCIDENTS)
     assert sum("is slow" in each for each in incidents) == 1
     assert any("node1 leads in term 2" in each for each in incidents), "what happened before is still there"
@@ -52,20 +52,20 @@ def test_an_empty_cluster_offers_three_things_to_try(chromium: webdriver.Chrome)
     with DemoNode() as node, serving(chromium, node) as page:
         node.delete("config/balancer")
         page.open()
-        page.sees("first-rows", f"rocinante -c {node.member.endpoint} kv put greeting hello")
-        assert page.count("#first-rows li") == 3
-        page.click_text("#first-rows a", "HAProxy")
+        page.sees("getting-started-steps", f"rocinante -c {node.member.endpoint} kv put greeting hello")
+        assert page.count("#getting-started-steps li") == 3
+        page.click_text("#getting-started-steps a", "HAProxy")
         page.asks("HAProxy")
         page.click("dialog .primary")
         node.put("greeting", b"hello")
-        page.until(lambda: page.count("#first-steps[hidden]") == 1, "it is gone with the first key")
+        page.until(lambda: page.count("#getting-started[hidden]") == 1, "it is gone with the first key")
         assert page.console() == []
 
 
 def test_more_than_three_nodes_are_lines(chromium: webdriver.Chrome) -> None:
     with DemoNode(peers=4) as node, serving(chromium, node) as page:
         page.open()
-        page.until(lambda: page.count(".nodes.many .node") == 5, "five lines")
+        page.until(lambda: page.count(".nodes.compact .node") == 5, "five lines")
         assert page.run("return document.querySelector('.node').offsetHeight") < 80
 
 
@@ -83,6 +83,6 @@ def test_band_is_coloured_only_while_problem_was_present(page: Page, monkeypatch
     page.open()
     expected = {"node1": [], "node2": ["bad", "bad"], "node3": ["warn"]}
     page.until(lambda: page.run(BANDS) == expected, lambda: str(page.run(BANDS)))
-    minutes = """return [...document.querySelectorAll('#hour-bands i:not(.unknown)')].map((i) =>
+    minutes = """return [...document.querySelectorAll('#timeline-bands i:not(.unknown)')].map((i) =>
         [i.offsetLeft, i.offsetWidth].map((pixels) => Math.round(60 * pixels / i.parentNode.offsetWidth)))"""
     assert page.run(minutes) == [[6, 3], [18, 3], [60, 0]]

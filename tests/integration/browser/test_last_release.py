@@ -21,21 +21,21 @@ from tests.support.tools import requires
 
 pytestmark = requires("chromium", "chromedriver")
 
-NOT_KNOWN = "which does not know the alarms of other nodes"
+NOT_KNOWN = "which does not report the alarms of other nodes"
 OLDER = {
-    "": ("health-text", "Not known whether all is well"),
-    "history": ("history-problem", "This node is of a version that keeps no history"),
-    "backends": ("backends-empty", "This node is of a version that does not add up its flows"),
-    "flows": ("flows-empty", "There are no flows yet"),
-    "sticks": ("sticks-empty", "There are no stick tables yet"),
-    "limits": ("limits-empty", "This node is of a version that has no limits over all front ends"),
+    "": ("health-text", "Health unknown"),
+    "history": ("history-error", "This node's version does not record history"),
+    "backends": ("backends-empty", "This node's version does not aggregate flows"),
+    "flows": ("flows-empty", "No flows yet"),
+    "sticks": ("sticks-empty", "No stick tables yet"),
+    "limits": ("limits-empty", "This node's version does not support global rate limits"),
     "keys": ("keys-list", "motd"),
     "log": ("log-rows", "put motd"),
 }
 
 
 NEWER = {
-    "": ("happened-rows", "node1 started, version"),
+    "": ("recent-incidents-rows", "node1 started, version"),
     "history": ("history-events", "node1 started, version"),
     "keys": ("keys-list", "motd"),
 }

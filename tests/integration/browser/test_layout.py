@@ -28,8 +28,8 @@ def test_csv_button_is_above_flow_table(page: Page) -> None:
 
 def test_phone_has_labelled_search_field_and_full_width_charts(page: Page) -> None:
     page.open(width=390)
-    assert page.run("return document.querySelector('#find input').placeholder") == "Search"
-    assert page.run(BOX, "#find input")["width"] >= 100
+    assert page.run("return document.querySelector('#search-box input').placeholder") == "Search"
+    assert page.run(BOX, "#search-box input")["width"] >= 100
     assert page.run(BOX, ".tile .spark")["width"] > 0.85 * page.run(BOX, ".tile")["width"]
-    page.click("#find input")
-    assert page.run(BOX, "#find input")["width"] > 300
+    page.click("#search-box input")
+    assert page.run(BOX, "#search-box input")["width"] > 300

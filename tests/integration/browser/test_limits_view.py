@@ -14,16 +14,16 @@ ROWS = "return [...document.querySelectorAll('#limits-rows tr')].map((r) => [...
 def test_who_is_limited_by_which_rule_and_where(page: Page) -> None:
     page.open()
     page.click("[data-view=limits]")
-    page.sees("limits-empty", "Nobody is limited now")
+    page.sees("limits-empty", "No keys are rate limited")
     refuse(page.node, "lb1", "192.0.2.7", HOSTILE)
     refuse(page.node, "lb2", "192.0.2.7", units=6)
     refuse(page.node, "lb2", "bob", name="login", units=4)
     page.until(lambda: len(page.run(ROWS)) == 3, "three keys")
-    page.sees("limits-first", "192.0.2.7 is refused most: 13/s by shop.user.")
-    page.sees("limits-sub", "3 limited now")
+    page.sees("limits-summary", "192.0.2.7 has the most rejections: 13/s by shop.user.")
+    page.sees("limits-sub", "3 rate limited")
     assert page.run(ROWS)[0][:2] == ["bob", "login"], "in the order of their names"
     who, rule, limit, now, refused, _, front_ends, _ = page.run(ROWS)[2]
-    assert (who, rule, limit, now, refused) == ("192.0.2.7", "shop.user", "100 in 1 min", "13/s", "26")
+    assert (who, rule, limit, now, refused) == ("192.0.2.7", "shop.user", "100 per 1 min", "13/s", "26")
     assert front_ends == "lb1 20, lb2 6"
     assert page.run(ROWS)[1][0] == HOSTILE
     page.click_text("#limits-rows a", "login")

@@ -21,17 +21,17 @@ def test_there_is_a_card_and_an_arrow_each_way_where_there_are_other_datacenters
     page.node.links.shown = (DC2, behind)
     page.driver.refresh()
     page.until(lambda: page.count("#links-cards .node") == 2, "two cards")
-    for text in ("1.2 s", "34", "90/s", "5,678", "192.0.2.20:35001", "live for 7 s", "dc1's flows there: 2.5 s behind"):
+    for text in ("1.2 s", "34", "90/s", "5,678", "192.0.2.20:35001", "live for 7 s", "Outbound from dc1: 2.5 s behind"):
         page.sees("links-cards", text)
-    page.sees("links-cards", "through dc2")
-    page.sees("concerns", "no flows come from dc3: connection refused")
+    page.sees("links-cards", "via dc2")
+    page.sees("alerts", "no flows come from dc3: connection refused")
     names = "return [...document.querySelectorAll('#links-map text')].map((e) => e.textContent)"
     assert page.run(names) == ["1.2 s", "2.5 s", "down", "down", "dc2", "dc3", "dc1"]
     lefts = "return [...document.querySelectorAll('#links-map rect')].map((e) => e.x.baseVal.value)"
     dc2, dc3, dc1 = page.run(lefts)
     assert dc1 < dc2 < dc3, "what comes through another datacenter stands behind it"
     said = page.run("return document.querySelector('#links-map svg').getAttribute('aria-label')")
-    assert said.startswith("Flows of dc2 are here, 1.2 s behind; those of dc1 are there, 2.5 s behind.")
+    assert said.startswith("Replication from dc2: 1.2 s behind; from dc1: 2.5 s behind.")
     page.node.links.shown = (replace(DC2, lag_ms=31_000),)
     page.sees("links-cards", "31 s")
     page.until(lambda: page.count("#links-map rect") == 2, "one is left, and this one")
@@ -45,13 +45,13 @@ def test_a_link_is_paused_and_resumed_and_fetched_anew(page: Page) -> None:
     page.asks("Pause the link from dc2?")
     assert page.node.links.asked == []
     page.click("dialog .danger")
-    page.sees("toasts", "The link from dc2 is paused.")
+    page.sees("toasts", "Link from dc2 paused.")
     page.node.links.shown = (replace(DC2, state=LinkState.PAUSED),)
     page.click_text("#links-cards button", "Resume")
-    page.sees("toasts", "The link from dc2 goes on.")
+    page.sees("toasts", "Link from dc2 resumed.")
     page.click_text("#links-cards button", "Resync")
     page.click("dialog .primary")
-    page.sees("toasts", "All flows of dc2 are being fetched.")
+    page.sees("toasts", "Resync from dc2 started.")
     assert page.node.links.asked == [
         ("dc2", action) for action in (LinkAction.PAUSE, LinkAction.RESUME, LinkAction.RESYNC)
     ]
@@ -72,5 +72,5 @@ def test_card_shows_skew_mismatches_and_outbound_problems(page: Page) -> None:
     page.open()
     for text in ("6.5 s", "1 of 9", "differs from its source", "which dc1 is recovering", "resume the link in dc2"):
         page.sees("links-cards", text)
-    page.sees("concerns", "the clock of dc2 is 6.5 s behind ours")
+    page.sees("alerts", "the clock of dc2 is 6.5 s behind ours")
     assert page.console() == []

@@ -25,9 +25,9 @@ def test_the_overview_shows_the_nodes_and_what_they_do(page: Page, monkeypatch: 
     page.open()
     page.sees("health-text", "Healthy: node1 leads in term 2, 3 of 3 connected.")
     page.until(lambda: page.count(".node") == 3, "three nodes")
-    assert page.count(".node.leads") == 1
+    assert page.count(".node.is-leader") == 1
     page.sees("nodes", "127.0.0.1:35003")
-    page.sees("link", "Live")
+    page.sees("connection", "Live")
     assert page.run("return document.querySelector('.node:nth-child(2) a').href") == "http://127.0.0.1:8002/"
     page.sees("nodes", "190 MiB")
     page.sees("nodes", "61.0 GiB")
@@ -47,24 +47,24 @@ def test_trouble_is_said_in_words(page: Page) -> None:
     page.open()
     for trouble, says, effect in (
         (page.node.be_not_ready, "node1 takes no part in the cluster (replaying the log)", "use the other nodes"),
-        (page.node.be_without_leader, "there is no leader in term 2, so writes wait", "Trouble. Clients cannot write"),
+        (page.node.be_without_leader, "there is no leader in term 2, so writes wait", "Critical. Clients cannot write"),
     ):
         trouble()
-        page.sees("concerns", says)
+        page.sees("alerts", says)
         page.sees("health-text", effect)
         page.until(lambda says=says: page.driver.title.startswith(f"(1) {says[:20]}"), "the tab says it, too")
         page.node.be_normal()
         page.sees("health-text", "Healthy")
     page.node.storage = "memory"
-    page.sees("notices", "Memory storage: this node keeps nothing on disk.")
+    page.sees("notices", "In-memory storage: this node does not persist data.")
 
 
 def test_a_node_that_does_not_answer_is_shown_as_such(page: Page) -> None:
     page.open()
-    page.sees("link", "Live")
+    page.sees("connection", "Live")
     page.server.stop()
-    page.sees("link", "Not reachable")
-    page.sees("health-text", "Not reachable: node1 has not answered for")
+    page.sees("connection", "Unreachable")
+    page.sees("health-text", "Unreachable: node1 has not responded for")
     page.until(lambda: page.run("return document.getElementById('act-transfer').disabled"), "it offers nothing")
 
 
@@ -74,7 +74,7 @@ def test_every_view_of_a_dead_node_leads_to_the_same_at_a_living_one(page: Page)
     page.sees("health", "node3 does not answer")
     assert page.count("#notices a") == 0
     page.server.stop()
-    page.sees("notices", "See the same at another node: node2")
+    page.sees("notices", "Open this view on another node: node2")
     links = "return [...document.querySelectorAll('#notices a')].map((link) => link.href)"
     for view in ("", "flows?port=443", "keys?key=motd", "log"):
         page.run("location.hash = arguments[0]", f"#/{view}")
@@ -94,7 +94,9 @@ def test_the_curves_have_a_scale_a_time_and_words(page: Page) -> None:
         lambda: re.search(r"Flow updates in the last minute: between [\d,.]+K? and [\d,.]+[KM]? per second", words()),
         "it",
     )
-    assert re.search(r"[\d.]+0*(,000)*K?/s", page.run("return document.querySelector('.tile.flows .most').innerText"))
+    assert re.search(
+        r"[\d.]+0*(,000)*K?/s", page.run("return document.querySelector('.tile.flows .axis-max').innerText")
+    )
 
 
 def test_hostile_names_are_inert(page: Page) -> None:
@@ -118,25 +120,27 @@ def test_hostile_names_are_inert(page: Page) -> None:
 def test_leadership_is_handed_over_after_a_question(page: Page) -> None:
     page.open()
     page.click("#act-transfer")
-    page.asks("Hand over leadership?")
+    page.asks("Transfer leadership?")
     page.click("dialog button[type=button]")
     assert page.node.leader == page.node.member.id
     page.click("#act-transfer")
     page.find("dialog select").send_keys("node3")
     page.click("dialog .primary")
-    page.sees("toasts", "node3 leads now.")
+    page.sees("toasts", "node3 is now the leader.")
     page.sees("health-text", "node3 leads in term 3")
-    page.until(lambda: "node3" in page.run("return document.querySelector('.node.leads').innerText"), "node3 marked")
+    page.until(
+        lambda: "node3" in page.run("return document.querySelector('.node.is-leader').innerText"), "node3 marked"
+    )
 
 
 def test_grpc_is_switched_off_and_on_after_a_question(page: Page) -> None:
     page.open()
     page.click("#act-grpc")
-    page.asks("Switch gRPC off for node1?")
+    page.asks("Disable gRPC on node1?")
     assert page.node.status().grpc_enabled
     page.click("dialog .danger")
-    page.sees("concerns", "node1 takes no part in the cluster (gRPC is switched off)")
-    page.until(lambda: "Switch gRPC on" in page.text("act-grpc"), "the way back")
+    page.sees("alerts", "node1 takes no part in the cluster (gRPC is switched off)")
+    page.until(lambda: "Enable gRPC" in page.text("act-grpc"), "the way back")
     page.click("#act-grpc")
     page.click("dialog .primary")
     page.sees("health-text", "Healthy")
@@ -216,7 +220,7 @@ return [...document.querySelectorAll("body *")].filter((e) => e.checkVisibility(
   [...e.childNodes].some((n) => n.nodeType === 3 && n.data.trim()) && parseFloat(getComputedStyle(e).fontSize) < 12
 ).map((e) => [getComputedStyle(e).fontSize, e.innerText.slice(0, 30), e.className]);
 """
-RESTLESS = "return document.querySelectorAll('.view :is([role=status], [aria-live]):not(#history-problem)').length"
+RESTLESS = "return document.querySelectorAll('.view :is([role=status], [aria-live]):not(#history-error)').length"
 """A screen reader reads these aloud at each change, and the figures of a view change every two seconds."""
 
 
@@ -257,7 +261,7 @@ def test_every_view_fits_is_legible_and_named(page: Page) -> None:
         for number, state in enumerate(LinkState, 2)
     )
     for view, ready in (
-        ("", "#unusual-rows tr"),
+        ("", "#anomalies-rows tr"),
         ("history", "#history-charts .plot"),
         ("backends", "#backends-rows tr"),
         ("limits", "#limits-rows tr"),
@@ -290,7 +294,7 @@ def test_the_page_is_used_by_keyboard(page: Page) -> None:
     page.open()
     assert page.run("return [...document.querySelectorAll('h1')].filter((e) => e.checkVisibility()).length") == 1
     page.find("#act-grpc").send_keys("\ue007")  # Enter
-    page.asks("Switch gRPC off")
+    page.asks("Disable gRPC")
     assert page.run("return document.querySelector('dialog').contains(document.activeElement)")
     page.run("document.activeElement.dispatchEvent(new KeyboardEvent('keydown'))")
     page.driver.switch_to.active_element.send_keys("\ue00c")  # Escape
@@ -301,7 +305,7 @@ def test_the_page_is_used_by_keyboard(page: Page) -> None:
 
 def test_a_hidden_page_asks_nothing(page: Page) -> None:
     page.open()
-    page.sees("link", "Live")
+    page.sees("connection", "Live")
     page.run(HIDE, True)
     page.run("window.asked = 0; const f = fetch; window.fetch = (...a) => { window.asked += 1; return f(...a); }")
     page.run("window.turns = 0; setInterval(() => { window.turns += 1; }, 1000)")
@@ -330,24 +334,24 @@ def test_a_person_logs_in_and_out_and_a_session_ends_with_its_token(page: Page) 
     page.driver.get(f"{page.url}#/flows")
     assert page.count("#health-text") == 0, "the page asks for a token first"
     log_in(page, NEW)
-    page.sees("problem", "This token is not accepted here.")
+    page.sees("login-error", "Invalid access token.")
     log_in(page, OLD)
     page.sees("flows-sub", f"{FLOWS} in the table")
-    page.sees("link", "Live")
+    page.sees("connection", "Live")
     assert OLD not in page.driver.current_url + page.run("return document.cookie + JSON.stringify(localStorage)")
     page.open("log")
     page.until(lambda: page.count("#log-rows tr") > 0, "the log")
 
     page.open()
-    page.sees("link", "Live")
+    page.sees("connection", "Live")
     keyring.tokens = Tokens(accepted=(NEW,), anonymous=False)
     page.server.end_streams()
-    page.sees("link", "Not let in")
+    page.sees("connection", "Unauthorized")
     page.sees("health-text", "the access tokens have changed")
     assert page.run("return document.getElementById('act-transfer').disabled")
     page.click_text("#notices a", "Log in")
     log_in(page, NEW)
-    page.sees("link", "Live")
+    page.sees("connection", "Live")
     page.click_text("#session", "Log out")
     page.until(lambda: page.count("#login") == 1, "the login")
     assert page.console("401") == []
@@ -355,10 +359,10 @@ def test_a_person_logs_in_and_out_and_a_session_ends_with_its_token(page: Page) 
 
 def test_tab_raises_no_alarm_after_being_hidden(page: Page) -> None:
     page.open()
-    page.sees("link", "Live")
+    page.sees("connection", "Live")
     page.run(HIDE, True)
     page.run("""
-        const now = performance.now.bind(performance), pill = document.getElementById("link"), send = fetch;
+        const now = performance.now.bind(performance), pill = document.getElementById("connection"), send = fetch;
         performance.now = () => now() + 15_000;
         window.states = [];
         new MutationObserver(() => states.push(pill.textContent)).observe(pill, { childList: true });

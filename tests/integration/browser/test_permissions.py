@@ -19,11 +19,11 @@ def test_a_caller_who_may_only_read_sees_what_he_may_not_do_and_why(page: Page) 
     page.server._context.keyring.adopt(Tokens(anonymous=False), [Listed("anonymous", rights=reads)])
     page.node.links.shown = (LinkView("dc2", "dc2", LinkState.LIVE, endpoint="192.0.2.20:35001"),)
     page.open()
-    page.sees("notices", "anonymous may look here, but not do everything")
+    page.sees("notices", "anonymous has limited permissions")
     closed = "return [...document.querySelectorAll('#actions button, .link-buttons button')].filter((e) => !e.disabled)"
     page.until(lambda: page.run(f"{closed}.length") == 0, "nothing is offered that would be refused")
     reason = "return document.getElementById('act-transfer').title"
-    assert page.run(reason) == "anonymous may not do this: it needs the right “admin”."
+    assert page.run(reason) == "Permission denied for anonymous: requires “admin”."
     page.open("flows")
     page.click("#flows-rows tr:first-child button")
     page.asks("10.0.0.1:32768")
@@ -41,7 +41,7 @@ def test_a_flow_of_another_datacenter_leads_to_its_page(page: Page) -> None:
     page.node.links.shown = (LinkView("dc1", "dc1", LinkState.LIVE, endpoint="192.0.2.20:35001"),)
     page.open("flows")
     page.click("#flows-rows tr:first-child button")
-    page.asks("This flow belongs to dc1. To cut it off, use the page of dc1.")
+    page.asks("This flow belongs to dc1. To cut it, use the web UI of dc1.")
     link = page.run("return document.querySelector('dialog .note a').href")
     assert link.startswith("http://192.0.2.20:35001/#/flows?")
     assert page.run("return document.getElementById('flow-cut').disabled")
@@ -55,10 +55,10 @@ def test_a_connection_is_cut_off_after_a_question(page: Page) -> None:
     page.open("flows")
     page.click("#flows-rows tr:first-child button")
     page.click("#flow-cut")
-    page.asks("Cut this connection off?")
+    page.asks("Cut this connection?")
     page.asks("2 gateways are connected.")
     page.click("dialog:last-of-type .danger")
-    page.sees("toasts", "The connection is cut off. 2 gateways are connected.")
+    page.sees("toasts", "Connection cut. 2 gateways are connected.")
     page.until(lambda: page.count("dialog") == 0, "both are closed")
 
 
@@ -66,7 +66,7 @@ def test_a_key_can_be_read_without_a_leader(page: Page) -> None:
     page.open()
     page.node.be_without_leader()
     page.driver.get(f"{page.url}#/keys?key=motd")
-    page.sees("keys-editor", "the cluster has no leader now, so the value may be old")
+    page.sees("keys-editor", "the cluster has no leader, so the value may be stale")
     assert "Don Quijote" in page.run("return document.querySelector('#keys-editor textarea').value")
     assert page.run("return document.getElementById('key-delete').disabled")
     page.node.be_normal()
@@ -81,10 +81,10 @@ def test_rows_of_before_are_marked_while_a_search_waits(page: Page) -> None:
     page.run("window.real = fetch; window.fetch = () => new Promise(() => {})")
     page.type("[name=address]", "10.1.0.0/16")
     page.click("#flows-form .primary")
-    page.until(lambda: page.count("#flows-table.old") == 1, "dimmed at once")
+    page.until(lambda: page.count("#flows-table.stale") == 1, "dimmed at once")
     page.run("window.fetch = window.real")
     page.click("#flows-form .primary")
-    page.until(lambda: page.count("#flows-table.old") == 0, "the answer")
+    page.until(lambda: page.count("#flows-table.stale") == 0, "the answer")
     page.click("#flows-clear")
     page.sees("flows-range", "1 to 50")
     page.click("#flows-next")
@@ -111,7 +111,7 @@ def test_a_caller_with_a_part_of_the_keys_sees_that_part(page: Page) -> None:
     reads = (Right(Kind.KEYS, part="services/"),)
     page.server._context.keyring.adopt(Tokens(anonymous=False), [Listed("anonymous", rights=reads)])
     page.open("keys")
-    page.sees("keys-sub", "You may see the keys below these prefixes")
+    page.sees("keys-sub", "You have access to these prefixes")
     page.until(lambda: page.count("#keys-new[hidden]") == 1, "no key can be made")
     page.click_text(".folder", "services/")
     page.sees("keys-list", "web/")
@@ -121,7 +121,7 @@ def test_a_caller_with_a_part_of_the_keys_sees_that_part(page: Page) -> None:
 def test_the_present_filter_is_a_command(page: Page) -> None:
     page.open("flows?address=10.0.0.1&backend=it's&state=ESTABLISHED")
     page.run("navigator.clipboard.writeText = async (text) => { window.copied = text; }")
-    page.click_text("#flows-copy button", "Copy as a command")
+    page.click_text("#flows-copy button", "Copy as command")
     page.until(lambda: page.run("return window.copied"), "copied")
     options = "--address 10.0.0.1 --backend 'it'\\''s' --state ESTABLISHED"
     assert page.run("return window.copied") == f"rocinante -c {page.node.member.endpoint} flow list {options}"

@@ -26,7 +26,7 @@ def test_an_address_is_looked_for_in_all_tables(page: Page) -> None:
     assert left.startswith(("29 min", "30 min"))
     page.type("[name=key]", "192.0.2.250")
     page.click("#sticks-form .primary")
-    page.sees("sticks-empty", "No entry is like this")
+    page.sees("sticks-empty", "No matching entries")
     assert page.console() == []
 
 
@@ -36,7 +36,7 @@ def test_pages_servers_and_sums(page: Page) -> None:
     page.open("sticks?table=mypeers/web&server=app1&sum=yes")
     page.until(lambda: len(page.run(ROWS)) == STICKS // 4, "the entries of that server, each once")
     first = page.run(ROWS)[0]
-    assert (first[0], first[4]) == ("192.0.2.1", "3 added up")
+    assert (first[0], first[4]) == ("192.0.2.1", "sum of 3")
     assert "conn_cnt 3" in first[2]
     page.click("#sticks-clear")
     page.sees("sticks-range", "1 to 50")
@@ -60,8 +60,8 @@ def test_an_entry_is_cleared_after_a_question_and_names_stay_text(page: Page) ->
     page.click("#sticks-rows button")
     page.asks("Clear this entry?")
     page.click("dialog .danger")
-    page.sees("toasts", "The entry is cleared")
-    page.sees("sticks-empty", "No entry is like this")
+    page.sees("toasts", "Entry cleared")
+    page.sees("sticks-empty", "No matching entries")
     page.sees("sticks-sub", f"{STICKS} entries")
     assert page.console() == []
 
@@ -70,10 +70,10 @@ def test_a_server_is_drained_after_a_question(page: Page) -> None:
     page.open("sticks?table=mypeers/web&server=app1")
     page.until(lambda: len(page.run(ROWS)) == STICKS // 4, "the entries of that server")
     page.click("#sticks-drain")
-    page.asks("Clear all that stick to app1?")
+    page.asks("Clear all entries for app1?")
     page.click("dialog .danger")
-    page.sees("toasts", f"{STICKS // 4} entries are cleared")
-    page.sees("sticks-empty", "No entry is like this")
+    page.sees("toasts", f"{STICKS // 4} entries cleared")
+    page.sees("sticks-empty", "No matching entries")
     page.sees("sticks-sub", f"{STICKS + 1 - STICKS // 4} entries")
     assert page.console() == []
 

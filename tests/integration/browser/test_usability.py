@@ -20,7 +20,7 @@ def test_the_filters_of_flows_explain_themselves(page: Page) -> None:
     assert set(page.run(chips)) == expected | {"no TCP state"}
     page.type("[name=backend]", "10.9.0.1")
     page.click("#flows-form .primary")
-    page.sees("flows-empty", f"None of the {FLOWS} flows matches. A backend is found by its address and port")
+    page.sees("flows-empty", f"None of the {FLOWS} flows matches. Enter a backend as address and port")
     page.open("flows?address=10.1.0.0/99")
     page.sees("flows-error", "address: ")
     assert "[" not in page.text("flows-error")
@@ -29,11 +29,11 @@ def test_the_filters_of_flows_explain_themselves(page: Page) -> None:
 def test_a_dead_node_shows_how_far_it_was(page: Page) -> None:
     page.node.away.add("node3")
     page.open()
-    page.until(lambda: page.count(".node.away") == 1, "one node marked as away")
+    page.until(lambda: page.count(".node.offline") == 1, "one node marked as away")
     behind = page.node.status().peers[-1].lag
-    card = page.run("return document.querySelector('.node.away').innerText")
+    card = page.run("return document.querySelector('.node.offline').innerText")
     assert f"Lag\n{behind:,}" in card
-    assert "unreachable, heard 41 s ago" in card
+    assert "unreachable, last contact 41 s ago" in card
 
 
 def test_durations_go_by_the_clusters_clock(page: Page) -> None:
@@ -42,16 +42,16 @@ def test_durations_go_by_the_clusters_clock(page: Page) -> None:
     found = page.driver.execute_cdp_cmd("Page.addScriptToEvaluateOnNewDocument", {"source": script})
     try:
         page.open("flows")
-        page.sees("link", "Live")
+        page.sees("connection", "Live")
         ends = "return [...document.querySelectorAll('[data-label=\"Expires in\"]')].map((cell) => cell.innerText)"
-        page.until(lambda: page.run(ends) and "due" not in "".join(page.run(ends)), "none is due")
+        page.until(lambda: page.run(ends) and "expired" not in "".join(page.run(ends)), "none is due")
     finally:
         page.command("Page.removeScriptToEvaluateOnNewDocument", identifier=found["identifier"])
 
 
 def test_flows_and_keys_are_saved_as_csv(page: Page, tmp_path: Path) -> None:
     def saved(selector: str, name: str) -> list[dict[str, str]]:
-        page.click_text(selector, "Save as CSV")
+        page.click_text(selector, "Export CSV")
         file = tmp_path / name
         page.until(file.exists, f"{name} is there")
         with file.open(newline="") as lines:
@@ -74,7 +74,7 @@ def test_flows_and_keys_are_saved_as_csv(page: Page, tmp_path: Path) -> None:
 def test_the_page_names_the_time_zone_of_its_times(page: Page) -> None:
     page.command("Emulation.setTimezoneOverride", timezoneId="Asia/Kolkata")
     page.open()
-    page.sees("happened", "Times in UTC+05:30")
+    page.sees("recent-incidents", "Times in UTC+05:30")
     page.command("Emulation.setTimezoneOverride", timezoneId="")
 
 
@@ -100,7 +100,7 @@ def test_csv_has_no_formula_with_any_separator(page: Page, tmp_path: Path) -> No
     page.command("Browser.setDownloadBehavior", behavior="allow", downloadPath=str(tmp_path))
     page.open("keys?prefix=formulas/")
     page.sees("keys-list", "5")
-    page.click_text("#keys-save button", "Save as CSV")
+    page.click_text("#keys-save button", "Export CSV")
     file = tmp_path / "keys.csv"
     page.until(file.exists, "the download")
     lines = file.read_text().splitlines(keepends=True)
