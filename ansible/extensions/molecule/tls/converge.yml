@@ -146,7 +146,9 @@
         chdir: "{{ playbook_dir }}"
       register: tls_part
       changed_when: false
-      failed_when: tls_part.rc == 0 or 'dc1b, dc1c would be cut off' not in tls_part.stdout.split() | join(' ')
+      failed_when: >-
+        tls_part.rc == 0
+        or 'dc1b, dc1c would be cut off' not in (tls_part.stdout + tls_part.stderr).split() | join(' ')
 
     - name: Have all believe both
       ansible.builtin.command:
