@@ -4,7 +4,7 @@ version: 0.5.0-dev.0
 readme: README.md
 authors:
   - The Rocinante developers
-description: Builds, upgrades and looks after Rocinante clusters in several datacenters, one node at a time
+description: Deploys, upgrades and operates Rocinante clusters in multiple datacenters, one node at a time
 license:
   - Apache-2.0
 tags: [database, networking, cluster, raft]

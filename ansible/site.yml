@@ -1,4 +1,4 @@
 ---
-# What people call: ansible-playbook -i inventories/example site.yml
-- name: Build or adjust all datacenters
+# Entry point: ansible-playbook -i inventories/example site.yml
+- name: Deploy or update all datacenters
   ansible.builtin.import_playbook: playbooks/site.yml

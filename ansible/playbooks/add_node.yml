@@ -1,28 +1,28 @@
 ---
-# The host is in the inventory already:  ansible-playbook playbooks/add_node.yml -e membership_host=dc1d
-- name: Refuse what is not well, before anything is touched
+# The host must already be in the inventory:  ansible-playbook playbooks/add_node.yml -e membership_host=dc1d
+- name: Run the preflight checks
   hosts: rocinante
   become: true
   gather_facts: false
   any_errors_fatal: true
   max_fail_percentage: 0
   tasks:
-    - name: Ask which host it is
+    - name: Verify that membership_host is in the inventory
       ansible.builtin.assert:
         that:
           - membership_host | default('', true) in groups['rocinante']
-        fail_msg: "Say which host of the inventory is to be added: -e membership_host=HOST"
+        fail_msg: "Specify the inventory host to add: -e membership_host=HOST"
         quiet: true
       run_once: true
 
-    - name: Collect what is known of all nodes
+    - name: Gather cluster facts
       ansible.builtin.import_role:
         name: facts
       vars:
         facts_all_hosts: true
         facts_joining: "{{ membership_host }}"
 
-    - name: Refuse a run without the new host or without a member of its datacenter
+    - name: Verify that the play includes the new host and a member of its datacenter
       ansible.builtin.assert:
         that:
           - membership_host in ansible_play_hosts_all
@@ -38,24 +38,24 @@
           {{ facts_nodes | selectattr('datacenter', 'equalto', hostvars[membership_host].rocinante_datacenter)
              | map(attribute='host') | reject('equalto', membership_host) | list }}
 
-    - name: Refuse a configuration that cannot work
+    - name: Validate the configuration
       ansible.builtin.include_role:
         name: configure
         tasks_from: check
 
-    - name: Look at the new host
+    - name: Run the preflight checks on the new host
       ansible.builtin.include_role:
         name: preflight
       when: inventory_hostname == membership_host
 
-    - name: Pass the gate
+    - name: Verify that the cluster is healthy
       ansible.builtin.include_role:
         name: gate
       vars:
         gate_except: ["{{ membership_host }}"]
       when: add_node_other
 
-    - name: Choose the host that asks
+    - name: Select the host that runs cluster commands
       ansible.builtin.include_role:
         name: facts
         tasks_from: asker
@@ -72,12 +72,12 @@
     - install
     - role: membership
   tasks:
-    - name: Wait until its datacenter is well, with it
+    - name: Wait until the datacenter is healthy with the new node
       ansible.builtin.import_role:
         name: gate
       when: not ansible_check_mode
 
-- name: Tell the other nodes' files
+- name: Update the configuration of the other nodes
   hosts: rocinante
   become: true
   gather_facts: false

@@ -1,17 +1,17 @@
 ---
 # Without any_errors_fatal: a host that is down or fails must not prevent a backup from the others.
-- name: Save the state of each datacenter to a file on this machine
+- name: Back up each datacenter to the control machine
   hosts: rocinante
   become: true
   gather_facts: false
   tasks:
-    - name: Collect what is known of all nodes
+    - name: Gather cluster facts
       ansible.builtin.import_role:
         name: facts
       any_errors_fatal: true
       vars:
-        facts_compare: false # it needs every host, and a backup changes nothing
+        facts_compare: false # the comparison needs every host, and a backup changes nothing
 
-    - name: Save one file a datacenter
+    - name: Save one backup per datacenter
       ansible.builtin.import_role:
         name: backup

@@ -1,5 +1,5 @@
 ---
-- name: Make gateways whose connections outlive them
+- name: Deploy gateways with connection failover
   hosts: gateways
   become: true
   gather_facts: false

@@ -1,5 +1,5 @@
 ---
-- name: Give HAProxy stick tables that all load balancers share
+- name: Deploy the HAProxy stick table agent
   hosts: load_balancers
   become: true
   gather_facts: false

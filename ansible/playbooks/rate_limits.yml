@@ -1,5 +1,5 @@
 ---
-- name: Give Envoy, nginx and others limits that hold over all front ends
+- name: Deploy the global rate limit agent
   hosts: rate_limits
   become: true
   gather_facts: false

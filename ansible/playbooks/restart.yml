@@ -1,25 +1,25 @@
 ---
-- name: Refuse what is not well, before the first node is touched
+- name: Run the preflight checks
   hosts: rocinante
   become: true
   gather_facts: false
   any_errors_fatal: true
   max_fail_percentage: 0
   tasks:
-    - name: Collect what is known of all nodes
+    - name: Gather cluster facts
       ansible.builtin.import_role:
         name: facts
 
-    - name: Pass the gate
+    - name: Verify that the cluster is healthy
       ansible.builtin.import_role:
         name: gate
 
-    - name: Queue the nodes
+    - name: Queue the nodes for the rolling update
       ansible.builtin.import_role:
         name: roll
         tasks_from: order
 
-- name: Restart one node after the other
+- name: Restart the nodes one at a time
   hosts: rocinante_roll
   become: true
   gather_facts: false

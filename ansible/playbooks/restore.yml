@@ -1,52 +1,52 @@
 ---
-# Explicit, since it replaces all that a datacenter knows:
+# Requires confirmation, because it replaces all data of a datacenter:
 #   ansible-playbook playbooks/restore.yml -e backup_confirm=dc1 -e backup_file=$PWD/backups/NAME.snap
-- name: Replace the state of one datacenter by that in a file
+- name: Select the datacenter to restore
   hosts: rocinante
   become: true
   gather_facts: false
   any_errors_fatal: true
   max_fail_percentage: 0
   tasks:
-    - name: Ask for what must be said
+    - name: Verify the required variables
       ansible.builtin.assert:
         that:
           - backup_confirm | default('', true) in groups['rocinante'] | map('extract', hostvars) | map(attribute='rocinante_datacenter')
           - backup_file | default('', true) | length > 0
         fail_msg: >-
-          Say which datacenter's state is to be replaced, and by what:
+          Specify the datacenter to restore and the backup file:
           -e backup_confirm=DATACENTER -e backup_file=FILE
         quiet: true
 
-    - name: Leave the other datacenters alone
+    - name: Select the hosts of the confirmed datacenter
       ansible.builtin.group_by:
         key: "rocinante_restore_{{ rocinante_datacenter == backup_confirm }}"
       changed_when: false
 
-- name: Restore
+- name: Restore the datacenter
   hosts: rocinante_restore_True
   become: true
   gather_facts: false
   any_errors_fatal: true
   # No max_fail_percentage: it would end the play before the role's rescue starts the nodes again.
   tasks:
-    - name: Collect what is known of all nodes
+    - name: Gather cluster facts
       ansible.builtin.import_role:
         name: facts
 
-    - name: Refuse when a node of the datacenter is not in the play
+    - name: Verify that the play includes all nodes of the datacenter
       ansible.builtin.assert:
         that:
           - facts_peers | map(attribute='host') | difference(ansible_play_hosts_all) | length == 0
-        fail_msg: All nodes of a datacenter are restored together; take a lost one out of the inventory first
+        fail_msg: All nodes of a datacenter must be restored together; remove lost hosts from the inventory first
         quiet: true
 
-    - name: Replace the state
+    - name: Restore the backup
       ansible.builtin.import_role:
         name: backup
         tasks_from: restore
 
-    - name: Wait until the datacenter is well
+    - name: Wait until the datacenter is healthy
       ansible.builtin.import_role:
         name: backup
         tasks_from: wait

@@ -1,16 +1,16 @@
 ---
-- name: Refuse what is not well, before the first node is touched
+- name: Run the preflight checks
   hosts: rocinante
   become: true
   gather_facts: false
   any_errors_fatal: true
   max_fail_percentage: 0
   tasks:
-    - name: Collect what is known of all nodes
+    - name: Gather cluster facts
       ansible.builtin.import_role:
         name: facts
 
-    - name: Refuse to leave out nodes
+    - name: Verify that the play includes all affected nodes
       ansible.builtin.import_role:
         name: facts
         tasks_from: whole
@@ -23,16 +23,16 @@
         name: configure
         tasks_from: next_known
 
-    - name: Pass the gate
+    - name: Verify that the cluster is healthy
       ansible.builtin.import_role:
         name: gate
 
-    - name: Queue the nodes
+    - name: Queue the nodes for the rolling update
       ansible.builtin.import_role:
         name: roll
         tasks_from: order
 
-    - name: See to the next authority, where you are
+    - name: Prepare the next CA on the control machine
       ansible.builtin.include_role:
         name: configure
         tasks_from: next_authority
@@ -41,7 +41,7 @@
           become: false
           run_once: true
 
-- name: Give each node a certificate of the next authority, once all clients know it
+- name: Install certificates from the next CA once all clients trust it
   hosts: rocinante_roll
   become: true
   gather_facts: false
@@ -53,11 +53,11 @@
       vars:
         roll_role: configure
         roll_tasks: certify
-        roll_what: change of the authority
+        roll_what: CA rotation
         roll_hand_over: false
       when: configure_clients_know | default(false) | bool
 
-- name: Believe both authorities; once all clients know the next one, that one alone
+- name: Trust both CAs, or only the next CA once all clients trust it
   hosts: rocinante_roll
   become: true
   gather_facts: false
@@ -69,17 +69,17 @@
       vars:
         roll_role: configure
         roll_tasks: believe
-        roll_what: change of the authority
+        roll_what: CA rotation
         roll_hand_over: false
 
-- name: Finish, or say what comes now
+- name: Finish the rotation step
   hosts: rocinante
   become: true
   gather_facts: false
   any_errors_fatal: true
   max_fail_percentage: 0
   tasks:
-    - name: Forget the authority that there was
+    - name: Retire the old CA
       ansible.builtin.include_role:
         name: configure
         tasks_from: replace_authority
@@ -89,10 +89,10 @@
           run_once: true
       when: configure_clients_know | default(false) | bool
 
-    - name: Say what comes now
+    - name: Print the next step
       ansible.builtin.debug:
         msg: >-
-          Give all clients authority.crt of rocinante_tls_directory (by default .certificates next to the inventory), which
-          has both authorities now. Then run this again with -e configure_clients_know=true
+          Distribute authority.crt from rocinante_tls_directory (by default .certificates next to the inventory) to all
+          clients. It now contains both CAs. Then run this playbook again with -e configure_clients_know=true
       run_once: true
       when: not configure_clients_know | default(false) | bool

@@ -1,16 +1,16 @@
 ---
-- name: Refuse what is not well, before the first node is touched
+- name: Run the preflight checks
   hosts: rocinante
   become: true
   gather_facts: false
   any_errors_fatal: true
   max_fail_percentage: 0
   tasks:
-    - name: Collect what is known of all nodes
+    - name: Gather cluster facts
       ansible.builtin.import_role:
         name: facts
 
-    - name: Refuse to leave out nodes
+    - name: Verify that the play includes all affected nodes
       ansible.builtin.import_role:
         name: facts
         tasks_from: whole
@@ -18,16 +18,16 @@
         facts_common: rocinante_tokens
         facts_playbook: playbooks/rotate_secrets.yml
 
-    - name: Pass the gate
+    - name: Verify that the cluster is healthy
       ansible.builtin.import_role:
         name: gate
 
-    - name: Queue the nodes
+    - name: Queue the nodes for the rolling update
       ansible.builtin.import_role:
         name: roll
         tasks_from: order
 
-- name: Accept the new tokens beside the old ones, one node after the other
+- name: Accept both the old and the new tokens, one node at a time
   hosts: rocinante_roll
   become: true
   gather_facts: false
@@ -39,10 +39,10 @@
       vars:
         roll_role: configure
         roll_tasks: accept
-        roll_what: change of the access tokens
+        roll_what: token rotation
         roll_hand_over: false
 
-- name: Present the new ones, one node after the other
+- name: Present the new token, one node at a time
   hosts: rocinante_roll
   become: true
   gather_facts: false
@@ -54,10 +54,10 @@
       vars:
         roll_role: configure
         roll_tasks: present
-        roll_what: change of the access tokens
+        roll_what: token rotation
         roll_hand_over: false
 
-- name: Forget the old ones, one node after the other
+- name: Revoke the old tokens, one node at a time
   hosts: rocinante_roll
   become: true
   gather_facts: false
@@ -69,5 +69,5 @@
       vars:
         roll_role: configure
         roll_tasks: drop
-        roll_what: change of the access tokens
+        roll_what: token rotation
         roll_hand_over: false

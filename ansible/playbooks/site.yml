@@ -1,5 +1,5 @@
 ---
-- name: Look at all hosts before the first one is touched
+- name: Run the preflight checks on all hosts
   hosts: rocinante
   become: true
   gather_facts: false
@@ -11,17 +11,17 @@
         facts_all_hosts: true
     - preflight
   tasks:
-    - name: Refuse a new host of a running cluster
+    - name: Verify that no new host joins a running cluster
       ansible.builtin.include_role:
         name: membership
         tasks_from: check
 
-    - name: Refuse what would cut nodes off from each other
+    - name: Verify that the configuration does not partition the cluster
       ansible.builtin.include_role:
         name: configure
         tasks_from: check
 
-    - name: Refuse invalid settings of scheduled backups
+    - name: Validate the backup schedule settings
       ansible.builtin.import_role:
         name: backup
         tasks_from: check_schedule
@@ -45,33 +45,33 @@
   any_errors_fatal: true
   max_fail_percentage: 0
   tasks:
-    - name: Health and the order of restarts
+    - name: Check the health and determine the restart order
       when: not ansible_check_mode
       block:
-        - name: Wait until all is well
+        - name: Wait until the cluster is healthy
           ansible.builtin.include_role:
             name: gate
 
-        - name: Take over other datacenters, links and who may do what
+        - name: Reload datacenters, links and permissions
           ansible.builtin.include_role:
             name: configure
             tasks_from: reload
           when: not configure_restart_needed
 
-        - name: Remove what a failed run has left
+        - name: Remove configuration files left by a failed run
           ansible.builtin.include_role:
             name: configure
             tasks_from: clean
           when: not configure_restart_needed and configure_running.stdout is search('[.](next|previous)$', multiline=true)
 
-        - name: Queue the nodes that run with older settings than their file has
+        - name: Queue the nodes that run with outdated settings
           ansible.builtin.include_role:
             name: roll
             tasks_from: order
           vars:
             roll_wanted: "{{ configure_restart_needed }}"
 
-- name: Restart nodes with older settings, one after the other
+- name: Restart the nodes with outdated settings, one at a time
   hosts: rocinante_roll
   become: true
   gather_facts: false
@@ -92,14 +92,14 @@
         name: configure
         tasks_from: clean
 
-- name: Take no plain text any more, where all nodes speak TLS
+- name: Disable plaintext once all nodes use TLS
   hosts: rocinante
   become: true
   gather_facts: false
   any_errors_fatal: true
   max_fail_percentage: 0
   tasks:
-    - name: Finish the change to TLS
+    - name: Finish the migration to TLS
       ansible.builtin.include_role:
         name: configure
         tasks_from: tls_only
@@ -108,17 +108,17 @@
         - site_without_tls | length == 0
         - not ansible_check_mode
 
-    - name: Say why plain text is still taken
+    - name: Report why plaintext is still accepted
       ansible.builtin.debug:
         msg: >-
-          A node that took plain text goes on to take it: {{ site_without_tls | join(', ') }} may speak nothing else. Run
-          site.yml without --limit, and with rocinante_tls for all nodes, to finish the change to TLS.
+          Nodes that accepted plaintext still accept it, because {{ site_without_tls | join(', ') }} may not use TLS
+          yet. To finish the migration to TLS, run site.yml without --limit and with rocinante_tls set for all nodes.
       when:
         - rocinante_tls | default(false) | string | lower == 'true'
         - site_without_tls | length > 0
         - configure_tls_plain | default(false) | bool
   vars:
-    # Nodes that were not in this run, and those that are to have no certificate.
+    # Nodes outside this run, and nodes for which TLS is disabled.
     site_without_tls: >-
       {{ groups['rocinante'] | difference(ansible_play_hosts_all) | sort
          + ansible_play_hosts_all | map('extract', hostvars) | rejectattr('rocinante_tls', 'defined') | map(attribute='inventory_hostname') | list

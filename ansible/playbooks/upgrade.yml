@@ -1,39 +1,39 @@
 ---
-- name: Refuse what is not well, before the first node is touched
+- name: Run the preflight checks
   hosts: rocinante
   become: true
   gather_facts: false
   any_errors_fatal: true
   max_fail_percentage: 0
   tasks:
-    - name: Collect what is known of all nodes
+    - name: Gather cluster facts
       ansible.builtin.import_role:
         name: facts
 
-    - name: Pass the gate
+    - name: Verify that the cluster is healthy
       ansible.builtin.import_role:
         name: gate
 
-    - name: Decide which nodes are upgraded, and whether they can be
+    - name: Determine which nodes to upgrade, and verify compatibility
       ansible.builtin.import_role:
         name: install
         tasks_from: plan
 
-    # To all at once, and before any of them stops: a host that it does not reach or that has no room ends the roll here.
-    - name: Bring the package
+    # On all hosts before any node stops, so that an unreachable host or a full disk aborts the upgrade here.
+    - name: Copy the package to the host
       ansible.builtin.import_role:
         name: install
         tasks_from: stage
       when: install_due
 
-    - name: Queue the nodes
+    - name: Queue the nodes for the rolling update
       ansible.builtin.import_role:
         name: roll
         tasks_from: order
       vars:
         roll_wanted: "{{ install_due }}"
 
-- name: Upgrade one node after the other
+- name: Upgrade the nodes one at a time
   hosts: rocinante_roll
   become: true
   gather_facts: false

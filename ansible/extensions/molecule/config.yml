@@ -1,9 +1,8 @@
 ---
-# What all scenarios share. Hosts are made by ../../../tests/e2e/hosts: real systemd machines, in networks of their own.
-# `molecule test -s NAME` runs one; `make molecule` also makes the package, bounds the time, reads the recap and looks for
-# what is left.
-# The playbooks take the roles from here, not from a copy in ~/.ansible, which two scenarios at a time would replace under
-# each other's hands.
+# Settings shared by all scenarios. ../../../tests/e2e/hosts creates the hosts: systemd containers with their own
+# networks. `molecule test -s NAME` runs one scenario; `make molecule` also builds the package, enforces a timeout,
+# checks the recap and detects leftovers. The playbooks load the roles from this tree, because concurrent scenarios
+# would overwrite each other's copy in ~/.ansible.
 prerun: false
 ansible:
   executor:
@@ -14,7 +13,8 @@ ansible:
   env:
     ANSIBLE_ROLES_PATH: ${MOLECULE_PROJECT_DIRECTORY}/roles
     ANSIBLE_CALLBACK_PLUGINS: ${MOLECULE_PROJECT_DIRECTORY}/../tests/e2e/hosts/plugins
-    # These programs enter the lab's network and know its keys. As inventory variables they would be templated for every task.
+    # These wrappers enter the lab's network and use its keys. As inventory variables they would be templated for every
+    # task.
     ANSIBLE_SSH_EXECUTABLE: /var/lib/rocinante-lab/m${MOLECULE_SCENARIO_NAME}/ssh
     ANSIBLE_SCP_EXECUTABLE: /var/lib/rocinante-lab/m${MOLECULE_SCENARIO_NAME}/scp
     ANSIBLE_SFTP_EXECUTABLE: /var/lib/rocinante-lab/m${MOLECULE_SCENARIO_NAME}/sftp

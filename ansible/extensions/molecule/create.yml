@@ -1,16 +1,16 @@
 ---
-- name: Make the hosts that the inventory names
+- name: Create the hosts of the inventory
   hosts: localhost
   gather_facts: false
   vars_files: [inventory/group_vars/all.yml]
   tasks:
-    - name: Make the packages that they will get
+    - name: Build the test packages
       ansible.builtin.command:
         argv: "{{ [lab_tool_python, '-m', 'tests.e2e.hosts', 'packages'] + (['--previous'] if lab_previous else []) }}"
         chdir: "{{ lab_source }}"
       changed_when: true
 
-    - name: Make and boot them
+    - name: Create and boot the hosts
       ansible.builtin.command:
         argv: ["{{ lab_tool_python }}", -m, tests.e2e.hosts, up, "{{ lab_name }}", --data-disks, --layout, "{{ lab_layout | to_json }}"]
         chdir: "{{ lab_source }}"

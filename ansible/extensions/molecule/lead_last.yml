@@ -1,10 +1,10 @@
 ---
-- name: Let the last node of a datacenter lead, so that the order of a roll is known
+- name: Make the last node of each datacenter the leader, so that the rolling order is known
   hosts: rocinante
   become: true
   gather_facts: false
   tasks:
-    - name: Hand leadership to it
+    - name: Transfer leadership to the last node
       ansible.builtin.command:
         argv: [rocinante, leader, transfer, "{{ lead_last_nodes | last }}", --cluster, "{{ lead_last_endpoints }}"]
       register: lead_last_transfer

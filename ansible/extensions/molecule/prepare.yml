@@ -1,3 +1,3 @@
 ---
-- name: Build the datacenter
+- name: Deploy the datacenter
   ansible.builtin.import_playbook: ../../site.yml

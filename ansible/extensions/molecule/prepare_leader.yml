@@ -1,6 +1,6 @@
 ---
-- name: Build the datacenter
+- name: Deploy the datacenter
   ansible.builtin.import_playbook: ../../site.yml
 
-- name: Let its last node lead
+- name: Make the last node the leader
   ansible.builtin.import_playbook: lead_last.yml

@@ -63,7 +63,7 @@ def assert_serves(hosts: LocalHosts, value: bytes, *names: str) -> None:
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [
-        (b'"dc1"', b'"dc2"', "is a backup of datacenter dc2, not of dc1. Give backup_file a backup of dc1"),
+        (b'"dc1"', b'"dc2"', "is a backup of datacenter dc2, not of dc1. Set backup_file to a backup of dc1"),
         (b'"shop"', b'"test"', "add -e backup_from_cluster=test"),
         (b"ROCINANTE", b"\xff\xfeSOMEONE", "is not a complete backup"),
         (b'"digest": "', b'"digest":"0', "it is damaged; use another copy"),

@@ -167,7 +167,9 @@ def test_the_example_inventory_makes_configurations_that_load(tmp_path: Path) ->
 @pytest.mark.parametrize("name", ["rotate_secrets", "rotate_authority"])
 def test_what_all_nodes_need_together_refuses_a_part_of_them_first(name: str) -> None:
     tasks = [task["name"] for task in loaded("playbooks", f"{name}.yml")[0]["tasks"]]
-    assert tasks.index("Refuse to leave out nodes") < tasks.index("Pass the gate")
+    assert tasks.index("Verify that the play includes all affected nodes") < tasks.index(
+        "Verify that the cluster is healthy"
+    )
 
 
 def test_a_wrong_setting_is_refused_before_it_is_written(tmp_path: Path) -> None:

@@ -78,7 +78,7 @@ def test_a_run_that_would_cut_nodes_off_is_refused(
     said = " ".join((done.stdout + done.stderr).split())
     assert (done.returncode == 0) == (not left_out), said
     if left_out:
-        assert f"{left_out} would be cut off" in said
+        assert f"{left_out} would be disconnected" in said
         assert "without --limit: ansible-playbook playbooks/rotate_secrets.yml" in said
 
 
@@ -93,8 +93,8 @@ def test_a_run_that_would_cut_nodes_off_is_refused(
 def test_plain_text_is_taken_until_all_nodes_speak_tls(
     limit: str, tls: str, without: list[str], tmp_path: Path
 ) -> None:
-    play = next(play for play in loaded("playbooks", "site.yml") if play["name"].startswith("Take no plain text"))
-    finish = next(task for task in play["tasks"] if task["name"] == "Finish the change to TLS")
+    play = next(play for play in loaded("playbooks", "site.yml") if play["name"].startswith("Disable plaintext"))
+    finish = next(task for task in play["tasks"] if task["name"] == "Finish the migration to TLS")
     assert "site_without_tls | length == 0" in finish["when"]
     show = {
         "ansible.builtin.copy": {
@@ -196,10 +196,10 @@ BUILD: Final = "0.4.0~dev0.202612231200"
         ("main", BUILD, BUILD, 5, False, "ok="),
         ("main", "0.3.0", BUILD, 5, True, "which is newer: ansible-playbook playbooks/upgrade.yml"),
         ("main", "0.4.0", BUILD, 5, True, "which is older: set rocinante_package in the inventory"),
-        ("plan", "0.4.0~dev0.202612231159", BUILD, 5, False, f"0.4.0~dev0.202612231159 becomes {BUILD}"),
-        ("plan", BUILD, BUILD, 5, False, f"{BUILD} runs already: nothing to do"),
-        ("plan", BUILD, "0.3.0", 5, False, f"{BUILD} becomes 0.3.0"),
-        ("plan", BUILD, "0.1.0", 4, True, "cannot read the data that dc1 has by now"),
+        ("plan", "0.4.0~dev0.202612231159", BUILD, 5, False, f"0.4.0~dev0.202612231159 will be replaced with {BUILD}"),
+        ("plan", BUILD, BUILD, 5, False, f"{BUILD} is already running: nothing to do"),
+        ("plan", BUILD, "0.3.0", 5, False, f"{BUILD} will be replaced with 0.3.0"),
+        ("plan", BUILD, "0.1.0", 4, True, "cannot read the data that dc1 now has"),
     ],
 )
 def test_versions_are_compared_as_debian_has_them(
@@ -281,4 +281,4 @@ def test_the_gate_says_which_node_is_not_well(tmp_path: Path) -> None:
     done = play(GATE, tmp_path, programs=tmp_path)
     said = " ".join((done.stdout + done.stderr).split())
     assert done.returncode != 0
-    assert f"no answer from dc1c; alarms: dc1b: {alarm} (site.yml renews certificates)" in said
+    assert f"no response from dc1c; alarms: dc1b: {alarm} (site.yml renews certificates)" in said

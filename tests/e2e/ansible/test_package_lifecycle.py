@@ -146,7 +146,7 @@ def test_upgrade_refuses_to_skip_release(node: OverlayHost, version: str, peers:
     tasks = [{"import_role": {"name": "gate"}}, {"import_role": {"name": "install", "tasks_from": "plan"}}]
     status, output = node.play([{"hosts": "a", "roles": ["facts"], "tasks": tasks}], rocinante_package=str(package))
     assert (status != 0) == bool(skipped), output
-    assert (f"which skips release {skipped}." if skipped else f"{OLD} becomes {version}") in output
+    assert (f"which skips release {skipped}." if skipped else f"{OLD} will be replaced with {version}") in output
     assert "changed=0" in output
 
 
@@ -199,7 +199,12 @@ def test_upgrade_survives_lock_taken_after_stop(node: OverlayHost, held: str, ve
 
 @pytest.mark.parametrize(
     ("fault", "note"),
-    [("preinst", "still has"), ("postinst", "went back to"), ("start", "went back to"), ("serve", "went back to")],
+    [
+        ("preinst", "still has"),
+        ("postinst", "was rolled back to"),
+        ("start", "was rolled back to"),
+        ("serve", "was rolled back to"),
+    ],
 )
 def test_failed_upgrade_restores_previous_package(node: OverlayHost, fault: str, note: str) -> None:
     node.sh(f"touch {CACHE}/rocinante_0.4.9.deb")
@@ -267,7 +272,7 @@ def deployed(node: OverlayHost) -> OverlayHost:
     [
         ("", "all", "-e uninstall_confirm=HOST,HOST"),
         ("all", "all", "The inventory has no host or datacenter all"),
-        ("dc1", "a", "includes b, c, but the run leaves them out"),
+        ("dc1", "a", "includes b, c, but the run excludes them"),
         ("a", "all", "playbooks/remove_node.yml -e membership_host=a"),
         ("a,b,c", "all", "is still a member of dc1"),
         ("retired", "all", "retired is still a member of dc1"),
@@ -344,4 +349,4 @@ def test_preflight_warns_and_passes(host: OverlayHost, synchronized: str, reserv
 def test_preflight_measures_data_disk(host: OverlayHost) -> None:
     host.sh(f"mkdir -p {DATA}; mount -t tmpfs -o size=8m none {DATA}")
     status, output = preflight(host)
-    assert (status != 0, f"8 MiB free below {DATA}, at least 64" in output) == (True, True), output
+    assert (status != 0, f"8 MiB free in {DATA}, at least 64" in output) == (True, True), output

@@ -1,20 +1,20 @@
 ---
-- name: Write what is to be kept
+- name: Write the data to back up
   hosts: dc1a
   become: true
   gather_facts: false
   tasks:
-    - name: Put a key
+    - name: Write a key
       ansible.builtin.command:
         argv: [rocinante, kv, put, kept, "1", --cluster, "10.81.1.11:7400"]
       changed_when: true
 
-- name: Back up, change, restore
+- name: Take a backup
   hosts: localhost
   gather_facts: false
   vars_files: [../inventory/group_vars/all.yml]
   tasks:
-    - name: Back up
+    - name: Run backup.yml
       ansible.builtin.command:
         argv:
           - ansible-playbook
@@ -24,29 +24,29 @@
         chdir: "{{ playbook_dir }}"
       changed_when: true
 
-    - name: Find the file, which only its owner may read
+    - name: Verify that only the owner can read the backup
       ansible.builtin.find:
         paths: "{{ lab_directory }}/backups"
         patterns: "*.snap"
       register: backup_found
       failed_when: backup_found.files | map(attribute='mode') | list != ['0600']
 
-- name: Change what was backed up
+- name: Modify the data after the backup
   hosts: dc1a
   become: true
   gather_facts: false
   tasks:
-    - name: Put another value
+    - name: Overwrite the key
       ansible.builtin.command:
         argv: [rocinante, kv, put, kept, "2", --cluster, "10.81.1.11:7400"]
       changed_when: true
 
-- name: Restore
+- name: Attempt invalid restores
   hosts: localhost
   gather_facts: false
   vars_files: [../inventory/group_vars/all.yml]
   tasks:
-    - name: Nothing happens without saying which datacenter
+    - name: Verify that the playbook requires backup_confirm
       ansible.builtin.command:
         argv: [ansible-playbook, --inventory=../inventory/one.yml, ../../../playbooks/restore.yml]
         chdir: "{{ playbook_dir }}"
@@ -54,7 +54,7 @@
       changed_when: false
       failed_when: backup_refused.rc == 0 or 'backup_confirm=DATACENTER' not in backup_refused.stdout + backup_refused.stderr
 
-    - name: Nor without a file
+    - name: Verify that the playbook requires backup_file
       ansible.builtin.command:
         argv: [ansible-playbook, --inventory=../inventory/one.yml, --extra-vars=backup_confirm=dc1, ../../../playbooks/restore.yml]
         chdir: "{{ playbook_dir }}"
@@ -62,14 +62,14 @@
       changed_when: false
       failed_when: backup_refused.rc == 0 or 'backup_file=FILE' not in backup_refused.stdout + backup_refused.stderr
 
-    - name: Damage a copy of the file
+    - name: Create a corrupt copy of the backup
       ansible.builtin.shell:
         cmd: >-
           head -c -9 {{ backup_found.files[0].path }} >{{ lab_directory }}/damaged.snap
           && printf 'not what it was' >>{{ lab_directory }}/damaged.snap
       changed_when: true
 
-    - name: A damaged file is refused before anything is stopped
+    - name: Verify that a corrupt backup is rejected before any node stops
       ansible.builtin.command:
         argv:
           - ansible-playbook
@@ -82,24 +82,24 @@
       changed_when: false
       failed_when: backup_refused.rc == 0 or 'Stop all nodes' in backup_refused.stdout
 
-- name: What was refused has changed nothing
+- name: Verify that the rejected restores changed nothing
   hosts: dc1a
   become: true
   gather_facts: false
   tasks:
-    - name: Read the other value
+    - name: Verify that the key still has the new value
       ansible.builtin.uri:
         url: "http://{{ ansible_host }}:7401/v1/kv/kept?raw"
         return_content: true
       register: backup_kept
       failed_when: backup_kept.content != '2'
 
-- name: Restore
+- name: Restore the backup
   hosts: localhost
   gather_facts: false
   vars_files: [../inventory/group_vars/all.yml]
   tasks:
-    - name: Restore
+    - name: Run restore.yml
       ansible.builtin.command:
         argv:
           - ansible-playbook

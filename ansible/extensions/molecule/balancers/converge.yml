@@ -4,12 +4,12 @@
   become: true
   gather_facts: false
   tasks:
-    - name: Send a client to one of two servers, which answer with their names
+    - name: Configure two backend servers that respond with their names
       ansible.builtin.copy:
         content: |
           global
             localpeer {{ inventory_hostname }}
-            stats socket /run/haproxy-asked.sock
+            stats socket /run/haproxy-stats.sock
           defaults
             mode http
             timeout connect 5s
@@ -41,14 +41,14 @@
         dest: /etc/haproxy/haproxy.cfg
         mode: "0644"
 
-    - name: Load it
+    - name: Restart HAProxy
       ansible.builtin.systemd_service:
         name: haproxy
         enabled: true
         state: restarted
 
-- name: Give them the agent
+- name: Deploy the HAProxy agent
   ansible.builtin.import_playbook: ../../../playbooks/load_balancers.yml
 
-- name: Give them the agent for rate limits
+- name: Deploy the rate limit agent
   ansible.builtin.import_playbook: ../../../playbooks/rate_limits.yml

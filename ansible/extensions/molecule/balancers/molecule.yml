@@ -1,6 +1,6 @@
 ---
-# Two load balancers send a client to the same server, also after both HAProxys were restarted at the same time. And a limit
-# holds over both hosts.
+# Two load balancers send a client to the same server, even after both HAProxy instances restart simultaneously. A rate
+# limit applies across both hosts.
 scenario:
   name: balancers
   test_sequence: [destroy, create, prepare, converge, verify, destroy]

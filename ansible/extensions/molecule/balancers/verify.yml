@@ -1,5 +1,5 @@
 ---
-- name: Ask both load balancers
+- name: Verify session affinity across both load balancers
   hosts: dc1b
   become: true
   gather_facts: false
@@ -8,12 +8,12 @@
     verify_second: http://10.81.1.12/
     verify_table: |
       import socket
-      asked = socket.socket(socket.AF_UNIX)
-      asked.connect("/run/haproxy-asked.sock")
-      asked.sendall(b"show table app\n")
-      print(asked.makefile().read())
+      stats = socket.socket(socket.AF_UNIX)
+      stats.connect("/run/haproxy-stats.sock")
+      stats.sendall(b"show table app\n")
+      print(stats.makefile().read())
   tasks:
-    - name: Wait until both HAProxys are connected
+    - name: Wait until both HAProxy instances are connected
       ansible.builtin.command:
         cmd: rocinante agent haproxy status -o json
       register: verify_agent
@@ -24,20 +24,20 @@
       delegate_to: "{{ item }}"
       loop: "{{ groups.load_balancers }}"
 
-    - name: Let another client have the first server of the first load balancer
+    - name: Assign the first server to another client on the first load balancer
       ansible.builtin.uri:
         url: "{{ verify_first }}"
         return_content: true
       register: verify_other
       delegate_to: dc1a
 
-    - name: Ask the first one, which takes the other server
+    - name: Send a request to the first load balancer, which selects the second server
       ansible.builtin.uri:
         url: "{{ verify_first }}"
         return_content: true
       register: verify_here
 
-    - name: Wait until the second one knows the client  # a request would give it another server
+    - name: Wait until the client's entry reaches the second load balancer  # a request now would select another server
       ansible.builtin.command:
         argv: [python3, -c, "{{ verify_table }}"]
       register: verify_known
@@ -46,7 +46,7 @@
       delay: 1
       changed_when: false
 
-    - name: Ask the second one, whose first server would be the wrong one
+    - name: Send a request to the second load balancer, where round robin would select the wrong server
       ansible.builtin.uri:
         url: "{{ verify_second }}"
         return_content: true
@@ -55,14 +55,14 @@
       retries: 30
       delay: 1
 
-    - name: Restart both HAProxys at the same time
+    - name: Restart both HAProxy instances
       ansible.builtin.systemd_service:
         name: haproxy
         state: restarted
       delegate_to: "{{ item }}"
       loop: "{{ groups.load_balancers }}"
 
-    - name: Wait until the first one has its tables again
+    - name: Wait until the first load balancer has resynchronized its tables
       ansible.builtin.command:
         argv: [python3, -c, "{{ verify_table }}"]
       register: verify_after
@@ -72,13 +72,13 @@
       changed_when: false
       delegate_to: dc1a
 
-    - name: Ask it again
+    - name: Send another request to the first load balancer
       ansible.builtin.uri:
         url: "{{ verify_first }}"
         return_content: true
       register: verify_again
 
-    - name: Ask which agents there are
+    - name: Wait until all four agents are ready
       ansible.builtin.command:
         argv: [rocinante, agent, list, --output, json, --cluster, "{{ ansible_host }}:7400"]
       register: verify_agents
@@ -87,7 +87,7 @@
       delay: 1
       changed_when: false
 
-    - name: The client stays where it was
+    - name: Verify that the client stayed on its server
       ansible.builtin.assert:
         that:
           - verify_here.content != verify_other.content
@@ -95,19 +95,19 @@
           - verify_again.content == verify_here.content
         fail_msg: "{{ [verify_other.content, verify_here.content, verify_there.content, verify_again.content] }}"
 
-- name: One limit holds over both front ends
+- name: Verify that a rate limit applies across both front ends
   hosts: dc1b
   become: true
   gather_facts: false
   vars:
     verify_limit: http://127.0.0.1:8083/limit/shop?user=ann
   tasks:
-    - name: Use it up at the first one
+    - name: Exhaust the limit on the first front end
       ansible.builtin.uri:
         url: "{{ verify_limit }}"
       delegate_to: dc1a
 
-    - name: Wait until the second one knows
+    - name: Wait until the counter reaches the second front end
       ansible.builtin.command:
         cmd: rocinante agent ratelimit status -o json
       register: verify_status
@@ -116,18 +116,18 @@
       delay: 1
       changed_when: false
 
-    - name: Be refused there
+    - name: Verify that the second front end rejects the request
       ansible.builtin.uri:
         url: "{{ verify_limit }}"
         status_code: 429
 
-- name: Give the agents another token
+- name: Rotate the agents' token
   hosts: localhost
   gather_facts: false
   vars:
     verify_play: [ansible-playbook, --inventory=../inventory/balancers.yml, --extra-vars=agent_token=others-0123456789abcdef, --diff]
   tasks:
-    - name: Look what would change, change it, and look again
+    - name: Verify check mode, the change and idempotence
       ansible.builtin.command:
         argv: "{{ verify_play + item.options + ['../../../playbooks/' ~ item.playbook ~ '.yml'] }}"
         chdir: "{{ playbook_dir }}"
@@ -143,12 +143,12 @@
         - {playbook: rate_limits, options: [], changes: true}
         - {playbook: rate_limits, options: [], changes: false}
 
-- name: All agents present the new one
+- name: Verify that all agents present the new token
   hosts: load_balancers
   become: true
   gather_facts: false
   tasks:
-    - name: Ask with which token they were started
+    - name: Verify the token in the environment of each agent
       ansible.builtin.shell:
         cmd: grep -z ^ROCINANTE_TOKEN= /proc/$(systemctl show --property=MainPID --value {{ item }})/environ
       register: verify_environment
@@ -156,14 +156,14 @@
       failed_when: verify_environment.stdout.rstrip('\0') != 'ROCINANTE_TOKEN=others-0123456789abcdef'
       loop: [rocinante-haproxy, rocinante-ratelimit]
 
-    - name: Ask who may read it
+    - name: Verify that only root can read the token
       ansible.builtin.stat:
         path: /etc/rocinante/agents.env
         get_checksum: false
       register: verify_file
       failed_when: verify_file.stat.mode != '0600' or verify_file.stat.pw_name != 'root'
 
-    - name: The nodes let them in
+    - name: Verify that the nodes accept the agents
       ansible.builtin.command:
         argv: [rocinante, agent, list, --output, json, --cluster, "{{ ansible_host }}:7400"]
       register: verify_agents

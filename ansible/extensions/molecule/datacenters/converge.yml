@@ -1,10 +1,10 @@
 ---
-- name: Upgrade a datacenter that is cut off, while both write flows
+- name: Upgrade a partitioned datacenter while both write flows
   hosts: localhost
   gather_facts: false
   vars_files: [../inventory/group_vars/all.yml]
   tasks:
-    - name: Start writers in both datacenters, where the operator is
+    - name: Start writers for both datacenters in the operator's network
       ansible.builtin.command:
         argv:
           - nsenter
@@ -24,16 +24,16 @@
       register: datacenters_writers
       changed_when: true
 
-    - name: Wait until they write, and both links are live
+    - name: Wait until the writers run and both links are live
       ansible.builtin.wait_for:
         path: "{{ lab_directory }}/linked"
         timeout: 120
 
-    - name: Cut the datacenters off from each other
+    - name: Partition the datacenters
       ansible.builtin.include_tasks: tasks/cut.yml
-      vars: {datacenters_way: cut}
+      vars: {datacenters_state: cut}
 
-    - name: Upgrade one of them from the previous release
+    - name: Upgrade dc2 from the previous release
       ansible.builtin.command:
         argv:
           - ansible-playbook
@@ -44,17 +44,17 @@
         chdir: "{{ playbook_dir }}"
       changed_when: true
 
-    - name: Tell the writers that the datacenters are joined now, which their clock counts from
+    - name: Signal the end of the partition, which starts the writers' timer
       ansible.builtin.copy:
         content: ""
         dest: "{{ lab_directory }}/joined"
         mode: "0644"
 
-    - name: Join them again
+    - name: Heal the partition
       ansible.builtin.include_tasks: tasks/cut.yml
-      vars: {datacenters_way: joined}
+      vars: {datacenters_state: joined}
 
-    - name: Wait for their report
+    - name: Wait for the writers' report
       ansible.builtin.async_status:
         jid: "{{ datacenters_writers.ansible_job_id }}"
       register: datacenters_done

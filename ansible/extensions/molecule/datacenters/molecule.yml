@@ -1,5 +1,5 @@
 ---
-# Two linked datacenters, of which one is cut off from the other under load, upgraded, and joined again.
+# One of two linked datacenters is partitioned under load, upgraded, and reconnected.
 scenario:
   name: datacenters
   test_sequence: [destroy, create, prepare, converge, verify, destroy]

@@ -1,5 +1,5 @@
 ---
-- name: What the writers saw
+- name: Verify the load generator's results
   hosts: localhost
   gather_facts: false
   vars_files: [../inventory/group_vars/all.yml]
@@ -9,13 +9,13 @@
         src: "{{ lab_report }}"
       register: verify_file
 
-    - name: Show it
+    - name: Print the report
       ansible.builtin.debug:
         var: verify_report
       vars:
         verify_report: "{{ verify_file.content | b64decode | from_json }}"
 
-    - name: No write failed, and what was acknowledged in either datacenter is in both
+    - name: Verify that no write failed and that both datacenters have all acknowledged writes
       ansible.builtin.assert:
         that:
           - verify_report.acknowledged > 0
@@ -27,16 +27,16 @@
       vars:
         verify_report: "{{ verify_file.content | b64decode | from_json }}"
 
-- name: What runs now
+- name: Verify the versions and the links
   hosts: rocinante
   become: true
   gather_facts: false
   tasks:
-    - name: Only the upgraded datacenter runs the current package
+    - name: Verify that only the upgraded datacenter runs the current package
       ansible.builtin.import_tasks: ../tasks/runs_package.yml
       vars:
         runs_package: "{{ 'now' if rocinante_datacenter == 'dc2' else 'previous' }}"
 
-    - name: Ask whether it has the flows of the other datacenter
+    - name: Verify that the node has the flows of the other datacenter
       ansible.builtin.uri:
         url: "http://{{ ansible_host }}:7401/readyz?links"

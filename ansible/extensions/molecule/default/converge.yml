@@ -1,3 +1,3 @@
 ---
-- name: Build both datacenters
+- name: Deploy both datacenters
   ansible.builtin.import_playbook: ../../../site.yml

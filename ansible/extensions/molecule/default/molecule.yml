@@ -1,5 +1,5 @@
 ---
-# Two datacenters from nothing, the same again without a change, and what is there then.
+# Deploys two datacenters from scratch, checks idempotence, and verifies the result.
 scenario:
   name: default
   test_sequence: [destroy, create, converge, idempotence, verify, destroy]

@@ -1,27 +1,27 @@
 ---
-- name: Both datacenters serve, each by itself
+- name: Verify that both datacenters serve independently
   hosts: rocinante
   become: true
   gather_facts: false
   vars:
     verify_other: "{{ 'dc1' if rocinante_datacenter == 'dc2' else 'dc2' }}"
   tasks:
-    - name: Collect what is known of all nodes
+    - name: Gather cluster facts
       ansible.builtin.import_role:
         name: facts
 
-    - name: All is well
+    - name: Verify that the cluster is healthy
       ansible.builtin.import_role:
         name: gate
 
-    - name: The unit runs
+    - name: Verify that the unit is active
       ansible.builtin.command:
-        cmd: systemctl is-active rocinante@{{ inventory_hostname }} # noqa: command-instead-of-module  (asks only)
+        cmd: systemctl is-active rocinante@{{ inventory_hostname }} # noqa: command-instead-of-module  (read-only)
       changed_when: false
 
-    - name: The unit runs after a boot too
+    - name: Verify that the unit is enabled
       ansible.builtin.command:
-        cmd: systemctl is-enabled rocinante@{{ inventory_hostname }} # noqa: command-instead-of-module  (asks only)
+        cmd: systemctl is-enabled rocinante@{{ inventory_hostname }} # noqa: command-instead-of-module  (read-only)
       changed_when: false
 
     - name: Write a key on one node
@@ -30,14 +30,14 @@
       changed_when: true
       when: inventory_hostname in ['dc1a', 'dc2a']
 
-    - name: Read it on all of them
+    - name: Read the key on all nodes
       ansible.builtin.uri:
         url: "http://{{ facts_node.address }}:{{ facts_node.rest }}/v1/kv/where?raw"
         return_content: true
       register: where
       failed_when: where.content != rocinante_datacenter
 
-    - name: The links are live
+    - name: Wait until the links are live
       ansible.builtin.uri:
         url: "http://{{ facts_node.address }}:{{ facts_node.rest }}/readyz?links"
       register: verify_links
@@ -59,7 +59,7 @@
       changed_when: true
       when: inventory_hostname in ['dc1a', 'dc2a']
 
-    - name: Read the flow of the other datacenter on all of them
+    - name: Read the flow of the other datacenter on all nodes
       ansible.builtin.command:
         argv:
           - rocinante

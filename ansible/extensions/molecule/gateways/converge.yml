@@ -1,10 +1,10 @@
 ---
-- name: Write the firewall's rules
+- name: Configure the firewall
   hosts: gateways
   become: true
   gather_facts: false
   tasks:
-    - name: Translate what comes from users, and let through only what is known
+    - name: Write rules that apply SNAT to client traffic and forward only tracked connections
       ansible.builtin.copy:
         content: |
           flush ruleset
@@ -26,11 +26,11 @@
         dest: /etc/nftables.conf
         mode: "0644"
 
-    - name: Load them, and after every boot
+    - name: Enable and restart nftables
       ansible.builtin.systemd_service:
         name: nftables
         enabled: true
         state: restarted
 
-- name: Make the gateways
+- name: Deploy the gateways
   ansible.builtin.import_playbook: ../../../playbooks/gateways.yml

@@ -1,5 +1,5 @@
 ---
-# The active gateway is rebooted while a user receives through it, and gets its address back.
+# The active gateway reboots while a client downloads through it, and then reclaims its address.
 scenario:
   name: gateways
   test_sequence: [destroy, create, prepare, converge, verify, destroy]

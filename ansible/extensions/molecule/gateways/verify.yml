@@ -1,15 +1,15 @@
 ---
-- name: Start a server where the operator is
+- name: Start a server in the operator's network
   hosts: localhost
   gather_facts: false
   vars_files: [../inventory/group_vars/all.yml]
   tasks:
-    - name: Have an address for it, so that the way to the operator stays as it is
+    - name: Add a separate server address, so that the route to the operator is unchanged
       ansible.builtin.command:
         cmd: ip -netns rocl-{{ lab_name }}-operator address replace 10.81.0.3/24 dev eth0
       changed_when: true
 
-    - name: Serve
+    - name: Start the server
       ansible.builtin.command:
         argv:
           - nsenter
@@ -23,14 +23,14 @@
       poll: 0
       changed_when: true
 
-- name: Reboot the active gateway while a user receives through it
+- name: Reboot the active gateway while a client downloads through it
   hosts: dc1c
   become: true
   gather_facts: false
   vars:
     verify_bytes: 40000000
   tasks:
-    - name: Send the user's packets to the gateways, though the router would be nearer
+    - name: Route the client's packets through the gateways instead of directly to the router
       ansible.builtin.command:
         cmd: "{{ item }}"
       loop:
@@ -38,7 +38,7 @@
         - ip route replace 10.81.0.3/32 via 10.81.1.5
       changed_when: true
 
-    - name: Bring the user's program
+    - name: Copy the download client
       ansible.builtin.copy:
         src: ../../../../tests/e2e/demo/transfer.py
         dest: /var/tmp/transfer.py
@@ -54,7 +54,7 @@
       changed_when: false
       delegate_to: dc1a
 
-    - name: Begin to receive
+    - name: Start the download
       ansible.builtin.shell:
         cmd: python3 /var/tmp/transfer.py load 10.81.0.3 8080 {{ verify_bytes }} 20 > /var/tmp/received
       async: 900
@@ -62,7 +62,7 @@
       register: verify_load
       changed_when: true
 
-    - name: Receive for a while
+    - name: Wait for the first megabyte
       ansible.builtin.wait_for:
         path: /var/tmp/received
         search_regex: "^[1-9][0-9]{6}"
@@ -73,7 +73,7 @@
         reboot_timeout: 180
       delegate_to: dc1a
 
-    - name: Wait until it has the address again
+    - name: Wait until the first gateway reclaims the address
       ansible.builtin.command:
         cmd: ip -4 address show dev eth0
       register: verify_again
@@ -83,7 +83,7 @@
       changed_when: false
       delegate_to: dc1a
 
-    - name: Wait for the last byte
+    - name: Wait for the download to finish
       ansible.builtin.async_status:
         jid: "{{ verify_load.ansible_job_id }}"
       register: verify_done
@@ -91,14 +91,14 @@
       retries: 300
       delay: 1
 
-    - name: Read how it ended
+    - name: Read the result of the download
       ansible.builtin.command:
         cmd: tail -n 1 /var/tmp/received
       register: verify_end
       changed_when: false
 
-    - name: Nothing broke
+    - name: Verify that the connection survived
       ansible.builtin.assert:
         that: (verify_end.stdout | from_json).why == ''
         fail_msg: "{{ verify_end.stdout }}"
-        success_msg: "the longest time without a byte was {{ (verify_end.stdout | from_json).gap_s }} s"
+        success_msg: "the longest stall was {{ (verify_end.stdout | from_json).gap_s }} s"

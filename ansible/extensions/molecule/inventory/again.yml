@@ -1,5 +1,5 @@
 ---
-# One datacenter, as it is when the first host has taken the place of the second.
+# One datacenter, after the first host has replaced the second.
 rocinante:
   children:
     dc1:

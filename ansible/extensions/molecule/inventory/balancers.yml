@@ -1,11 +1,11 @@
 ---
-# One datacenter of two nodes, which are load balancers too, and front ends with rate limits. Its nodes demand tokens.
+# One datacenter of two nodes, which are also load balancers and rate-limited front ends. The nodes require tokens.
 rocinante:
   vars:
     rocinante_tokens: [nodes-0123456789abcdef]
     rocinante_access:
       - name: agents
-        # Of agents-0123456789abcdef and others-0123456789abcdef, by `rocinante access token agents --of FILE`.
+        # Hashes of agents-0123456789abcdef and others-0123456789abcdef, from `rocinante access token agents --of FILE`.
         token: [95a5b8d04b6682c98590195cfa51ae6c93f80321e6f49dfd82de3b12bb1886ad, 5b9266352ddd4de8dafd7edcb3359a91bcef11fd0e07abea4fad02f2b10a7bad]
         may: "sticks: write"
   children:

@@ -1,5 +1,6 @@
 ---
-# One datacenter of three nodes. Two of them are gateways, the third one is also a user, whose way to the operator's network leads through them.
+# One datacenter of three nodes. Two are gateways. The third is also a client, whose route to the operator's network
+# passes through them.
 rocinante:
   children:
     dc1:

@@ -1,5 +1,5 @@
 ---
-# One datacenter, as it is after the fourth host took the place of the first.
+# One datacenter, after the fourth host has replaced the first.
 rocinante:
   children:
     dc1:

@@ -1,31 +1,31 @@
 ---
-- name: Write what must survive
+- name: Write the data that must survive
   hosts: dc1a
   become: true
   gather_facts: false
   tasks:
-    - name: Put a key
+    - name: Write a key
       ansible.builtin.command:
         argv: [rocinante, kv, put, kept, by the one that is left, --cluster, "10.81.1.11:7400"]
       changed_when: true
 
-- name: Lose a majority, with its disks
+- name: Destroy a majority of the nodes and their data
   hosts: dc1b:dc1c
   become: true
   gather_facts: false
   tasks:
-    - name: End the node at once
+    - name: Kill the node
       ansible.builtin.command:
         argv: [systemctl, kill, --signal=KILL, "rocinante@{{ inventory_hostname }}"] # noqa: command-instead-of-module  (it has no such state)
       changed_when: true
 
-    - name: Let nothing start it
+    - name: Stop and disable the node
       ansible.builtin.systemd_service:
         name: rocinante@{{ inventory_hostname }}
         state: stopped
         enabled: false
 
-    - name: Lose the data
+    - name: Delete the data
       ansible.builtin.command:
         cmd: find /var/lib/rocinante/{{ inventory_hostname }} -mindepth 1 ! -name lost+found -delete
       changed_when: true
@@ -38,24 +38,24 @@
         owner: root
         group: root
 
-- name: What is left does not serve by itself
+- name: Verify that the surviving node is unavailable
   hosts: dc1a
   become: true
   gather_facts: false
   tasks:
-    - name: A write is refused
+    - name: Verify that a write fails
       ansible.builtin.command:
-        argv: [rocinante, kv, put, kept, by nobody, --timeout, "5", --cluster, "10.81.1.11:7400"]
+        argv: [rocinante, kv, put, kept, rejected, --timeout, "5", --cluster, "10.81.1.11:7400"]
       register: lost_majority_write
       changed_when: false
       failed_when: lost_majority_write.rc != 3
 
-- name: Decide it
+- name: Recover from the lost majority
   hosts: localhost
   gather_facts: false
   vars_files: [../inventory/group_vars/all.yml]
   tasks:
-    - name: Nothing happens without saying which datacenter
+    - name: Verify that the playbook requires backup_confirm
       ansible.builtin.command:
         argv: [ansible-playbook, --inventory=../inventory/one.yml, ../../../playbooks/lost_majority.yml]
         chdir: "{{ playbook_dir }}"
@@ -65,7 +65,7 @@
         lost_majority_refused.rc == 0
         or 'backup_confirm=DATACENTER' not in lost_majority_refused.stdout + lost_majority_refused.stderr
 
-    - name: Make a new cluster of what is left
+    - name: Create a new cluster from the surviving data
       ansible.builtin.command:
         argv:
           - ansible-playbook
@@ -76,7 +76,7 @@
         chdir: "{{ playbook_dir }}"
       changed_when: true
 
-    - name: It serves, so that a second time is refused
+    - name: Verify that a second run is rejected while the cluster serves
       ansible.builtin.command:
         argv: [ansible-playbook, --inventory=../inventory/one.yml, --extra-vars=backup_confirm=dc1, ../../../playbooks/lost_majority.yml]
         chdir: "{{ playbook_dir }}"

@@ -1,9 +1,9 @@
 ---
-- name: Add a node, and remove another one
+- name: Add a node and remove another
   hosts: localhost
   gather_facts: false
   tasks:
-    - name: A host that is new in a cluster that runs is refused, also alone
+    - name: Verify that site.yml rejects a new host in a running cluster, even with --limit
       ansible.builtin.command:
         argv: [ansible-playbook, --inventory=../inventory/four.yml, --extra-vars=@vars/all.yml, --limit=dc1d, ../../../site.yml]
         chdir: "{{ playbook_dir }}"
@@ -13,7 +13,7 @@
         members_refused.rc == 0
         or 'add_node.yml -e membership_host=dc1d' not in (members_refused.stdout + members_refused.stderr) | split | join(' ')
 
-    - name: Add the fourth
+    - name: Add the fourth node
       ansible.builtin.command:
         argv:
           - ansible-playbook
@@ -24,7 +24,7 @@
         chdir: "{{ playbook_dir }}"
       changed_when: true
 
-    - name: Remove the first, which leads
+    - name: Remove the first node, which is the leader
       ansible.builtin.command:
         argv:
           - ansible-playbook
@@ -35,32 +35,32 @@
         chdir: "{{ playbook_dir }}"
       register: members_first
       changed_when: true
-      failed_when: members_first.rc != 0 or 'Let another lead' not in members_first.stdout
+      failed_when: members_first.rc != 0 or 'Transfer leadership to another node' not in members_first.stdout
 
-- name: The one that left stays stopped
+- name: Verify that the removed node stays stopped
   hosts: dc1a
   become: true
   gather_facts: false
   tasks:
-    - name: Ask for its unit
+    - name: Verify that its unit is inactive and disabled
       ansible.builtin.command:
-        cmd: systemctl show --property=ActiveState,UnitFileState rocinante@dc1a # noqa: command-instead-of-module  (asks only)
+        cmd: systemctl show --property=ActiveState,UnitFileState rocinante@dc1a # noqa: command-instead-of-module  (read-only)
       register: members_unit
       changed_when: false
       failed_when: members_unit.stdout_lines | sort != ['ActiveState=inactive', 'UnitFileState=disabled']
 
-- name: Replace a host that is lost
+- name: Replace a lost host
   hosts: localhost
   gather_facts: false
   vars_files: [../inventory/group_vars/all.yml]
   tasks:
-    - name: Lose the second's host
+    - name: Power off the second host
       ansible.builtin.command:
         argv: ["{{ lab_tool_python }}", -m, tests.e2e.hosts, "off", "{{ lab_name }}", dc1b]
         chdir: "{{ lab_source }}"
       changed_when: true
 
-    - name: Remove the second
+    - name: Remove the second node
       ansible.builtin.command:
         argv:
           - ansible-playbook
@@ -71,7 +71,7 @@
         chdir: "{{ playbook_dir }}"
       changed_when: true
 
-    - name: Add the first in its place, with the files and the data of its earlier time
+    - name: Add the first host again, which still has its old files and data
       ansible.builtin.command:
         argv:
           - ansible-playbook

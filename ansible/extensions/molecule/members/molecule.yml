@@ -1,6 +1,6 @@
 ---
-# A fourth node joins a cluster of three, and the first one leaves, which leads. Then a host is lost: its node is removed, and the first host comes
-# back in its place.
+# A fourth node joins a cluster of three, and the first node, which is the leader, leaves. Then a host is lost: its node
+# is removed, and the first host replaces it.
 scenario:
   name: members
 ansible:

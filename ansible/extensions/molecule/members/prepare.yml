@@ -1,15 +1,15 @@
 ---
-- name: Build a datacenter of the first three
+- name: Deploy a datacenter on the first three hosts
   hosts: localhost
   gather_facts: false
   tasks:
-    - name: Build it
+    - name: Run site.yml
       ansible.builtin.command:
         argv: [ansible-playbook, --inventory=../inventory/one.yml, --extra-vars=@vars/all.yml, ../../../site.yml]
         chdir: "{{ playbook_dir }}"
       changed_when: true
 
-- name: Write what the fourth is to have, and let the first lead
+- name: Write data for the fourth node to replicate, and make the first node the leader
   hosts: dc1a
   become: true
   gather_facts: false
@@ -21,7 +21,7 @@
         argv: [rocinante, kv, put, before, the fourth, --cluster, "{{ prepare_cluster }}"]
       changed_when: true
 
-    - name: Hand leadership to it
+    - name: Transfer leadership to the first node
       ansible.builtin.command:
         argv: [rocinante, leader, transfer, dc1a, --cluster, "{{ prepare_cluster }}"]
       register: prepare_transfer

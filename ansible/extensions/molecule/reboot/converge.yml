@@ -4,7 +4,7 @@
   become: true
   gather_facts: false
   tasks:
-    - name: Lead
+    - name: Transfer leadership to this node
       ansible.builtin.command:
         argv: [rocinante, leader, transfer, dc1a, --cluster, "10.81.1.11:7400,10.81.1.12:7400,10.81.1.13:7400"]
       changed_when: true
@@ -16,6 +16,6 @@
         argv: [rocinante, kv, put, before, the reboot, --cluster, "10.81.1.11:7400"]
       changed_when: true
 
-    - name: Reboot
+    - name: Reboot the host
       ansible.builtin.reboot:
         reboot_timeout: 180

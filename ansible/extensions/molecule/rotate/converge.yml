@@ -1,10 +1,10 @@
 ---
-- name: Everybody is let in
+- name: Verify anonymous access
   hosts: dc1a
   become: true
   gather_facts: false
   tasks:
-    - name: Without a token
+    - name: Write without a token
       ansible.builtin.command:
         argv: [rocinante, kv, put, rotate, "1", --cluster, "10.81.1.11:7400"]
       environment:
@@ -13,13 +13,13 @@
       changed_when: true
       failed_when: rotate_put.rc != 0
 
-- name: Begin to ask for a token
+- name: Enable token authentication
   hosts: localhost
   gather_facts: false
   vars:
     rotate_first: first-0123456789abcdef
   tasks:
-    - name: What is no token is refused
+    - name: Verify that a malformed token is rejected
       ansible.builtin.command:
         argv:
           - ansible-playbook
@@ -31,7 +31,7 @@
       changed_when: true
       failed_when: rotate_done.rc == 0 or rotate_first in rotate_done.stdout + rotate_done.stderr
 
-    - name: From none to the first
+    - name: Rotate from anonymous access to the first token
       ansible.builtin.command:
         argv:
           - ansible-playbook
@@ -43,12 +43,12 @@
       changed_when: true
       failed_when: rotate_done.rc != 0 or rotate_first in rotate_done.stdout + rotate_done.stderr
 
-- name: Who has it is let in
+- name: Verify that the first token is required
   hosts: dc1a
   become: true
   gather_facts: false
   tasks:
-    - name: With the first
+    - name: Write with the first token
       ansible.builtin.command:
         argv: [rocinante, kv, put, rotate, "1", --cluster, "10.81.1.11:7400"]
       environment:
@@ -57,7 +57,7 @@
       changed_when: true
       failed_when: rotate_put.rc != 0
 
-    - name: Without
+    - name: Verify that a write without a token is rejected
       ansible.builtin.command:
         argv: [rocinante, kv, put, rotate, "1", --cluster, "10.81.1.11:7400"]
       environment:
@@ -66,13 +66,13 @@
       changed_when: true
       failed_when: rotate_put.rc == 0 or 'token' not in rotate_put.stderr
 
-- name: Change it
+- name: Rotate the token
   hosts: localhost
   gather_facts: false
   vars:
     rotate_first: first-0123456789abcdef
   tasks:
-    - name: From the first to the second
+    - name: Rotate from the first token to the second
       ansible.builtin.command:
         argv:
           - ansible-playbook
@@ -84,12 +84,12 @@
       changed_when: true
       failed_when: rotate_done.rc != 0 or rotate_first in rotate_done.stdout + rotate_done.stderr
 
-- name: Who has the new one is let in
+- name: Verify that the second token is required
   hosts: dc1a
   become: true
   gather_facts: false
   tasks:
-    - name: With the second
+    - name: Write with the second token
       ansible.builtin.command:
         argv: [rocinante, kv, put, rotate, "1", --cluster, "10.81.1.11:7400"]
       environment:
@@ -98,7 +98,7 @@
       changed_when: true
       failed_when: rotate_put.rc != 0
 
-    - name: With the first
+    - name: Verify that the first token is rejected
       ansible.builtin.command:
         argv: [rocinante, kv, put, rotate, "1", --cluster, "10.81.1.11:7400"]
       environment:
@@ -107,13 +107,13 @@
       changed_when: true
       failed_when: rotate_put.rc == 0 or 'token' not in rotate_put.stderr
 
-- name: Once more
+- name: Repeat the rotation
   hosts: localhost
   gather_facts: false
   vars:
     rotate_first: first-0123456789abcdef
   tasks:
-    - name: Which changes nothing
+    - name: Run the rotation with the same token
       ansible.builtin.command:
         argv:
           - ansible-playbook

@@ -1,25 +1,25 @@
 ---
-- name: All is well
+- name: Verify the cluster after the rotation
   hosts: rocinante
   become: true
   gather_facts: false
   tasks:
-    - name: Collect what is known of all nodes
+    - name: Gather cluster facts
       ansible.builtin.import_role:
         name: facts
 
-    - name: Pass the gate
+    - name: Verify that the cluster is healthy
       ansible.builtin.import_role:
         name: gate
 
-    - name: It has one token, which only the node's group may read
+    - name: Verify that the file has one token, readable only by the node's group
       ansible.builtin.stat:
         path: /etc/rocinante/tokens
         get_checksum: false
       register: verify_tokens
       failed_when: verify_tokens.stat.mode != '0640' or verify_tokens.stat.gr_name != 'rocinante' or verify_tokens.stat.size != 24
 
-    - name: No node was restarted
+    - name: Verify that no node was restarted
       ansible.builtin.command:
         cmd: journalctl --unit rocinante@{{ facts_node.name }} --grep 'ready. the page is at' --output cat
       register: verify_starts

@@ -1,28 +1,28 @@
 ---
-- name: What runs before
+- name: Record the initial process IDs
   hosts: rocinante
   become: true
   gather_facts: false
   vars:
     settings_restarted: false
   tasks:
-    - name: Look at the process
+    - name: Check the node's process ID
       ansible.builtin.import_tasks: tasks/processes.yml
 
-- name: What must change nothing
+- name: Run site.yml in ways that must change nothing
   hosts: localhost
   gather_facts: false
   vars:
-    settings_wanted: '--extra-vars={"rocinante_settings": {"timers": {"electionMs": 1500}}}'
+    settings_extra_vars: '--extra-vars={"rocinante_settings": {"timers": {"electionMs": 1500}}}'
   tasks:
-    - name: Look only
+    - name: Preview a changed setting in check mode
       ansible.builtin.command:
         argv:
           - ansible-playbook
           - --inventory=../inventory/one.yml
           - --check
           - --diff
-          - "{{ settings_wanted }}"
+          - "{{ settings_extra_vars }}"
           - ../../../site.yml
         chdir: "{{ playbook_dir }}"
       register: settings_check
@@ -30,7 +30,7 @@
       failed_when: >-
         settings_check.rc != 0 or 'electionMs: 1500' not in settings_check.stdout
 
-    - name: Ask for a wrong setting, in check mode too
+    - name: Verify that an invalid setting is rejected, with and without check mode
       ansible.builtin.command:
         argv:
           - ansible-playbook
@@ -39,74 +39,74 @@
           - "--{{ item }}"
           - ../../../site.yml
         chdir: "{{ playbook_dir }}"
-      register: settings_wrong
+      register: settings_invalid
       changed_when: true
       failed_when: >-
-        settings_wrong.rc == 0 or 'electionMs' not in settings_wrong.stdout + settings_wrong.stderr
+        settings_invalid.rc == 0 or 'electionMs' not in settings_invalid.stdout + settings_invalid.stderr
       loop: [check, diff]
 
-- name: It has changed nothing
+- name: Verify that nothing changed
   hosts: rocinante
   become: true
   gather_facts: false
   vars:
     settings_restarted: false
   tasks:
-    - name: Look at the process
+    - name: Check the node's process ID
       ansible.builtin.import_tasks: tasks/processes.yml
 
-    - name: The file is what it was
+    - name: Verify that the configuration file is unchanged
       ansible.builtin.command:
         cmd: grep -c electionMs /etc/rocinante/rocinante.yaml
       register: settings_file
       changed_when: false
       failed_when: settings_file.stdout != '0'
 
-- name: Another setting
+- name: Change a setting
   hosts: localhost
   gather_facts: false
   vars:
-    settings_wanted: '--extra-vars={"rocinante_settings": {"timers": {"electionMs": 1500}}}'
+    settings_extra_vars: '--extra-vars={"rocinante_settings": {"timers": {"electionMs": 1500}}}'
   tasks:
-    - name: Write it, and restart one node after the other
+    - name: Apply the setting with a rolling restart
       ansible.builtin.command:
         argv:
           - ansible-playbook
           - --inventory=../inventory/one.yml
-          - "{{ settings_wanted }}"
+          - "{{ settings_extra_vars }}"
           - ../../../site.yml
         chdir: "{{ playbook_dir }}"
       register: settings_written
       changed_when: true
       failed_when: settings_written.rc != 0
 
-- name: Every node runs with it
+- name: Verify that every node restarted with the new setting
   hosts: rocinante
   become: true
   gather_facts: false
   vars:
     settings_restarted: true
   tasks:
-    - name: Look at the process
+    - name: Check the node's process ID
       ansible.builtin.import_tasks: tasks/processes.yml
 
-    - name: The file has it
+    - name: Verify that the configuration file has the setting
       ansible.builtin.command:
         cmd: grep -c 'electionMs. 1500' /etc/rocinante/rocinante.yaml
       changed_when: false
 
-- name: The same again
+- name: Verify idempotence
   hosts: localhost
   gather_facts: false
   vars:
-    settings_wanted: '--extra-vars={"rocinante_settings": {"timers": {"electionMs": 1500}}}'
+    settings_extra_vars: '--extra-vars={"rocinante_settings": {"timers": {"electionMs": 1500}}}'
   tasks:
-    - name: Find nothing to do
+    - name: Verify that a second run changes nothing
       ansible.builtin.command:
         argv:
           - ansible-playbook
           - --inventory=../inventory/one.yml
-          - "{{ settings_wanted }}"
+          - "{{ settings_extra_vars }}"
           - ../../../site.yml
         chdir: "{{ playbook_dir }}"
       register: settings_again
@@ -115,23 +115,23 @@
         settings_again.rc != 0 or 'changed=0' not in settings_again.stdout
         or settings_again.stdout is search('changed=[1-9]')
 
-- name: No node was restarted
+- name: Verify that no node was restarted
   hosts: rocinante
   become: true
   gather_facts: false
   vars:
     settings_restarted: false
   tasks:
-    - name: Look at the process
+    - name: Check the node's process ID
       ansible.builtin.import_tasks: tasks/processes.yml
 
-- name: A restart
+- name: Restart the cluster
   hosts: localhost
   gather_facts: false
   vars:
-    settings_wanted: '--extra-vars={"rocinante_settings": {"timers": {"electionMs": 1500}}}'
+    settings_extra_vars: '--extra-vars={"rocinante_settings": {"timers": {"electionMs": 1500}}}'
   tasks:
-    - name: Restart one node after the other
+    - name: Run restart.yml
       ansible.builtin.command:
         argv:
           - ansible-playbook
@@ -142,12 +142,12 @@
       changed_when: true
       failed_when: settings_restart.rc != 0
 
-- name: Every node was
+- name: Verify that every node was restarted
   hosts: rocinante
   become: true
   gather_facts: false
   vars:
     settings_restarted: true
   tasks:
-    - name: Look at the process
+    - name: Check the node's process ID
       ansible.builtin.import_tasks: tasks/processes.yml

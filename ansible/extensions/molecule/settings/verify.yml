@@ -1,13 +1,13 @@
 ---
-- name: All is well
+- name: Verify the cluster after the changes
   hosts: rocinante
   become: true
   gather_facts: false
   tasks:
-    - name: Collect what is known of all nodes
+    - name: Gather cluster facts
       ansible.builtin.import_role:
         name: facts
 
-    - name: Pass the gate
+    - name: Verify that the cluster is healthy
       ansible.builtin.import_role:
         name: gate

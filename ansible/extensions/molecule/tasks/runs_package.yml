@@ -1,6 +1,6 @@
 ---
-# Tasks: the node answers with the version of the package rocinante_{{ runs_package }}.deb.
-- name: Ask the node for its version
+# Verifies that the node reports the version of the package rocinante_{{ runs_package }}.deb.
+- name: Verify the node's version
   ansible.builtin.uri:
     url: "http://{{ ansible_host }}:7401/v1/status"
   register: runs_status

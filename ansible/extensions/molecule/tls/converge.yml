@@ -1,5 +1,5 @@
 ---
-- name: From plain text to TLS under load
+- name: Migrate from plaintext to TLS under load
   hosts: localhost
   gather_facts: false
   vars_files: [../inventory/group_vars/all.yml]
@@ -7,7 +7,7 @@
     tls_load: >-
       {{ groups['dc1'] | map('extract', hostvars, 'ansible_host') | map('regex_replace', '$', ':PORT') | join(',') }}
   tasks:
-    - name: Start eight writers that speak plain text, where the operator is
+    - name: Start eight plaintext writers in the operator's network
       ansible.builtin.command:
         argv:
           - nsenter
@@ -28,7 +28,7 @@
       register: tls_writers
       changed_when: true
 
-    - name: Begin with one node alone, which goes on to take plain text
+    - name: Enable TLS on one node only, which keeps accepting plaintext
       ansible.builtin.command:
         argv:
           - ansible-playbook
@@ -40,9 +40,9 @@
         chdir: "{{ playbook_dir }}"
       register: tls_alone
       changed_when: true
-      failed_when: tls_alone.rc != 0 or 'dc1b, dc1c may speak nothing else' not in tls_alone.stdout.split() | join(' ')
+      failed_when: tls_alone.rc != 0 or 'dc1b, dc1c may not use TLS yet' not in tls_alone.stdout.split() | join(' ')
 
-    - name: Take both
+    - name: Accept both TLS and plaintext on all nodes
       ansible.builtin.command:
         argv:
           - ansible-playbook
@@ -53,13 +53,13 @@
         chdir: "{{ playbook_dir }}"
       changed_when: true
 
-    - name: Tell the writers to stop
+    - name: Stop the writers
       ansible.builtin.copy:
         content: ""
         dest: "{{ lab_directory }}/stop"
         mode: "0644"
 
-    - name: Wait for their report
+    - name: Wait for the writers' report
       ansible.builtin.async_status:
         jid: "{{ tls_writers.ansible_job_id }}"
       register: tls_done
@@ -68,7 +68,7 @@
       delay: 2
       failed_when: false
 
-    - name: Take TLS alone, which restarts nobody
+    - name: Disable plaintext, which needs no restart
       ansible.builtin.command:
         argv:
           - ansible-playbook
@@ -79,7 +79,7 @@
         chdir: "{{ playbook_dir }}"
       changed_when: true
 
-    - name: The same again
+    - name: Verify that a second run changes nothing
       ansible.builtin.command:
         argv:
           - ansible-playbook
@@ -92,7 +92,7 @@
       changed_when: true
       failed_when: tls_again.rc != 0 or tls_again.stdout is search('changed=[1-9]')
 
-- name: To another authority under load
+- name: Rotate the CA under load
   hosts: localhost
   gather_facts: false
   vars_files: [../inventory/group_vars/all.yml]
@@ -106,18 +106,18 @@
       - --extra-vars=rocinante_tls_directory={{ lab_directory }}/certificates
       - ../../../playbooks/rotate_authority.yml
   tasks:
-    - name: Keep the authority that there is, to try it later
+    - name: Save the old CA certificate for the verification
       ansible.builtin.copy:
         src: "{{ lab_directory }}/certificates/authority.crt"
         dest: "{{ lab_directory }}/old.crt"
         mode: "0644"
 
-    - name: Let the writers begin anew
+    - name: Remove the writers' stop file
       ansible.builtin.file:
         path: "{{ lab_directory }}/stop"
         state: absent
 
-    - name: Start eight writers that speak TLS and read the file of authorities by themselves
+    - name: Start eight TLS writers that reload the CA file automatically
       ansible.builtin.command:
         argv:
           - nsenter
@@ -140,7 +140,7 @@
       register: tls_writers
       changed_when: true
 
-    - name: A part of the nodes is refused
+    - name: Verify that a rotation on a subset of the nodes is rejected
       ansible.builtin.command:
         argv: "{{ tls_rotate + ['--limit=dc1a'] }}"
         chdir: "{{ playbook_dir }}"
@@ -148,27 +148,27 @@
       changed_when: false
       failed_when: >-
         tls_part.rc == 0
-        or 'dc1b, dc1c would be cut off' not in (tls_part.stdout + tls_part.stderr).split() | join(' ')
+        or 'dc1b, dc1c would be disconnected' not in (tls_part.stdout + tls_part.stderr).split() | join(' ')
 
-    - name: Have all believe both
+    - name: Make all nodes trust both CAs
       ansible.builtin.command:
         argv: "{{ tls_rotate }}"
         chdir: "{{ playbook_dir }}"
       changed_when: true
 
-    - name: Go over to the new one
+    - name: Switch to the new CA
       ansible.builtin.command:
         argv: "{{ tls_rotate + ['--extra-vars=configure_clients_know=true'] }}"
         chdir: "{{ playbook_dir }}"
       changed_when: true
 
-    - name: Tell the writers to stop
+    - name: Stop the writers
       ansible.builtin.copy:
         content: ""
         dest: "{{ lab_directory }}/stop"
         mode: "0644"
 
-    - name: Wait for their report
+    - name: Wait for the writers' report
       ansible.builtin.async_status:
         jid: "{{ tls_writers.ansible_job_id }}"
       register: tls_done

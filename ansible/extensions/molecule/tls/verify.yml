@@ -1,5 +1,5 @@
 ---
-- name: What the writers saw
+- name: Verify the load generator's results
   hosts: localhost
   gather_facts: false
   vars_files: [../inventory/group_vars/all.yml]
@@ -10,7 +10,7 @@
       register: verify_files
       loop: ["{{ lab_report }}", "{{ lab_directory }}/authority.json"]
 
-    - name: No write was lost or done twice, and none failed
+    - name: Verify that no write was lost, duplicated or failed
       ansible.builtin.assert:
         that:
           - verify_report.acknowledged > 0
@@ -24,26 +24,26 @@
       loop_control:
         label: "{{ item.item }}"
 
-    - name: There is another authority
+    - name: Verify that the CA has changed
       ansible.builtin.command:
         argv: [openssl, verify, -CAfile, "{{ lab_directory }}/old.crt", "{{ lab_directory }}/certificates/authority.crt"]
       register: verify_old
       changed_when: false
       failed_when: verify_old.rc == 0
 
-- name: What is spoken now
+- name: Verify that the nodes accept only TLS
   hosts: dc1
   become: true
   gather_facts: false
   tasks:
-    - name: All is well, by TLS
+    - name: Query the status over TLS
       ansible.builtin.command:
         argv: [rocinante, status, --output, json, --cluster, "{{ ansible_host }}:7400"]
       changed_when: false
 
-    - name: Plain text is refused, and told so
+    - name: Verify that plaintext gRPC is rejected with an explanation
       ansible.builtin.command:
-        # Not by `rocinante`, which finds the authority of this host.
+        # Not with `rocinante`, which would find the host's CA file and use TLS.
         argv:
           - /opt/rocinante/bin/python3
           - -Ic
@@ -52,7 +52,7 @@
       changed_when: false
       failed_when: verify_plain.rc == 0 or 'speaks TLS' not in verify_plain.stderr
 
-    - name: So it is on the other port
+    - name: Verify that plaintext HTTP is rejected
       ansible.builtin.uri:
         url: "http://{{ ansible_host }}:7401/v1/status"
         status_code: 400

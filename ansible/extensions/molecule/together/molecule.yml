@@ -1,6 +1,6 @@
 ---
-# default and upgrade in the hosts of one lab, as `.ci/run` has them: two datacenters from nothing, the same again
-# without a change, and then a roll through the larger one.
+# Runs the default and upgrade scenarios in one lab, for `.ci/run`: deploys two datacenters from scratch, checks
+# idempotence, and then upgrades the larger one.
 scenario:
   name: together
   test_sequence:

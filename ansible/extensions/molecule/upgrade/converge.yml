@@ -1,10 +1,10 @@
 ---
-- name: The way back is open while some nodes run the previous release
+- name: Verify that a downgrade works while some nodes run the previous release
   hosts: localhost
   gather_facts: false
   vars_files: [../inventory/group_vars/all.yml]
   tasks:
-    - name: Upgrade one node, and take it back
+    - name: Upgrade one node and downgrade it again
       ansible.builtin.command:
         argv:
           - ansible-playbook
@@ -16,9 +16,9 @@
       loop: [now, previous]
       register: upgrade_one
       changed_when: true
-      failed_when: upgrade_one.rc != 0 or ' becomes ' not in upgrade_one.stdout
+      failed_when: upgrade_one.rc != 0 or ' will be replaced with ' not in upgrade_one.stdout
 
-- name: All nodes run the previous release again
+- name: Verify that all nodes run the previous release again
   hosts: dc1
   gather_facts: false
   tasks:
@@ -27,12 +27,12 @@
       vars:
         runs_package: previous
 
-- name: Packages of an earlier upgrade
+- name: Simulate a package from an earlier upgrade
   hosts: dc1
   become: true
   gather_facts: false
   tasks:
-    - name: Make an old package
+    - name: Create an old package file
       ansible.builtin.file:
         path: /var/cache/rocinante/rocinante_0.0.1.deb
         state: touch
@@ -49,7 +49,7 @@
     upgrade_load: >-
       {{ groups['dc1'] | map('extract', hostvars, 'ansible_host') | map('regex_replace', '$', ':PORT') | join(',') }}
   tasks:
-    - name: Start eight writers, where the operator is
+    - name: Start eight writers in the operator's network
       ansible.builtin.command:
         argv:
           - nsenter
@@ -81,13 +81,13 @@
         chdir: "{{ playbook_dir }}"
       changed_when: true
 
-    - name: Tell the writers to stop
+    - name: Stop the writers
       ansible.builtin.copy:
         content: ""
         dest: "{{ lab_directory }}/stop"
         mode: "0644"
 
-    - name: Wait for their report
+    - name: Wait for the writers' report
       ansible.builtin.async_status:
         jid: "{{ upgrade_writers.ansible_job_id }}"
       register: upgrade_done

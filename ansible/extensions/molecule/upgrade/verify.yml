@@ -1,5 +1,5 @@
 ---
-- name: What the writers saw
+- name: Verify the load generator's results
   hosts: localhost
   gather_facts: false
   vars_files: [../inventory/group_vars/all.yml]
@@ -9,13 +9,13 @@
         src: "{{ lab_report }}"
       register: verify_file
 
-    - name: Show it
+    - name: Print the report
       ansible.builtin.debug:
         var: verify_report
       vars:
         verify_report: "{{ verify_file.content | b64decode | from_json }}"
 
-    - name: No write was lost or done twice, none failed, no gap was too long, and the leader was last
+    - name: Verify that no write was lost, duplicated or failed, no stall was too long, and the leader was last
       ansible.builtin.assert:
         that:
           - verify_report.acknowledged > 0
@@ -28,24 +28,24 @@
       vars:
         verify_report: "{{ verify_file.content | b64decode | from_json }}"
 
-- name: What the upgrade has left
+- name: Verify the package cache
   hosts: dc1
   become: true
   gather_facts: false
   tasks:
-    - name: Look for packages
+    - name: Verify that two packages are kept
       ansible.builtin.find:
         paths: /var/cache/rocinante
         patterns: "*.deb"
       register: verify_packages
-      failed_when: verify_packages.matched != 2  # this one, and the one before
+      failed_when: verify_packages.matched != 2  # the current and the previous one
 
-- name: The way back is closed once the data has the new format
+- name: Verify that a downgrade is rejected once the data has the new format
   hosts: localhost
   gather_facts: false
   vars_files: [../inventory/group_vars/all.yml]
   tasks:
-    - name: The previous release is refused before any node stops
+    - name: Verify that the previous release is rejected before any node stops
       ansible.builtin.command:
         argv:
           - ansible-playbook
@@ -60,7 +60,7 @@
         verify_back.rc == 0 or 'Queue the nodes' in verify_back.stdout
         or 'cannot read the data' not in (verify_back.stdout + verify_back.stderr) | split | join(' ')
 
-- name: All nodes run the current package
+- name: Verify that all nodes run the current package
   hosts: dc1
   gather_facts: false
   tasks:

@@ -1,23 +1,23 @@
 ---
-- name: A node whose process stands still
+- name: Verify that systemd restarts a hung node
   hosts: dc1b
   become: true
   gather_facts: false
   tasks:
-    - name: Ask for its process
+    - name: Get the node's process ID
       ansible.builtin.command:
-        cmd: systemctl show --property=MainPID --value rocinante@dc1b # noqa: command-instead-of-module  (asks only)
+        cmd: systemctl show --property=MainPID --value rocinante@dc1b # noqa: command-instead-of-module  (read-only)
       register: watchdog_before
       changed_when: false
 
-    - name: Stop it, as a driver that hangs
+    - name: Suspend the process to simulate a hung driver
       ansible.builtin.command:
         argv: [kill, -STOP, "{{ watchdog_before.stdout }}"]
       changed_when: true
 
-    - name: Wait until systemd has put another in its place
+    - name: Wait until systemd has restarted the node
       ansible.builtin.command:
-        cmd: systemctl show --property=MainPID,ActiveState,Result,NRestarts rocinante@dc1b # noqa: command-instead-of-module  (asks only)
+        cmd: systemctl show --property=MainPID,ActiveState,Result,NRestarts rocinante@dc1b # noqa: command-instead-of-module  (read-only)
       register: watchdog_after
       changed_when: false
       until: >-
@@ -26,7 +26,7 @@
       retries: 60
       delay: 2
 
-    - name: Ask the journal why
+    - name: Verify that the journal reports a watchdog timeout
       ansible.builtin.command:
         cmd: journalctl --unit=rocinante@dc1b --no-pager --output=cat
       register: watchdog_journal

@@ -1,13 +1,13 @@
 ---
-- name: The cluster is whole again
+- name: Verify that the cluster recovered
   hosts: rocinante
   become: true
   gather_facts: false
   tasks:
-    - name: Collect what is known of all nodes
+    - name: Gather cluster facts
       ansible.builtin.import_role:
         name: facts
 
-    - name: All is well
+    - name: Verify that the cluster is healthy
       ansible.builtin.import_role:
         name: gate

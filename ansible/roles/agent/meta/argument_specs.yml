@@ -1,21 +1,21 @@
 ---
 argument_specs:
   main:
-    short_description: Prepares a host for an agent, and gives it the access token of all agents there
+    short_description: Prepares a host for an agent, and installs the access token that its agents share
     description:
-      - The roles gateway, balancer and ratelimit begin with it.
-      - The host has the package and the cluster's YAML, as every node has.
+      - The gateway, balancer and ratelimit roles run this role first.
+      - Requires the package and the cluster configuration file on the host, as on every node.
     options:
       agent_token:
         type: str
         no_log: true
         default: ""
         description: >-
-          The access token that the agents and sniffers of the host present, where the nodes demand one. It is written to
-          /etc/rocinante/agents.env. Without it the role takes back a token that it wrote there, and leaves one that you wrote
-          yourself.
+          The access token that the host's agents and sniffers present if the nodes require one. It is written to
+          /etc/rocinante/agents.env. If empty, the role removes a token that it wrote earlier, but keeps one that was
+          written manually.
   start:
-    short_description: Starts an agent, or restarts one that runs with older options or another token
+    short_description: Starts an agent, or restarts it if its options or its token changed
     options:
       agent_unit:
         type: str

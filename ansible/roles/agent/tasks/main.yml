@@ -1,20 +1,20 @@
 ---
-- name: Ask whether it knows the cluster
+- name: Check for the cluster configuration file
   ansible.builtin.stat:
     path: "{{ agent_directory }}/rocinante.yaml"
     get_checksum: false
   register: agent_cluster
 
-- name: A host with an agent has the cluster's YAML
+- name: Verify that the cluster configuration file exists
   ansible.builtin.assert:
     that: agent_cluster.stat.exists or ansible_check_mode
     fail_msg: "/etc/rocinante/rocinante.yaml is missing: run site.yml for this host, or copy it from a node"
     quiet: true
 
-- name: Refuse what is no token
+- name: Validate the token format
   ansible.builtin.assert:
     that: agent_token is match('([A-Za-z0-9._~+/-]{16,128}=*)?$')
-    fail_msg: "agent_token: expected 16 to 128 letters, digits and -._~+/ (rocinante access token NAME makes one)"
+    fail_msg: "agent_token: expected 16 to 128 letters, digits and -._~+/ (rocinante access token NAME generates one)"
     quiet: true
 
 # A node gets the package from site.yml.
@@ -24,7 +24,7 @@
     tasks_from: missing
   when: rocinante_package is defined and 'rocinante' not in group_names
 
-- name: Look for a token that an earlier run wrote
+- name: Check for a token written by an earlier run
   ansible.builtin.find:
     paths: "{{ agent_directory }}"
     patterns: agents.env
@@ -32,7 +32,7 @@
   register: agent_written
   when: agent_token | length == 0
 
-# Without a token the file stays, with its first line alone: by its time each agent of the host is restarted.
+# Without a token only the header remains. The file is kept, because its mtime triggers the restart of each agent.
 - name: Write the access token of the agents
   ansible.builtin.copy:
     content: |

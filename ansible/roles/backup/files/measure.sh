@@ -1,6 +1,6 @@
 #!/bin/sh
 # Usage: measure.sh DATA SCRATCH
-# Prints, as JSON, the free space for a restore and the size of the node's present state.
+# Prints, as JSON, the free space for a restore and the size of the node's current state.
 set -eu
 data=$1 scratch=$2
 

@@ -1,28 +1,29 @@
 ---
 argument_specs:
   main:
-    short_description: Saves the state of a datacenter to a file on the machine that Ansible runs on
+    short_description: Backs up a datacenter to a file on the control machine
     description:
-      - The first host of each datacenter that responds saves the leader's state; if it fails, the next one does. The file
-        is checked by C(rocinante snapshot save) before it has its name, and its digest is compared after the copy.
+      - The first responding host of each datacenter saves the leader's state; if it fails, the next one does.
+        C(rocinante snapshot save) verifies the file before renaming it into place, and its digest is compared after the
+        copy.
       - Fails at the end if a datacenter of the play was not saved.
     options: &options
       backup_directory:
         type: str
         default: "{{ rocinante_backups | default(lookup('ansible.builtin.env', 'PWD') ~ '/backups') }}"
-        description: Where the files go on the machine that Ansible runs on; one a datacenter, named by cluster, datacenter and time.
+        description: The backup directory on the control machine. Each datacenter gets one file, named by cluster, datacenter and time.
       backup_scratch:
         type: path
         default: /var/lib/rocinante
-        description: Where the host has room for the file for a moment.
+        description: The directory on the host that holds the file temporarily.
       backup_file:
         type: str
         default: ""
-        description: Of restore, the file on the machine that Ansible runs on, with its whole path.
+        description: For restore, the full path of the backup file on the control machine.
       backup_confirm:
         type: str
         default: ""
-        description: Of restore, the name of the datacenter whose state is replaced; without it nothing happens.
+        description: For restore, the name of the datacenter to restore. Without it nothing is changed.
       backup_from_cluster:
         type: str
         default: ""
@@ -30,32 +31,32 @@ argument_specs:
       backup_data:
         type: path
         default: "/var/lib/rocinante/{{ facts_node.name }}"
-        description: The node's data directory, as the unit has it.
+        description: The node's data directory, as set in the systemd unit.
   restore:
-    short_description: Replaces the state of one datacenter by that in a file
+    short_description: Restores one datacenter from a backup file
     description:
-      - Checks the file's cluster and datacenter and the free space, and tries the restore on every node. Then all nodes are
+      - Checks the file's cluster and datacenter and the free space, and runs a trial restore on every node. Then all nodes are
         stopped, their data is moved aside (not removed), the file is restored, and they are started as a new cluster.
       - After a failure the nodes are started again, all with the previous data or all with the restored data. The play
         must not set C(max_fail_percentage).
     options: *options
   wait:
-    short_description: Waits for a restored datacenter, and returns to the previous data if it elects no leader
+    short_description: Waits for a restored datacenter, and rolls back to the previous data if it elects no leader
     options: *options
   check_space:
-    short_description: Refuses a salvage or restore without enough free space
+    short_description: Verifies that there is enough free space for a salvage or restore
     options: *options
   salvage:
-    short_description: Saves what is left of a datacenter that lost its majority, from the data of nodes that are stopped
+    short_description: Saves the surviving data of a datacenter that lost its majority, from the data directories of stopped nodes
     description:
-      - All its nodes are stopped. Every data directory that there is is saved to a file; the one that goes furthest (the
-        highest term, then the highest entry) is brought to the machine that Ansible runs on.
-      - Sets C(backup_file) to it, for C(restore).
+      - Stops all nodes and saves each existing data directory to a file. The most recent one (highest term, then
+        highest index) is fetched to the control machine.
+      - Sets C(backup_file) to that file, for C(restore).
     options: *options
   schedule:
     short_description: Enables scheduled backups on the host, or disables those that this role enabled
     description:
-      - Configures rocinante-backup.timer by drop-ins. Takes a backup at once after a change, and if the last one failed.
+      - Configures rocinante-backup.timer with drop-ins. Takes a backup immediately after a change, and if the last one failed.
     options: &schedule
       backup_schedule:
         type: str
@@ -74,5 +75,5 @@ argument_specs:
         default: "{{ rocinante_backup_directory | default('/var/backups/rocinante') }}"
         description: The directory for scheduled backups, on the host.
   check_schedule:
-    short_description: Refuses invalid settings of scheduled backups, and changes nothing
+    short_description: Validates the backup schedule settings without changing anything
     options: *schedule

@@ -3,6 +3,6 @@
   ansible.builtin.include_tasks: save.yml
   when: backup_candidates[:1] == [inventory_hostname]
 
-- name: Try another host where that one failed
+- name: Retry on another host after a failure
   ansible.builtin.include_tasks: attempt.yml
   when: backup_candidates | length > 0

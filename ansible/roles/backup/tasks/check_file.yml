@@ -10,23 +10,23 @@
   delegate_to: localhost
   become: false
 
-- name: Refuse a file that is no backup
+- name: Verify that the file is a backup
   ansible.builtin.fail:
     msg: >-
       {{ backup_header.stderr or backup_file ~ ' is not a complete backup of Rocinante' }}.
-      Give backup_file the full path of a backup on the control machine
+      Set backup_file to the full path of a backup on the control machine
   when: backup_file_bytes | string | length == 0
 
-- name: Refuse a backup of another datacenter
+- name: Verify that the backup is from this datacenter
   ansible.builtin.fail:
     msg: >-
-      {{ backup_file }} is a backup of datacenter {{ backup_file_datacenter }}, not of {{ facts_datacenter }}. Give backup_file a backup
+      {{ backup_file }} is a backup of datacenter {{ backup_file_datacenter }}, not of {{ facts_datacenter }}. Set backup_file to a backup
       of {{ facts_datacenter }} ({{ facts_cluster }}-{{ facts_datacenter }}-*.snap), or correct backup_confirm
   when: backup_file_datacenter | string != facts_datacenter | string
 
-- name: Refuse a backup of another cluster
+- name: Verify that the backup is from this cluster
   ansible.builtin.fail:
     msg: >-
-      {{ backup_file }} is a backup of cluster {{ backup_file_cluster }}, not of {{ facts_cluster }}. Give backup_file a backup
+      {{ backup_file }} is a backup of cluster {{ backup_file_cluster }}, not of {{ facts_cluster }}. Set backup_file to a backup
       of {{ facts_cluster }}. To restore another cluster's data on purpose, add -e backup_from_cluster={{ backup_file_cluster }}
   when: backup_file_cluster | string not in [facts_cluster | string, backup_from_cluster | string] and not backup_salvaging

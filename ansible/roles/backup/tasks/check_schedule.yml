@@ -2,7 +2,7 @@
 - name: Check the settings of scheduled backups
   when: backup_schedule | length > 0
   block:
-    - name: Refuse an invalid retention, age or directory
+    - name: Validate the retention, maximum age and directory
       ansible.builtin.assert:
         that: item.value | string is match(item.pattern ~ '\Z')
         fail_msg: "Nothing was changed. {{ item.name }} is {{ item.value }}; expected {{ item.expected }}"

@@ -14,8 +14,8 @@
   changed_when: false
   check_mode: false
 
-# A restore holds the keys twice until it ends, and the old data stays.
-- name: Refuse a disk without enough free space
+# A restore temporarily stores the keys twice, and the old data is kept.
+- name: Verify that there is enough free space
   ansible.builtin.fail:
     msg: >-
       {{ item.path }} has {{ item.free | int | human_readable }} free, and the restore needs {{ item.needed | int | human_readable }}.

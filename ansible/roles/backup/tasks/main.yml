@@ -8,7 +8,7 @@
   ignore_unreachable: true
   check_mode: false
 
-- name: Note which hosts can save their datacenter
+- name: Record which hosts can back up their datacenter
   ansible.builtin.set_fact:
     backup_leader: "{{ backup_status_nodes | selectattr('role', 'equalto', 'leader') | sort(attribute='term') | map(attribute='endpoint') | list }}"
     backup_tried: false

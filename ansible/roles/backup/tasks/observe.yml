@@ -17,6 +17,6 @@
   changed_when: false
   failed_when: false
 
-- name: Note which nodes respond
+- name: Record which nodes respond
   ansible.builtin.set_fact:
     backup_observed: "{{ backup_status_nodes }}"

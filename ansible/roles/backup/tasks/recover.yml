@@ -1,6 +1,6 @@
 ---
-# No failure on one host may end the recovery of the others. backup_report describes what was achieved.
-- name: Bring the datacenter back with one set of data # noqa: ignore-errors
+# A failure on one host must not abort the recovery of the others. backup_report describes the outcome.
+- name: Recover the datacenter with the same data on all nodes # noqa: ignore-errors
   ignore_errors: true
   ignore_unreachable: true
   block:
@@ -23,11 +23,11 @@
         - name: Wait for the restored nodes
           ansible.builtin.include_tasks: observe.yml
 
-    - name: Decide whether to return to the previous data
+    - name: Decide whether to roll back
       ansible.builtin.set_fact:
         backup_rolling_back: "{{ backup_stopped | default(false) and not backup_serving and not ansible_check_mode }}"
 
-    - name: Return to the previous data
+    - name: Roll back to the previous data
       when: backup_rolling_back | bool
       block:
         - name: Stop the restored nodes
@@ -37,7 +37,7 @@
           when: backup_replaced | default(false)
 
         # Restored nodes that were started may have acknowledged writes, so their data is kept.
-        - name: Put the previous data back
+        - name: Move the previous data back into place
           ansible.builtin.command:
             argv:
               - sh

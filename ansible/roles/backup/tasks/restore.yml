@@ -1,10 +1,10 @@
 ---
-- name: Find a word that this cluster never had
+- name: Generate a unique lineage
   ansible.builtin.set_fact:
     backup_lineage: "restored-{{ now(utc=true, fmt='%Y%m%dt%H%M%S') }}"
   run_once: true
 
-# A failure on one host takes all hosts to the rescue. That needs a play without max_fail_percentage, and a block
+# A failure on one host sends all hosts to the rescue. That needs a play without max_fail_percentage, and a block
 # without run_once: with either, Ansible ends the play first.
 - name: Restore all nodes, or none
   any_errors_fatal: true
@@ -16,7 +16,7 @@
       ansible.builtin.import_tasks: check_space.yml
 
     # The new cluster gets its name and its members from this file.
-    - name: Refuse a configuration that differs from the inventory
+    - name: Verify that the configuration matches the inventory
       ansible.builtin.fail:
         msg: >-
           {{ backup_config }} {{ 'describes ' ~ backup_configured if backup_host_cluster else 'is missing' }}, and the inventory describes
@@ -28,21 +28,21 @@
           {{ backup_host_cluster.controllers | default([]) | length }} nodes
         backup_expected: "{{ facts_cluster }}/{{ facts_datacenter }} with {{ facts_peers | length }} nodes"
 
-    - name: Put the file on every node
+    - name: Copy the backup to every node
       ansible.builtin.copy:
         src: "{{ backup_path }}"
         dest: "{{ backup_scratch }}/restore.snap"
         mode: "0600"
       diff: false # a diff would read the file into memory, and print it
 
-    - name: Try the restore in a temporary directory, before anything is stopped
+    - name: Run a trial restore in a temporary directory before stopping any node
       ansible.builtin.command:
         argv: >-
           {{ ['sh', '-c', lookup('ansible.builtin.file', 'trial.sh'), 'trial', backup_data, facts_node.name, backup_owner] + backup_restore_command }}
         expand_argument_vars: false
       changed_when: false
 
-    - name: Note that nodes may be stopped from here on
+    - name: Record that nodes may be stopped from here on
       ansible.builtin.set_fact:
         backup_stopped: true
 
@@ -51,12 +51,12 @@
         name: "rocinante@{{ facts_node.name }}"
         state: stopped
 
-    - name: Make the data directory from the file, and move the old one aside
+    - name: Restore the data directory, and move the old data aside
       ansible.builtin.command:
         argv: "{{ backup_restore_command + ['--data-dir', backup_data, '--force'] }}"
       changed_when: true
 
-    - name: Give it to the node
+    - name: Set the owner of the data directory
       ansible.builtin.file:
         path: "{{ backup_data }}"
         state: directory
@@ -65,7 +65,7 @@
         group: "{{ backup_owner }}"
         mode: u=rwX,go=
 
-    - name: Note that all nodes have the restored data
+    - name: Record that all nodes have the restored data
       ansible.builtin.set_fact:
         backup_replaced: true
 
@@ -76,7 +76,7 @@
         enabled: true
         no_block: true
 
-    - name: Remove the file
+    - name: Remove the backup from the hosts
       ansible.builtin.file:
         path: "{{ backup_scratch }}/restore.snap"
         state: absent

@@ -1,5 +1,5 @@
 ---
-- name: Name the file
+- name: Set the backup file name
   ansible.builtin.set_fact:
     backup_salvage_file: >-
       {{ backup_directory }}/{{ rocinante_cluster }}-{{ rocinante_datacenter }}-salvaged-{{ now(utc=true, fmt='%Y%m%dT%H%M%SZ') }}.snap
@@ -8,7 +8,7 @@
   run_once: true
 
 # See restore.yml for what the rescue needs.
-- name: Save the newest remaining data
+- name: Save the most recent surviving data
   any_errors_fatal: true
   block:
     - name: Stop all nodes
@@ -16,18 +16,18 @@
         name: "rocinante@{{ facts_node.name }}"
         state: stopped
 
-    - name: Remove what an earlier try left
+    - name: Remove the file of an earlier attempt
       ansible.builtin.file:
         path: "{{ backup_scratch }}/salvage.snap"
         state: absent
 
-    - name: Ask for the data
+    - name: Check for a data directory
       ansible.builtin.stat:
         path: "{{ backup_data }}/identity.json"
         get_checksum: false
       register: backup_identity
 
-    - name: Save what this node has
+    - name: Save the node's data
       ansible.builtin.command:
         argv:
           - rocinante
@@ -40,51 +40,51 @@
           - "{{ backup_scratch }}/salvage.snap"
       register: backup_salvaged
       changed_when: true
-      # 65: made empty, or damaged, so it has nothing to give; the others may. Whatever else it is (no room, in use) could pass
-      # over the node that goes furthest.
+      # Exit status 65 means that the data is empty or corrupt; other nodes may still have data. Ignoring any other
+      # error (disk full, directory in use) could skip the node with the most recent data.
       failed_when: backup_salvaged.rc not in [0, 65]
       when: backup_identity.stat.exists
 
-    - name: Say of whom nothing can be had
+    - name: Report nodes without usable data
       ansible.builtin.debug:
-        msg: "{{ inventory_hostname }} has nothing that can be saved: {{ backup_salvaged.stderr | trim }}"
+        msg: "{{ inventory_hostname }} has no data that can be saved: {{ backup_salvaged.stderr | trim }}"
       when: backup_identity.stat.exists and backup_salvaged.rc != 0
 
-    - name: Note how far it goes
+    - name: Record the log position of the saved data
       ansible.builtin.set_fact:
-        backup_reach: >-
+        backup_position: >-
           {{ (backup_salvaged.stdout | from_json) if backup_identity.stat.exists and backup_salvaged.rc == 0 else {} }}
 
-    - name: Find the one that goes furthest
+    - name: Select the node with the most recent data
       ansible.builtin.set_fact:
-        backup_best: >-
-          {{ (ansible_play_hosts | map('extract', hostvars) | selectattr('backup_reach.term', 'defined')
-              | sort(attribute='backup_reach.term,backup_reach.index') | map(attribute='inventory_hostname') | list)[-1:] }}
+        backup_newest: >-
+          {{ (ansible_play_hosts | map('extract', hostvars) | selectattr('backup_position.term', 'defined')
+              | sort(attribute='backup_position.term,backup_position.index') | map(attribute='inventory_hostname') | list)[-1:] }}
 
-    - name: Refuse when no node has anything
+    - name: Verify that at least one node has data
       ansible.builtin.assert:
         that:
-          - backup_best | length == 1
+          - backup_newest | length == 1
         fail_msg: >-
           No node of {{ rocinante_datacenter }} has data that can be saved
           ({{ (backup_salvaged.stderr | default('', true)).strip() or 'no data directory' }}). Restore a backup
         quiet: true
 
-    - name: Bring it here
-      ansible.builtin.include_tasks: bring.yml
+    - name: Fetch the salvaged data
+      ansible.builtin.include_tasks: fetch.yml
       vars:
         backup_source: "{{ backup_scratch }}/salvage.snap"
         backup_target: "{{ backup_salvage_file }}"
-      when: inventory_hostname == backup_best[0]
+      when: inventory_hostname == backup_newest[0]
 
-    - name: Say what it is
+    - name: Report the salvaged data
       ansible.builtin.debug:
         msg: >-
-          {{ backup_best[0] }} goes furthest, term {{ backup_said.term }}, entry {{ backup_said.index }}: {{ backup_salvage_file }}.
-          What only the lost nodes had is gone
+          {{ backup_newest[0] }} has the most recent data, term {{ backup_metadata.term }}, entry {{ backup_metadata.index }}: {{ backup_salvage_file }}.
+          Writes that only the lost nodes stored are lost
       vars:
-        backup_said: "{{ backup_reach }}"
-      when: inventory_hostname == backup_best[0]
+        backup_metadata: "{{ backup_position }}"
+      when: inventory_hostname == backup_newest[0]
 
     - name: Choose the file for the restore
       ansible.builtin.set_fact:

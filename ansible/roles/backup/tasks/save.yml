@@ -1,13 +1,13 @@
 ---
-- name: Name the file
+- name: Set the backup file name
   ansible.builtin.set_fact:
     backup_name: "{{ rocinante_cluster }}-{{ rocinante_datacenter }}-{{ now(utc=true, fmt='%Y%m%dT%H%M%SZ') }}.snap"
     backup_tried: true
 
 - name: Save the state
   block:
-    # From the leader: a node that is cut off or catching up also responds, with old data.
-    - name: Ask the cluster for its state
+    # Use the leader, because a partitioned or lagging node also responds, but with stale data.
+    - name: Save a snapshot from the leader
       ansible.builtin.command:
         argv:
           - rocinante
@@ -21,23 +21,23 @@
         creates: "{{ backup_scratch }}/{{ backup_name }}"
       register: backup_saved
 
-    - name: Bring the file here
-      ansible.builtin.include_tasks: bring.yml
+    - name: Fetch the backup
+      ansible.builtin.include_tasks: fetch.yml
       vars:
         backup_source: "{{ backup_scratch }}/{{ backup_name }}"
         backup_target: "{{ backup_directory }}/{{ backup_name }}"
 
-    - name: Note that the datacenter is saved
+    - name: Record that the datacenter is backed up
       ansible.builtin.set_fact:
         backup_done: true
 
-    - name: Say what it is
+    - name: Report the backup
       ansible.builtin.debug:
         msg: >-
-          {{ backup_directory }}/{{ backup_name }}: entry {{ backup_said.index }}, {{ backup_said['keys'] }} keys,
-          {{ backup_said.flows }} flows, revision {{ backup_said.revision }}
+          {{ backup_directory }}/{{ backup_name }}: entry {{ backup_metadata.index }}, {{ backup_metadata['keys'] }} keys,
+          {{ backup_metadata.flows }} flows, revision {{ backup_metadata.revision }}
       vars:
-        backup_said: "{{ backup_saved.stdout | from_json }}"
+        backup_metadata: "{{ backup_saved.stdout | from_json }}"
   rescue:
     - name: Report the host that failed
       ansible.builtin.fail:

@@ -1,5 +1,5 @@
 ---
-# The timer's drop-in shows that this role enabled it: a timer that was enabled by hand stays. The backups stay too.
+# The drop-in marks a timer that this role enabled. A manually enabled timer and the backups are kept.
 - name: Remove the backup schedule
   ansible.builtin.command:
     argv:
@@ -41,7 +41,7 @@
         state: started
       when: not ansible_check_mode
 
-    # A mistake shows now instead of at night, and the alert has a first backup to go by.
+    # Reveals a misconfiguration now rather than at night, and gives the alert a first backup as its baseline.
     - name: Take a backup unless one has succeeded with these settings
       ansible.builtin.command:
         argv:

@@ -2,7 +2,7 @@
 - name: Wait for the restored datacenter
   any_errors_fatal: true
   block:
-    - name: Wait until the datacenter is well
+    - name: Wait until the datacenter is healthy
       ansible.builtin.import_role:
         name: gate
   rescue:

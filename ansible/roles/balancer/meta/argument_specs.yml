@@ -1,20 +1,20 @@
 ---
 argument_specs:
   main:
-    short_description: Gives a host with HAProxy the agent that shares its stick tables
+    short_description: Deploys the agent that shares HAProxy's stick tables
     description:
-      - HAProxy and its configuration are yours; docs/haproxy.md has the line that it needs.
-      - The host has the package and the cluster's YAML, as every node has.
+      - Does not manage HAProxy or its configuration. See docs/haproxy.md for the required line.
+      - Requires the package and the cluster configuration file on the host, as on every node.
     options:
       balancer_listen:
         type: str
         default: 127.0.0.1:35010
-        description: Where HAProxy finds the agent.
+        description: The address on which the agent listens for HAProxy.
       balancer_sums:
         type: dict
         default: {}
-        description: Tables of which each load balancer has its own entries, and the table that has their sum.
+        description: Maps each table with per-load-balancer entries to the table that holds their sum.
       balancer_options:
         type: str
         default: ""
-        description: Further options of `rocinante agent haproxy`.
+        description: Additional options of `rocinante agent haproxy`.

@@ -11,7 +11,7 @@
     group: root
     mode: "0644"
 
-- name: Start the agent, and after every boot
+- name: Enable and start the agent
   ansible.builtin.import_role:
     name: agent
     tasks_from: start

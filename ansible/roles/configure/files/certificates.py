@@ -112,7 +112,7 @@ def alternative_names(certificate: x509.Certificate) -> set[x509.GeneralName]:
 
 
 def verification_error(chain: Certificates, trusted: Certificates, *options: str) -> str:
-    """Returns why OpenSSL rejects `chain[0]` with the settings of a node, or "" if it accepts it."""
+    """Returns the reason why OpenSSL rejects `chain[0]` with the settings of a node, or "" if it accepts it."""
     return _run_verify(to_pem(chain), to_pem(trusted), options)
 
 

@@ -6,8 +6,8 @@ command line names, and prints a JSON object: `error`, or the result of the acti
 The CA directory contains `authority.crt` (all CAs that nodes and clients trust) and `authority.key`, and during a
 rotation `next.crt` and `next.key`. With the operator's own CA only a rotation uses it, for `authority.crt`.
 
-Two rules keep the nodes connected. Every host already trusts a certificate before it is installed anywhere, and only
-the last step of a rotation removes a CA from a host.
+Two invariants keep the nodes connected. Every host already trusts a certificate before it is installed anywhere, and
+only the last step of a rotation removes a CA from a host.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ Result = dict[str, Any]
 
 @dataclass(frozen=True)
 class Host:
-    """The TLS files that a host has now. A file that is absent or damaged has no certificates."""
+    """The TLS files currently on a host. A file that is absent or damaged has no certificates."""
 
     has_authority: bool
     trusted: Certificates
@@ -190,7 +190,7 @@ class Plan:
         return {}
 
     def prepare_rotation(self) -> Result:
-        """Creates the next CA if necessary, and writes authority.crt with the present CAs and the next one."""
+        """Creates the next CA if necessary, and writes authority.crt with the current CAs and the next one."""
         created = not self.provided and self._create_authority("next")
         present = [each for host in self.trusting.values() for each in host.trusted]
         bundle = dict.fromkeys([*(present or self._read_certificates("authority.crt")), *self._next()])
@@ -220,7 +220,7 @@ class Plan:
         return {"files": self._trust_file(bundle)}
 
     def finish_rotation(self) -> Result:
-        """Makes the next CA the present one. next.crt is removed last, so that an interrupted run can be repeated."""
+        """Makes the next CA the current one. next.crt is removed last, so that an interrupted run can be repeated."""
         changed = self._write("authority.crt", pki.to_pem(self._next()))
         if self.provided:
             return {"changed": changed}

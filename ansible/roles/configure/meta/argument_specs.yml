@@ -1,12 +1,12 @@
 ---
 argument_specs:
   main:
-    short_description: Writes the cluster's YAML, and starts a node that does not run
+    short_description: Writes the cluster configuration file, and starts the node if it is stopped
     description:
-      - The YAML replaces the old one only after C(rocinante config check) found nothing wrong with it.
-      - A node that runs is not restarted; C(configure_restart_needed) says whether it runs with older settings than the
-        file has. Links and the nodes of other datacenters do not count, since a reload is enough for them, nor do the
-        nodes of its own cluster, which it knows by itself.
+      - The file is replaced only if it passes C(rocinante config check).
+      - A running node is not restarted; C(configure_restart_needed) is true if it runs with outdated settings. Links
+        and the nodes of other datacenters are excluded, because a reload applies them. So are the members of its own
+        cluster, which the node tracks itself.
     options: &options
       configure_cluster:
         type: str
@@ -16,29 +16,30 @@ argument_specs:
         type: dict
         default: "{{ rocinante_settings | default({}) }}"
         description: >-
-          The optional parts of the cluster's YAML (timers, rotation, storage, limits, flows, log, rest, links), as in the
-          annotated example.
+          The optional sections of the cluster configuration (timers, rotation, storage, limits, flows, log, rest,
+          links), as in the annotated example.
       configure_tokens:
         type: list
         elements: str
         no_log: true
         default: "{{ rocinante_tokens | default(['anonymous']) }}"
         description: >-
-          The access tokens that the nodes accept; the first is what they present to each other. The word C(anonymous)
-          lets in who has none. They are written to a host that has none yet; C(rotate_secrets.yml) changes them.
+          The access tokens that the nodes accept. They present the first one to each other. The value C(anonymous)
+          admits clients without a token. The tokens are written only to a host that has none; use C(rotate_secrets.yml)
+          to change them.
       configure_access:
         type: list
         elements: dict
         default: "{{ rocinante_access | default([]) }}"
         description: >-
-          Who may do what, beside the owners of the access tokens, who may do everything: the C(callers) of the access
-          file, with the hashes that C(rocinante access token) prints. Changed by a reload.
+          The C(callers) of the access file and their permissions, with the hashes that C(rocinante access token)
+          prints. The access tokens always have all permissions. Applied by a reload.
       configure_tls:
         type: str
         default: "{{ rocinante_tls | default(false) }}"
         description: >-
-          Whether nodes and clients speak TLS: true, false, or C(both), which takes plain text too. A cluster that runs
-          changes over node by node.
+          Whether nodes and clients use TLS: true, false, or C(both), which also accepts plaintext. A running cluster is
+          migrated one node at a time.
       configure_tls_directory:
         type: str
         default: "{{ rocinante_tls_directory | default(configure_tls_default_directory) }}"
@@ -53,7 +54,7 @@ argument_specs:
         type: list
         elements: str
         default: "{{ rocinante_tls_names | default([]) }}"
-        description: Further DNS names and IP addresses that each certificate must cover, such as a load balancer's.
+        description: Additional DNS names and IP addresses that each certificate must cover, such as a load balancer's.
       configure_tls_authority:
         type: str
         default: "{{ rocinante_tls_authority | default('') }}"
@@ -73,82 +74,82 @@ argument_specs:
       configure_clients_know:
         type: bool
         default: false
-        description: All clients know the next authority, so nodes may show certificates of it.
+        description: Confirms that all clients trust the next CA, so nodes may present certificates that it signed.
       configure_join:
         type: bool
         default: false
-        description: The first start of a node that is added to a cluster that runs.
+        description: Whether this is the first start of a node that joins a running cluster.
       configure_start:
         type: bool
         default: true
-        description: Whether a node that does not run is started.
+        description: Whether to start a stopped node.
       configure_stage:
         type: bool
         default: false
         description: >-
           Whether settings that need a restart are written to C(rocinante.yaml.next) while the node runs. The entry point
-          C(activate) puts them in place.
+          C(activate) applies them.
   activate:
-    short_description: Puts the staged configuration in place, keeps the previous one, and restarts the node
-    description: One host at a time, by the role roll.
+    short_description: Activates the staged configuration, keeps the previous one, and restarts the node
+    description: Run by the roll role, one host at a time.
     options: *options
   revert:
     short_description: Restores the configuration from before C(activate), and restarts the node
-    description: By the role roll, after a failure.
+    description: Run by the roll role after a failure.
     options: *options
   clean:
     short_description: Removes the previous and the staged configuration
-    description: Once the node serves with the settings of the inventory.
+    description: Run once the node is serving with the inventory's settings.
     options: *options
   accept:
-    short_description: Has a node that runs accept the inventory's access tokens beside its own
-    description: One host at a time, by the role roll; on all hosts before the next step.
+    short_description: Makes a running node accept the inventory's access tokens in addition to its current ones
+    description: Run by the roll role, one host at a time. It must finish on all hosts before the next step.
     options: *options
   present:
-    short_description: Has it present the first of the inventory's to the other nodes
-    description: The second step.
+    short_description: Makes the node present the inventory's first token to its peers
+    description: The second step of a token rotation.
     options: *options
   drop:
-    short_description: Has it forget those that the inventory does not have
-    description: The last step; whoever still presents one of these is refused from then on.
+    short_description: Revokes the tokens that are not in the inventory
+    description: The last step of a token rotation. Clients that still present a revoked token are rejected.
     options: *options
   reload:
-    short_description: Has a node that runs take over the links and other datacenters that its file has
-    description: After the role itself, once the node is ready.
+    short_description: Reloads the links and the other datacenters from the configuration file
+    description: Run after C(main), once the node is ready.
     options: *options
   tls_only:
-    short_description: Has a node that speaks TLS take no plain text any more
-    description: When all nodes of all datacenters speak it.
+    short_description: Disables plaintext on a node that uses TLS
+    description: Run once all nodes of all datacenters use TLS.
     options: *options
   restart:
     short_description: Restarts the node
-    description: One host at a time, by the role roll.
+    description: Run by the roll role, one host at a time.
     options: *options
   next_authority:
-    short_description: Makes the next authority, where you are, and has authority.crt name both
-    description: The first step of a change to another authority.
+    short_description: Creates the next CA on the control machine, and writes both CAs to authority.crt
+    description: The first step of a CA rotation.
     options: *options
   next_known:
-    short_description: Refuses a step of a CA rotation that would disconnect a node
-    description: On all hosts, before each step. In the second step every node must already trust the next CA.
+    short_description: Verifies that a step of a CA rotation does not disconnect a node
+    description: Run on all hosts before each step. In the second step every node must already trust the next CA.
     options: *options
   check:
-    short_description: Refuses a change of TLS that would cut nodes off from each other
-    description: On all hosts, before the first one is touched.
+    short_description: Verifies that a TLS change does not partition the cluster
+    description: Run on all hosts before any change.
     options: *options
   tls_check:
-    short_description: Refuses a CA that differs from the one that the hosts trust, and invalid certificates
-    description: Changes nothing. It also reads the hosts outside the play. Part of C(check) and of the role itself.
+    short_description: Verifies that the hosts trust the local CA and that the certificates are valid
+    description: Changes nothing. It also reads the hosts outside the play. Part of C(check) and C(main).
     options: *options
   certify:
-    short_description: Gives a node that runs a certificate of the next authority
-    description: One host at a time, by the role roll, once all nodes and clients know that authority.
+    short_description: Installs a certificate from the next CA on a running node
+    description: Run by the roll role, one host at a time, once all nodes and clients trust that CA.
     options: *options
   believe:
-    short_description: Has a node that runs believe both authorities, or the next one alone once all clients know it
-    description: One host at a time, by the role roll.
+    short_description: Makes a running node trust both CAs, or only the next CA once all clients trust it
+    description: Run by the roll role, one host at a time.
     options: *options
   replace_authority:
-    short_description: Makes the next authority the one that there is, where you are
-    description: The last step.
+    short_description: Promotes the next CA to the current CA on the control machine
+    description: The last step of a CA rotation.
     options: *options

@@ -1,5 +1,5 @@
 ---
-- name: Change the access tokens
+- name: Rotate the access tokens
   ansible.builtin.import_tasks: rotate.yml
   vars:
     configure_step: accept

@@ -1,13 +1,13 @@
 ---
-# Nothing is staged if an earlier run ended between this task and the restart.
-- name: Put the staged configuration in place, and keep the previous one
+# Nothing is staged if an earlier run aborted between this task and the restart.
+- name: Activate the staged configuration, and keep the previous one
   ansible.builtin.command:
     argv: "{{ ['sh', '-ec', configure_activate_script, 'activate'] + configure_staged_files }}"
   register: configure_activated
   changed_when: configure_activated.stdout | length > 0
   when: configure_staged
   vars:
-    # A file that is newer than the process shows the next run that the restart is still due.
+    # An mtime later than the process start shows the next run that the restart is still pending.
     configure_activate_script: |
       for file; do
           [ -e "$file.next" ] || continue
@@ -16,5 +16,5 @@
           mv -v "$file.next" "$file"
       done
 
-- name: Restart the node with it
+- name: Restart the node with the new configuration
   ansible.builtin.import_tasks: restart.yml

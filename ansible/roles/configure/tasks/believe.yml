@@ -1,11 +1,11 @@
 ---
-- name: Install the CAs of this step
+- name: Install the CAs for this rotation step
   ansible.builtin.include_tasks: certificate.yml
   vars:
     configure_tls_action: trust
   when: not ansible_check_mode
 
-- name: Have commands on this host believe the same
+- name: Update the CA file of the command-line client
   ansible.builtin.copy:
     src: /etc/rocinante/tls/authority.crt
     dest: /etc/rocinante/authority.crt
@@ -15,8 +15,8 @@
     mode: "0644"
   when: configure_tls | string | lower == 'true'
 
-# Also where the file is what it should be: a run before may have ended between the two.
-- name: Have the node read them
+# Reload even if the file is unchanged: an earlier run may have aborted between the write and the reload.
+- name: Reload the node
   ansible.builtin.systemd_service:
     name: "rocinante@{{ facts_node.name }}"
     state: reloaded

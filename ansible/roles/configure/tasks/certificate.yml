@@ -3,7 +3,7 @@
 - name: Read the host's certificates
   ansible.builtin.import_tasks: tls_read.yml
 
-- name: Determine the files that it needs
+- name: Determine which TLS files to install
   ansible.builtin.import_tasks: tls_plan.yml
 
 - name: Install the TLS files

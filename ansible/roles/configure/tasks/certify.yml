@@ -1,11 +1,11 @@
 ---
-- name: Install a certificate of the next CA
+- name: Install a certificate from the next CA
   ansible.builtin.include_tasks: certificate.yml
   vars:
     configure_tls_action: certify
   when: not ansible_check_mode
 
-- name: Have the node read it
+- name: Reload the node
   ansible.builtin.systemd_service:
     name: "rocinante@{{ facts_node.name }}"
     state: reloaded

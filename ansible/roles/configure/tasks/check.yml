@@ -1,5 +1,5 @@
 ---
-- name: Refuse a data directory that the unit would ignore
+- name: Verify that the data directory is the one that the unit uses
   ansible.builtin.assert:
     that:
       - configure_data_directory | regex_replace('/+$', '') == '/var/lib/rocinante'
@@ -10,21 +10,21 @@
   vars:
     configure_data_directory: "{{ configure_settings.storage.dataDir | default('/var/lib/rocinante') }}"
 
-- name: Read the configuration that it has
+- name: Read the installed configuration
   ansible.builtin.slurp:
     src: /etc/rocinante/rocinante.yaml
   register: configure_yaml_before
   failed_when: false
   check_mode: false
 
-- name: Refuse plain text alone where the nodes take TLS alone
+- name: Verify that a TLS-only cluster is not switched directly to plaintext
   ansible.builtin.assert:
     that: >-
-      configure_tls_word != 'false' or 'plain: false' not in configure_yaml_before.content | default('') | b64decode
+      configure_tls_mode != 'false' or 'plain: false' not in configure_yaml_before.content | default('') | b64decode
     fail_msg: >-
-      Nothing was done. The nodes take no plain text now, and would refuse the first one that speaks nothing else. Run
+      Nothing was done. The nodes accept only TLS, and would reject the first node that switches to plaintext. Run
       site.yml for all nodes with rocinante_tls: both, then with rocinante_tls: false
     quiet: true
 
-- name: Refuse another CA than the hosts trust, and invalid certificates
+- name: Validate the CA and the certificates
   ansible.builtin.import_tasks: tls_check.yml

@@ -1,5 +1,5 @@
 ---
-- name: Make the directory of the configuration
+- name: Create the configuration directory
   ansible.builtin.file:
     path: /etc/rocinante
     state: directory
@@ -7,23 +7,23 @@
     group: root
     mode: "0755"
 
-- name: Find out which access tokens it has
+- name: Read the installed access tokens
   ansible.builtin.import_tasks: tokens.yml
 
-- name: Ask whether it was configured before there were tokens
+- name: Check for an existing configuration, which may predate access tokens
   ansible.builtin.stat:
     path: /etc/rocinante/rocinante.yaml
     get_checksum: false
   register: configure_before
   check_mode: false
 
-- name: Find out what the others have, where this host is new
-  ansible.builtin.include_tasks: others.yml
+- name: Read the tokens and the configuration of the peers if this host is new
+  ansible.builtin.include_tasks: peers.yml
   when: configure_is_new
 
-- name: Write the first access tokens
+- name: Write the initial access tokens
   ansible.builtin.copy:
-    # Of a cluster that serves without: the other nodes present none until the rotation.
+    # In an existing cluster without tokens, the other nodes present none until the rotation.
     content: "{{ configure_first_tokens if configure_is_new else 'anonymous\n' }}"
     dest: /etc/rocinante/tokens
     owner: root
@@ -31,16 +31,16 @@
     mode: "0640"
   no_log: true
   vars:
-    configure_first_tokens: "{{ configure_others_tokens | b64decode or configure_tokens | join('\n') ~ '\n' }}"
-  # A host on which nothing was installed has no such group: nothing can be said of what a real run would do.
-  when: (configure_join | bool or not configure_tokens_there.stat.exists) and not ansible_check_mode
+    configure_first_tokens: "{{ configure_peer_tokens | b64decode or configure_tokens | join('\n') ~ '\n' }}"
+  # Skipped in check mode, because the group does not exist until the package is installed.
+  when: (configure_join | bool or not configure_tokens_file.stat.exists) and not ansible_check_mode
 
-- name: Leave other tokens than the inventory's as they are
+- name: Report tokens that differ from the inventory
   ansible.builtin.debug:
-    msg: The access tokens of {{ inventory_hostname }} are not those of the inventory; playbooks/rotate_secrets.yml changes them.
-  when: configure_tokens_there.stat.exists and configure_tokens_found != configure_tokens and not configure_join | bool
+    msg: The access tokens of {{ inventory_hostname }} differ from the inventory. Run playbooks/rotate_secrets.yml to change them.
+  when: configure_tokens_file.stat.exists and configure_tokens_found != configure_tokens and not configure_join | bool
 
-- name: Refuse mistakes in who may do what, in check mode too
+- name: Validate the access file in check mode
   ansible.builtin.include_role:
     name: facts
     tasks_from: valid
@@ -49,7 +49,7 @@
     facts_valid_text: "{{ {'callers': configure_access} | to_yaml }}"
   when: configure_access | length > 0 and ansible_check_mode
 
-- name: Write who may do what
+- name: Write the access file
   ansible.builtin.copy:
     content: |
       # Written by Ansible from the inventory: it will be replaced.
@@ -60,13 +60,13 @@
     mode: "0640"
     validate: rocinante access check %s
   register: configure_access_written
-  # A host on which nothing was installed has neither the group nor the program.
-  when: configure_access | length > 0 and (configure_tokens_there.stat.exists or not ansible_check_mode)
+  # Until the package is installed, the host has neither the group nor the command.
+  when: configure_access | length > 0 and (configure_tokens_file.stat.exists or not ansible_check_mode)
 
-- name: Certificates, and how far it is with them
+- name: Configure TLS
   ansible.builtin.import_tasks: tls.yml
 
-- name: Refuse mistakes in the cluster's YAML, in check mode too
+- name: Validate the cluster configuration in check mode
   ansible.builtin.include_role:
     name: facts
     tasks_from: valid
@@ -88,7 +88,8 @@
       cat "/etc/rocinante/$1.settings"
       ls /etc/rocinante
 
-# A smaller datacenter cannot be rolled: its operator restarts the nodes, which must then find the new settings.
+# A smaller datacenter cannot be restarted without downtime. Its operator restarts the nodes, so the new settings must
+# already be in place.
 - name: Decide whether the configuration is staged until the node's restart
   ansible.builtin.set_fact:
     configure_staged: >-
@@ -96,7 +97,7 @@
          and configure_running.stdout_lines | default([]) | first | default('') in ['active', 'reloading']
          and lookup('ansible.builtin.template', 'node.settings.j2').splitlines() | last not in configure_running.stdout_lines }}
 
-- name: Write the cluster's YAML
+- name: Write the cluster configuration
   ansible.builtin.template:
     src: rocinante.yaml.j2
     dest: "/etc/rocinante/rocinante.yaml{{ configure_suffix }}"
@@ -106,7 +107,7 @@
     validate: rocinante config check %s
   register: configure_written
 
-- name: Write how this node is started
+- name: Write the node's environment file
   ansible.builtin.template:
     src: node.env.j2
     dest: "/etc/rocinante/{{ facts_node.name }}.env"
@@ -114,7 +115,7 @@
     group: root
     mode: "0644"
 
-- name: Write with which settings
+- name: Write the checksum of the settings that require a restart
   ansible.builtin.template:
     src: node.settings.j2
     dest: "/etc/rocinante/{{ facts_node.name }}.settings{{ configure_suffix }}"
@@ -122,9 +123,9 @@
     group: root
     mode: "0644"
 
-# A mounted disk belongs to root when it is new, and to another user id when it comes from another host. The directory below
-# a disk that is not mounted yet stays as it is: the node must not write there.
-- name: Give the data directory to the node's user
+# A new disk is owned by root, and a disk from another host by another UID. The mount point of a disk that is not
+# mounted yet is left unchanged, because the node must not write there.
+- name: Set the owner of the data directory
   ansible.builtin.command:
     argv: [sh, -c, "{{ configure_owner_script }}", owner, "/var/lib/rocinante/{{ facts_node.name }}"]
   register: configure_owned
@@ -137,30 +138,30 @@
       find "$1/" -xdev -ignore_readdir_race -name lost+found -prune -o \
           ! -user rocinante -print -exec chown --no-dereference rocinante:rocinante {} +
 
-- name: Start the node, and after every boot
+- name: Enable and start the node
   ansible.builtin.systemd_service:
     name: "rocinante@{{ facts_node.name }}"
     enabled: true
     state: started
-    # A new cluster is ready when most of it is: the gate waits for that, for all of them.
+    # A new cluster becomes ready only once a majority is up. The health check then waits for all nodes.
     no_block: true
   when: configure_start and not ansible_check_mode
 
-- name: Ask since when the node runs # noqa: command-instead-of-module  (the module has no such output)
+- name: Get the start time of the node # noqa: command-instead-of-module  (the module has no such output)
   ansible.builtin.command:
     cmd: systemctl show --property=ExecMainStartTimestamp --timestamp=unix --value rocinante@{{ facts_node.name }}
   register: configure_since
   changed_when: false
   check_mode: false
 
-- name: Ask since when its settings are what they are
+- name: Get the modification time of the settings
   ansible.builtin.stat:
     path: "/etc/rocinante/{{ facts_node.name }}.settings"
     get_checksum: false
   register: configure_settings_file
   check_mode: false
 
-- name: Say whether it runs with older settings
+- name: Determine whether the node needs a restart
   ansible.builtin.set_fact:
     configure_restart_needed: >-
       {{ configure_staged or configure_settings_file.stat.exists and configure_since.stdout | length > 1

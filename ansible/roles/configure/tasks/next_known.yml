@@ -1,8 +1,8 @@
 ---
-- name: Refuse a rotation without TLS
+- name: Verify that TLS is enabled
   ansible.builtin.fail:
-    msg: There is a certificate authority only where rocinante_tls is true or both.
-  when: configure_tls_word not in ['true', 'both']
+    msg: A CA rotation requires rocinante_tls to be true or both.
+  when: configure_tls_mode not in ['true', 'both']
 
 - name: Validate this step of the rotation
   ansible.builtin.include_tasks: tls_compare.yml

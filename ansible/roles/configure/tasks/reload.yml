@@ -1,6 +1,6 @@
 ---
-# Also where the file is what it was: a run before may have ended between the two.
-- name: Have the node read its file
+# Reload even if the file is unchanged: an earlier run may have aborted between the write and the reload.
+- name: Reload the node
   ansible.builtin.systemd_service:
     name: "rocinante@{{ facts_node.name }}"
     state: reloaded

@@ -1,5 +1,5 @@
 ---
-- name: Make the next CA the present one
+- name: Promote the next CA to the current CA
   ansible.builtin.include_tasks: tls_plan.yml
   vars:
     configure_tls_action: finish_rotation

@@ -1,8 +1,8 @@
 ---
-- name: Find out which access tokens it has
+- name: Read the installed access tokens
   ansible.builtin.import_tasks: tokens.yml
 
-- name: Write those of this step
+- name: Write the tokens for this rotation step
   ansible.builtin.copy:
     content: "{{ configure_rotated[configure_step] | unique | join('\n') }}\n"
     dest: /etc/rocinante/tokens
@@ -12,8 +12,8 @@
   register: configure_rotation
   no_log: true
 
-# Also where the file is what it should be: a run before may have ended between the two.
-- name: Have the node read them
+# Reload even if the file is unchanged: an earlier run may have aborted between the write and the reload.
+- name: Reload the node
   ansible.builtin.systemd_service:
     name: "rocinante@{{ facts_node.name }}"
     state: reloaded

@@ -1,22 +1,22 @@
 ---
-# Again, because a play can use this role without its entry point check.
+# Repeated here, because a play can use this role without its `check` entry point.
 - name: Validate the TLS settings
   ansible.builtin.import_tasks: tls_check.yml
 
-- name: Commands on this host speak plain text as long as all nodes take it
+- name: Configure the command-line client for plaintext while all nodes accept it
   ansible.builtin.file:
     path: /etc/rocinante/authority.crt
     state: absent
-  when: configure_tls_word != 'true'
+  when: configure_tls_mode != 'true'
 
 - name: Report the TLS files that would be replaced
   ansible.builtin.debug:
     msg: "A real run installs {{ configure_tls_result.pending | join(', ') }} in /etc/rocinante/tls"
   changed_when: true
-  when: ansible_check_mode and configure_tls_word != 'false' and configure_tls_result.pending | length > 0
+  when: ansible_check_mode and configure_tls_mode != 'false' and configure_tls_result.pending | length > 0
 
-- name: Certificates
-  when: configure_tls_word != 'false' and not ansible_check_mode
+- name: Install the TLS files
+  when: configure_tls_mode != 'false' and not ansible_check_mode
   block:
     - name: Create the CA of a cluster that has none
       ansible.builtin.include_tasks: authority.yml
@@ -29,22 +29,22 @@
       # The result has no such list after a CA was created.
       when: configure_tls_result.pending | default(['all']) | length > 0
 
-- name: Read the configuration that it has
+- name: Read the installed configuration
   ansible.builtin.slurp:
     src: /etc/rocinante/rocinante.yaml
   register: configure_yaml_before
   failed_when: false
   check_mode: false
 
-# A host that is new here takes plain text until all nodes speak TLS, as the others do.
-- name: Take plain text too until all nodes speak TLS
+# Like its peers, a new host accepts plaintext until all nodes use TLS.
+- name: Accept plaintext until all nodes use TLS
   ansible.builtin.set_fact:
-    configure_tls_plain: "{{ configure_tls_word == 'both' or 'plain: false' not in configure_tls_known }}"
+    configure_tls_plain: "{{ configure_tls_mode == 'both' or 'plain: false' not in configure_tls_known }}"
   vars:
     configure_tls_own: "{{ configure_yaml_before.content | default('') }}"
-    configure_tls_known: "{{ (configure_others_yaml if configure_is_new else configure_tls_own) | b64decode }}"
+    configure_tls_known: "{{ (configure_peer_yaml if configure_is_new else configure_tls_own) | b64decode }}"
 
-- name: Have commands on this host speak TLS, where nodes take nothing else
+- name: Configure the command-line client for TLS if the nodes require it
   ansible.builtin.copy:
     src: /etc/rocinante/tls/authority.crt
     dest: /etc/rocinante/authority.crt
@@ -52,4 +52,4 @@
     owner: root
     group: root
     mode: "0644"
-  when: configure_tls_word == 'true' and not configure_tls_plain and not ansible_check_mode
+  when: configure_tls_mode == 'true' and not configure_tls_plain and not ansible_check_mode

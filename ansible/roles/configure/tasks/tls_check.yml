@@ -1,12 +1,12 @@
 ---
 # Changes nothing. Compares the CA on the control machine with the CAs that the hosts trust.
-- name: Refuse an invalid rocinante_tls
+- name: Validate rocinante_tls
   ansible.builtin.fail:
-    msg: "rocinante_tls: expected true, false or both (TLS and plain text)"
-  when: configure_tls_word not in ['true', 'false', 'both']
+    msg: "rocinante_tls: expected true, false or both (TLS and plaintext)"
+  when: configure_tls_mode not in ['true', 'false', 'both']
 
 - name: Validate the CA and the certificates
   ansible.builtin.include_tasks: tls_compare.yml
   vars:
     configure_tls_action: check
-  when: configure_tls_word != 'false'
+  when: configure_tls_mode != 'false'

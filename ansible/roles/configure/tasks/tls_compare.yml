@@ -14,12 +14,12 @@
   changed_when: false
   failed_when: false
   ignore_unreachable: true
-  # Otherwise run_once ends the play at an unreachable host all the same.
+  # Otherwise run_once still aborts the play on an unreachable host.
   ignore_errors: true
   check_mode: false
   vars:
-    # A host is often left out because it is down.
+    # A host is often excluded because it is down.
     ansible_ssh_timeout: 15
 
-- name: Compare them with the inventory
+- name: Compare the certificates with the inventory
   ansible.builtin.import_tasks: tls_plan.yml

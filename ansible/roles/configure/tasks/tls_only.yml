@@ -1,5 +1,5 @@
 ---
-- name: Have commands on this host speak TLS
+- name: Configure the command-line client for TLS
   ansible.builtin.copy:
     src: /etc/rocinante/tls/authority.crt
     dest: /etc/rocinante/authority.crt
@@ -8,12 +8,12 @@
     group: root
     mode: "0644"
 
-# As a fact: a variable of the task would count less than the fact that the role has set.
-- name: Plain text has had its time
+# Set a fact, because a task variable has lower precedence than the fact that the role has set.
+- name: Turn off the plaintext option
   ansible.builtin.set_fact:
     configure_tls_plain: false
 
-- name: Take no plain text any more
+- name: Write the configuration with plaintext disabled
   ansible.builtin.template:
     src: rocinante.yaml.j2
     dest: /etc/rocinante/rocinante.yaml
@@ -23,5 +23,5 @@
     validate: rocinante config check %s
   register: configure_written
 
-- name: Have the node read its file
+- name: Reload the node
   ansible.builtin.import_tasks: reload.yml

@@ -12,7 +12,7 @@
   changed_when: (configure_tls_planned.stdout | default('{}', true) | from_json).changed | default(false)
   failed_when: false
 
-- name: Refuse invalid TLS settings or files
+- name: Fail on invalid TLS settings or files
   ansible.builtin.fail:
     msg: >-
       The TLS files of {{ inventory_hostname }} were not changed:

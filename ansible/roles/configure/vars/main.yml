@@ -1,5 +1,6 @@
 ---
-# What a node accepts in each step of a rotation; it presents the first. Every node accepts a token before any presents it.
+# The tokens that a node accepts in each rotation step; it presents the first. All nodes accept a token before any node
+# presents it.
 configure_rotated:
   accept: "{{ configure_tokens_found + configure_tokens }}"
   present: "{{ configure_tokens + configure_tokens_found }}"
@@ -7,10 +8,10 @@ configure_rotated:
 configure_controllers: >-
   {{ facts_peers | map('dict2items') | map('selectattr', 'key', 'in', ['name', 'address', 'port', 'rest', 'listen'])
      | map('items2dict') | list }}
-# Links, who is let in, and the other datacenters are taken over by a reload.
+# Changes to links, authentication and the other datacenters need only a reload.
 configure_restart_settings: >-
   {{ configure_settings | dict2items | rejectattr('key', 'in', ['links', 'auth']) | items2dict }}
-# The other datacenters, as the file has them.
+# The other datacenters, in the format of the configuration file.
 configure_datacenters: >-
   {%- set found = [] -%}
   {%- for name, nodes in facts_nodes | rejectattr('datacenter', 'equalto', rocinante_datacenter) | groupby('datacenter') -%}
@@ -19,9 +20,9 @@ configure_datacenters: >-
   {%- endfor -%}
   {{ found }}
 configure_restart_node: "{{ facts_node | dict2items | rejectattr('key', 'equalto', 'endpoint') | items2dict }}"
-# The host was never a node of the cluster as it is now: what it has of an earlier time does not count.
+# The host has not been a member of the current cluster, so any files from an earlier membership are ignored.
 configure_is_new: "{{ configure_join | bool or not configure_before.stat.exists }}"
-configure_tls_word: "{{ configure_tls | string | lower }}"
+configure_tls_mode: "{{ configure_tls | string | lower }}"
 configure_tls_files:
   authority: /etc/rocinante/tls/authority.crt
   certificate: /etc/rocinante/tls/node.crt
@@ -29,9 +30,9 @@ configure_tls_files:
 # Ansible does not parse hidden directories as inventory. Releases up to 0.4.0 used the visible one.
 configure_tls_default_directory: >-
   {{ inventory_dir }}/{{ 'certificates' if (inventory_dir ~ '/certificates/authority.crt') is exists else '.certificates' }}
-# REST refuses a request for a DNS name that it does not know, also if the certificate covers it.
+# The REST API rejects requests for an unknown DNS name, even if the certificate covers it.
 configure_tls_host_names: >-
-  {{ [] if configure_tls_word == 'false' else configure_tls_names | reject('search', '^[0-9.]+$|[:*]') | map('lower')
+  {{ [] if configure_tls_mode == 'false' else configure_tls_names | reject('search', '^[0-9.]+$|[:*]') | map('lower')
      | map('regex_replace', '[.]$', '') | unique | list }}
 configure_tls_host_script: "{{ lookup('ansible.builtin.file', 'node_files.py') }}"
 # The input and the output of files/tls_plan.py.
@@ -67,7 +68,7 @@ configure_tls_request:
     {%- endfor -%}
     {{ hosts }}
 configure_tls_result: "{{ configure_tls_planned.stdout | default('{}', true) | from_json }}"
-# A running node keeps these files until its own restart, so that a reboot never meets settings that no node has started with.
+# A running node keeps these files until its own restart, so that a reboot never applies untested settings.
 configure_staged_files:
   - /etc/rocinante/rocinante.yaml
   - "/etc/rocinante/{{ facts_node.name }}.settings"
@@ -83,10 +84,10 @@ configure_yaml_cluster: >-
        'auth': {'tokenFile': '/etc/rocinante/tokens'}
                | combine({'accessFile': '/etc/rocinante/access.yaml'} if configure_access else {}),
      }
-     | combine({'tls': configure_tls_files | combine({'plain': configure_tls_plain})} if configure_tls_word != 'false' else {})
+     | combine({'tls': configure_tls_files | combine({'plain': configure_tls_plain})} if configure_tls_mode != 'false' else {})
      | combine({'rest': {'allowedHosts': configure_tls_host_names}} if configure_tls_host_names else {})
      | combine({'datacenters': configure_datacenters} if configure_datacenters else {}) }}
-# In check mode, without the files that a real run writes before.
+# For check mode: omits the sections that refer to files which only a real run writes.
 configure_yaml_checked:
   artifact:
     cluster: >-

@@ -1,5 +1,5 @@
 ---
-# Whose members are the nodes of all datacenters.
+# The inventory group that contains the nodes of all datacenters.
 facts_group: rocinante
 facts_compare: true
 facts_all_hosts: false

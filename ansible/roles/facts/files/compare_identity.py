@@ -1,6 +1,6 @@
 """Compares the inventory with the reports of read_identity.py. Runs on the control machine, with Ansible's Python.
 
-Reads a JSON list of nodes from stdin, and prints a result for each host. The identity in a data directory outranks the
+Reads a JSON list of nodes from stdin, and prints a result for each host. The identity in a data directory overrides the
 YAML, which an earlier run may have overwritten. The REST port is not part of the identity.
 """
 
@@ -33,7 +33,7 @@ def normalize(address: object) -> str:
 
 
 def node_id(address: str, port: int) -> str:
-    """Computes a node's id as rocinante/identity.py does."""
+    """Computes a node's ID as rocinante/identity.py does."""
     endpoint = f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
     return blake2b(endpoint.encode(), digest_size=8).hexdigest()
 
@@ -41,15 +41,15 @@ def node_id(address: str, port: int) -> str:
 class Node:
     """A node of the inventory, with the report of its host."""
 
-    def __init__(self, given: dict[str, Any]) -> None:
-        self.host: str = given["host"]
-        self.name, self.datacenter = str(given["name"]), str(given["datacenter"])
-        self.cluster = str(given["cluster"])
+    def __init__(self, entry: dict[str, Any]) -> None:
+        self.host: str = entry["host"]
+        self.name, self.datacenter = str(entry["name"]), str(entry["datacenter"])
+        self.cluster = str(entry["cluster"])
         """Empty if the inventory has none, which only the playbooks that write the configuration need."""
-        self.address, self.port = normalize(given["address"]), int(given["port"])
+        self.address, self.port = normalize(entry["address"]), int(entry["port"])
         self.id = node_id(self.address, self.port)
-        self.unreachable: bool = given["unreachable"]
-        report = json.loads(given["report"] or "{}")
+        self.unreachable: bool = entry["unreachable"]
+        report = json.loads(entry["report"] or "{}")
         self.units: list[str] = report.get("units", [])
         self.directories: list[dict[str, Any]] = report.get("directories", [])
         self.configured: dict[str, Any] = {}
@@ -60,8 +60,8 @@ class Node:
                 each.get("name", ""): (normalize(each["address"]), int(each["port"])) for each in cluster["controllers"]
             }
             self.configured = cluster
-        self.joins: bool = given["joins"]
-        self.limited_out: bool = given["limited_out"]
+        self.joins: bool = entry["joins"]
+        self.limited_out: bool = entry["limited_out"]
 
     def has_name_of(self, directory: dict[str, Any]) -> bool:
         names = (self.name, f"{directory['cluster']}-{self.name}", f"{self.name}-{self.id}")
@@ -86,7 +86,7 @@ def find_data(node: Node, nodes: list[Node]) -> dict[str, Any] | None:
 
 
 def find_endpoint(identifier: str, node: Node, nodes: list[Node]) -> tuple[str, int] | None:
-    """Finds the address and port from which an id was computed. The YAML may have neither any more."""
+    """Finds the address and port from which an ID was computed. The YAML may have neither any more."""
     known = [(node.address, node.port), *(each for other in nodes for each in other.controllers.values())]
     for address, port in ((address, port) for address, _ in set(known) for port in {port for _, port in known}):
         if node_id(address, port) == identifier:
@@ -166,21 +166,21 @@ def compare_new_host(node: Node, nodes: list[Node], data: dict[str, dict[str, An
         )
 
 
-def doubt_bootstrap(node: Node, nodes: list[Node], data: dict[str, dict[str, Any]]) -> str:
-    """Returns why a host may not be started while no member responds; "" if it may."""
+def bootstrap_blocker(node: Node, nodes: list[Node], data: dict[str, dict[str, Any]]) -> str:
+    """Returns the reason why a host must not start while no member responds; "" if it may."""
     peers = [other for other in nodes if other.datacenter == node.datacenter and other is not node]
     established = [other for other in peers if other.host in data or other.configured]
     if node.host in data or any((node.address, node.port) in other.controllers.values() for other in established):
         return ""
     if established:
         return f"{established[0].host} belongs to a cluster that does not list {node.host} as a member"
-    if not node.configured and (silent := [other.host for other in peers if other.unreachable]):
-        return f"{', '.join(silent)} cannot be reached, and may have a cluster that {node.host} is not a member of"
+    if not node.configured and (unreachable := [other.host for other in peers if other.unreachable]):
+        return f"{', '.join(unreachable)} cannot be reached, and may have a cluster that {node.host} is not a member of"
     return ""
 
 
 def compare(nodes: list[Node]) -> dict[str, dict[str, Any]]:
-    # What a retired host has stored does not count if it is added again, or if the run leaves it out.
+    # Ignore the stored identity of a retired host if it is being added again or is excluded from the run.
     retired = [node for node in nodes if (node.joins or node.limited_out) and not node.units]
     data = {
         node.host: found
@@ -200,10 +200,10 @@ def compare(nodes: list[Node]) -> dict[str, dict[str, Any]]:
         results[node.host] = {
             "problems": problems,
             "directories": [each["path"] for each in node.directories if node.owns(each)],
-            "doubt": doubt_bootstrap(node, nodes, data),
+            "doubt": bootstrap_blocker(node, nodes, data),
         }
     return results
 
 
 if __name__ == "__main__":
-    print(json.dumps(compare([Node(given) for given in json.load(sys.stdin)])))
+    print(json.dumps(compare([Node(entry) for entry in json.load(sys.stdin)])))

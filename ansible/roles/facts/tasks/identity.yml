@@ -1,5 +1,5 @@
 ---
-- name: Read the identity that the host has stored
+- name: Read the identity stored on the host
   ansible.builtin.command:
     argv: "{{ facts_read_command }}"
     stdin: "{{ lookup('ansible.builtin.file', role_path ~ '/files/read_identity.py') }}"
@@ -7,7 +7,7 @@
   changed_when: false
   check_mode: false
 
-- name: Read the identity of the hosts that the run leaves out
+- name: Read the identity of the hosts outside this run
   ansible.builtin.command:
     argv: "{{ facts_read_command }}"
     stdin: "{{ lookup('ansible.builtin.file', role_path ~ '/files/read_identity.py') }}"
@@ -15,14 +15,14 @@
   changed_when: false
   failed_when: false
   ignore_unreachable: true
-  # Otherwise any_errors_fatal and run_once end the play at an unreachable host all the same.
+  # Otherwise any_errors_fatal and run_once still abort the play on an unreachable host.
   ignore_errors: true
   check_mode: false
   run_once: true
   delegate_to: "{{ item }}"
   loop: "{{ facts_limited_out }}"
   vars:
-    # A host is often left out because it is lost.
+    # A host is often excluded because it is lost.
     ansible_ssh_timeout: 10
 
 - name: Compare the stored identities with the inventory
@@ -36,7 +36,7 @@
   delegate_to: localhost
   become: false
 
-- name: Refuse an inventory that differs from the stored identity
+- name: Verify that the inventory matches the stored identity
   ansible.builtin.assert:
     that:
       - facts_problems | length == 0

@@ -1,19 +1,19 @@
 ---
-- name: Every node names its datacenter
+- name: Verify that every node has a datacenter
   ansible.builtin.assert:
     that:
       - item in hostvars
       - hostvars[item].rocinante_datacenter is defined
-    fail_msg: "{{ item }} is in {{ facts_group }}, but no group or host variable rocinante_datacenter says where it is"
+    fail_msg: "{{ item }} is in {{ facts_group }}, but has no group or host variable rocinante_datacenter"
     quiet: true
   loop: "{{ groups[facts_group] }}"
 
-- name: Refuse misspelt variables
+- name: Check for misspelled variables
   ansible.builtin.include_tasks: unknown.yml
   when: facts_unknown | length > 0
   run_once: true
 
-- name: Ports are numbers
+- name: Validate the port numbers
   ansible.builtin.assert:
     that:
       - hostvars[item].rocinante_port | default(7400) | string is match('[0-9]{1,5}$')
@@ -27,12 +27,12 @@
   run_once: true
   loop: "{{ groups[facts_group] }}"
 
-- name: Collect what the inventory says of each node
+- name: Collect the inventory values of each node
   ansible.builtin.set_fact:
     facts_nodes: "{{ (facts_nodes_found | default([])) + [facts_found | combine(facts_ports, facts_listen)] }}"
     facts_nodes_found: "{{ (facts_nodes_found | default([])) + [facts_found | combine(facts_ports, facts_listen)] }}"
   vars:
-    # In the one spelling of a host name, for certificates and to find two nodes with the same one.
+    # Normalize host names, for certificates and to detect duplicates.
     facts_address: >-
       {{ hostvars[item].rocinante_address | default(hostvars[item].ansible_host) | default(item) | lower
          | regex_replace('[.]$', '') }}
@@ -48,15 +48,15 @@
     facts_listen: "{{ {'listen': hostvars[item].rocinante_listen} if hostvars[item].rocinante_listen is defined else {} }}"
   loop: "{{ groups[facts_group] }}"
 
-- name: Find this node and its peers among them
+- name: Select this node and its peers
   ansible.builtin.set_fact:
     facts_node: "{{ facts_nodes | selectattr('host', 'equalto', inventory_hostname) | first }}"
     facts_peers: "{{ facts_nodes | selectattr('datacenter', 'equalto', rocinante_datacenter) | list }}"
     facts_nodes_found: []
 
-- name: Derive how the node and its datacenter are reached
+- name: Derive the cluster name, the datacenter and the endpoints
   ansible.builtin.set_fact:
-    # As the role configure writes them.
+    # The same values that the configure role writes.
     facts_cluster: "{{ facts_settings.name | default(configure_cluster) | default(rocinante_cluster) | default('') }}"
     facts_datacenter: "{{ facts_settings.datacenter | default(rocinante_datacenter) }}"
     facts_has_name: "{{ facts_node.address is not regex('^[0-9.]+$|:') }}"
@@ -64,7 +64,7 @@
   vars:
     facts_settings: "{{ rocinante_settings | default({}) }}"
 
-- name: Names and addresses are each used once
+- name: Verify that names and addresses are unique
   ansible.builtin.assert:
     that:
       - facts_peers | map(attribute='name') | unique | length == facts_peers | length

@@ -1,5 +1,5 @@
 ---
-- name: Look for known variables with similar names
+- name: Find known variables with similar names
   ansible.builtin.command:
     argv:
       - "{{ ansible_playbook_python }}"
@@ -16,19 +16,19 @@
   delegate_to: localhost
   become: false
 
-- name: A variable that is almost one of the collection's is a mistake
+- name: Fail on misspelled variables
   ansible.builtin.assert:
     that:
-      - facts_meant | length == 0
+      - facts_suggestions | length == 0
     fail_msg: >-
       Nothing was done. The inventory sets
-      {% for name, meant in facts_meant.items() %}{{ name }} (did you mean {{ meant }}?){{ '' if loop.last else ', ' }}{% endfor %}
+      {% for name, meant in facts_suggestions.items() %}{{ name }} (did you mean {{ meant }}?){{ '' if loop.last else ', ' }}{% endfor %}
     quiet: true
   run_once: true
   vars:
-    facts_meant: "{{ facts_similar.stdout | from_json }}"
+    facts_suggestions: "{{ facts_similar.stdout | from_json }}"
 
-# An inventory may have variables of its own that it uses in others, such as a version in the package's name.
-- name: Name the variables that the collection does not read
+# An inventory may define its own helper variables, such as a version used in the package name.
+- name: List the variables that the collection does not read
   ansible.builtin.debug:
     msg: "The collection does not read {{ facts_unknown | join(', ') }}. Its variables are {{ facts_known | join(', ') }}"

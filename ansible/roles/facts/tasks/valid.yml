@@ -1,6 +1,6 @@
 ---
-# Ansible runs `validate` only where it writes. A host without the program cannot say anything yet.
-- name: Have the program read it
+# Ansible runs `validate` only when it writes the file. Exit status 127 means that the command is not installed yet.
+- name: Run the validation command
   ansible.builtin.command:
     argv: "{{ ['sh', '-c', facts_valid_script, 'check'] + facts_valid_command }}"
     stdin: "{{ facts_valid_text }}"

@@ -1,5 +1,5 @@
 ---
-# All variables of an inventory that the collection reads. Other names that begin with rocinante_ are the inventory's own, or mistakes.
+# All inventory variables that the collection reads. Other names that start with rocinante_ are user-defined or typos.
 facts_known:
   - rocinante_access
   - rocinante_address
@@ -31,7 +31,8 @@ facts_known:
 facts_unknown: >-
   {{ groups[facts_group] | map('extract', hostvars) | map('list') | flatten | unique
      | select('match', 'rocinante_') | difference(facts_known) | sort }}
-# Nodes outside this run that talk to some within it: those of the same datacenters, and those with the same value of facts_common.
+# Nodes outside this run that connect to nodes within it: those in the same datacenters, and those with the same value
+# of facts_common.
 facts_left_out: >-
   {%- set found = [] -%}
   {%- set here = ansible_play_hosts_all | map('extract', hostvars) | list -%}

@@ -1,26 +1,25 @@
 ---
 argument_specs:
   main:
-    short_description: Passes when the node's datacenter is healthy, fails when it is not in time
+    short_description: Waits until the node's datacenter is healthy, and fails on timeout
     description:
-      - All members answer, none is not ready, one leads and all say the same one, all have caught up, none has an alarm.
-      - Sets C(gate_leader), the name of the node that leads, and C(gate_rules), the number of the rules by which the
-        cluster applies.
+      - Healthy means that all members respond, are ready, agree on one leader, have caught up and have no alarms.
+      - Sets C(gate_leader) to the leader's name and C(gate_rules) to the cluster version.
     options:
       gate_lag_max:
         type: int
         default: 2000
-        description: How many entries the applied state of a node may be behind the newest commit.
+        description: The maximum number of entries by which a node's applied index may lag behind the highest commit index.
       gate_patience_s:
         type: int
         default: 120
-        description: How long a cluster has to become healthy, in seconds.
+        description: How long to wait for the cluster to become healthy, in seconds.
       gate_spare:
         type: bool
         default: false
-        description: Whether a node more must be there than a majority needs; asked before one is taken away.
+        description: Whether the cluster must be able to lose one node and keep its quorum. Used before a node is stopped.
       gate_except:
         type: list
         elements: str
         default: []
-        description: Hosts that do not count, since they are not members yet or soon no longer.
+        description: Hosts to ignore, because they are being added or removed.

@@ -1,13 +1,13 @@
 ---
-- name: Note when the patience ends
+- name: Set the deadline
   ansible.builtin.set_fact:
     gate_deadline: "{{ now().timestamp() + gate_patience_s | float }}"
 
-- name: Wait until all of the datacenter is well
+- name: Wait until the datacenter is healthy
   ansible.builtin.command:
     argv: [rocinante, status, --timeout, "5", --output, json, --cluster, "{{ gate_endpoints }}"]
   register: gate_status
-  # By the clock: where a node does not answer, each try takes seconds.
+  # Use a deadline, because each attempt takes several seconds if a node does not respond.
   until: gate_problems | length == 0 or now().timestamp() > gate_deadline | float
   retries: "{{ gate_patience_s | int + 1 }}"
   delay: 2
@@ -15,15 +15,15 @@
   failed_when: false
   check_mode: false
 
-- name: Fail where it is not well, with the reasons
+- name: Verify that the datacenter is healthy
   ansible.builtin.assert:
     that:
       - gate_problems | length == 0
-    fail_msg: "{{ rocinante_datacenter }} is not well after {{ gate_patience_s }} s: {{ gate_problems | join('; ') }}"
+    fail_msg: "{{ rocinante_datacenter }} is not healthy after {{ gate_patience_s }} s: {{ gate_problems | join('; ') }}"
     quiet: true
 
-- name: Remember who leads, and by which rules the cluster applies
+- name: Record the leader and the cluster version
   ansible.builtin.set_fact:
-    gate_rules: "{{ gate_seen | map(attribute='rules') | max }}"
+    gate_rules: "{{ gate_responding | map(attribute='rules') | max }}"
     gate_members: "{{ gate_all | map(attribute='name') | list }}"
     gate_leader: "{{ gate_leaders | map(attribute='name') | first }}"

@@ -1,52 +1,53 @@
 ---
 argument_specs:
   main:
-    short_description: Makes a host a gateway whose connections outlive it
+    short_description: Configures a host as a gateway with connection failover
     description:
-      - Sets the kernel, the conntrack agent and keepalived. The rules of the firewall are yours; docs/conntrack.md says what they need.
-      - The host has the package and the cluster's YAML, as every node has.
+      - Configures the kernel, the conntrack agent and keepalived. Does not manage the firewall rules; see
+        docs/conntrack.md for the requirements.
+      - Requires the package and the cluster configuration file on the host, as on every node.
     options:
       gateway_addresses:
         type: list
         elements: dict
         required: true
-        description: The IPv4 addresses that the gateways pass on to each other.
+        description: The virtual IPv4 addresses that fail over between the gateways.
         options:
           address:
             type: str
             required: true
-            description: With its prefix length, as in 192.0.2.1/24.
+            description: The address with its prefix length, such as 192.0.2.1/24.
           interface:
             type: str
             required: true
-            description: Where it is.
+            description: The interface that carries the address.
       gateway_interface:
         type: str
         default: "{{ ansible_facts.default_ipv4.interface | default('eth0') }}"
-        description: By which the gateways hear of each other.
+        description: The interface for VRRP advertisements.
       gateway_priority:
         type: int
         default: 100
-        description: From 1 to 150, another one for each gateway. The highest that is ready has the addresses.
+        description: The VRRP priority, from 1 to 150 and unique per gateway. The ready gateway with the highest priority holds the addresses.
       gateway_router_id:
         type: int
         default: 51
-        description: Keepalived's virtual_router_id, the same for these gateways and for no others in their network.
+        description: Keepalived's virtual_router_id. It must be the same for these gateways and otherwise unique in their network.
       gateway_advert_seconds:
         type: float
         default: 0.1
-        description: How often the active one says that it lives. Another one takes over after three times of it.
+        description: The VRRP advertisement interval. Another gateway takes over after three intervals.
       gateway_install:
         type: str
         choices: [on-takeover, always]
         default: on-takeover
-        description: When the flows of the other gateways go into the kernel.
+        description: When the flows of the other gateways are installed in the kernel.
       gateway_group:
         type: str
         default: ""
         description: >-
-          A name for these gateways, where one cluster has gateways of several sites: only those of the same name take each other's connections over.
+          The gateway group, for a cluster with gateways at several sites. Connections fail over only within a group.
       gateway_options:
         type: str
         default: ""
-        description: Further options of `rocinante agent conntrack`.
+        description: Additional options of `rocinante agent conntrack`.

@@ -3,16 +3,16 @@
   ansible.builtin.import_role:
     name: agent
 
-- name: Ask for its interfaces, of which gateway_interface is one
+- name: Gather network facts for gateway_interface
   ansible.builtin.setup:
     gather_subset: ["!all", "!min", network]
 
-- name: Install what moves the addresses
+- name: Install keepalived and its dependencies
   ansible.builtin.apt:
     name: [keepalived, curl, kmod]
     install_recommends: false
 
-- name: Load the kernel's module at each boot, before its settings
+- name: Load nf_conntrack at boot, before the sysctl settings are applied
   ansible.builtin.copy:
     content: "nf_conntrack\n"
     dest: /etc/modules-load.d/rocinante-gateway.conf
@@ -20,16 +20,16 @@
     group: root
     mode: "0644"
 
-- name: Load it now, where nothing else has
+- name: Load nf_conntrack
   ansible.builtin.command:
     cmd: modprobe nf_conntrack
     creates: /proc/sys/net/netfilter/nf_conntrack_tcp_loose
 
-- name: Write the kernel's settings
+- name: Write the sysctl settings
   ansible.builtin.copy:
     content: |
-      # Of the role gateway: a packet whose flow is not known yet must not begin another one; all connections tell what becomes of them, and live
-      # while two gateways have the address for a moment.
+      # Written by the gateway role. A packet of a flow that is not installed yet must not create a new entry. All
+      # connections report events, and survive while two gateways briefly hold the address.
       net.ipv4.ip_forward = 1
       net.netfilter.nf_conntrack_tcp_loose = 0
       net.netfilter.nf_conntrack_events = 1
@@ -39,7 +39,7 @@
     group: root
     mode: "0644"
 
-- name: Ask how the kernel is set
+- name: Read the current sysctl values
   ansible.builtin.command:
     argv:
       - sysctl
@@ -53,7 +53,7 @@
   failed_when: false
   check_mode: false
 
-- name: Set the kernel, also where an earlier run could not
+- name: Apply the sysctl settings if the current values differ
   ansible.builtin.command:
     cmd: sysctl --load=/etc/sysctl.d/60-rocinante-gateway.conf
   changed_when: true
@@ -67,14 +67,14 @@
     group: root
     mode: "0644"
 
-- name: Start the agent, and after every boot
+- name: Enable and start the agent
   ansible.builtin.import_role:
     name: agent
     tasks_from: start
   vars:
     agent_unit: rocinante-conntrack
 
-- name: Refuse mistakes in keepalived's configuration, in check mode too
+- name: Validate keepalived's configuration in check mode
   ansible.builtin.include_role:
     name: facts
     tasks_from: valid
@@ -93,7 +93,7 @@
     validate: keepalived --config-test --use-file=%s
   register: gateway_keepalived
 
-- name: Start keepalived, and after every boot
+- name: Enable and start keepalived
   ansible.builtin.systemd_service:
     name: keepalived
     enabled: true

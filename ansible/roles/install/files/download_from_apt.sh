@@ -3,8 +3,8 @@
 #
 # Usage: download_from_apt.sh 'URL SUITE COMPONENT' KEY_FILE VERSION ARCHITECTURE DESTINATION
 #
-# apt verifies the signature and the checksums. It runs with a configuration and a state of its own, so this machine's sources, keys and
-# hooks take no part; only the logins in /etc/apt/auth.conf.d are used.
+# apt verifies the signature and the checksums. It runs with a private configuration and state, so the control machine's
+# sources, keys and hooks are ignored; only the logins in /etc/apt/auth.conf.d are used.
 set -eu
 source=$1 key=$2 version=$3 architecture=$4 destination=$5
 

@@ -1,16 +1,16 @@
 ---
 argument_specs:
   main:
-    short_description: Installs the package on a host that has none, or the same one
+    short_description: Installs the package unless another version is installed
     description:
-      - Refuses to replace another version under a node, which is what the playbook upgrade does.
+      - Fails if the node has another version. Use upgrade.yml to replace it.
     options: &options
       install_package:
         type: str
         default: "{{ rocinante_package }}"
         description: >-
-          The .deb as a file on the machine that Ansible runs on, as an http or https URL, or as C(apt:VERSION) for a version in
-          the apt repository. That machine downloads it.
+          The .deb as a file on the control machine, as an http or https URL, or as C(apt:VERSION) for a version in the
+          apt repository. The control machine downloads it.
       install_checksum:
         type: str
         default: "{{ rocinante_package_checksum | default('') }}"
@@ -22,7 +22,7 @@ argument_specs:
       install_apt_key:
         type: str
         default: "{{ rocinante_apt_key | default('') }}"
-        description: The file with the repository's public key, on the machine that Ansible runs on. Required for C(apt:VERSION).
+        description: The file with the repository's public key, on the control machine. Required for C(apt:VERSION).
       install_apt_architecture:
         type: str
         default: amd64
@@ -30,11 +30,11 @@ argument_specs:
       install_download_directory:
         type: str
         default: "{{ lookup('ansible.builtin.env', 'XDG_CACHE_HOME') | default('~/.cache', true) }}/rocinante"
-        description: Where downloads are cached, on the machine that Ansible runs on.
+        description: The download cache on the control machine.
       install_directory:
         type: path
         default: /var/cache/rocinante
-        description: Where it is put on the host.
+        description: The directory for the package on the host.
       install_lock_timeout_s:
         type: int
         default: 300
@@ -44,20 +44,20 @@ argument_specs:
     description: If the host has another version, it keeps it and gets a warning.
     options: *options
   plan:
-    short_description: Decides whether the node is upgraded, and refuses a package that cannot read the cluster's data or skips a release
+    short_description: Decides whether to upgrade the node, and rejects a package that cannot read the cluster's data or skips a release
     description:
-      - On all nodes, after the gate and before the first one is touched.
-      - Sets C(install_due); a node that runs the package's version already is left alone.
+      - Run on all nodes, after the health check and before any change.
+      - Sets C(install_due). A node that already runs the package's version is skipped.
     options: *options
   stage:
-    short_description: Copies the package to the host, and refuses it if its dependencies cannot be met
-    description: After C(plan), and before any node stops. The host keeps this package and the installed one.
+    short_description: Copies the package to the host, and rejects it if its dependencies cannot be met
+    description: Run after C(plan) and before any node stops. The host keeps this package and the installed one.
     options: *options
   upgrade:
     short_description: Waits for dpkg's lock, stops the node, installs the package, starts the node
-    description: One host at a time, by the role roll. After a failure it runs C(revert).
+    description: Run by the roll role, one host at a time. After a failure it runs C(revert).
     options: *options
   revert:
     short_description: Reinstalls the previous package after a failed upgrade, and starts the node
-    description: The new package stays if the cluster has adopted its rules, because the previous one cannot read that data.
+    description: The new package is kept if the cluster version was upgraded, because the previous release cannot read that data.
     options: *options

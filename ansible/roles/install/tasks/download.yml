@@ -1,5 +1,5 @@
 ---
-# Also in check mode: only the control machine's cache is written, and the version checks need the file.
+# Runs in check mode too: only the control machine's cache is written, and the version checks need the file.
 - name: Download the package to the control machine
   delegate_to: localhost
   become: false

@@ -1,11 +1,11 @@
 ---
-- name: Compare the package with what is installed
+- name: Compare the package with the installed version
   ansible.builtin.import_tasks: versions.yml
 
-- name: A node's version is changed by the playbook upgrade only
+- name: Verify that the installed version matches the package
   ansible.builtin.assert:
     that:
-      - not install_is_there or install_version == install_new_version
+      - not install_is_present or install_version == install_new_version
     fail_msg: >-
       {{ inventory_hostname }} has {{ install_version }}, and {{ install_label }} is {{ install_new_version }}, which is
       {{ install_is_older | ternary(install_hint_older, install_hint_newer) }}
@@ -14,8 +14,8 @@
     install_hint_older: "older: set rocinante_package in the inventory to the package that the nodes run"
     install_hint_newer: "newer: ansible-playbook playbooks/upgrade.yml replaces it, one node at a time"
 
-- name: Bring the package
-  ansible.builtin.import_tasks: bring.yml
+- name: Copy the package to the host
+  ansible.builtin.import_tasks: copy.yml
   when: not install_is_complete
 
 - name: Install the package

@@ -1,10 +1,10 @@
 ---
 # The module waits for the lock only while it installs dependencies, not when it runs dpkg.
-- name: Install it
+- name: Install the package with apt
   ansible.builtin.apt:
     deb: "{{ install_file }}"
     state: present
-    # The way back of an upgrade. Without the playbook upgrade no version replaces another.
+    # Needed to roll back an upgrade. Only upgrade.yml ever replaces one version with another.
     allow_downgrade: true
     lock_timeout: "{{ install_lock_timeout_s }}"
   register: install_result
@@ -13,9 +13,9 @@
   delay: 2
   when: not ansible_check_mode
 
-# The module takes a package of the same version for installed, whatever its state.
+# The module treats a package of the same version as installed, regardless of its state.
 - name: Finish an interrupted installation
   ansible.builtin.include_tasks: dpkg.yml
   vars:
     install_dpkg_file: "{{ install_file }}"
-  when: install_is_there and not install_is_complete and install_version == install_new_version and not ansible_check_mode
+  when: install_is_present and not install_is_complete and install_version == install_new_version and not ansible_check_mode

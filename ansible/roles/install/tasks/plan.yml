@@ -1,8 +1,8 @@
 ---
-- name: Compare the package with what is installed
+- name: Compare the package with the installed version
   ansible.builtin.import_tasks: versions.yml
 
-- name: Ask which data an older package understands
+- name: Read the data format of an older package
   ansible.builtin.shell:
     cmd: >-
       set -o pipefail;
@@ -16,15 +16,15 @@
   become: false
   when: install_is_older
 
-# A log with rules N has the data format N + 2.
-- name: Refuse a package that does not understand the cluster's data
+# Cluster version N corresponds to data format N + 2.
+- name: Verify that the package can read the cluster's data
   ansible.builtin.assert:
     that:
       - install_format | int >= gate_rules | int + 2
     fail_msg: >-
       Nothing was done. {{ inventory_hostname }} has {{ install_version }}, and {{ install_label }} is {{ install_new_version }}, which is
-      older and cannot read the data that {{ rocinante_datacenter }} has by now. Set rocinante_package in the inventory to the package that the nodes
-      run. To go back all the same, see docs/install.md, Upgrades
+      older and cannot read the data that {{ rocinante_datacenter }} now has. Set rocinante_package in the inventory to
+      the package that the nodes run. To downgrade anyway, see docs/install.md, Upgrades
     quiet: true
   when: install_is_older
   vars:
@@ -39,13 +39,13 @@
     executable: /bin/bash
   register: install_changelog
   changed_when: false
-  failed_when: false # a package without a changelog is judged by its number
+  failed_when: false # without a changelog, only the version number is checked
   check_mode: false
   delegate_to: localhost
   become: false
   when: install_changes_major
 
-- name: Refuse to skip a release
+- name: Verify that the upgrade does not skip a release
   ansible.builtin.assert:
     that:
       - install_skipped | length == 0
@@ -55,7 +55,7 @@
       upgrade.yml for all nodes with each release in turn (docs/install.md, Upgrades)
     quiet: true
 
-- name: Ask since when the node runs # noqa: command-instead-of-module  (the module has no such output)
+- name: Get the start time of the node # noqa: command-instead-of-module  (the module has no such output)
   ansible.builtin.command:
     cmd: systemctl show --property=ExecMainStartTimestamp --timestamp=unix --value rocinante@{{ facts_node.name }}
   register: install_since
@@ -63,23 +63,24 @@
   check_mode: false
   when: not install_is_other
 
-- name: Ask since when the installed version is there
+- name: Get the installation time of the package
   ansible.builtin.stat:
     path: /var/lib/dpkg/info/rocinante.list
     get_checksum: false
   register: install_list
   when: not install_is_other
 
-# Also a node that runs the version from before: somebody installed the package by hand, or a run ended between the two.
-- name: Decide whether the node is upgraded
+# Includes a node that still runs the previous version, because the package was installed manually or a run aborted
+# before the restart.
+- name: Decide whether to upgrade the node
   ansible.builtin.set_fact:
     install_before: "{{ install_version }}"
     install_due: >-
       {{ install_is_other or install_list.stat.mtime | default(0) > install_since.stdout[1:] | default(0, true) | float + 1 }}
 
-- name: Say what changes
+- name: Report the planned change
   ansible.builtin.debug:
     msg: >-
-      {{ install_version ~ ' becomes ' ~ install_new_version if install_is_other
-         else 'runs an older version than is installed, and is restarted' if install_due
-         else install_new_version ~ ' runs already: nothing to do' }}
+      {{ install_version ~ ' will be replaced with ' ~ install_new_version if install_is_other
+         else 'the node runs an older version than the installed one, and will be restarted' if install_due
+         else install_new_version ~ ' is already running: nothing to do' }}

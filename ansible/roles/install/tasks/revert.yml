@@ -1,22 +1,22 @@
 ---
-# Runs once: from the rescue of upgrade.yml, or from the role roll if the node started and then did not serve.
+# Runs once: from the rescue of upgrade.yml, or from the roll role if the node started and then did not serve.
 - name: Revert the upgrade
   when: install_revert_due | default(false)
   block:
-    - name: Query what is installed after the failure
+    - name: Query the installed version after the failure
       ansible.builtin.command:
         cmd: dpkg-query --show --showformat=${db:Status-Status}/${Version} rocinante
       register: install_after
       changed_when: false
       failed_when: false
 
-    - name: Look for the previous package
+    - name: Check for the previous package
       ansible.builtin.stat:
         path: "{{ install_previous_file }}"
         get_checksum: false
       register: install_previous
 
-    # Before the rules are read: the cluster adopts new ones as soon as its last node connects with the new version.
+    # Stop before reading the cluster version, which is upgraded as soon as the last node connects with the new release.
     - name: Stop the node, which systemd may be restarting
       ansible.builtin.systemd_service:
         name: "rocinante@{{ facts_node.name }}"
@@ -24,9 +24,9 @@
       failed_when: false
       when: install_is_replaced
 
-    # On the other hosts, because the program on this one may be broken. If none responds, going back is still harmless: a version
-    # refuses newer data without changing it.
-    - name: Query which rules the cluster applies now
+    # Run on the peers, because the command on this host may be broken. If none responds, a rollback is still safe: a
+    # release rejects newer data without modifying it.
+    - name: Query the current cluster version
       ansible.builtin.command:
         argv: [rocinante, status, --timeout, "5", --output, json, --cluster, "{{ facts_endpoints }}"]
       register: install_peer_status
@@ -39,7 +39,7 @@
 
     - name: Reinstall the previous package
       when: install_is_replaced and install_can_revert
-      # Whatever fails here, the node is still started, and the last message has the command that finishes this step.
+      # The node is started even if this fails, and the final message includes the command that finishes this step.
       ignore_errors: true # noqa: ignore-errors
       block:
         - name: Run dpkg
@@ -52,23 +52,23 @@
         name: "rocinante@{{ facts_node.name }}"
         state: started
         daemon_reload: true
-        # The role roll waits for it, and reports a node that stays down.
+        # The roll role waits for it, and reports a node that stays down.
         no_block: true
       failed_when: false
 
-    # Last, because it ends the block's condition.
-    - name: Record the outcome for the last message
+    # Must be last, because it makes the block's condition false.
+    - name: Record the outcome for the final message
       ansible.builtin.set_fact:
         install_revert_due: false
         install_revert_note: >-
           {{ inventory_hostname }}
           {% if not install_is_replaced %}still has {{ install_before }}.
-          {% elif install_rules_changed %}keeps {{ install_new_version }}: the cluster has adopted its rules, so {{ install_before }} can no
+          {% elif install_cluster_upgraded %}keeps {{ install_new_version }}: the cluster version was upgraded, so {{ install_before }} can no
           longer read the data (docs/install.md, Upgrades).
-          {% elif not install_previous.stat.exists %}cannot go back to {{ install_before }}: copy that package to {{ install_previous_file }}.
-          {% elif install_dpkg is failed %}could not go back to {{ install_before }}.
-          {% else %}went back to {{ install_before }}.{% endif %}
+          {% elif not install_previous.stat.exists %}cannot roll back to {{ install_before }}: copy that package to {{ install_previous_file }}.
+          {% elif install_dpkg is failed %}could not roll back to {{ install_before }}.
+          {% else %}was rolled back to {{ install_before }}.{% endif %}
         # The package that has to be installed before the node can start, if any.
         install_recovery_file: >-
           {{ '' if not install_is_replaced or install_can_revert and install_dpkg is succeeded
-             else install_file if install_rules_changed else install_previous_file }}
+             else install_file if install_cluster_upgraded else install_previous_file }}

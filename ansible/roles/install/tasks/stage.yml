@@ -1,6 +1,6 @@
 ---
-- name: Bring the package
-  ansible.builtin.import_tasks: bring.yml
+- name: Copy the package to the host
+  ansible.builtin.import_tasks: copy.yml
 
 - name: Simulate the installation
   ansible.builtin.apt:
@@ -10,14 +10,14 @@
   changed_when: false
   when: not ansible_check_mode
 
-- name: Look for packages of earlier upgrades
+- name: Find the packages of earlier upgrades
   ansible.builtin.find:
     paths: "{{ install_directory }}"
     patterns: rocinante_*.deb
   register: install_packages
 
 # If the new version is installed already, it is not known which of the others the node runs.
-- name: Keep this one and the one before, for the way back
+- name: Remove all packages except the new one and the one for a rollback
   ansible.builtin.file:
     path: "{{ item }}"
     state: absent

@@ -2,21 +2,21 @@
 - name: Wait for dpkg while the node still serves
   ansible.builtin.import_tasks: lock.yml
 
-- name: Check again after the wait that the datacenter can spare the node
+- name: Repeat the health check after waiting for dpkg
   ansible.builtin.include_role:
     name: gate
   vars:
     gate_spare: true
   when: install_lock.stdout | default('') == 'waited'
 
-- name: Record the rules with which the previous version ran
+- name: Record the cluster version before the upgrade
   ansible.builtin.set_fact:
-    install_rules_before: "{{ gate_rules }}"
+    install_cluster_version_before: "{{ gate_rules }}"
     install_revert_due: true
 
 - name: Replace the package
   block:
-    # Before the files are replaced: a process that runs loads some of them only when it needs them.
+    # Stop before the files are replaced, because a running process loads some of them lazily.
     - name: Stop the node
       ansible.builtin.systemd_service:
         name: "rocinante@{{ facts_node.name }}"
@@ -37,7 +37,7 @@
           {{ ansible_failed_task.name }}: {{ ansible_failed_result.msg | default('see above') | string | trim }}
           {{ ansible_failed_result.stderr | default('') | trim }}
 
-    - name: Go back to the previous package
+    - name: Roll back to the previous package
       ansible.builtin.include_tasks: revert.yml
 
     - name: Replace the package and start the node

@@ -3,7 +3,7 @@
   ansible.builtin.include_tasks: download.yml
   when: install_source != 'file'
 
-- name: Ask what is installed
+- name: Query the installed version
   ansible.builtin.command:
     cmd: dpkg-query --show --showformat=${db:Status-Status}/${Version} rocinante
   register: install_found
@@ -11,25 +11,25 @@
   failed_when: install_found.rc not in [0, 1]
   check_mode: false
 
-- name: Ask the package for its version
+- name: Read the version of the package
   ansible.builtin.command:
     argv: [dpkg-deb, --show, "--showformat=${Package}/${Version}", "{{ install_local_file }}"]
     expand_argument_vars: false
-  register: install_wanted
+  register: install_package_info
   changed_when: false
   check_mode: false
   delegate_to: localhost
   become: false
 
-- name: Refuse the package of another program
+- name: Verify that the package is rocinante
   ansible.builtin.fail:
-    msg: "Nothing was done. {{ install_label }} is the package {{ install_wanted.stdout.split('/') | first }}, not rocinante"
-  when: install_wanted.stdout is not match('rocinante/')
+    msg: "Nothing was done. {{ install_label }} is the package {{ install_package_info.stdout.split('/') | first }}, not rocinante"
+  when: install_package_info.stdout is not match('rocinante/')
 
-# By Debian's own rules: ~ sorts a build between two releases before the later one.
-- name: Ask whether the package is older than what is installed
+# Uses Debian's version ordering, in which ~ sorts a development build before its release.
+- name: Check whether the package is older than the installed version
   ansible.builtin.command:
-    argv: [dpkg, --compare-versions, "{{ install_new_version }}", lt, "{{ install_version if install_is_there else '' }}"]
+    argv: [dpkg, --compare-versions, "{{ install_new_version }}", lt, "{{ install_version if install_is_present else '' }}"]
   register: install_compared
   changed_when: false
   failed_when: install_compared.rc not in [0, 1]

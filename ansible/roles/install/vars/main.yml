@@ -10,15 +10,15 @@ install_local_file: >-
   {{ install_package if install_source == 'file' else install_download_directory | expanduser ~ '/' ~ install_download_name ~ '.deb' }}
 install_label: "{{ install_package | basename }}"
 
-# dpkg says STATE/VERSION of what is on the host.
+# dpkg-query prints STATE/VERSION of the installed package.
 install_state: "{{ install_found.stdout.split('/') | first if install_found.rc == 0 else 'not-installed' }}"
 install_version: "{{ install_found.stdout.split('/') | last if install_found.rc == 0 else '' }}"
-install_new_version: "{{ install_wanted.stdout.split('/') | last }}"
-install_is_there: "{{ install_state not in ['not-installed', 'config-files'] }}"
+install_new_version: "{{ install_package_info.stdout.split('/') | last }}"
+install_is_present: "{{ install_state not in ['not-installed', 'config-files'] }}"
 install_is_complete: "{{ install_state in ['installed', 'triggers-pending', 'triggers-awaited'] }}"
 install_is_other: "{{ not install_is_complete or install_version != install_new_version }}"
 install_is_older: "{{ install_compared.rc == 0 }}"
-# By its version, so that the package before it is still there for the way back.
+# Named by version, so that the previous package remains available for a rollback.
 install_file: "{{ install_directory }}/rocinante_{{ install_new_version }}.deb"
 install_previous_file: "{{ install_directory }}/rocinante_{{ install_before }}.deb"
 
@@ -69,10 +69,11 @@ install_lock_script: |
 install_lock_error: locked by another process
 install_lock_retries: "{{ install_lock_timeout_s | int // 2 + 1 }}"
 
-# After a failed upgrade: the rules that the other nodes report, and whether the previous version still understands the data.
-install_rules_now: >-
+# After a failed upgrade: the cluster versions that the peers report, and whether the previous release can still read
+# the data.
+install_cluster_versions: >-
   {{ install_peer_status.results | default([]) | selectattr('stdout', 'defined') | map(attribute='stdout') | select('match', '[{]') | map('from_json')
      | map(attribute='nodes') | flatten | selectattr('answered') | map(attribute='rules') | list }}
-install_rules_changed: "{{ install_rules_now | select('gt', install_rules_before | int) | list | length > 0 }}"
+install_cluster_upgraded: "{{ install_cluster_versions | select('gt', install_cluster_version_before | int) | list | length > 0 }}"
 install_is_replaced: "{{ install_after.stdout != 'installed/' ~ install_before }}"
-install_can_revert: "{{ install_previous.stat.exists and not install_rules_changed }}"
+install_can_revert: "{{ install_previous.stat.exists and not install_cluster_upgraded }}"

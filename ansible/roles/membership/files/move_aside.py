@@ -1,7 +1,7 @@
 """Moves the contents of data directories aside, as rocinante/storage/replacement.py does. Runs on the host.
 
 Arguments: a label, and the directories. A directory itself stays, because a mount point cannot be renamed. Its contents
-end in DIRECTORY.before-LABEL, or in DIRECTORY/before-LABEL if it is a mount point. Prints where they are.
+end up in DIRECTORY.before-LABEL, or in DIRECTORY/before-LABEL if it is a mount point. Prints the new paths.
 """
 
 from __future__ import annotations

@@ -1,17 +1,17 @@
 ---
-- name: Choose the host that asks
+- name: Select the host that runs cluster commands
   ansible.builtin.import_role:
     name: facts
     tasks_from: asker
 
-- name: Ask which nodes the cluster has, if it runs
+- name: List the members if the cluster is running
   ansible.builtin.command:
     argv: [rocinante, members, list, --timeout, "5", --output, json, --cluster, "{{ facts_endpoints }}"]
-  register: membership_answers
+  register: membership_responses
   changed_when: false
   failed_when: false
   ignore_unreachable: true
-  # Otherwise any_errors_fatal and run_once end the play at an unreachable host all the same.
+  # Otherwise any_errors_fatal and run_once still abort the play on an unreachable host.
   ignore_errors: true
   check_mode: false
   delegate_to: "{{ item }}"
@@ -19,18 +19,18 @@
   vars:
     membership_absent: "{{ facts_peers | map(attribute='host') | difference(ansible_play_hosts_all) }}"
 
-- name: Refuse a host that is no member of a cluster that runs
+- name: Verify that the host is a member of the running cluster
   ansible.builtin.assert:
     that:
       - membership_lists | length == 0 or facts_node.endpoint in (membership_lists | first).members | map(attribute='endpoint')
     fail_msg: >-
-      Nothing was done. The cluster of {{ rocinante_datacenter }} runs, and {{ inventory_hostname }} ({{ facts_node.endpoint }}) is no
-      member of it. Add it: ansible-playbook playbooks/add_node.yml -e membership_host={{ inventory_hostname }}. If it was
-      removed for good, take it out of the inventory
+      Nothing was done. The cluster of {{ rocinante_datacenter }} is running, and {{ inventory_hostname }}
+      ({{ facts_node.endpoint }}) is not a member. Add it: ansible-playbook playbooks/add_node.yml -e
+      membership_host={{ inventory_hostname }}. If it was removed permanently, remove it from the inventory
     quiet: true
 
 # No response does not mean that there is no cluster: it may be stopped, or unreachable from here.
-- name: Refuse a new host of a cluster that does not respond
+- name: Verify that the host is not new to an unresponsive cluster
   ansible.builtin.assert:
     that:
       - membership_lists | length > 0 or membership_identity.doubt | default('') | length == 0

@@ -1,19 +1,19 @@
 ---
-- name: Look at the host
+- name: Gather host facts
   ansible.builtin.setup:
     gather_subset: ["!all", "!min", distribution, network, hardware, python, service_mgr]
 
-- name: It is one that is supported
+- name: Verify that the operating system is supported
   ansible.builtin.assert:
     that:
       - ansible_facts.distribution ~ ' ' ~ ansible_facts.distribution_major_version in preflight_supported
       - ansible_facts.service_mgr == 'systemd'
     fail_msg: >-
       {{ ansible_facts.distribution }} {{ ansible_facts.distribution_version }} with {{ ansible_facts.service_mgr }}:
-      supported are {{ preflight_supported | join(', ') }}, with systemd
+      the supported systems are {{ preflight_supported | join(', ') }}, with systemd
     quiet: true
 
-- name: It has the address that the inventory says
+- name: Verify that the host has the address in the inventory
   ansible.builtin.assert:
     that:
       - facts_node.address in ansible_facts.all_ipv4_addresses + ansible_facts.all_ipv6_addresses
@@ -23,7 +23,7 @@
     quiet: true
   when: not facts_has_name
 
-- name: It is large enough
+- name: Verify that the host has enough memory
   ansible.builtin.assert:
     that:
       - ansible_facts.memtotal_mb >= preflight_memory_mib_min
@@ -38,11 +38,11 @@
   changed_when: false
   check_mode: false
 
-- name: There is room for the data
+- name: Verify that the data disk has enough free space
   ansible.builtin.assert:
     that:
       - preflight_host.free_mib | int >= preflight_disk_mib_min
-    fail_msg: "{{ preflight_host.free_mib | int }} MiB free below {{ preflight_host.directory }}, at least {{ preflight_disk_mib_min }} are needed"
+    fail_msg: "{{ preflight_host.free_mib | int }} MiB free in {{ preflight_host.directory }}, at least {{ preflight_disk_mib_min }} are needed"
     quiet: true
 
 - name: Warn about host settings

@@ -1,20 +1,20 @@
 ---
 argument_specs:
   main:
-    short_description: Gives a host with Envoy or nginx the agent for limits over all front ends
+    short_description: Deploys the global rate limit agent for Envoy or nginx
     description:
-      - The proxy and its configuration are yours; docs/limits.md has the lines that it needs.
-      - The host has the package and the cluster's YAML, as every node has.
+      - Does not manage the proxy or its configuration. See docs/limits.md for the required lines.
+      - Requires the package and the cluster configuration file on the host, as on every node.
     options:
       ratelimit_limits:
         type: str
         default: limits.yaml
-        description: The file with the limits, on the host that runs Ansible. A file with a mistake is refused.
+        description: The limits file on the control machine. An invalid file is rejected.
       ratelimit_listen:
         type: str
         default: 127.0.0.1:8081
-        description: Where the proxy finds the agent.
+        description: The address on which the agent listens for the proxy.
       ratelimit_options:
         type: str
         default: ""
-        description: Further options of `rocinante agent ratelimit`.
+        description: Additional options of `rocinante agent ratelimit`.

@@ -3,7 +3,7 @@
   ansible.builtin.import_role:
     name: agent
 
-- name: Refuse mistakes in the limits, in check mode too
+- name: Validate the limits file in check mode
   ansible.builtin.include_role:
     name: facts
     tasks_from: valid
@@ -12,7 +12,7 @@
     facts_valid_text: "{{ lookup('ansible.builtin.file', ratelimit_limits) }}"
   when: ansible_check_mode
 
-- name: Write the limits, unless they have a mistake
+- name: Validate and write the limits file
   ansible.builtin.copy:
     src: "{{ ratelimit_limits }}"
     dest: /etc/rocinante/limits.yaml
@@ -29,7 +29,7 @@
     group: root
     mode: "0644"
 
-- name: Start the agent, and after every boot
+- name: Enable and start the agent
   ansible.builtin.import_role:
     name: agent
     tasks_from: start

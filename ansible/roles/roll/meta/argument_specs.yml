@@ -1,44 +1,45 @@
 ---
 argument_specs:
   main:
-    short_description: Does something to one node of a cluster that goes on serving
+    short_description: Applies an action to one node while the cluster keeps serving
     description:
-      - Gate (may one be lost?), hand leadership over if this node leads, act, gate again.
-      - For plays with serial 1; whatever fails ends in a failure, so that the next node is not touched.
-      - After a failure of the act or of the second gate it reverts the change, starts the node and waits until it serves.
-        The last message reports whether it does, and otherwise has the command that brings it back.
+      - Checks that the cluster can lose a node, transfers leadership if this node is the leader, runs the action, and
+        checks the health again.
+      - For plays with serial 1. Any error fails the play, so that the next node is not changed.
+      - If the action or the second health check fails, the role reverts the change, starts the node and waits until it
+        serves. The final message reports whether it does, and otherwise includes the recovery command.
     options:
       roll_role:
         type: str
         default: configure
-        description: The role whose tasks are the act.
+        description: The role that implements the action.
       roll_tasks:
         type: str
         default: restart
-        description: Which tasks of that role.
+        description: The task file of that role.
       roll_what:
         type: str
         default: restart
-        description: What the act is called in messages.
+        description: The name of the action in messages.
       roll_hand_over:
         type: bool
         default: true
-        description: Whether the action stops the node. A leader then hands over first, and the recovery command is printed.
+        description: Whether the action stops the node. A leader then transfers leadership first, and the recovery command is printed.
       roll_revert:
         type: str
         default: ""
-        description: Which tasks of that role revert the act, if it fails or the node does not serve afterwards.
+        description: The task file of that role that reverts the action if it fails or the node does not serve afterwards.
       roll_note:
         type: str
         default: ""
-        description: A sentence for the message after a failure.
+        description: A sentence to add to the failure message.
   order:
-    short_description: The order in which nodes are rolled
+    short_description: Determines the order of a rolling update
     description: >-
-      Makes the group C(rocinante_roll); a datacenter's followers, its leader, then the next datacenter. For a play that
-      runs on all nodes and has passed the gate.
+      Creates the group C(rocinante_roll) with a datacenter's followers, then its leader, then the next datacenter. For
+      a play that runs on all nodes and has passed the health check.
     options:
       roll_wanted:
         type: bool
         default: true
-        description: Whether this node is one of them.
+        description: Whether to include this node.

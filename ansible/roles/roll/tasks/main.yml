@@ -1,13 +1,13 @@
 ---
-- name: Roll one node
+- name: Update one node
   block:
-    - name: Ask whether its datacenter can do without it
+    - name: Verify that the datacenter is healthy and can lose a node
       ansible.builtin.include_role:
         name: gate
       vars:
         gate_spare: true
 
-    - name: Hand leadership over
+    - name: Transfer leadership
       ansible.builtin.command:
         argv: [rocinante, leader, transfer, --cluster, "{{ facts_endpoints }}"]
       changed_when: true
@@ -23,12 +23,12 @@
       ansible.builtin.set_fact:
         roll_touched: true
 
-    - name: Act
+    - name: Run the action
       ansible.builtin.include_role:
         name: "{{ roll_role }}"
         tasks_from: "{{ roll_tasks }}"
 
-    - name: Wait until its datacenter is well again
+    - name: Wait until the datacenter is healthy again
       ansible.builtin.include_role:
         name: gate
 
@@ -41,12 +41,12 @@
         roll_failed_task: "{{ ansible_failed_task.name }}"
         roll_error: "{{ ansible_failed_result.msg | default('see above') | string | trim | regex_replace('[.]$', '') }}"
 
-    - name: Bring the node back
+    - name: Recover the node
       ansible.builtin.include_tasks: recover.yml
       when: roll_touched | default(false)
 
-    - name: Stop the roll here
+    - name: Abort the rolling update
       ansible.builtin.fail:
         msg: >-
           The {{ roll_what }} of {{ inventory_hostname }} failed in the task "{{ roll_failed_task }}": {{ roll_error }}.
-          The nodes after it were not touched. {{ roll_hints | select | join(' ') }}
+          The remaining nodes were not changed. {{ roll_hints | select | join(' ') }}

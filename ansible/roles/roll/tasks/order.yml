@@ -1,23 +1,23 @@
 ---
-- name: Decide whether this node is rolled
+- name: Decide whether to update this node
   ansible.builtin.set_fact:
-    roll_turn: "{{ roll_wanted }}"
-    roll_leads: "{{ gate_leader == facts_node.name }}"
+    roll_selected: "{{ roll_wanted }}"
+    roll_is_leader: "{{ gate_leader == facts_node.name }}"
 
-- name: Sort followers first, the leader last, one datacenter after the other
+- name: Sort the nodes by datacenter, with the leader last
   ansible.builtin.set_fact:
     roll_sequence: >-
       {{ (roll_sequence | default([]))
-         + roll_here | rejectattr('roll_leads') | map(attribute='inventory_hostname') | list
-         + roll_here | selectattr('roll_leads') | map(attribute='inventory_hostname') | list }}
+         + roll_datacenter_hosts | rejectattr('roll_is_leader') | map(attribute='inventory_hostname') | list
+         + roll_datacenter_hosts | selectattr('roll_is_leader') | map(attribute='inventory_hostname') | list }}
   loop: "{{ facts_nodes | map(attribute='datacenter') | unique | list }}"
   run_once: true
   vars:
-    roll_here: >-
+    roll_datacenter_hosts: >-
       {{ ansible_play_hosts | map('extract', hostvars) | selectattr('rocinante_datacenter', 'equalto', item)
-         | selectattr('roll_turn') | list }}
+         | selectattr('roll_selected') | list }}
 
-- name: Queue them in this order
+- name: Queue the nodes in this order
   ansible.builtin.add_host:
     name: "{{ item }}"
     groups: rocinante_roll

@@ -1,11 +1,12 @@
 ---
-# A node that serves with the change keeps it: the gate failed because of another node, so this one must not stop again.
+# A node that serves with the change keeps it. The health check failed because of another node, so this one must not
+# stop again.
 - name: Revert the change
   when: roll_revert | length > 0 and not (roll_at_gate and facts_node.name in roll_serving_at_gate)
-  # Whatever fails here, the node is still started, and the last message reports whether it serves.
+  # The node is started even if this fails, and the final message reports whether it serves.
   ignore_errors: true # noqa: ignore-errors
   block:
-    - name: Run the tasks that revert it
+    - name: Run the revert tasks
       ansible.builtin.include_role:
         name: "{{ roll_role }}"
         tasks_from: "{{ roll_revert }}"

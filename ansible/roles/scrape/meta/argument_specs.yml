@@ -3,7 +3,7 @@ argument_specs:
   main:
     short_description: Writes the Prometheus scrape configuration for the nodes and agents of the inventory
     description:
-      - Runs on a Prometheus host, after the role facts ran for at least one node.
+      - Runs on a Prometheus host, after the facts role ran for at least one node.
       - Writes C(scrape.yml) with the jobs, the target lists, the CAs that the nodes trust, and the token.
       - It does not edit C(prometheus.yml) or reload Prometheus.
     options:
@@ -19,4 +19,4 @@ argument_specs:
         type: str
         no_log: true
         default: ""
-        description: An access token with the right C(metrics). Required if the nodes demand tokens.
+        description: An access token with the C(metrics) permission. Required if the nodes require tokens.

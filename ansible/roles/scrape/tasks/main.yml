@@ -1,10 +1,10 @@
 ---
-- name: Refuse a run without nodes
+- name: Verify that the run includes a node
   ansible.builtin.fail:
     msg: Nothing was done. The run includes no host of the group rocinante. Add at least one to --limit.
   when: scrape_nodes | length == 0
 
-- name: Refuse a missing or malformed token
+- name: Validate the scrape token
   ansible.builtin.fail:
     msg: >-
       Nothing was done. scrape_token must be a token of 16 to 128 letters, digits and -._~+/. Create one with
@@ -21,10 +21,10 @@
   run_once: true
   failed_when: false
   ignore_unreachable: true
-  # Otherwise run_once ends the play at an unreachable host all the same.
+  # Otherwise run_once still aborts the play on an unreachable host.
   ignore_errors: true
 
-- name: Refuse TLS without a CA
+- name: Verify that a CA was found for TLS
   ansible.builtin.fail:
     msg: Nothing was done. Cannot read {{ scrape_node_authority }} on any node. Check that they are reachable, and run site.yml first.
   when: scrape_tls_hosts | length > 0 and scrape_authorities | length == 0

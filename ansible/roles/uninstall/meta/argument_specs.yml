@@ -3,7 +3,7 @@ argument_specs:
   main:
     short_description: Removes the package, its units, tokens, keys and configuration from a host
     description:
-      - Refuses a host that is still a member of a datacenter that C(uninstall_confirm) does not name.
+      - Rejects a host that is still a member of a datacenter that C(uninstall_confirm) does not name.
       - The user C(rocinante) stays, because it may still own files.
     options: &options
       uninstall_confirm:
@@ -19,6 +19,6 @@ argument_specs:
         default: false
         description: Whether the scheduled backups that this host wrote are deleted too. Other files in their directory stay.
   select:
-    short_description: Makes the group C(uninstall_targets) of the confirmed hosts
-    description: Refuses unknown names, and a run that leaves out some of these hosts. It connects to no host.
+    short_description: Creates the group C(uninstall_targets) of the confirmed hosts
+    description: Rejects unknown names, and a run that excludes some of these hosts. Does not connect to any host.
     options: *options

@@ -6,7 +6,7 @@
     fail_msg: "Nothing was done. uninstall_confirm names neither {{ inventory_hostname }} nor its datacenter"
     quiet: true
 
-- name: Read the identity that the host has stored
+- name: Read the identity stored on the host
   ansible.builtin.command:
     argv: [python3, -I, "-", /etc/rocinante, /var/lib/rocinante]
     stdin: "{{ lookup('ansible.builtin.file', role_path ~ '/../facts/files/read_identity.py') }}"
@@ -14,7 +14,7 @@
   changed_when: false
   check_mode: false
 
-- name: List the members of its datacenter, if that keeps running
+- name: List the members of the host's datacenter, unless it is uninstalled too
   ansible.builtin.command:
     argv: [rocinante, members, list, --timeout, "5", --output, json]
     removes: /etc/rocinante/rocinante.yaml
@@ -26,7 +26,7 @@
   ignore_unreachable: true
   check_mode: false
 
-- name: Refuse a member of a datacenter that keeps running
+- name: Verify that the host is not a member of a remaining datacenter
   ansible.builtin.assert:
     that:
       - uninstall_memberships | length == 0
@@ -36,7 +36,7 @@
       datacenter in uninstall_confirm
     quiet: true
 
-- name: Refuse a host whose membership is unknown
+- name: Verify that the host's membership is known
   ansible.builtin.assert:
     that:
       - uninstall_witnesses | length == 0 or uninstall_member_lists | length > 0

@@ -7,7 +7,7 @@
     name: install
     tasks_from: lock
 
-- name: Look for keepalived's configuration, if the role gateway wrote it
+- name: Check whether the gateway role wrote keepalived's configuration
   ansible.builtin.command:
     argv: [grep, --quiet, --line-regexp, --fixed-strings, "# Of the role gateway.", /etc/keepalived/keepalived.conf]
   register: uninstall_gateway
@@ -16,7 +16,7 @@
   check_mode: false
 
 # Before the agent stops, so that another gateway takes over the addresses and the connections.
-- name: Stop keepalived, also after a boot
+- name: Stop and disable keepalived
   ansible.builtin.systemd_service:
     name: keepalived
     state: stopped
@@ -28,7 +28,7 @@
 - name: Remove the package
   ansible.builtin.import_tasks: package.yml
 
-- name: Look for links, drop-ins and runtime files of the units
+- name: Find the links, drop-ins and runtime files of the units
   ansible.builtin.shell:
     cmd: |
       for unit in {{ uninstall_units | map('quote') | join(' ') }}; do
@@ -42,7 +42,7 @@
   changed_when: false
   check_mode: false
 
-- name: Remove them, and the files of the role gateway
+- name: Remove the unit leftovers and the files of the gateway role
   ansible.builtin.file:
     path: "{{ item }}"
     state: absent
@@ -50,7 +50,7 @@
     {{ uninstall_leftovers.stdout_lines + ['/etc/sysctl.d/60-rocinante-gateway.conf', '/etc/modules-load.d/rocinante-gateway.conf']
        + (['/etc/keepalived/keepalived.conf'] if uninstall_gateway.rc == 0 else []) }}
 
-- name: Make systemd forget the units # noqa: command-instead-of-module  (the module has no reset-failed)
+- name: Reload systemd and reset the failed units # noqa: command-instead-of-module  (the module has no reset-failed)
   ansible.builtin.shell:
     cmd: systemctl daemon-reload && { systemctl reset-failed 'rocinante*' || true; }
   changed_when: false

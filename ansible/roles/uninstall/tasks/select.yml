@@ -1,5 +1,5 @@
 ---
-- name: Require the names of what is uninstalled
+- name: Validate uninstall_confirm
   ansible.builtin.assert:
     that:
       - uninstall_names | length > 0
@@ -10,13 +10,13 @@
     quiet: true
   run_once: true
 
-- name: Refuse to leave out confirmed hosts
+- name: Verify that the run includes all confirmed hosts
   ansible.builtin.assert:
     that:
       - uninstall_hosts | difference(ansible_play_hosts_all) | length == 0
     fail_msg: >-
       Nothing was done. uninstall_confirm includes {{ uninstall_hosts | difference(ansible_play_hosts_all) | sort | join(', ') }}, but the run
-      leaves them out. Run it without --limit; take a host that is lost out of the inventory
+      excludes them. Run it without --limit; remove lost hosts from the inventory
     quiet: true
   run_once: true
 

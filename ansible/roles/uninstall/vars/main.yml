@@ -25,7 +25,7 @@ uninstall_witnesses: "{{ uninstall_peers + ([inventory_hostname] if uninstall_re
 uninstall_member_lists: >-
   {{ uninstall_responses.results | default([]) | selectattr('rc', 'defined') | selectattr('rc', 'equalto', 0) | map(attribute='stdout')
      | select('match', '[{]') | map('from_json') | map(attribute='members') | list }}
-# By name as well as by id, because a member may have lost its disk.
+# By name as well as by ID, because a member may have lost its disk.
 uninstall_memberships: >-
   {{ uninstall_member_lists | flatten | selectattr('id', 'in', uninstall_stored.directories | map(attribute='node') | list) | list
      + uninstall_member_lists | flatten

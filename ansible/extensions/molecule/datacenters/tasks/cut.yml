@@ -1,13 +1,13 @@
 ---
-# The router between the datacenters drops what one sends to the other; whoever runs the playbooks reaches both.
-- name: "Say whether packets go from one to the other: {{ datacenters_way }}"
+# The router drops the traffic between the datacenters. The control machine still reaches both.
+- name: "Set the route between the datacenters: {{ datacenters_state }}"
   ansible.builtin.command:
     argv:
       - ip
       - -netns
       - rocl-{{ lab_name }}-router
       - rule
-      - "{{ 'add' if datacenters_way == 'cut' else 'delete' }}"
+      - "{{ 'add' if datacenters_state == 'cut' else 'delete' }}"
       - from
       - "{{ item.0 }}"
       - to

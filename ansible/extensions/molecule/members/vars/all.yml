@@ -1,5 +1,5 @@
 ---
-# Of all runs of this scenario: nodes demand TLS and a token, and have IPv6 addresses.
+# For all runs of this scenario: the nodes require TLS and a token, and have IPv6 addresses.
 rocinante_tls: true
 rocinante_tls_directory: "{{ lab_directory }}/certificates"
 rocinante_tokens: [nodes-0123456789abcdef]

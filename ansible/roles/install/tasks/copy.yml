@@ -1,5 +1,5 @@
 ---
-- name: Make room for the package
+- name: Create the package directory
   ansible.builtin.file:
     path: "{{ install_directory }}"
     state: directory

@@ -18,7 +18,7 @@
   vars:
     backup_shared: "{{ backup_login.stdout_lines[1] }}"
   block:
-    - name: Give the file to the login user alone
+    - name: Make the file accessible to the login user only
       ansible.builtin.command:
         argv:
           - sh
@@ -36,8 +36,8 @@
           - "{{ backup_login.stdout_lines[0] }}"
       changed_when: true
 
-    # The file has all keys, and the hashes of passwords. `fetch` keeps the mode of a file that exists.
-    - name: Make a file that only you can read, where you are
+    # The file contains all keys and the password hashes. `fetch` keeps the mode of an existing file.
+    - name: Create a private temporary file on the control machine
       ansible.builtin.command:
         argv:
           - sh
@@ -49,7 +49,7 @@
       delegate_to: localhost
       become: false
 
-    - name: Fill it
+    - name: Download the backup
       ansible.builtin.fetch:
         src: "{{ backup_shared }}/backup.snap"
         dest: "{{ backup_target }}.part"
@@ -59,7 +59,7 @@
       vars:
         ansible_become: false
 
-    - name: Give it its name, as it is whole
+    - name: Rename the complete file into place
       ansible.builtin.command:
         argv: [mv, "{{ backup_target }}.part", "{{ backup_target }}"]
       changed_when: true
