@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# Sets up what the Makefile's targets need, on a machine with nothing but python3, make and git.
+# Sets up the environment for the Makefile's targets. Requires only python3, make and git.
 #
-#   bootstrap.sh run        .venv with what the software needs (requirements.lock) and the `rocinante` command; compiles rocinante/native
-#   bootstrap.sh dev        the same and what tests and checks need (requirements-dev.lock)
-#   bootstrap.sh compiler   what it takes to compile rocinante/native, for packages that must have it
-#   bootstrap.sh add LOCK   what this lock file has besides, into the .venv that is there
+#   bootstrap.sh run        .venv with the runtime dependencies (requirements.lock) and the `rocinante` command; compiles rocinante/native
+#   bootstrap.sh dev        like run, plus the test and lint dependencies (requirements-dev.lock)
+#   bootstrap.sh compiler   the toolchain for rocinante/native, for packages that require the C extension
+#   bootstrap.sh add LOCK   the packages of this lock file, added to the existing .venv
 #   bootstrap.sh apt-test   the Debian packages of packaging/apt-test.txt
 #   bootstrap.sh apt NAME…  these Debian packages
 #
-# Done once; a second run only compares a stamp (locks, pyproject.toml, place, Python) and is quick. A broken or half-made .venv is made again.
-# Debian packages are installed as root; without root it says what is missing.
+# A second run only compares a stamp (lock files, pyproject.toml, path, Python version). A broken or incomplete .venv is
+# recreated. Debian packages are installed as root; other users get a list of the missing ones.
 # PYTHON=… chooses the interpreter (3.11 or later).
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -17,26 +17,26 @@ venv=.venv
 logs=.deps
 module=rocinante/native/_compiled.abi3.so
 
-say() { printf '%s\n' "$*" >&2; }
-# Of the first setup, which takes a minute or so.
-step() { say "step $1 of 4: $2"; }
-die() { say "error: $*"; exit 1; }
+report() { printf '%s\n' "$*" >&2; }
+# Reports the progress of the first setup, which takes about a minute.
+step() { report "step $1 of 4: $2"; }
+die() { report "error: $*"; exit 1; }
 
-# Run a command; its output is shown only when it fails.
+# Runs a command, and prints its output only if it fails.
 quietly() {
     local log="$logs/last-command.log"
     "$@" >"$log" 2>&1 </dev/null 9>&- && return 0
-    say "failed: $*"
+    report "failed: $*"
     tail -n 40 "$log" >&2
     return 1
 }
 
 apt_install() {
     [ "$(id -u)" = 0 ] || die "please install as root: apt-get install $*"
-    command -v apt-get >/dev/null || die "please install what Debian calls: $*"
-    say "installing with apt: $*"
+    command -v apt-get >/dev/null || die "please install the equivalents of these Debian packages: $*"
+    report "installing with apt: $*"
     export DEBIAN_FRONTEND=noninteractive RUNLEVEL=1 # 1: a package without systemd starts no service
-    quietly apt-get -q update || say "apt-get update failed; trying with the lists that are here"
+    quietly apt-get -q update || report "apt-get update failed; using the existing package lists"
     quietly apt-get -q -y -o Dpkg::Use-Pty=0 install --no-install-recommends "$@"
 }
 
@@ -51,19 +51,19 @@ find_python() {
     die "no Python 3.11 or later (looked for: ${PYTHON:-python3 python3.14 python3.13 python3.12 python3.11}); set PYTHON=…"
 }
 
-# Whether .venv works, and has the Python that was asked for (if one was).
+# Checks that .venv works and uses the requested Python, if any.
 usable() {
     local version='import pip, sys; print(sys.version)'
     [ "$("$venv/bin/python" -c "$version" 2>/dev/null || echo broken)" = \
         "$("${PYTHON:-$venv/bin/python}" -c "${version/pip, /}" 2>/dev/null)" ]
 }
 
-make_venv() {
+create_venv() {
     local python version
     python=$(find_python)
     version=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])')
     "$python" -c 'import ensurepip, venv' 2>/dev/null || apt_install "python$version-venv"
-    step 1 "making $venv with Python $version"
+    step 1 "creating $venv with Python $version"
     rm -rf "$venv"
     quietly "$python" -m venv "$venv"
 }
@@ -76,7 +76,7 @@ if not os.path.exists(sysconfig.get_path("include") + "/Python.h"):
 }
 
 # plyvel has wheels only for x86_64 and Python up to 3.12. Elsewhere it is compiled during its installation.
-need_compiler() {
+ensure_compiler() {
     local missing compiler=${CXX:-g++}
     if [ "$(uname -m)" = x86_64 ] && "$venv/bin/python" -c 'import sys; sys.exit(sys.version_info >= (3, 13))'; then
         return
@@ -87,11 +87,11 @@ need_compiler() {
     [ -e /usr/include/leveldb/db.h ] || $compiler ${CPPFLAGS:-} -E -x c++ - <<<'#include <leveldb/db.h>' &>/dev/null ||
         missing+=(libleveldb-dev)
     [ ${#missing[@]} != 0 ] || return 0
-    say "plyvel has no wheel for $("$venv/bin/python" -V) on $(uname -m), and must be compiled"
+    report "plyvel has no wheel for $("$venv/bin/python" -V) on $(uname -m), and must be compiled"
     apt_install "${missing[@]}"
 }
 
-fill_venv() {
+install_packages() {
     step 2 "installing the $(grep -c '^[^# ].*==' "$1") packages of $1"
     quietly packaging/install-lock.sh "$venv/bin/python" "$1" && step 3 "installing the command $venv/bin/rocinante" &&
         ROCINANTE_COMPILED=no quietly "$venv/bin/python" -m pip --disable-pip-version-check --no-input \
@@ -99,14 +99,15 @@ fill_venv() {
         quietly "$venv/bin/python" -m pip check
 }
 
-# molecule calls Ansible's programs by their names: .venv/bin/molecule finds those beside it, also where .venv is not activated.
-find_ansible() {
+# molecule runs Ansible's commands by name. Patch .venv/bin/molecule to find them in its own directory, even if .venv is
+# not activated.
+patch_molecule_path() {
     local program=$venv/bin/molecule
     [ -f "$program" ] && ! grep -q 'environ\["PATH"\]' "$program" || return 0
     sed -i '/^import sys$/a import os\nos.environ["PATH"] = os.path.dirname(os.path.abspath(sys.argv[0])) + ":" + os.environ.get("PATH", "") + ":/usr/sbin:/sbin"' "$program"
 }
 
-# rocinante/native is compiled where that can be done, and again when its sources have changed. All works without it.
+# Compiles rocinante/native if possible, and recompiles it when its sources change. The C extension is optional.
 compile_native() {
     local stamp
     [ "${ROCINANTE_COMPILED:-}" != no ] || return 0
@@ -114,12 +115,12 @@ compile_native() {
     if [ "$(cat "$logs/native" 2>/dev/null)" = "$stamp" ] && { [ -e $module ] || [ -e "$logs/native-failed" ]; }; then
         return
     fi
-    step 4 "compiling rocinante/native, for work on many flows at once"
+    step 4 "compiling the C extension rocinante/native, which speeds up flow batches"
     rm -rf $module "$logs/native-failed" "$logs/native-build"
     if ! quietly "$venv/bin/python" setup.py --quiet build_ext --inplace --build-lib "$logs/native-build" --build-temp "$logs/native-build" ||
         ! [ -e $module ]; then
         touch "$logs/native-failed"
-        say "flows will take longer: without a C compiler and Python's header files (on Debian: gcc, python3-dev) nothing is compiled; $logs/last-command.log has what was tried"
+        report "the C extension was not compiled, so flow operations will be slower. It needs a C compiler and Python's header files (on Debian: gcc, python3-dev); see $logs/last-command.log"
     fi
     echo "$stamp" >"$logs/native"
 }
@@ -130,19 +131,19 @@ stamp_of() {
 
 set_up() {
     local profile=$1 lock=$2 existed=yes
-    usable || { make_venv; existed=no; }
+    usable || { create_venv; existed=no; }
     if [ "$(cat "$venv/.stamp-$profile" 2>/dev/null)" = "$(stamp_of "$lock")" ]; then
         return
     fi
-    need_compiler
+    ensure_compiler
     rm -f "$venv"/.stamp-*
-    if ! fill_venv "$lock"; then
+    if ! install_packages "$lock"; then
         [ $existed = yes ] || die "the packages of $lock could not be installed"
-        say "making $venv again"
-        make_venv
-        fill_venv "$lock" || die "the packages of $lock could not be installed"
+        report "recreating $venv"
+        create_venv
+        install_packages "$lock" || die "the packages of $lock could not be installed"
     fi
-    # Whoever has what the tests need has what the software needs.
+    # The development dependencies include the runtime dependencies.
     stamp_of requirements.lock >"$venv/.stamp-run"
     stamp_of "$lock" >"$venv/.stamp-$profile"
 }
@@ -159,7 +160,7 @@ apt_test() {
     if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; then
         apt_install "${missing[@]}" && stop_services "${missing[@]}"
     else
-        say "tests that need these packages are skipped (install them as root): apt-get install ${missing[*]}"
+        report "tests that need these packages are skipped (install them as root): apt-get install ${missing[*]}"
     fi
 }
 
@@ -172,7 +173,7 @@ apt_packages() {
 }
 
 # Debian's etcd-server, redis-server and prometheus start a service when they are installed under systemd; the tests start
-# their own. One that was there before is left alone.
+# their own. A service that was already installed is left running.
 stop_services() {
     local package service
     [ -d /run/systemd/system ] || return 0
@@ -201,9 +202,9 @@ compiler)
     ;;
 add)
     quietly packaging/install-lock.sh "$venv/bin/python" "${2:?which lock file?}"
-    find_ansible
+    patch_molecule_path
     ;;
 apt-test) apt_test ;;
 apt) apt_packages "${@:2}" ;;
-*) die "use: $0 run|dev|compiler|add LOCK|apt-test|apt NAME…" ;;
+*) die "usage: $0 run|dev|compiler|add LOCK|apt-test|apt NAME…" ;;
 esac

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# install-lock.sh PYTHON LOCK: exactly what a lock file names, into the environment of this interpreter.
+# install-lock.sh PYTHON LOCK: installs exactly the packages of a lock file into this interpreter's environment.
 #
-# A lock is complete, so nothing is resolved (--no-deps): what was released since it was written cannot matter. uv takes
-# seconds where pip takes a minute; where it is not to be had, or finds nothing (it reads no pip.conf), pip does it.
+# A lock file is complete, so nothing is resolved (--no-deps) and later releases have no effect. uv takes seconds where
+# pip takes a minute. pip is the fallback if uv is unavailable or finds no packages (it ignores pip.conf).
 set -euo pipefail
 cd "$(dirname "$0")/.."
 python=$1 lock=$2

@@ -1,36 +1,36 @@
 # The configuration of one Rocinante cluster: the same file on every host.
 #
-# Only name, controllers, and each controller's address, port and rest are required. Everything else is shown with its
-# default. `rocinante config check FILE` lists every mistake with its line.
+# Only name, controllers, and each node's address, port and rest are required. All other options are shown with their
+# defaults. `rocinante config check FILE` reports every error with its line number.
 
 artifact:
-  # Remove a node's half-made data directory when its very first start fails. true or false.
+  # Whether to remove a node's incomplete data directory if its first start fails. true or false.
   cleanupOnFailure: false
 
   cluster:
-    # Letters, digits, '.', '_', '-'; at most 63. Nodes of clusters with other names refuse each other.
+    # Letters, digits, '.', '_', '-'; at most 63. Nodes reject peers with a different cluster name.
     name: example
 
-    # One Raft cluster per datacenter; this names the one that these controllers are. As `name`.
+    # The datacenter of these nodes. Each datacenter is one Raft cluster. Same format as `name`.
     datacenter: dc1
 
-    # The nodes: 1 to 64, best an odd number. All of them vote. A node's id follows from its address and port: they are
-    # for life.
+    # The nodes: 1 to 64, preferably an odd number. All are voters. A node's ID is derived from its address and port, so
+    # both are permanent.
     controllers:
-      - # Defaults to node1, node2, ... by position. As `cluster.name`; each one once.
+      - # Defaults to node1, node2, ... by position. Same format as `cluster.name`; must be unique.
         name: node1
-        # The IP address (v4 or v6) or host name by which the other nodes and clients reach it. A name is looked up for each
+        # The IP address (v4 or v6) or host name at which peers and clients reach the node. A name is resolved for each
         # connection, so its address may change.
         address: 127.0.0.1
-        # gRPC, for clients and the other nodes. 1 to 65535. Best outside the range from which the kernel takes ports for
-        # outgoing connections (sysctl net.ipv4.ip_local_port_range), or listed in net.ipv4.ip_local_reserved_ports.
+        # The gRPC port for clients and peers. 1 to 65535. Choose one outside the ephemeral port range (sysctl
+        # net.ipv4.ip_local_port_range), or list it in net.ipv4.ip_local_reserved_ports.
         port: 35001
-        # HTTP: REST, metrics, the page. 1 to 65535.
+        # The HTTP port for REST, metrics and the web UI. 1 to 65535.
         rest: 8001
-        # The files of the page: an absolute path. Without it, or where it does not exist, the packaged page is served.
+        # The absolute path of the web UI's files. If it is unset or does not exist, the packaged web UI is served.
         # wwwroot: /usr/share/rocinante/www
-        # The IP addresses on which the node listens: one, or a list of at most 8. 0.0.0.0 means all IPv4 addresses, "::" all
-        # of both kinds. Without it the node listens on its own address.
+        # The IP addresses on which the node listens: one, or a list of at most 8. 0.0.0.0 means all IPv4 addresses,
+        # "::" all IPv4 and IPv6 addresses. Defaults to the node's own address.
         # listen: 0.0.0.0
       - {address: 127.0.0.1, port: 35002, rest: 8002}
       - {address: 127.0.0.1, port: 35003, rest: 8003}
@@ -38,18 +38,18 @@ artifact:
     timers:
       # Raft's unit of time. 1 to 1000 ms.
       tickMs: 20
-      # How often a leader says that it is there, or half as often while it has nothing else to tell. 5 to 60000 ms, at
-      # least a tick.
+      # The leader's heartbeat interval, which doubles while it is idle. 5 to 60000 ms, at least one tick.
       heartbeatMs: 100
-      # A follower that hears nothing for this long, to twice as long, calls an election. 50 to 600000 ms, at least five
-      # heartbeats. Raise it with the delay between the hosts, and for slow disks.
+      # The election timeout, randomized between this value and twice this value. 50 to 600000 ms, at least five
+      # heartbeats. Increase it for high network latency or slow disks.
       electionMs: 1000
-      # How long a request waits for its answer when the client sets no deadline. 100 to 60000 ms.
+      # The request timeout if the client sets no deadline. 100 to 60000 ms.
       requestTimeoutMs: 5000
 
-    # Leader rotation, at random intervals between the two bounds.
+    # Leader rotation, at random intervals between minSeconds and maxSeconds.
     rotation:
-      # off; delay_heartbeats (the leader falls silent until another is elected); transfer (it hands over, without a gap).
+      # off; delay_heartbeats (the leader withholds heartbeats until another is elected); transfer (it transfers
+      # leadership without an interruption).
       mode: off
       # 1 to 604800 s; with rotation on, at least twice electionMs.
       minSeconds: 60
@@ -58,49 +58,50 @@ artifact:
 
     # `storage: memory` is short for {engine: memory}.
     storage:
-      # leveldb keeps all on the disk; memory keeps nothing, a node that restarts has forgotten everything.
+      # leveldb persists all data. memory persists nothing, so a node loses its state on restart.
       engine: leveldb
-      # Absolute path. Each node has a directory of its own in it: <cluster name>-<controller name>, or <controller name> where
-      # that is there. It is found by the node's address and port, and moves along when the controller gets another name.
-      # The systemd unit uses /var/lib/rocinante, whatever stands here.
+      # An absolute path. Each node has its own subdirectory: <cluster name>-<node name>, or <node name> if that exists.
+      # It is identified by the node's address and port, and is renamed with the node. The systemd unit always uses
+      # /var/lib/rocinante.
       dataDir: /var/lib/rocinante
       # A snapshot is taken and the log compacted when this many entries (100 to 10000000) ...
       compactEntries: 20000
       # ... or this many bytes of them (1 MiB to 64 GiB) were applied since the last one.
       compactBytes: 268435456
-      # Entries kept behind a snapshot for followers that are slow. 0 to 10000000.
+      # Entries retained after a snapshot for slow followers. 0 to 10000000.
       keepEntries: 5000
-      # Older revisions of the keys are compacted by the leader now and then. 0 to 1000000000 revisions; 0: only when
-      # somebody asks for it.
+      # The leader periodically compacts key revisions older than this. 0 to 1000000000 revisions; 0: compact only on
+      # request.
       keepRevisions: 100000
-      # Memory for keys, which are on the disk: all of them while they take a third of it, else where they are, the latest
-      # changes and what was read. 1 MiB to 1024 GiB.
+      # The memory cache for the keys on disk. It holds all keys while they fit in a third of it; otherwise their
+      # locations, the latest changes and recently read keys. 1 MiB to 1024 GiB.
       cacheBytes: 402653184
-      # Below this much free room (0 to 1024 GiB in bytes; 0: never) on the file system an alarm is raised and writes are
-      # refused. Below 1,000 free inodes, too.
+      # Below this much free disk space (0 to 1024 GiB, in bytes; 0: disabled), or below 1,000 free inodes, the node
+      # raises an alarm and rejects writes.
       diskReserveBytes: 536870912
 
-    # What may wait in front of a node. More is refused (RESOURCE_EXHAUSTED, HTTP 429), never queued.
+    # Limits on a node's pending requests. Requests beyond them are rejected (RESOURCE_EXHAUSTED, HTTP 429), never
+    # queued.
     limits:
       # 16 to 1000000 requests.
       ingressProposals: 8192
       # 4 MiB to 16 GiB.
       ingressBytes: 67108864
-      # Keys and values with their kept history, in memory: an alarm at 90 %, then puts are refused (deletes and
-      # compactions are not). 1 MiB to 256 GiB.
+      # The size in memory of keys and values, including retained history. An alarm is raised at 90 %. At the limit puts
+      # are rejected, but deletes and compactions are not. 1 MiB to 256 GiB.
       keyBytes: 2147483648
 
-    # The flow table. At 90 % of a bound an alarm is raised; beyond it batches with new flows are refused, updates of its
-    # flows, deletes and expiry are not.
+    # The flow table. An alarm is raised at 90 % of a limit. At the limit, batches with new flows are rejected; updates,
+    # deletes and expiry continue.
     flows:
       # Flow records of all origins. 1000 to 32000000 records.
       max: 10000000
-      # What they take in memory, as docs/internals/flow-format.md counts it. 1 MiB to 1024 GiB.
+      # Their size in memory, as calculated in docs/internals/flow-format.md. 1 MiB to 1024 GiB.
       maxBytes: 4294967296
-      # How long a flow lives without news, in seconds (1 to 315360000): a record that states no deadline gets one by these on
-      # its way in. The defaults are conntrack's. `timeouts: off`: such a record stays until it is deleted.
+      # Idle timeouts in seconds (1 to 315360000). They set the deadline of a record that is written without one. The
+      # defaults are conntrack's. With `timeouts: off`, such a record is kept until it is deleted.
       timeouts:
-        # TCP, by state; tcpNone: the writer does not follow the states.
+        # TCP, by state. tcpNone applies if the writer does not track states.
         tcpNone: 600
         tcpSynSent: 120
         tcpSynRecv: 60
@@ -111,7 +112,7 @@ artifact:
         tcpTimeWait: 120
         tcpClose: 10
         tcpSynSent2: 120
-        # UDP and UDP-Lite: before, and after an answer was seen (the flag SEEN_REPLY). The same for GRE.
+        # UDP, UDP-Lite and GRE, before and after a reply was seen (the SEEN_REPLY flag).
         udp: 30
         udpStream: 120
         gre: 30
@@ -122,8 +123,8 @@ artifact:
         icmpv6: 30
         # All other protocols.
         generic: 600
-      # Zones (VRFs, tenants) with time-outs of their own, by number (0 to 65535, at most 1024 of them): what one does not
-      # say is as above. For example: {7: {tcpEstablished: 3600, udpStream: 300}}
+      # Timeout overrides per zone (VRF, tenant), by number (0 to 65535, at most 1024 zones). Unset timeouts are
+      # inherited from above. For example: {7: {tcpEstablished: 3600, udpStream: 300}}
       zones: {}
 
     log:
@@ -131,55 +132,60 @@ artifact:
       level: info
 
     grpc:
-      # What carries gRPC: lean; or grpcio, gRPC's own library, which costs several times the CPU time.
-      # With it, clients of etcd see errors while a node starts or stops.
+      # The gRPC transport: lean, or grpcio (the official library). grpcio uses several times the CPU, and with it etcd
+      # clients see errors while a node starts or stops.
       transport: lean
 
     rest:
-      # Host names (without port) that requests may use beside the addresses and names of the host itself: the name of a
-      # reverse proxy, for instance. Others are refused, against DNS rebinding. At most 64.
+      # Host names (without port) accepted in addition to the host's own addresses and names, such as that of a reverse
+      # proxy. Others are rejected to prevent DNS rebinding. At most 64.
       allowedHosts: []
       # Workers for REST requests. 1 to 256.
       threads: 32
 
     auth:
-      # A file on each host with the access tokens that its node accepts, one a line; the first one is what it presents to
-      # the other nodes. The word `anonymous` lets in who has none. Others than owner and group may not read it. It is read
-      # again by a reload; docs/access.md says how tokens are changed. Empty: everybody who reaches a port is let in.
+      # A file on each host with the access tokens that its node accepts, one per line. The node presents the first one
+      # to its peers. The value `anonymous` admits clients without a token. The file must not be accessible to users
+      # other than its owner and group. It is reread on reload; see docs/access.md for token rotation. Empty: no
+      # authentication.
       tokenFile: ""
-      # A file on each host that says who may do what: callers with a token or a certificate, and their rights. Others are then
-      # let in only by tokenFile, whose tokens may do everything. It is read again by a reload. Empty: there is none.
+      # A file on each host that lists callers, identified by token or certificate, and their permissions. Other clients
+      # are then admitted only through tokenFile, whose tokens have all permissions. It is reread on reload. Empty:
+      # none.
       accessFile: ""
-      # Who changed what, by which right, one line of JSON each: log (the node's own, so the journal) or off. And a file of its
-      # own for them, which logrotate may move away; empty: none. No line has a value or a token.
+      # The audit log has one JSON line per change, with the caller and the permission used, but never a value or a
+      # token. audit: log (the node's log, and thus the journal) or off. auditFile: a separate file, which logrotate may
+      # rotate; empty: none.
       audit: off
       auditFile: ""
 
     tls:
-      # PEM files on each host: by which authority other nodes and clients are believed, and what this node shows. With them
-      # every port speaks TLS. They are read again when they change. `rocinante certificate` makes some. Empty: plain text.
+      # PEM files on each host: the CA that verifies peers and clients, and this node's certificate and key. They enable
+      # TLS on every port, and are reloaded when they change. `rocinante certificate` generates them. Empty: plaintext.
       authority: ""
       certificate: ""
       key: ""
-      # Plain text is taken and spoken, too: while a cluster changes over. true or false.
+      # Whether plaintext is also accepted and used, while a cluster migrates to TLS. true or false.
       plain: false
 
-    # The other datacenters, each of them a cluster of its own. To each there is a link: this cluster fetches its flows, and
-    # keeps them under its name. For both ways each names the other. At most 63 of them, each with a name (as `datacenter`,
-    # and another) and 1 to 64 controllers, of which only the address and the gRPC port are said. For example:
+    # The remote datacenters, each a separate cluster. This cluster has a link to each, over which it replicates that
+    # datacenter's flows and stores them under its name. For replication in both directions, each side lists the other.
+    # At most 63, each with a distinct name (same format as `datacenter`) and 1 to 64 controllers with only an address
+    # and a gRPC port. For example:
     # {name: dc2, controllers: [{address: 10.1.2.11, port: 35001}, {address: 10.1.2.12, port: 35001}]}
     datacenters: []
 
     # This cluster's side of the links.
     links:
-      # When nothing is heard of a datacenter none of its flows ends for this long; then their time goes on. 0 to 604800 s.
+      # When a datacenter is unreachable, the expiry of its flows is suspended for this long. 0 to 604800 s.
       holdSeconds: 120
-      # What each link may take in. 0 to 1024 GiB a second, in bytes; 0: no bound.
+      # The inbound bandwidth limit per link, in bytes per second. 0 to 1024 GiB; 0: unlimited.
       bytesPerSecond: 0
-      # How often the copy of each datacenter's flows is compared with its source by digest. 0 to 86400 s; 0: never.
+      # How often the replica of each datacenter's flows is compared with its source by digest. 0 to 86400 s; 0: never.
       verifySeconds: 60
-      # Keys that begin so travel between all datacenters that name the same prefix here; the later write of a key wins.
-      # "" means all keys. Up to 32.
+      # Keys with these prefixes are replicated between all datacenters that list the same prefix; the last write wins.
+      # "" matches all keys. Up to 32 prefixes.
       keys: []
-      # One of `datacenters`, a hub: the flows of all the others come from there too. Empty: each datacenter's from itself.
+      # A hub from `datacenters` that also relays the flows of all others. Empty: replicate directly from each
+      # datacenter.
       via: ""

@@ -1,5 +1,6 @@
-# Alerts for Prometheus. RocinanteNodeDown expects the job to be called "rocinante" (scrape.example.yml), or NAMESPACE/rocinante; name, cluster and datacenter come from what each
-# node says of itself (rocinante_node_info). Each alert has its section in docs/operations.md: what it means, and what to do.
+# Prometheus alert rules. RocinanteNodeDown expects the job name "rocinante" (scrape.example.yml) or
+# NAMESPACE/rocinante. The labels name, cluster and datacenter come from rocinante_node_info. Each alert has a runbook
+# section in docs/operations.md.
 # `promtool check rules` and unit tests of each alert are in tests/e2e/packaging/test_monitoring.py.
 groups:
   - name: rocinante
@@ -10,7 +11,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: '{{ $labels.cluster }}/{{ $labels.datacenter }} has no leader: nothing is written, and only stale reads are answered'
+          summary: '{{ $labels.cluster }}/{{ $labels.datacenter }} has no leader: writes fail, and only stale reads are served'
           runbook_url: docs/operations.md#rocinantenoleader
       - alert: RocinanteOneLossFromStandstill
         expr: >-
@@ -18,7 +19,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: '{{ $labels.cluster }}/{{ $labels.datacenter }} loses its majority with the next node: {{ $value }} voters are connected'
+          summary: '{{ $labels.cluster }}/{{ $labels.datacenter }} will lose its quorum if one more node fails: {{ $value }} voters are connected'
           runbook_url: docs/operations.md#rocinanteonelossfromstandstill
       - alert: RocinanteNodeDown
         expr: >-
@@ -26,7 +27,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.instance }} does not answer'
+          summary: '{{ $labels.instance }} is not responding'
           runbook_url: docs/operations.md#rocinantenodedown
       - alert: RocinanteNodeWithoutLeader
         expr: >-
@@ -34,7 +35,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} knows no leader'
+          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} has no leader'
           runbook_url: docs/operations.md#rocinantenodewithoutleader
       - alert: RocinanteNotReady
         expr: >-
@@ -42,7 +43,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} takes no requests'
+          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} is not ready and rejects requests'
           runbook_url: docs/operations.md#rocinantenotready
       - alert: RocinanteNodeStalled
         expr: >-
@@ -58,7 +59,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: 'under the name {{ $labels.cluster }}/{{ $labels.datacenter }} run nodes of {{ $value }} different clusters: some are from before a restore'
+          summary: '{{ $labels.cluster }}/{{ $labels.datacenter }} has nodes with {{ $value }} different cluster IDs: some predate a restore'
           runbook_url: docs/operations.md#rocinantetwoclusters
       - alert: RocinanteLeaderChangesOften
         expr: >-
@@ -66,7 +67,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} saw {{ $value | humanize }} changes of the leader in 15 minutes'
+          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} saw {{ $value | humanize }} leader changes in 15 minutes'
           runbook_url: docs/operations.md#rocinanteleaderchangesoften
       - alert: RocinanteDriverLate
         expr: >-
@@ -74,7 +75,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} gets too little processor: it skips {{ $value | humanize }} ticks a second'
+          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} is starved of CPU: it skips {{ $value | humanize }} ticks per second'
           runbook_url: docs/operations.md#rocinantedriverlate
       - alert: RocinanteFollowerBehind
         expr: >-
@@ -98,7 +99,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }}: one in a hundred synced writes takes {{ $value | humanizeDuration }} or more'
+          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }}: WAL sync latency (p99) is {{ $value | humanizeDuration }}'
           runbook_url: docs/operations.md#rocinantediskslow
       - alert: RocinanteDiskStalled
         expr: >-
@@ -106,7 +107,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }}: a sync of the log has been pending for {{ $value | humanizeDuration }}'
+          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }}: a WAL sync has been pending for {{ $value | humanizeDuration }}'
           runbook_url: docs/operations.md#rocinantediskstalled
       - alert: RocinanteDiskFilling
         expr: >-
@@ -114,7 +115,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} has {{ $value | humanize1024 }}B left on its disk'
+          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} has {{ $value | humanize1024 }}B of free disk space'
           runbook_url: docs/operations.md#rocinantediskfilling
       - alert: RocinanteDiskFull
         expr: >-
@@ -122,7 +123,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} refuses writes: its disk is full (bytes or inodes left: {{ $value | humanize }})'
+          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} rejects writes: its disk is full (free bytes or inodes: {{ $value | humanize }})'
           runbook_url: docs/operations.md#rocinantediskfull
       - alert: RocinanteKeysNearlyFull
         expr: >-
@@ -146,7 +147,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} refuses {{ $value | humanize }} writes a second for want of room'
+          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} rejects {{ $value | humanize }} writes per second for lack of capacity'
           runbook_url: docs/operations.md#rocinantewritesrefused
       - alert: RocinanteAlarm
         expr: >-
@@ -154,7 +155,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} raises {{ $value }} alarms: `rocinante status` says which'
+          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} has {{ $value }} active alarms: see `rocinante status`'
           runbook_url: docs/operations.md#rocinantealarm
       - alert: RocinanteBackendGrown
         expr: >-
@@ -162,7 +163,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: 'a backend of {{ $labels.cluster }}/{{ $labels.datacenter }} has {{ $value | humanize }} times the flows of the hour before'
+          summary: 'a backend of {{ $labels.cluster }}/{{ $labels.datacenter }} has {{ $value | humanize }} times as many flows as in the previous hour'
           runbook_url: docs/operations.md#rocinantebackendgrown
       - alert: RocinanteOverloaded
         expr: >-
@@ -170,7 +171,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} refuses {{ $value | humanize }} requests a second: its buffer is full'
+          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} rejects {{ $value | humanize }} requests per second: its ingress buffer is full'
           runbook_url: docs/operations.md#rocinanteoverloaded
       - alert: RocinanteOutcomesUnknown
         expr: >-
@@ -178,7 +179,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }}: {{ $value | humanize }} writes a second end without a known outcome'
+          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }}: {{ $value | humanize }} writes per second have an unknown outcome'
           runbook_url: docs/operations.md#rocinanteoutcomesunknown
       - alert: RocinanteWritesSlow
         expr: >-
@@ -186,7 +187,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }}: one in a hundred writes takes {{ $value | humanizeDuration }} or more'
+          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }}: write latency (p99) is {{ $value | humanizeDuration }}'
           runbook_url: docs/operations.md#rocinantewritesslow
       - alert: RocinanteWatchersTooSlow
         expr: >-
@@ -194,7 +195,7 @@ groups:
         for: 1m
         labels: {severity: info}
         annotations:
-          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} ended {{ $value | humanize }} watches in 15 minutes that were too slow'
+          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} canceled {{ $value | humanize }} slow watches in 15 minutes'
           runbook_url: docs/operations.md#rocinantewatcherstooslow
       - alert: RocinanteClockOff
         expr: >-
@@ -202,7 +203,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: 'the clock of {{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} is {{ $value | humanizeDuration }} away from the cluster''s time'
+          summary: 'the clock of {{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} differs from the cluster time by {{ $value | humanizeDuration }}'
           runbook_url: docs/operations.md#rocinanteclockoff
       - alert: RocinantePeerRefused
         expr: >-
@@ -210,7 +211,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} refuses a node that is of another cluster, was removed, or speaks another protocol'
+          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} rejects a peer that belongs to another cluster, was removed, or uses an incompatible protocol'
           runbook_url: docs/operations.md#rocinantepeerrefused
       - alert: RocinanteVersionsDiffer
         expr: >-
@@ -218,7 +219,7 @@ groups:
         for: 1h
         labels: {severity: info}
         annotations:
-          summary: '{{ $labels.cluster }}/{{ $labels.datacenter }} runs {{ $value }} versions: an upgrade stopped half-way'
+          summary: '{{ $labels.cluster }}/{{ $labels.datacenter }} runs {{ $value }} versions: an upgrade is incomplete'
           runbook_url: docs/operations.md#rocinanteversionsdiffer
       - alert: RocinanteFewFileDescriptors
         expr: >-
@@ -226,7 +227,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} has opened {{ $value | humanizePercentage }} of the files that it may'
+          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} uses {{ $value | humanizePercentage }} of its file descriptor limit'
           runbook_url: docs/operations.md#rocinantefewfiledescriptors
       # One host with a recent backup is enough. The timestamp of a host that never had one is 0, so it counts as overdue.
       - alert: RocinanteBackupOverdue
@@ -237,14 +238,15 @@ groups:
         annotations:
           summary: '{{ $labels.cluster }}/{{ $labels.datacenter }} has scheduled backups, but no recent one succeeded'
           runbook_url: docs/operations.md#rocinantebackupoverdue
-      # The label datacenter of a link's metrics is the other one; here that is called link, and datacenter is who says so.
+      # In link metrics, the datacenter label is the remote one. These rules rename it to link, and set datacenter to
+      # the reporting one.
       - alert: RocinanteLinkDown
         expr: >-
           max by (cluster, datacenter, link) (label_replace(rocinante_link_mode{mode=~"down|refused"}, "link", "$1", "datacenter", "(.*)") * on (job, instance) group_left (cluster, datacenter) rocinante_node_info) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: '{{ $labels.cluster }}/{{ $labels.datacenter }} gets no flows from {{ $labels.link }}'
+          summary: '{{ $labels.cluster }}/{{ $labels.datacenter }} receives no flows from {{ $labels.link }}'
           runbook_url: docs/operations.md#rocinantelinkdown
       - alert: RocinanteLinkBehind
         expr: >-
@@ -252,7 +254,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.cluster }}/{{ $labels.datacenter }} has the flows of {{ $labels.link }} as they were {{ $value | humanizeDuration }} ago'
+          summary: '{{ $labels.cluster }}/{{ $labels.datacenter }} lags behind the flows of {{ $labels.link }} by {{ $value | humanizeDuration }}'
           runbook_url: docs/operations.md#rocinantelinkbehind
       - alert: RocinanteLinkClockSkew
         expr: >-
@@ -269,5 +271,5 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.cluster }}/{{ $labels.datacenter }} found that its copy of the flows of {{ $labels.link }} differed from the source'
+          summary: '{{ $labels.cluster }}/{{ $labels.datacenter }} found that its replica of the flows of {{ $labels.link }} differed from the source'
           runbook_url: docs/operations.md#rocinantelinkdiverged

@@ -1,4 +1,5 @@
-# What prometheus.yml needs: each node's REST address, and the rules. The job's name is what the rules and the dashboard expect.
+# An excerpt for prometheus.yml with the nodes' REST addresses and the rules. The rules and the dashboard expect this
+# job name.
 # The Ansible collection generates the job from the inventory: playbooks/prometheus.yml.
 rule_files: [rocinante.rules.yml]
 scrape_configs:

@@ -1,11 +1,11 @@
-# A pod asks the API how many replicas there shall be, and keeps a record that the cluster has begun. It may do nothing else.
+# A pod may only read the desired replica count and record that the cluster has been bootstrapped.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: rocinante
 automountServiceAccountToken: false
 ---
-# The record: `rocinante pod` writes it. With it, no node that lost its volume takes part in a new cluster.
+# The bootstrap record, written by `rocinante pod`. It prevents a node that lost its volume from forming a new cluster.
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -1,4 +1,4 @@
-# Drained hosts wait until the node before has caught up.
+# A drain waits until the previously evicted node has caught up.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -1,9 +1,9 @@
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
-# The addresses in rocinante.yaml have the namespace, too.
+# The addresses in rocinante.yaml also contain the namespace.
 namespace: rocinante
 resources: [namespace.yaml, account.yaml, services.yaml, statefulset.yaml, budget.yaml]
-# Its name has a hash of the content: a changed file restarts the pods one by one.
+# The name includes a hash of the content, so a changed file triggers a rolling restart.
 configMapGenerator:
   - name: rocinante-config
     files: [rocinante.yaml]

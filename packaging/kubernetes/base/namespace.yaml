@@ -3,5 +3,5 @@ kind: Namespace
 metadata:
   name: rocinante
   labels:
-    # Nothing here needs more.
+    # No pod in this namespace needs more privileges.
     pod-security.kubernetes.io/enforce: restricted

@@ -1,4 +1,4 @@
-# Gives each pod a name of its own: rocinante-0.rocinante, …
+# Gives each pod a stable DNS name: rocinante-0.rocinante, …
 apiVersion: v1
 kind: Service
 metadata:
@@ -12,7 +12,7 @@ spec:
     - {name: grpc, port: 35001, targetPort: grpc}
     - {name: rest, port: 8001, targetPort: rest}
 ---
-# For clients and agents: any node that is ready. It tells them the others.
+# For clients and agents. Routes to any ready node, from which they discover the others.
 apiVersion: v1
 kind: Service
 metadata:

@@ -3,10 +3,10 @@ kind: StatefulSet
 metadata:
   name: rocinante
 spec:
-  # `kubectl scale` changes it, and the members follow: 3 or 5; 0 stops the cluster, which goes on later with as many as before.
+  # Membership follows `kubectl scale`. Use 3 or 5. 0 stops the cluster; resume it with the previous count.
   replicas: 3
   serviceName: rocinante
-  # All at once: none of the first three is ready alone. Updates go one by one all the same.
+  # Start all pods together, because none of the first three is ready without a quorum. Updates are still rolling.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app.kubernetes.io/name: rocinante}
@@ -20,9 +20,9 @@ spec:
     spec:
       serviceAccountName: rocinante
       automountServiceAccountToken: true
-      # Otherwise variables like ROCINANTE_CLIENTS_PORT come in.
+      # Otherwise Kubernetes injects variables like ROCINANTE_CLIENTS_PORT.
       enableServiceLinks: false
-      # A pod that is scaled away first leaves the cluster (60 s at most), then stops (45 s at most).
+      # On scale-down a pod first leaves the cluster (up to 60 s), then stops (up to 45 s).
       terminationGracePeriodSeconds: 150
       securityContext:
         runAsNonRoot: true
@@ -31,7 +31,7 @@ spec:
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      # One node a host, as far as there are hosts. Hosts that take no pods (a control plane, a dead one) do not count.
+      # One node per host, if there are enough hosts. Tainted hosts (control plane, failed) are not counted.
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -56,32 +56,33 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: ROCINANTE_ADDRESS
               value: $(ROCINANTE_NAME).rocinante.$(NAMESPACE).svc
-            # All addresses of the pod; "::" where pods have IPv6.
+            # All addresses of the pod; "::" if pods have IPv6.
             - name: ROCINANTE_LISTEN
               value: 0.0.0.0
           ports:
             - {name: grpc, containerPort: 35001}
             - {name: rest, containerPort: 8001}
-          # It answers at once, also while it reads its data, which takes minutes for many millions of flows.
+          # /livez responds immediately, even while the node loads its data, which takes minutes for many millions of
+          # flows.
           startupProbe:
             httpGet: {path: /livez, port: rest}
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 900
-          # A node that catches up lives, and is not ready.
+          # A node that is catching up is live, but not ready.
           livenessProbe:
             httpGet: {path: /livez, port: rest}
             periodSeconds: 10
             timeoutSeconds: 10
             failureThreshold: 6
-          # Not before the node counts again: then the next one may be restarted.
+          # Ready only once the node has caught up, because readiness allows the next pod to be restarted.
           readinessProbe:
             httpGet: {path: "/readyz?caught_up", port: rest}
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 2
           resources:
-            # Under load a node needs a core of its own.
+            # Under load a node needs a dedicated core.
             requests: {cpu: 500m, memory: 1Gi}
             limits: {memory: 4Gi}
           securityContext:
@@ -91,12 +92,12 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/rocinante}
             - {name: config, mountPath: /etc/rocinante, readOnly: true}
-            # REST keeps bodies above 1 MiB in a file while they arrive.
+            # The REST API spools request bodies above 1 MiB to a file.
             - {name: tmp, mountPath: /tmp}
       volumes:
         - name: config
           projected:
-            # Others than owner and group may not read tokens and keys.
+            # Tokens and keys must not be world-readable.
             defaultMode: 0440
             sources:
               - configMap: {name: rocinante-config}

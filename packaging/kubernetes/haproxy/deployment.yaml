@@ -14,7 +14,7 @@ spec:
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
-        # May read the secrets.
+        # Grants read access to the secrets.
         fsGroup: 10001
         seccompProfile: {type: RuntimeDefault}
       topologySpreadConstraints:
@@ -23,8 +23,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: {app.kubernetes.io/name: haproxy}
-      # A container of this list that always restarts runs beside the others, starts before them and ends after them
-      # (Kubernetes 1.29 or later).
+      # A native sidecar (Kubernetes 1.29 or later): it starts before the other containers and stops after them.
       initContainers:
         - name: agent
           image: rocinante
@@ -70,7 +69,7 @@ spec:
       volumes:
         - name: run
           emptyDir: {}
-        # Only ../secured has them. The agent looks for both files.
+        # These secrets exist only with ../secured. The agent checks for both files.
         - name: secrets
           projected:
             defaultMode: 0440
@@ -80,7 +79,7 @@ spec:
         - name: config
           configMap: {name: haproxy}
 ---
-# Drained hosts leave one of them.
+# A drain keeps one HAProxy running.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -1,4 +1,4 @@
-# An example to begin with: two HAProxys, each with an agent beside it, that share a stick table by the cluster of ../base.
+# Example: two HAProxy pods, each with an agent sidecar, that share a stick table through the cluster in ../base.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: rocinante

@@ -3,5 +3,5 @@
 - {op: remove, path: /spec/template/spec/containers/0/startupProbe}
 - {op: remove, path: /spec/template/spec/containers/0/livenessProbe}
 - {op: remove, path: /spec/template/spec/containers/0/readinessProbe}
-# `sleep` does not hear SIGTERM.
+# `sleep` ignores SIGTERM as PID 1.
 - {op: replace, path: /spec/template/spec/terminationGracePeriodSeconds, value: 1}

@@ -1,4 +1,4 @@
-# The pods with their volumes, and without a node: to put a backup into them. docs/kubernetes.md has the steps.
+# Runs the pods with their volumes but without a node, to restore a backup into them. See docs/kubernetes.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../base]

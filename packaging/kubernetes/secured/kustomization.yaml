@@ -1,5 +1,5 @@
-# TLS on every port, and access tokens. It needs two secrets, which docs/kubernetes.md tells how to make:
-# rocinante-tls (ca.crt, tls.crt, tls.key, as cert-manager makes them) and rocinante-tokens (tokens).
+# Enables TLS on every port and access tokens. Requires two secrets (see docs/kubernetes.md): rocinante-tls (ca.crt,
+# tls.crt and tls.key, as created by cert-manager) and rocinante-tokens (tokens).
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: rocinante

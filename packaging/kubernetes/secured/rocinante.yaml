@@ -1,7 +1,7 @@
-# The cluster. docs/operations.md and packaging/rocinante.example.yaml have every option.
+# The cluster configuration. See docs/operations.md and packaging/rocinante.example.yaml for all options.
 #
-# The controllers are those that begin the cluster, and stay as they are when you scale: further pods add themselves. A
-# node's id follows from its address, so an address is for life.
+# `controllers` lists the bootstrap members. Do not change it when you scale: additional pods join automatically. A
+# node's ID is derived from its address, so the address is permanent.
 artifact:
   cluster:
     name: rocinante
@@ -10,7 +10,7 @@ artifact:
       - {name: rocinante-1, address: rocinante-1.rocinante.rocinante.svc, port: 35001, rest: 8001}
       - {name: rocinante-2, address: rocinante-2.rocinante.rocinante.svc, port: 35001, rest: 8001}
     flows:
-      # 1 GiB: the memory of a pod (statefulset.yaml) must be four times that.
+      # 1 GiB. The pod's memory limit (statefulset.yaml) must be four times this value.
       maxBytes: 1073741824
     rest:
       allowedHosts: [rocinante-clients, rocinante-clients.rocinante, rocinante-clients.rocinante.svc]

@@ -1,4 +1,5 @@
-# Besides ../ for ../../secured: Prometheus trusts its authority, and presents the token of the secret rocinante-metrics.
+# Use together with ../ for ../../secured. Prometheus trusts the cluster's CA, and presents the token in the secret
+# rocinante-metrics.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:
