@@ -1,3 +1,4 @@
-"""The replicated state machine: commands in, outcomes and events out. PURE and deterministic (`machine.py`)."""
+"""The replicated state machine, which applies commands and produces outcomes and events (`machine.py`). It is
+deterministic and performs no I/O."""
 
 __all__: list[str] = []

@@ -1,9 +1,8 @@
-"""Carries out the commands of log entries on one state, one entry at a time. Each command takes effect completely or
-not at all.
+"""Applies the commands of committed log entries to the replicated state, one entry at a time. Each command is atomic.
 
-A refusal (a RocinanteError) is an outcome like any other, and is kept for a retry too. Any other exception is a bug. It
-goes on to the caller and stops the node, because a state machine that went on after it might differ from the others.
-"""
+A rejection (a `RocinanteError`) is a regular outcome and is cached for retries like any result. Any other exception is
+a bug. It propagates to the caller and stops the node, because a state machine that continued could diverge from the
+other replicas."""
 
 from __future__ import annotations
 
@@ -52,14 +51,15 @@ _CLOSE: Final = int(Kind.SESSION_CLOSE)
 _NOW: Final = struct.Struct(">Q")
 _EVENTS_OVERHEAD_BYTES: Final = 200
 _TUPLE: Final[Any] = tuple.__new__
-"""Makes named tuples without a call of Python code for each."""
+"""Creates named tuples without running Python code for each instance."""
 _M = TypeVar("_M", bound=Message)
 
 
 class Applier:
+    """Dispatches each command of a log entry to its handler, and collects the outcomes and watch events."""
     def __init__(self, state: State, aside: AbstractContextManager[object]) -> None:
-        """`aside` is entered while a command prepares much and changes nothing yet, so that others may read
-        meanwhile."""
+        """Creates an applier for `state`. The context manager `unlocked` is entered while a command does expensive
+        preparation without modifying the state, so that readers can run concurrently."""
         self._state, self._aside = state, aside
         self._writer = KvWriter(state.store, state.rules, aside, state.leases.check)
         self._single_writes = SingleWrites(state.store, state.leases.check)
@@ -68,9 +68,9 @@ class Applier:
         self._sticks: list[StickChange] = []
         self._size_bytes = 0
         self._index = self._term = 0
-        """The position of the entry that is being applied."""
+        """Index and term of the log entry that is being applied."""
         self.flow_records = 0
-        """The records of all applied batches. It is for metrics, and not a part of the state."""
+        """Total number of flow records applied. Used for metrics only, and not replicated."""
         self._handlers: dict[int, tuple[int, Callable[[memoryview], Result | bytes]]] = {
             Kind.KV_PUT: (1, self._writing(rpc_pb2.PutRequest, self._writer.put)),
             Kind.KV_DELETE: (1, self._writing(rpc_pb2.DeleteRangeRequest, self._writer.delete)),
@@ -106,12 +106,12 @@ class Applier:
             Kind.LINK_REWIND: (5, partial(recovery.rewind, state)),
             Kind.LINK_RECOVER: (5, self._by(recovery.recover)),
         }
-        """For each kind of command, the first rules that know it, and its handler."""
+        """Maps each command kind to the first cluster version that supports it and to its handler."""
         self._handlers.update(time_correction.handlers(state, self._handlers))
 
     def end(self) -> None:
-        """Called when another state has replaced this one. It breaks the reference cycles, so that the memory and the
-        store of keys are freed after the last read, and not when the garbage collector comes."""
+        """Breaks the reference cycles of a state that has been replaced. Its memory and key store are then freed after
+        the last read, instead of at the next garbage collection."""
         rules = self._state.rules
         self._state.sticks.rules = lambda: rules
         self._state.store.on_leased = lambda _leased: None
@@ -119,7 +119,7 @@ class Applier:
         self._handlers = {}
 
     def apply(self, index: int, term: int, data: bytes) -> Applied:
-        """Applies one entry."""
+        """Applies one log entry, and returns the outcomes of its commands and the resulting events."""
         self._index, self._term, self._state.tables.causal_links = index, term, self._state.rules.causal_links
         if term != self._state.term:
             recovery.end_epoch(self._state, index - 1)
@@ -150,10 +150,10 @@ class Applier:
         return Applied(index, outcomes, events)
 
     def _carry_out(self, data: bytes) -> list[CommandOutcome]:
-        """Carries out the commands of an entry."""
+        """Executes the commands of a log entry in order, and returns their outcomes."""
         runs, at = ([], 0) if self._state.alarms else native.compiled.parse_writes(data)
         try:
-            # All frames are read before the first command is carried out, so that an incomplete entry changes nothing.
+            # Parse all frames before executing the first command, so that a truncated entry changes nothing.
             commands = list(unpack(data, at))
         except CommandError as error:
             return [CommandOutcome(0, 0, InvalidArgument("entry", str(error)))]
@@ -170,8 +170,8 @@ class Applier:
         return outcomes + [CommandOutcome(each.session, each.seq, self._command(each)) for each in commands]
 
     def move_on(self, index: int, term: int, data: bytes) -> None:
-        """Applies a RULES entry. Later entries are applied by the new rules. Raises ValueError if this version does not
-        know them."""
+        """Applies a RULES log entry, which upgrades the cluster version for all later entries. Raises ValueError if
+        this release does not support the new version."""
         number = decode_rules(data)
         if term != self._state.term:
             recovery.end_epoch(self._state, index - 1)
@@ -179,7 +179,7 @@ class Applier:
             rules, before = rules_of(number), self._state.rules
             self._state.rules = self._writer.rules = rules
             if rules.by_uptime and not before.by_uptime:
-                self._state.uptime_ms = self._state.now_ms  # so sessions are as idle as before
+                self._state.uptime_ms = self._state.now_ms  # preserves the idle time of sessions
                 self._state.leases.move_on(index)
             if rules.stamps_in_steps and not before.stamps_in_steps:
                 self._state.keys.move_on()
@@ -217,22 +217,23 @@ class Applier:
         return outcome
 
     def _result(self, kind: int, body: memoryview) -> Result | bytes:
-        """Carries out a command by itself. Raises InvalidArgument for a kind that the present rules do not know."""
+        """Executes one command without session handling. Raises InvalidArgument if the current cluster version does not
+        support its kind."""
         if self._state.alarms:
             etcd_alarms.check(self._state.alarms, kind, body)
         if (write := native.compiled.parse_write(kind, body)) is not None:
             return self._single_writes.decide([write])[0]
-        if kind != Kind.AS_OF:  # it only surrounds another command
+        if kind != Kind.AS_OF:  # AS_OF only wraps another command
             self._settle()
         since, handler = self._handlers.get(kind, (0, None))
         if handler is None or self._state.rules.number < since:
             raise InvalidArgument("kind", f"{kind} is not a command that this version knows")
         return handler(body)
 
-    # --- one handler for each kind of command; it changes everything, or raises and changes nothing
+    # --- Command handlers. Each one either applies its command completely, or raises and changes nothing.
 
     def _settle(self) -> None:
-        """Carries out the writes of this entry that were only decided so far."""
+        """Commits the single-key writes of the current entry that have been evaluated but not yet stored."""
         if (made := self._single_writes.settle()) is None:
             return
         state = self._state
@@ -260,7 +261,8 @@ class Applier:
     def _writing(
         self, message: type[_M], write: Callable[[_M], tuple[Result, KvChanges | None]]
     ) -> Callable[[memoryview], Result]:
-        """The handler of a command that writes keys."""
+        """Builds a command handler that parses a key-value request, executes it with `write` and records the
+        changes."""
 
         def handle(body: memoryview) -> Result:
             response, changes = write(_parse(message, body))
@@ -281,7 +283,7 @@ class Applier:
         return None
 
     def _end_lease(self, identifier: int, *, is_expiry: bool = False) -> int:
-        """Ends a lease and deletes its keys. Returns their number."""
+        """Revokes a lease and deletes its keys. Returns the number of deleted keys."""
         leases = self._state.leases
         with self._aside:
             while leases.look_up(identifier):
@@ -296,17 +298,18 @@ class Applier:
         return self._state.leases.renew(identifiers, *self._renewed_at(now_ms))
 
     def _renewed_at(self, now_ms: int) -> tuple[int, int]:
-        """The cluster's time and the index, as `leases.grant` takes them."""
+        """Returns the cluster time and log index to record for a lease grant or renewal. The index is 0 if leases do
+        not expire by uptime."""
         return max(now_ms, self._state.now_ms), self._index if self._state.rules.by_uptime else 0
 
     def _lease_expire(self, body: memoryview) -> Result:
-        """Ends leases by rules 2. After the entry that brings newer rules, a late command of this kind does nothing,
-        because its time is of another clock."""
+        """Expires leases under cluster version 2. After an upgrade, a delayed LEASE_EXPIRE command is ignored, because
+        its timestamp is from a different clock."""
         now_ms, identifiers = read_leases(body)
         return 0 if self._state.rules.by_uptime else self._end_leases(identifiers, now_ms)
 
     def _uptime(self, body: memoryview) -> Result:
-        """Moves the uptime forward, and ends expired leases. Returns their number."""
+        """Advances the cluster uptime, and expires sessions and leases. Returns the number of expired leases."""
         said, over = read_uptime(body)
         state = self._state
         if said.term != self._term:
@@ -318,7 +321,7 @@ class Applier:
         return self._end_leases(over, said.uptime_ms)
 
     def _end_leases(self, identifiers: list[int], now_ms: int) -> int:
-        """Ends those of these leases that have expired at `now_ms`. Returns their number."""
+        """Revokes the listed leases that have expired at `now_ms`, and returns how many were revoked."""
         leases, ended, deleted = self._state.leases, 0, 0
         for identifier in identifiers:
             lease = leases.all.get(identifier)
@@ -357,7 +360,7 @@ class Applier:
     def _by(
         self, change: Callable[[FlowTables, bytes], tuple[int, list[FlowChanges]]]
     ) -> Callable[[memoryview], Result]:
-        """The handler of a command that only changes flows. Its result is their number."""
+        """Builds a handler for a command that modifies only flows. The handler returns the number of affected flows."""
 
         def handle(body: memoryview) -> Result:
             count, changes = change(self._state.tables, bytes(body))
@@ -430,14 +433,14 @@ class Applier:
 
 
 def _is_as_of_before(outcome: Result | RocinanteError) -> bool:
-    """Whether a command was refused because users or roles have changed since it was made. Such an outcome is not kept,
-    so that the command may be made again with the same session and seq."""
+    """Returns whether a command was rejected because users or roles changed after it was created. Such an outcome is
+    not cached, so that the command can be rebuilt with the same session and sequence number."""
     return isinstance(outcome, InvalidArgument) and outcome.message == OLD_REVISION
 
 
 def _parse(message: type[_M], body: memoryview) -> _M:
-    """Decodes a request. The error does not repeat protobuf's text, which may change with its version: outcomes must be
-    the same on all nodes."""
+    """Parses a protobuf request. The error omits protobuf's own message, which can differ between library versions,
+    because outcomes must be identical on all nodes."""
     try:
         return message.FromString(bytes(body))
     except DecodeError:

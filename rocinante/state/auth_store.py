@@ -1,12 +1,11 @@
-"""The users and roles that clients make, as in etcd. They say which keys each user may read and write.
+"""The replicated store of etcd-compatible users and roles, which define the keys that each user may read and write.
 
-An `Accounts` never changes. Each command replaces it by another one, so readers need no lock. `server/auth/policy.py`
-derives the rights of a caller from it. The log and the state have only the hash of a password, which a node makes
-beforehand (`server/api/grpc/etcd/auth.py`).
+`AuthStore` is immutable. Each command replaces it with a new instance, so readers need no lock. `server/auth/policy.py`
+derives a caller's permissions from it. The log and the state contain only password hashes, which a node computes before
+it proposes the command (`server/api/grpc/etcd/auth.py`).
 
-A user's writes go into commands of the kind AS_OF. Such a command is refused if users or roles have changed since it
-was made. So nothing is written after the entry that took away the right to it.
-"""
+A user's writes are wrapped in AS_OF commands, which are rejected if users or roles changed after the command was
+created. A write therefore never takes effect after the entry that revoked its permission."""
 
 from __future__ import annotations
 
@@ -24,12 +23,12 @@ from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.state import bounds
 
 ROOT: Final = "root"
-"""The user that must exist before authentication can be turned on, and the role that may do everything."""
+"""Name of the user that must exist before authentication can be enabled, and of the role that has all permissions."""
 OLD_REVISION: Final = "etcdserver: revision of auth store is old"
 
 
 class Grant(NamedTuple):
-    """The right to a range of keys, as in etcd. `kind` is an `auth_pb2.Permission.Type`."""
+    """An etcd permission on a key range. `kind` is an `auth_pb2.Permission.Type`."""
 
     key: bytes
     range_end: bytes
@@ -37,31 +36,32 @@ class Grant(NamedTuple):
 
 
 class User(NamedTuple):
+    """The password hash and roles of an etcd user."""
     secret: str = ""
-    """The hash of the password; "" for a user without one, who presents a certificate."""
+    """The password hash. Empty for a user who has no password and authenticates with a certificate."""
     roles: tuple[str, ...] = ()
-    """Sorted by name."""
+    """Names of the user's roles, sorted."""
 
 
 @dataclass(frozen=True, slots=True)
 class Accounts:
-    """See the module."""
+    """An immutable set of etcd users and roles, with the auth revision and whether authentication is enabled."""
 
     enabled: bool = False
-    """Whether callers must authenticate to use keys."""
+    """Whether clients must authenticate to access keys."""
     revision: int = 1
-    """Grows by one with each change."""
+    """The auth revision, which is incremented by every change to users or roles."""
     users: Mapping[str, User] = field(default_factory=dict)
     roles: Mapping[str, tuple[Grant, ...]] = field(default_factory=dict)
 
     def user(self, name: str) -> User:
-        """The user of this name. Raises FailedPrecondition if there is none."""
+        """Returns the user with this name. Raises FailedPrecondition if it does not exist."""
         if name not in self.users:
             raise FailedPrecondition("etcdserver: user name not found")
         return self.users[name]
 
     def role(self, name: str) -> tuple[Grant, ...]:
-        """The grants of the role of this name. Raises FailedPrecondition if there is none."""
+        """Returns the key permissions of the named role. Raises FailedPrecondition if the role does not exist."""
         if name not in self.roles:
             raise FailedPrecondition("etcdserver: role name not found")
         return self.roles[name]
@@ -74,8 +74,8 @@ class Accounts:
 
 
 def changed(accounts: Accounts, request: Message) -> Accounts:
-    """Applies a request to the users and roles. Returns the same object if nothing changes. Raises InvalidArgument,
-    FailedPrecondition, ResourceExhausted, with etcd's texts."""
+    """Applies an etcd auth request and returns the updated store, or the same object if nothing changed. Raises
+    InvalidArgument, FailedPrecondition or ResourceExhausted, with etcd's error messages."""
     made = _CHANGES[type(request)](accounts, request)
     return made if made is accounts else replace(made, revision=accounts.revision + 1)
 
@@ -110,7 +110,7 @@ def _delete_user(accounts: Accounts, request: pb.AuthUserDeleteRequest) -> Accou
 
 
 def _change_password(accounts: Accounts, request: pb.AuthUserChangePasswordRequest) -> Accounts:
-    """A user without a password, who presents a certificate, does not get one."""
+    """Replaces a user's password hash. A user who authenticates only by certificate remains without a password."""
     user = accounts.user(request.name)
     return accounts._with_user(request.name, user._replace(secret=user.secret and _secret(request)))
 
@@ -146,7 +146,7 @@ def _add_role(accounts: Accounts, request: pb.AuthRoleAddRequest) -> Accounts:
 
 
 def _delete_role(accounts: Accounts, request: pb.AuthRoleDeleteRequest) -> Accounts:
-    """The role's users lose it, too. A later role with the same name is not theirs."""
+    """Deletes a role and revokes it from all users, so that they do not inherit a later role with the same name."""
     _check_root(accounts, is_root=request.role == ROOT)
     accounts.role(request.role)
     return replace(
@@ -182,7 +182,7 @@ def _revoke(accounts: Accounts, request: pb.AuthRoleRevokePermissionRequest) -> 
 
 
 def _check_root(accounts: Accounts, *, is_root: bool) -> None:
-    """Keeps `root` and its role while authentication is on, so that nobody can lock everybody out."""
+    """Rejects removal of the `root` user or role while authentication is enabled, which could lock out all clients."""
     if is_root and accounts.enabled:
         raise InvalidArgument("", "etcdserver: invalid auth management")
 
@@ -216,14 +216,14 @@ _CHANGES: Final[dict[type[Message], Callable[[Accounts, Any], Accounts]]] = {
 }
 
 
-# --- the body of the command AUTH
+# --- Body of the AUTH command
 
 _REQUESTS: Final = tuple(_CHANGES)
-"""The log has the position of a request's type in this tuple, so new types may only be appended."""
+"""The auth request types. Log entries identify a type by its position in this tuple, so new types must be appended."""
 
 
 def encode_change(request: Message) -> bytes:
-    """The body of an AUTH command: u8 number of the request's type | the request."""
+    """Encodes the body of an AUTH command: `u8 request type | serialized request`."""
     return bytes((_REQUESTS.index(type(request)),)) + request.SerializeToString()
 
 
@@ -237,24 +237,25 @@ def read_change(body: bytes | memoryview) -> Message:
         raise InvalidArgument("request", f"is not a {_REQUESTS[body[0]].DESCRIPTOR.full_name}") from None
 
 
-# --- snapshots
+# --- Snapshot encoding
 
 _HEAD: Final = struct.Struct(">?Q")
 _ITEM: Final = struct.Struct(">?I")
 
 
 def encode_head(accounts: Accounts) -> bytes:
-    """u8 enabled | u64 revision"""
+    """Encodes the auth store's snapshot header: `u8 enabled | u64 revision`."""
     return _HEAD.pack(accounts.enabled, accounts.revision)
 
 
 def account_items(accounts: Accounts) -> Iterator[bytes]:
-    """u8 is a role | u32 length | authpb.User or authpb.Role: users, then roles, in order of their names."""
+    """Yields a snapshot record for each user and then for each role, sorted by name. The layout is `u8 is_role | u32
+    length | authpb.User or authpb.Role`."""
     for name, user in sorted(accounts.users.items()):
         message: Message = auth_pb2.User(name=name.encode(), password=user.secret.encode(), roles=user.roles)
         yield _item(message, is_role=False)
     for name, grants in sorted(accounts.roles.items()):
-        permissions = [auth_pb2.Permission(key=key, range_end=end, permType=kind) for key, end, kind in grants]  # type: ignore[arg-type]  # a number is one
+        permissions = [auth_pb2.Permission(key=key, range_end=end, permType=kind) for key, end, kind in grants]  # type: ignore[arg-type]  # the enum accepts an int
         yield _item(auth_pb2.Role(name=name.encode(), keyPermission=permissions), is_role=True)
 
 
@@ -269,7 +270,7 @@ def read_head(payload: bytes) -> Accounts:
 
 
 def read_items(accounts: Accounts, payload: bytes) -> Accounts:
-    """Returns the accounts with the users and roles of one more section. Raises ValueError."""
+    """Decodes the users and roles of one snapshot section, and returns the store with them added. Raises ValueError."""
     users, roles = dict(accounts.users), dict(accounts.roles)
     at = 0
     while at < len(payload):
@@ -286,5 +287,5 @@ def read_items(accounts: Accounts, payload: bytes) -> Accounts:
             user = auth_pb2.User.FromString(content)
             users[user.name.decode()] = User(user.password.decode(), tuple(user.roles))
     if at != len(payload):
-        raise ValueError("a user or a role is cut off")
+        raise ValueError("a user or role record is truncated")
     return replace(accounts, users=users, roles=roles)

@@ -1,24 +1,24 @@
-"""The commands of the state machine with their outcomes, and the format in which a log entry carries them.
+"""The commands of the state machine, their outcomes, and their encoding in Raft log entries.
 
-An entry's data is a sequence of frames, `u32 length | command`, so that the driver can put all waiting commands into
-one entry without decoding them. A command is encoded once, with its frame, by the node that proposes it; the same bytes
-go to the log, to the peers and here.
+The data of an entry is a sequence of frames, `u32 length | command`, so the driver can batch all pending commands into
+one entry without decoding them. The proposing node encodes and frames a command once, and the same bytes go to the log,
+the peers and the state machine.
 
     command = u8 kind | u64 session | u64 seq | u64 ack | body          (big endian, header 25 bytes)
 
-`session` and `seq` name the request (dissertation, section 6.3). Every command of a session is applied at most once,
-and a retry gets the cached result. `ack` says that the client has received the results of all lower seqs, so that they
-can be forgotten. `session` 0 marks the commands of the system itself (expiry, clock), which are idempotent. Each node
-has a session of its own, the *gateway session*, for commands that arrive without a client session. So it may safely
-propose them again after a change of leader.
+`session` and `seq` identify the request (Raft dissertation, section 6.3). Each command of a session is applied at most
+once, and a retry receives the cached result. `ack` confirms that the client has received the results of all lower
+sequence numbers, which can then be discarded. Session 0 marks internal commands (expiry, clock), which are idempotent.
+Each node has its own *node session* for commands that arrive without a client session, so it can safely propose them
+again after a leader change.
 
-The result or the error of a command has an encoding, too. Sessions keep it for a retry, and snapshots contain it.
+The outcome of a command, a result or an error, is also encoded. Sessions cache it for retries, and snapshots contain
+it.
 
     u8 tag | content     tags 0 None, 1 int (u64), 2.. a response (protobuf), 64.. an error (u16 length | field | text)
 
-These messages have no maps, so their bytes are the same on all nodes. A result is kept as bytes, so that a caller
-who changes the object that it got does not change the kept result.
-"""
+The response messages contain no maps, so they serialize identically on all nodes. Results are cached as bytes, so a
+caller that modifies the returned object cannot alter the cache."""
 
 from __future__ import annotations
 
@@ -40,95 +40,103 @@ _LENGTH: Final = struct.Struct(">I")
 _AS_OF: Final = struct.Struct(">QB")
 HEADER_BYTES: Final = _HEADER.size
 FRAME_BYTES: Final = _LENGTH.size + HEADER_BYTES
-"""The bytes of a frame before the body of its command."""
+"""Size of the length prefix and header that precede a command's body."""
 
 
 class Kind(IntEnum):
-    """The kinds of commands. The text under each is the layout of its `body`, or its effect."""
+    """The types of state machine commands. Each member's docstring gives the layout of the command body or its
+    effect."""
 
     KV_PUT = 1
-    """etcdserverpb.PutRequest"""
+    """Writes a key. Body: `etcdserverpb.PutRequest`."""
     KV_DELETE = 2
-    """etcdserverpb.DeleteRangeRequest"""
+    """Deletes a key range. Body: `etcdserverpb.DeleteRangeRequest`."""
     KV_TXN = 3
-    """etcdserverpb.TxnRequest"""
+    """Executes a transaction. Body: `etcdserverpb.TxnRequest`."""
     KV_COMPACT = 4
-    """etcdserverpb.CompactionRequest"""
+    """Compacts the key history. Body: `etcdserverpb.CompactionRequest`."""
     KV_REFUSED = 5
-    """Empty. From rules 3 on, it takes the place of a KV_DELETE or KV_TXN whose deleted values (`prev_kv`) are too
-    large for an answer. So no other try of the same request is carried out later."""
+    """Replaces a KV_DELETE or KV_TXN whose previous values (`prev_kv`) are too large for a response, so that no other
+    attempt of the same request is executed later. The body is empty. Requires cluster version 3."""
     FLOW_PUT = 16
-    """u8 length | origin | flow batch (flows/batch.py)"""
+    """Writes a batch of flows. Body: `u8 length | origin | flow batch` (`flows/batch.py`)."""
     FLOW_DELETE = 17
-    """u8 length | origin | u32 count | (u8 length | key)…  ; origin "" deletes under every origin"""
+    """Deletes flows by key, from all origins if the origin is empty. Body: `u8 length | origin | u32 count | (u8 length
+    | key)…`."""
     FLOW_EXPIRE = 18
-    """u64 now (unix ms) | u8 key width | u32 first row | u32 row after the last | u8 length | origin : drops the flows
-    in these rows whose deadline is <= now"""
+    """Removes the flows in a row range whose deadline is at or before `now`. Body: `u64 now (unix ms) | u8 key width |
+    u32 first row | u32 end row (exclusive) | u8 length | origin`."""
     FLOW_DELETE_WHERE = 19
-    """u8 key width | u32 first row | u32 row after the last | u8 length | origin | filter (flows/filter.py):
-    deletes the flows in these rows that match the filter"""
+    """Deletes the flows in a row range that match a filter (`flows/filter.py`). Body: `u8 key width | u32 first row |
+    u32 end row (exclusive) | u8 length | origin | filter`."""
     FLOW_END = 20
-    """u64 now (unix ms) | body of a FLOW_DELETE : from rules 5 on, ends flows in all linked datacenters"""
+    """Ends flows in all linked datacenters. Body: `u64 now (unix ms) | FLOW_DELETE body`. Requires cluster version
+    5."""
     FLOW_UPDATE = 21
-    """options (flow_update.py) | body of a FLOW_PUT : from rules 5 on, a conditional or partial write"""
+    """Writes flows conditionally or partially. Body: `options | FLOW_PUT body` (`flow_update.py`). Requires cluster
+    version 5."""
     SESSION_OPEN = 32
-    """empty; opens `session`. Opening it again has no effect."""
+    """Opens the client session named in the command header, unless it is already open. The body is empty."""
     SESSION_CLOSE = 33
-    """empty; closes `session`"""
+    """Closes the client session named in the command header. The body is empty."""
     CLOCK = 34
-    """u64 now (unix ms): moves the cluster's time forward. By rules 1 and 2, sessions that have been idle for too long
-    end."""
+    """Advances the cluster time. In cluster versions 1 and 2 it also expires idle sessions. Body: `u64 now (unix
+    ms)`."""
     CLOCK_SET = 35
-    """u64 earlier corrections | u64 wrong time | u64 correct time : from rules 5 on, corrects the cluster's time
-    (time_correction.py)"""
+    """Corrects the cluster time (`time_correction.py`). Body: `u64 previous corrections | u64 wrong time | u64 correct
+    time`. Requires cluster version 5."""
     CLOCK_FENCE = 36
-    """u64 corrections | u8 kind | body : runs the inner command, unless the time has been corrected again since"""
+    """Executes the wrapped command unless the cluster time was corrected again after the command was created. Body:
+    `u64 corrections | u8 kind | body`."""
     LINK_INCARNATION = 48
-    """Gives this cluster the number by which other datacenters know it. The LINK_* commands exist from rules 2 on;
-    links/commands.py has their bodies."""
+    """Sets the incarnation, the ID by which other datacenters identify this cluster. The LINK_* commands require
+    cluster version 2, and `links/commands.py` defines their bodies."""
     LINK_IMPORT = 49
-    """applies changes of a linked origin, and records how far they were taken over"""
+    """Applies changes from a linked origin and advances the link's position."""
     LINK_SWEEP = 50
-    """deletes those of these rows that were missing in the whole table from the source"""
+    """Deletes the flows in a row range that were missing from the source's last full sync."""
     LINK_SET = 51
-    """pauses or resumes a link, begins it anew, or forgets it"""
+    """Pauses, resumes, resyncs or removes a link."""
     LINK_TAKE = 52
-    """moves the flows of another origin in these rows to this cluster's own origin"""
+    """Takes over another origin's flows in a row range by moving them to the local origin."""
     LINK_KEYS = 53
-    """sets the prefixes of the keys that are linked to other datacenters"""
+    """Sets the prefixes of the keys that are replicated to other datacenters."""
     LINK_TIME = 54
-    """the time at which the later commands of this entry were written, for the stamps of linked keys"""
+    """Sets the write time with which the following commands of the log entry stamp replicated keys."""
     LINK_EPOCH = 55
-    """u64 id : starts an epoch of the log (tables/link_history.py). This one and the next two exist from rules 5 on."""
+    """Starts a log epoch (`tables/link_history.py`). Body: `u64 id`. LINK_EPOCH, LINK_REWIND and LINK_RECOVER require
+    cluster version 5."""
     LINK_REWIND = 56
-    """gives a cluster whose log was rewound a new incarnation; links/recovery.py has this body and the next"""
+    """Assigns a new incarnation to a cluster whose log was rewound. `links/recovery.py` defines the body."""
     LINK_RECOVER = 57
-    """merges a part of another datacenter's copy of this cluster's flows into the own table"""
+    """Merges part of another datacenter's replica of this cluster's flows into the local table. `links/recovery.py`
+    defines the body."""
     STICK_PUT = 64
-    """Writes entries of a stick table. The STICK_* commands exist from rules 2 on; sticks/commands.py has their
-    bodies."""
+    """Writes stick table entries. The STICK_* commands require cluster version 2, and `sticks/commands.py` defines
+    their bodies."""
     STICK_CLEAR = 65
-    """clears stick tables, or some keys of them"""
+    """Clears entire stick tables or selected keys."""
     STICK_EXPIRE = 66
-    """drops those of these rows whose deadline has passed"""
+    """Removes the expired stick table entries in a row range."""
     LEASE_GRANT = 80
-    """Creates a lease. The LEASE_* commands exist from rules 2 on; leases.py has their bodies."""
+    """Creates a lease. The LEASE_* commands require cluster version 2, and `leases.py` defines their bodies."""
     LEASE_REVOKE = 81
-    """etcdserverpb.LeaseRevokeRequest"""
+    """Revokes a lease and deletes its keys. Body: `etcdserverpb.LeaseRevokeRequest`."""
     LEASE_KEEP = 82
-    """renews leases for their whole time to live"""
+    """Renews leases for their full TTL."""
     LEASE_EXPIRE = 83
-    """ends those of these leases that have expired; from rules 3 on, UPTIME does so"""
+    """Revokes the listed leases if they have expired. UPTIME replaces this command from cluster version 3."""
     UPTIME = 84
-    """From rules 3 on: the time for which the cluster has had a leader, by the clock of that leader. Leases and
-    sessions end by it."""
+    """Advances the cluster uptime: the total time with a leader, measured by the leader's clock. Leases and sessions
+    expire by it. Requires cluster version 3."""
     AUTH = 96
-    """Changes users and roles. AUTH and AS_OF exist from rules 2 on; auth_store.py has the body of AUTH."""
+    """Modifies users and roles. `auth_store.py` defines the body. AUTH and AS_OF require cluster version 2."""
     AS_OF = 97
-    """u64 revision of users and roles | u8 kind | body : carries out the inner command, unless users or roles have
-    changed since that revision"""
+    """Executes the wrapped command unless users or roles have changed since the specified auth revision. Body: `u64
+    auth revision | u8 kind | body`."""
     ETCD_ALARM = 98
-    """u8 activate | u64 member | u8 alarm type : from rules 5 on, changes one of etcd's alarms (etcd_alarms.py)"""
+    """Activates or deactivates an etcd alarm (`etcd_alarms.py`). Body: `u8 activate | u64 member | u8 alarm type`.
+    Requires cluster version 5."""
 
 
 _OF_USERS: Final = frozenset(
@@ -137,16 +145,18 @@ _OF_USERS: Final = frozenset(
 
 
 class Command(NamedTuple):
+    """A state machine command decoded from a log entry."""
     kind: int
     session: int
     seq: int
     ack: int
     body: memoryview
-    """A view into the entry, not a copy, because a batch of flows may have megabytes."""
+    """The command body, as a view into the log entry. It is not copied because a flow batch can be several
+    megabytes."""
 
 
 class CommandError(ValueError):
-    """The bytes are not a command."""
+    """Raised when bytes cannot be decoded as a command."""
 
 
 def encode(kind: Kind, session: int, seq: int, ack: int, body: bytes | memoryview) -> bytes:
@@ -154,17 +164,17 @@ def encode(kind: Kind, session: int, seq: int, ack: int, body: bytes | memoryvie
 
 
 def framed(kind: Kind, session: int, seq: int, ack: int, body: bytes | memoryview) -> bytes:
-    """The command as an entry has it. The data of an entry is a sequence of such frames."""
+    """Encodes a command with its length prefix. The data of a log entry is a sequence of such frames."""
     return b"".join((_LENGTH.pack(HEADER_BYTES + len(body)), _HEADER.pack(kind, session, seq, ack), body))
 
 
 def unframed(frame: bytes) -> memoryview:
-    """The command in a frame that `framed` made."""
+    """Returns the encoded command in a frame, without the length prefix."""
     return memoryview(frame)[_LENGTH.size :]
 
 
 def decode(data: bytes) -> Command:
-    """Raises CommandError when `data` is shorter than a header."""
+    """Decodes a command without a length prefix. Raises `CommandError` if `data` is shorter than the header."""
     if len(data) < HEADER_BYTES:
         raise CommandError(f"a command has at least {HEADER_BYTES} bytes, this one {len(data)}")
     kind, session, seq, ack = _HEADER.unpack_from(data)
@@ -172,7 +182,7 @@ def decode(data: bytes) -> Command:
 
 
 def pack(commands: Iterable[bytes]) -> bytes:
-    """Joins encoded commands to the data of one entry."""
+    """Frames and concatenates encoded commands into the data of one log entry."""
     parts: list[bytes] = []
     for command in commands:
         parts.append(_LENGTH.pack(len(command)))
@@ -181,13 +191,13 @@ def pack(commands: Iterable[bytes]) -> bytes:
 
 
 def as_of(revision: int, kind: Kind, body: bytes) -> tuple[Kind, bytes]:
-    """Wraps a command of a user, whose rights were checked at this revision of users and roles. With revision 0, the
-    rights do not depend on users and roles, and the command stays as it is."""
+    """Wraps a user's command in an AS_OF command with the auth revision at which its permissions were checked. Revision
+    0 means that the permissions do not depend on users and roles, and leaves the command unwrapped."""
     return (Kind.AS_OF, _AS_OF.pack(revision, kind) + body) if revision and kind in _OF_USERS else (kind, body)
 
 
 def read_as_of(body: bytes | memoryview) -> tuple[int, int, memoryview]:
-    """(revision, kind, body). Raises CommandError."""
+    """Decodes an AS_OF body into (auth revision, inner kind, inner body). Raises `CommandError`."""
     if len(body) < _AS_OF.size:
         raise CommandError("a command of a user is cut off")
     revision, kind = _AS_OF.unpack_from(body)
@@ -195,7 +205,8 @@ def read_as_of(body: bytes | memoryview) -> tuple[int, int, memoryview]:
 
 
 def kinds(data: bytes, at: int = 0) -> Iterator[int]:
-    """The kinds of the commands in one entry from this place on, in order, as far as its frames can be read."""
+    """Yields the kind of each command in a log entry, starting at `offset` and stopping when no further frame can be
+    read."""
     end = len(data) - _LENGTH.size
     while at < end:
         yield data[at + _LENGTH.size]
@@ -203,8 +214,8 @@ def kinds(data: bytes, at: int = 0) -> Iterator[int]:
 
 
 def unpack(data: bytes, at: int = 0) -> Iterator[Command]:
-    """The commands of one entry from this place on, in order. Raises CommandError if the frames do not fill `data`
-    exactly."""
+    """Yields the commands of a log entry in order, starting at `offset`. Raises `CommandError` if the frames do not
+    fill `data` exactly."""
     end = len(data)
     view = memoryview(data)
     while at < end:
@@ -228,12 +239,17 @@ Result = (
     | int
     | None
 )
-"""The result of a command. KV_*: etcd's response, whose header has only `revision`. FLOW_UPDATE: its response. Other
-commands that change flows, stick entries or several leases: how many of them. LINK_INCARNATION, LINK_IMPORT, LINK_SET
-and LINK_KEYS: 1 if the command had an effect, otherwise 0. All others: None."""
+"""The value that a successful command returns.
+
+- KV_*: the etcd response, with only `revision` set in its header.
+- FLOW_UPDATE: its response message.
+- Other commands that modify flows, stick entries or several leases: the number affected.
+- LINK_INCARNATION, LINK_IMPORT, LINK_SET and LINK_KEYS: 1 if the command had an effect, otherwise 0.
+- All others: None.
+"""
 
 Made = Result | RocinanteError | bytes
-"""An outcome, or its bytes."""
+"""The outcome of a command: its value, its error, or the encoded form of either."""
 
 _NONE: Final = b"\x00"
 _INT: Final = struct.Struct(">BQ")
@@ -262,7 +278,7 @@ _FIELD: Final = struct.Struct(">H")
 
 
 def encode_outcome(outcome: Result | RocinanteError) -> bytes:
-    """Encodes a result, or one of the errors of the state machine."""
+    """Encodes a command's result or error for the session cache."""
     if isinstance(outcome, Message):
         return _MESSAGE_TAGS[type(outcome)] + outcome.SerializeToString()
     if outcome is None:
@@ -278,21 +294,21 @@ def encode_outcome(outcome: Result | RocinanteError) -> bytes:
 
 
 def decoded(made: Made) -> Result | RocinanteError:
-    """The outcome, whether it is encoded or not."""
+    """Returns a command's result or error, decoding it first if it is encoded."""
     return decode_outcome(made) if isinstance(made, bytes) else made
 
 
 def encoded_answer(made: Made) -> Made:
-    """The outcome of a request for keys: etcd's encoded response, or an error."""
+    """Converts the outcome of a key-value command to a serialized etcd response, or returns its error."""
     if isinstance(made, bytes) and made[0] in _MESSAGES:
         return made[1:]
     return made.SerializeToString() if isinstance(made, Message) else decoded(made)
 
 
 def decode_outcome(data: bytes) -> Result | RocinanteError:
-    """Decodes an outcome. Raises ValueError for invalid bytes."""
+    """Decodes a cached result or error. Raises ValueError if the data is invalid."""
     if not data:
-        raise ValueError("an outcome has at least one byte")
+        raise ValueError("the encoded outcome is empty")
     tag, content = data[0], data[1:]
     if data == _NONE:
         return None
@@ -300,22 +316,23 @@ def decode_outcome(data: bytes) -> Result | RocinanteError:
         number: int = _INT.unpack(data)[1]
         return number
     if tag in _MESSAGES:
-        return _MESSAGES[tag].FromString(content)  # type: ignore[return-value]  # one of Result's, by the table
+        return _MESSAGES[tag].FromString(content)  # type: ignore[return-value]  # the tag table contains only `CommandValue` types
     if tag in _ERRORS and len(content) >= _FIELD.size:
         (length,) = _FIELD.unpack_from(content)
         field, text = content[2 : 2 + length].decode(), content[2 + length :].decode()
         error = _ERRORS[tag]
         return InvalidArgument(field, text) if error is InvalidArgument else error(text)
-    raise ValueError(f"an outcome with tag {tag} and {len(data)} bytes is not known")
+    raise ValueError(f"invalid encoded outcome: tag {tag}, {len(data)} bytes")
 
 
 class CommandOutcome(NamedTuple):
-    """The outcome of one command. `session` and `seq` are the command's, or 0 and 0 if the entry could not be read."""
+    """The outcome of one command, with its session and sequence number. Both are 0 if the log entry could not be
+    parsed."""
 
     session: int
     seq: int
     made: Made
-    """The result, or its bytes (`encode_outcome`). On most nodes nobody wants to see it."""
+    """The outcome, possibly still encoded (`encode_outcome`), because most nodes never read it."""
 
     @property
     def result(self) -> Result | RocinanteError:
@@ -323,9 +340,9 @@ class CommandOutcome(NamedTuple):
 
 
 class Applied(NamedTuple):
-    """The effect of one entry: the outcomes of its commands, in order, and the events of its changes (None: it changed
-    nothing)."""
+    """The result of applying one log entry: the outcomes of its commands in order, and its change events (None if
+    nothing changed)."""
 
-    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
+    index: int  # type: ignore[assignment]  # shadows tuple.index, which is not used
     outcomes: list[CommandOutcome]
     events: AppliedEvents | None

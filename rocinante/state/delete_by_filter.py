@@ -1,8 +1,8 @@
-"""Deletes the flows that match a filter, step by step. It scans the rows, and makes one command (FLOW_DELETE_WHERE) for
-each range of rows that has matching flows. All replicas carry it out alike. The caller proposes the commands.
+"""Incremental deletion of the flows that match a filter. It scans the table and builds a FLOW_DELETE_WHERE command for
+each row range with matches. The caller proposes the commands, and all replicas apply them identically.
 
-A command names one backend at most. If the filter has a network of backends, each backend in the range that belongs to
-it gets a command of its own. So a flow whose backend has changed meanwhile stays."""
+A command specifies at most one backend. If the filter selects backends by network, each matching backend in the row
+range gets its own command, so a flow whose backend changed after the scan is not deleted."""
 
 from __future__ import annotations
 
@@ -17,33 +17,33 @@ from rocinante.state.machine import StateMachine
 from rocinante.tables.flow_commands import Rows, encode_delete_where
 
 PAGES_MAX: Final = 16
-"""The ranges of FLOW_EXPIRE_ROWS_MAX rows that one step looks at (about 2 ms each with a filter)."""
+"""Maximum number of row ranges scanned per step. Each has `FLOW_EXPIRE_ROWS_MAX` rows and takes about 2 ms with a
+filter."""
 
 
 @dataclass(slots=True)
 class Deletion:
-    """The deletion of the flows that match `asked`, including its origin ("": all origins). `cursor` says where to
-    begin, and later how far the deletion has come."""
+    """The progress of deleting all flows that match `flow_filter`, in the filter's origin or in all origins if that is
+    empty. `cursor` is the start position, and advances with the deletion."""
 
     state: StateMachine
     asked: FlowFilter
     cursor: bytes = b""
     complete: bool = False
-    """Whether all rows were scanned."""
+    """Whether the scan has reached the end of the table."""
     deleted: int = 0
     index: int = 0
-    """The log index of the last command."""
+    """Log index of the most recently applied delete command."""
     looked_at: int = 0
     _behind: bytes = field(default=b"", init=False)
     _bodies: deque[bytes] = field(default_factory=deque, init=False)
-    """The commands for the last range that are not proposed yet."""
+    """Bodies of the commands for the current row range that have not been proposed yet."""
 
     def step(self) -> bytes | None:
-        """The body of the next command. The caller proposes it, and then calls `took`. None: no flow matched in the
-        rows of this step.
+        """Scans for matching flows and returns the body of the next delete command, or None if this step found no
+        match. The caller proposes the command and then calls `record_applied`.
 
-        Raises InvalidArgument for an invalid cursor.
-        """
+        Raises InvalidArgument for an invalid cursor."""
         if self._bodies:
             return self._bodies.popleft()
         for _ in range(PAGES_MAX):
@@ -61,15 +61,16 @@ class Deletion:
         return None
 
     def took(self, index: int, deleted: int) -> None:
-        """Records that the command of the last step was carried out."""
+        """Records that the most recent delete command was applied, and advances the cursor once its row range is
+        done."""
         self.index, self.deleted = index, self.deleted + deleted
         if not self._bodies:
             self._advance()
 
     def _commands(self, rows: Rows) -> Iterator[bytes]:
-        """The commands that delete the matching flows in these rows."""
+        """Yields the bodies of the commands that delete the matching flows in a row range."""
         asked = self.asked
-        if asked.networks:  # networks of the other address family match nothing in these rows
+        if asked.networks:  # networks of the other address family cannot match these rows
             networks = tuple(network for network in asked.networks if network.key_bytes == rows.key_bytes)
             asked = replace(asked, networks=networks)
         if asked.backend is None or not asked.backend.networks:

@@ -1,8 +1,8 @@
-"""The alarms that clients activate through etcd's Maintenance.Alarm, from rules 5 on, and the writes that they block.
+"""Alarms that clients set through etcd's Maintenance.Alarm API, and the writes that they block. Requires cluster
+version 5.
 
-As in etcd, an alarm of any member applies to the whole cluster. NOSPACE blocks commands that add keys or leases, and
-CORRUPT blocks all writes of keys and leases. Flows and stick tables are not affected.
-"""
+As in etcd, an alarm on any member applies to the whole cluster. NOSPACE blocks commands that add keys or leases, and
+CORRUPT blocks all writes to keys and leases. Flows and stick tables are not affected."""
 
 from __future__ import annotations
 
@@ -20,19 +20,20 @@ RULES: Final = 5
 ALARMS_MAX: Final = 256
 ALARM_LAYOUT: Final = struct.Struct(">QB")
 NO_SPACE: Final = "etcdserver: mvcc: database space exceeded"
-"""etcd's text without any addition, because its clients recognize the error by it."""
+"""etcd's error message for the NOSPACE alarm. It must match exactly, because etcd clients identify the error by its
+text."""
 _CHANGE: Final = struct.Struct(">?QB")
 _ADDING: Final = frozenset({Kind.KV_PUT, Kind.LEASE_GRANT})
 _WRITING: Final = frozenset({*_ADDING, Kind.KV_TXN, Kind.KV_DELETE, Kind.KV_COMPACT, Kind.LEASE_REVOKE})
 
 
 def encode_change(member: int, alarm: int, *, activate: bool) -> bytes:
-    """Encodes the body of an ETCD_ALARM."""
+    """Encodes the body of an ETCD_ALARM command."""
     return _CHANGE.pack(activate, member, alarm)
 
 
 def read_change(body: bytes | memoryview) -> tuple[bool, int, int]:
-    """Returns (activate, member, alarm type). Raises InvalidArgument."""
+    """Decodes the body of an ETCD_ALARM command into (activate, member ID, alarm type). Raises InvalidArgument."""
     if len(body) != _CHANGE.size or body[-1] not in (rpc_pb2.NOSPACE, rpc_pb2.CORRUPT):
         raise InvalidArgument("alarm", "expected NOSPACE or CORRUPT")
     activate, member, alarm = _CHANGE.unpack(body)
@@ -40,7 +41,7 @@ def read_change(body: bytes | memoryview) -> tuple[bool, int, int]:
 
 
 def change(state: State, body: memoryview) -> int:
-    """Activates or deactivates an alarm. Returns 1, or 0 if there was none to deactivate."""
+    """Activates or deactivates an alarm. Returns 0 if the alarm to deactivate was not active, otherwise 1."""
     activate, member, alarm = read_change(body)
     before, one = state.alarms, {(member, alarm)}
     if activate and len(before | one) > ALARMS_MAX:
@@ -50,7 +51,7 @@ def change(state: State, body: memoryview) -> int:
 
 
 def check(alarms: Alarms, kind: int, body: memoryview) -> None:
-    """Raises etcd's error if these alarms, which must not be empty, block a command."""
+    """Raises the corresponding etcd error if an active alarm blocks the command. `alarms` must not be empty."""
     if kind in _WRITING and any(alarm == rpc_pb2.CORRUPT for _, alarm in alarms):
         raise DataLoss("etcdserver: corrupt cluster")
     if kind in _ADDING or (kind == Kind.KV_TXN and _may_put(body)):
@@ -61,7 +62,7 @@ def _may_put(body: memoryview) -> bool:
     try:
         pending = [rpc_pb2.TxnRequest.FromString(bytes(body))]
     except DecodeError:
-        return False  # its handler reports the error
+        return False  # the transaction handler reports the error
     while pending:
         txn = pending.pop()
         for operation in (*txn.success, *txn.failure):

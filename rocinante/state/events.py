@@ -1,4 +1,4 @@
-"""The changes of an applied entry, as watchers get them."""
+"""The change events that an applied log entry produces for watchers."""
 
 from __future__ import annotations
 
@@ -11,27 +11,28 @@ from rocinante.state.sticks.commands import StickChange
 from rocinante.tables.events import FlowChanges
 
 _KEPT_VALUES_BYTES: Final = 1024
-"""Events are kept if the values that were read from the disk for them are no larger. A node keeps thousands of changes,
-and their size does not count these values."""
+"""Maximum size of values read from disk for which the built events are cached. A node retains thousands of changes, and
+their accounted size excludes these values."""
 
 
 class Made(NamedTuple):
+    """The etcd events built for one revision."""
     events: tuple[kv_pb2.Event, ...]
     read_bytes: int
-    """The size of the values that were read from the disk for them."""
+    """Size of the values that were read from disk to build the events."""
 
 
 class KvChanges:
-    """All events of one revision, in order. `prev_kv` is set whenever the key had a value before.
+    """The etcd events of one revision, in order. `prev_kv` is set whenever the key had a previous value.
 
-    The messages are made at the first access, because most changes are watched by nobody. All watchers share them, so
-    they must not be changed. They are made again at each access if they have large values from the disk.
-    """
+    The messages are built on first access, because most changes have no watcher. All watchers share them, so they must
+    not be modified. Messages that contain large values from disk are rebuilt on every access."""
 
-    __slots__ = ("_events", "_make", "count", "revision")
+    __slots__ = ("_build", "_events", "count", "revision")
 
     def __init__(self, revision: int, events: tuple[kv_pb2.Event, ...] | Callable[[], Made], count: int = 0) -> None:
-        """`count` is the number of events, if they are not made yet."""
+        """Stores a revision's events, or a callable that builds them lazily. With a callable, `count` is the number of
+        events."""
         self.revision = revision
         self.count = count if callable(events) else len(events)
         self._events: tuple[kv_pb2.Event, ...] | None
@@ -40,7 +41,7 @@ class KvChanges:
 
     @property
     def events(self) -> tuple[kv_pb2.Event, ...]:
-        # Two threads may both make the messages. They make the same ones, and either result may stay.
+        # Two threads may build the messages concurrently. The results are equal, so either one can be cached.
         events, make = self._events, self._make
         if events is None:
             events, read_bytes = make() if make is not None else Made((), 0)
@@ -51,16 +52,16 @@ class KvChanges:
     def __eq__(self, other: object) -> bool:
         return isinstance(other, KvChanges) and (self.revision, self.events) == (other.revision, other.events)
 
-    __hash__ = None  # type: ignore[assignment]  # messages have no hash either
+    __hash__ = None  # type: ignore[assignment]  # protobuf messages are not hashable either
 
     def __repr__(self) -> str:
         return f"KvChanges(revision={self.revision}, events={self.events!r})"
 
 
 class KvRun:
-    """The changes of `count` revisions in order. Their objects are made at the first access, like their messages."""
+    """The key changes of `count` consecutive revisions. The `KvChanges` objects are built on first access."""
 
-    __slots__ = ("_made", "_make", "count")
+    __slots__ = ("_build", "_revisions", "count")
 
     def __init__(self, make: Callable[[], Sequence[KvChanges]], count: int) -> None:
         self._make, self.count = make, count
@@ -78,18 +79,18 @@ class KvRun:
 
 
 class AppliedEvents(NamedTuple):
-    """All changes of the entry at `index`. `size_bytes` is about the memory that they take, for the bounds of
-    queues."""
+    """All changes made by the log entry at `index`. `size_bytes` is their approximate memory use, for enforcing queue
+    limits."""
 
-    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
+    index: int  # type: ignore[assignment]  # shadows tuple.index, which is not used
     kv_runs: tuple[KvRun, ...]
     flows: tuple[FlowChanges, ...]
     size_bytes: int
     keys: tuple[KeyWrites, ...] = ()
-    """The changes of linked keys, for other datacenters."""
+    """Changes to replicated keys, to be sent to other datacenters."""
     sticks: tuple[StickChange, ...] = ()
 
     @property
     def kv(self) -> list[KvChanges]:
-        """The changes of keys, for each revision."""
+        """Returns the key changes, grouped by revision."""
         return [changes for run in self.kv_runs for changes in run.revisions]

@@ -1,10 +1,9 @@
-"""Orders the writes of a flow across datacenters, from rules 5 on.
+"""Causal ordering of flow writes across datacenters (cluster version 5 and later).
 
-Flows, linked keys and stick entries follow one rule, that of a hybrid logical clock: a write gets a timestamp that is
-later than that of every record or deletion it replaces, and the greatest timestamp wins everywhere. A flow's timestamp
-is its `updated_ms`. The physical part of the clock is the fastest clock among the linked datacenters
-(`Links.ahead_ms`), so a write also wins over earlier ones that had not arrived yet.
-"""
+Flows, replicated keys and stick entries all use a hybrid logical clock: a write gets a later timestamp than every
+record or deletion that it replaces, and the highest timestamp wins everywhere. A flow's timestamp is its `updated_ms`.
+The physical component is the fastest clock among the linked datacenters (`Links.ahead_ms`), so a write also wins over
+earlier writes that have not arrived yet."""
 
 from __future__ import annotations
 
@@ -28,20 +27,22 @@ _NOW_BYTES: Final = 8
 
 
 def put(tables: FlowTables, body: bytes | memoryview) -> tuple[int, FlowChanges]:
-    """Applies a FLOW_PUT."""
+    """Applies a FLOW_PUT command. Returns the number of records and the resulting changes."""
     origin, batch = tables.checked(body)
     return batch.info.count, write(tables, origin, batch)
 
 
 def write(tables: FlowTables, origin: str, batch: ReadBatch) -> FlowChanges:
-    """Writes a local batch. Records that would lose against what this datacenter already has get a later timestamp."""
+    """Writes a batch of local flows, raising the timestamp of each record that would otherwise lose to data already in
+    this datacenter."""
     if tables.causal_links and tables.links.imports:
         batch = _with_later_timestamps(tables, origin, batch)
     return tables.write(origin, batch)
 
 
 def end(tables: FlowTables, body: bytes) -> tuple[int, list[FlowChanges]]:
-    """Ends flows under all origins, or up to the record of the origin that the body names. Returns (flows, changes)."""
+    """Applies a FLOW_END command, which ends flows in all origins. If the command specifies an origin, it ends only
+    records up to the timestamp of that origin's record. Returns (number of flows, changes)."""
     if len(body) < _NOW_BYTES:
         raise InvalidArgument("now", "is truncated")
     origin, given = read_delete(body[_NOW_BYTES:])
@@ -53,7 +54,7 @@ def end(tables: FlowTables, body: bytes) -> tuple[int, list[FlowChanges]]:
         for store in tables.stores(origin):
             if store.key_bytes == key_bytes:
                 found, rows = held_rows(store, keys)
-                # A concurrent takeover repeats the record one millisecond later, and must end too.
+                # A concurrent takeover rewrites the record one millisecond later, and that record must end too.
                 ended_ms[found] = np.maximum(ended_ms[found], later(store.updated_ms(rows), 2))
         found = np.flatnonzero(ended_ms)
         tables.end_older("", keys[found], np.maximum(ended_ms[found], now_ms), changes)
@@ -62,7 +63,7 @@ def end(tables: FlowTables, body: bytes) -> tuple[int, list[FlowChanges]]:
 
 
 def end_late_records(tables: FlowTables, origin: str, batch: ReadBatch, changes: list[FlowChanges]) -> None:
-    """Ends the imported records of a batch whose flow has ended here under another origin since they were written."""
+    """Ends the imported records of a batch whose flow has already ended in another origin at a later timestamp."""
     if not tables.traces.newest_ms(besides=origin):
         return
     oldest_ms = _oldest_ms(batch)
@@ -70,7 +71,7 @@ def end_late_records(tables: FlowTables, origin: str, batch: ReadBatch, changes:
         store = tables.store(origin, keys.dtype.itemsize)
         for other, found, ended_ms in tables.traces.find(keys, oldest_ms, lambda each: each != origin):
             assert store is not None
-            # A flow that its origin still has was only given an earlier deadline.
+            # If the flow still exists in the other origin, its deadline was only shortened.
             ended_ms[held_rows(tables.store(other, store.key_bytes), keys[found])[0]] = 0
             there, rows = held_rows(store, keys[found])
             is_late = store.updated_ms(rows) < ended_ms[there]
@@ -81,7 +82,7 @@ def end_late_records(tables: FlowTables, origin: str, batch: ReadBatch, changes:
 
 def _with_later_timestamps(tables: FlowTables, origin: str, batch: ReadBatch) -> ReadBatch:
     traces, imports = tables.traces, tables.links.imports
-    # After a recovery, other datacenters may still offer the own records that a write replaces.
+    # After a recovery, other datacenters may still send back the local records that this write replaces.
     recovered = origin if tables.links.history.inherited or any(map(is_copy, imports)) else ""
     if not (recovered or traces.ended_ms or any(each in tables.tables or traces.has(each) for each in imports)):
         return batch
@@ -109,21 +110,22 @@ def _with_later_timestamps(tables: FlowTables, origin: str, batch: ReadBatch) ->
 
 
 def _floors(tables: FlowTables, keys: Raw, oldest_ms: int, recovered: str) -> U64:
-    """Returns the least timestamp with which a write of each key wins, also over the records of the local origin
-    `recovered`. Values up to `oldest_ms` may be left at 0."""
+    """Returns for each key the minimum timestamp that a write needs to win, including over the records of the local
+    origin `recovered_origin`. Values up to `oldest_ms` may be returned as 0."""
     floor_ms: U64 = np.zeros(len(keys), np.uint64)
     if (own := tables.store(recovered, keys.dtype.itemsize)) is not None:
         found, rows = held_rows(own, keys)
-        floor_ms[found] = later(own.updated_ms(rows), 2)  # a takeover repeats a record one millisecond later
+        floor_ms[found] = later(own.updated_ms(rows), 2)  # a takeover rewrites a record one millisecond later
     for origin in tables.links.imports:
         if (store := tables.store(origin, keys.dtype.itemsize)) is not None:
             rows = store.find(keys)
             if (found := np.flatnonzero(rows >= 0)).size:
-                # A deletion ends only older records, so a write with its timestamp survives it.
+                # A deletion ends only older records, so a write with an equal timestamp survives it.
                 known_ms = store.updated_ms(rows[found])
                 known_ms = np.where(store.states[rows[found]] == OVER, known_ms, later(known_ms, 1))
                 floor_ms[found] = np.maximum(floor_ms[found], known_ms)
-    # A write replaces the local record whatever its timestamp, so an earlier deadline of that record is no obstacle.
+    # A write replaces the local record regardless of its timestamp, so a shortened deadline on that record can be
+    # ignored.
     imports, latest_ms = tables.links.imports, tables.traces.ended_ms
     for origin, found, times in tables.traces.find(
         keys, oldest_ms, lambda each: each in imports or latest_ms > oldest_ms

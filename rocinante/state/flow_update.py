@@ -1,11 +1,11 @@
-"""Applies FLOW_UPDATE: conditional and partial writes of flows, from rules 5 on.
+"""Applies FLOW_UPDATE commands, which write flows conditionally or partially (cluster version 5 and later).
 
-Each record of the batch is compared with the flow's live record, which is the one that a read would return, and may
-belong to a linked datacenter. The records that pass are written as by a FLOW_PUT. A key that occurs twice sees the
-effect of its first occurrence.
+Each record in the batch is compared with the flow's live record: the one that a read would return, which may belong to
+a linked datacenter. Records that meet the condition are written as in FLOW_PUT. If a key occurs twice, the second
+occurrence sees the effect of the first.
 
-`_Updater.in_bulk` handles the usual batch with numpy. `one_by_one` handles every batch, and defines the result.
-"""
+`_FlowUpdater.apply_vectorized` handles typical batches with NumPy. `apply_sequentially` handles any batch and defines
+the semantics."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ _PORT: Final = struct.Struct(">i")
 _NETWORK: Final = struct.Struct(">B16s16s")
 _TIMES: Final = struct.Struct(">QQ")
 _BULK_RECORDS_MIN: Final = 24
-"""Fewer records are faster one by one."""
+"""Minimum batch size for the vectorized path. Smaller batches are faster to apply record by record."""
 _HASH_FACTOR: Final = np.uint64(0x9E3779B97F4A7C15)
 _FIXED_KINDS: Final = {KEY_V4_BYTES: BatchKind.V4, KEY_V6_BYTES: BatchKind.V6}
 _WIDTHS: Final = {kind: (key_bytes, SLOT_BYTES[key_bytes]) for key_bytes, kind in _FIXED_KINDS.items()}
@@ -73,39 +73,39 @@ _RECORDS_MAX, _BYTES_MAX = limits.FLOW_UPDATE_RECORDS_MAX, limits.FLOW_BATCH_BYT
 
 
 class Existence(IntFlag):
-    """The conditions that name no backend."""
+    """Update conditions that test whether a flow exists, without naming a specific backend."""
 
     ABSENT = 1
     PRESENT = 2
     UNASSIGNED = 4
-    """Present, without a backend address."""
+    """The flow exists but has no backend address."""
 
 
 class FlowUpdate(NamedTuple):
-    """The options of a FLOW_UPDATE. A record is written if `existence` or `if_backend` admits its flow."""
+    """The options of a FLOW_UPDATE command. A record is written if its flow satisfies `existence` or `if_backend`."""
 
     existence: Existence
     if_backend: BackendMatch | None = None
     fields: FieldMask = WHOLE_RECORD
     deadline_ms: int = 0
-    """Replaces the deadline of every given record; 0: they keep theirs."""
+    """Overrides the deadline of every record in the batch. With 0, each record keeps its own deadline."""
     now_ms: int = 0
     hold_ms: int = 0
     began_ms: int = 0
-    """These three decide which records have expired (`Links.now_ms`). The command carries the proposing node's values,
-    because each node has its own."""
+    """Cluster time at which the proposing node started. Together with `now_ms` and `hold_ms`, it determines which
+    records have expired (`Links.now_ms`). The command carries all three because they differ between nodes."""
 
 
 def encode_update(update: FlowUpdate, put_body: bytes) -> bytes:
-    """Encodes `u64 deadline | u64 now | u64 hold | u64 began | u8 existence | u32 fields | u16 length | backend | body
-    of a FLOW_PUT`."""
+    """Encodes the body of a FLOW_UPDATE command: `u64 deadline | u64 now | u64 hold | u64 node start | u8 existence |
+    u32 fields | u16 length | backend | FLOW_PUT body`."""
     header = _HEADER.pack(*update[3:], update.existence, update.fields)
     condition = b"" if update.if_backend is None else _encode_backend(update.if_backend)
     return b"".join((header, write_text(condition), put_body))
 
 
 def read_update(body: bytes | memoryview) -> tuple[FlowUpdate, memoryview]:
-    """Returns the options and the body of a FLOW_PUT. Raises InvalidArgument."""
+    """Decodes a FLOW_UPDATE body into its options and the embedded FLOW_PUT body. Raises InvalidArgument."""
     condition, end = read_text(body, _HEADER.size)
     *times, existence, fields = _HEADER.unpack_from(body)
     return FlowUpdate(*_decode_options(existence, condition, fields), *times), memoryview(body)[end:]
@@ -119,7 +119,8 @@ def _decode_options(existence: int, condition: bytes, fields: int) -> tuple[Exis
 
 
 def _encode_backend(backend: BackendMatch) -> bytes:
-    """Encodes `i32 port, or -1 | u16 length | name | (u8 key width | u128 base | u128 mask)…`."""
+    """Encodes a backend condition as `i32 port (-1 if unset) | u16 length | name | (u8 key width | u128 base | u128
+    mask)…`."""
     networks = [
         _NETWORK.pack(each.key_bytes, each.base.to_bytes(16), each.mask.to_bytes(16)) for each in backend.networks
     ]
@@ -141,7 +142,8 @@ def _decode_backend(encoded: bytes) -> BackendMatch:
 
 
 def apply(tables: FlowTables, body: memoryview, now_ms: int) -> tuple[pb.UpdateFlowsResponse, list[FlowChanges]]:
-    """Applies the command at the cluster's time `now_ms`. The response has each flow's live record afterwards."""
+    """Applies a FLOW_UPDATE command at cluster time `now_ms`. The response contains each flow's live record after the
+    update."""
     update, put_body = read_update(body)
     origin, encoded = read_put(put_body)
     if not origin:
@@ -164,6 +166,7 @@ def apply(tables: FlowTables, body: memoryview, now_ms: int) -> tuple[pb.UpdateF
 
 
 class _Updater:
+    """Evaluates the conditions of one FLOW_UPDATE command and writes the records that meet them."""
     def __init__(self, tables: FlowTables, origin: str, update: FlowUpdate, now_ms: int) -> None:
         self._tables, self._origin, self._update, self._now_ms = tables, origin, update, now_ms
         self._links = tables.links
@@ -174,11 +177,12 @@ class _Updater:
         self._if_present = Existence.PRESENT in update.existence
         self._if_unassigned = Existence.UNASSIGNED in update.existence
         self._has_ipv6 = any(KEY_V6_BYTES in table.stores for table in tables.tables.values())
-        """IPv4 flows may be stored with mapped addresses."""
+        """Whether any IPv6 store exists, in which case IPv4 flows may be stored under IPv4-mapped addresses."""
         self.changes: list[FlowChanges] = []
 
     def one_by_one(self, pairs: Iterable[tuple[bytes, bytes]], info: BatchInfo) -> tuple[bytes, PackedFlows]:
-        """Applies any records. Returns a byte for each (1: written), and the live records."""
+        """Applies the update record by record, for any kind of batch. Returns one byte per record (1 if it was written)
+        and the live records."""
         keys: list[bytes] = []
         live: dict[bytes, FlowEntry | None] = {}
         written: dict[bytes, bytes] = {}
@@ -211,15 +215,16 @@ class _Updater:
 
     def _new_value(self, live: FlowEntry | None, given: bytes) -> bytes:
         deadline_ms, updated_ms = times_ms(given)
-        if live is not None:  # the new record must be the one that reads return
+        if live is not None:  # the new record must be newer, so that reads return it
             updated_ms = max(updated_ms, min(times_ms(live.value)[1] + 1, U64_MAX))
         value = _TIMES.pack(self._update.deadline_ms or deadline_ms, updated_ms) + given[_TIMES.size :]
         fields = self._update.fields
         return merge_value(fields, live.value, value) if live is not None and fields else value
 
     def in_bulk(self, encoded: Buffer, batch: Buffer, info: BatchInfo) -> tuple[bytes, PackedFlows] | None:
-        """Does the same as `one_by_one` for fixed-width records; `batch` is `encoded`, unpacked. Returns None, and
-        changes nothing, if they need `one_by_one`."""
+        """Applies the update to fixed-width records with NumPy, with the same result as `apply_sequentially`. `batch`
+        is the unpacked form of `encoded`. Returns None without changing anything if the batch needs the sequential
+        path."""
         keys, slots = parts_of(batch, info.kind)
         keys = keys.copy()
         if _may_repeat(keys) or (info.kind is BatchKind.V6 and are_mapped(keys).any()):
@@ -247,7 +252,8 @@ class _Updater:
         return passes.tobytes(), self._look_up(keys).answer()
 
     def _new_slots(self, given: Raw, replaced: I64, old: Raw) -> Raw:
-        """Does the same as `_new_value`. The given values at the positions `replaced` have the live values `old`."""
+        """Computes the values to store for a fixed-width batch, as the vectorized form of `_compute_value`. `old`
+        contains the live values of the records at the indexes `replaced`."""
         slots, update = given.copy(), self._update
         if update.deadline_ms:
             values_of(slots)["deadline_ms"] = update.deadline_ms
@@ -269,7 +275,8 @@ class _Updater:
         return lookup
 
     def _write(self, encoded: Sequence[Buffer]) -> bool:
-        """Writes batches. Returns False if a timestamp had to be raised, so that the stored records differ."""
+        """Writes flow batches to the table. Returns False if a timestamp had to be raised, in which case the stored
+        records differ from the input."""
         batches = [read_batch(batch) for batch in encoded]
         self._tables.check_room(self._origin, batches)
         is_unchanged = True
@@ -280,7 +287,8 @@ class _Updater:
 
 
 def _may_repeat(keys: Raw) -> bool:
-    """Checks whether two keys have the same 64-bit hash, which is much faster than sorting the keys."""
+    """Returns whether any two keys have the same 64-bit hash. This detects possible duplicates much faster than sorting
+    the keys."""
     hashes = np.zeros(len(keys), np.uint64)
     for words in keys.view("<u8").reshape(len(keys), -1).T:
         hashes = (hashes ^ (hashes >> np.uint64(32)) ^ words) * _HASH_FACTOR
@@ -289,7 +297,7 @@ def _may_repeat(keys: Raw) -> bool:
 
 
 def _batches(values: dict[bytes, bytes]) -> list[bytes]:
-    """Encodes values of any layout as one batch for each kind."""
+    """Encodes flow records of mixed layouts as one batch per batch kind."""
     fixed: dict[BatchKind, list[bytes]] = {}
     variable: list[tuple[bytes, bytes]] = []
     for key, value in values.items():
@@ -302,7 +310,8 @@ def _batches(values: dict[bytes, bytes]) -> list[bytes]:
 
 
 def _packed_flows(kind: BatchKind, keys: list[bytes], live: dict[bytes, FlowEntry | None]) -> PackedFlows:
-    """Encodes the live records. Those that are not of this fixed kind become records of the variable kind."""
+    """Encodes the live records for the response. Records that do not fit the fixed-width `kind` go into a
+    variable-width batch."""
     origins: dict[str, int] = {}
     marks, fixed, variable = bytearray(), list[bytes](), list[tuple[bytes, bytes]]()
     widths = _WIDTHS.get(kind)

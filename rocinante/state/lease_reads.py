@@ -1,4 +1,4 @@
-"""The methods of `StateMachine` that read leases."""
+"""Read-only lease queries of the state machine."""
 
 from __future__ import annotations
 
@@ -10,15 +10,16 @@ from rocinante.state.state import State
 
 
 class LeaseView(NamedTuple):
+    """The TTL, remaining time and attached keys of a lease, as returned to readers."""
     ttl_s: int
-    """The time to live that was granted."""
+    """The granted TTL in seconds."""
     left_ms: int
-    """The time until the lease expires, as of the uptime that the leader last proposed."""
+    """Time until the lease expires, relative to the uptime that the leader last proposed."""
     keys: tuple[bytes, ...]
 
 
 class LeaseReads:
-    """The methods of `StateMachine` that read leases."""
+    """Mixin that provides the lease queries of `StateMachine`."""
 
     lock: AbstractContextManager[object]
     prepare_keys: Callable[[Sequence[bytes]], None]
@@ -28,7 +29,7 @@ class LeaseReads:
         return len(self._state.leases)
 
     def lease(self, identifier: int, *, keys: bool = False) -> LeaseView | None:
-        """Returns one lease, with its keys if `keys` is set. None: there is none."""
+        """Returns a lease, or None if it does not exist. The attached keys are included if `keys` is true."""
         is_left = keys
         while is_left:
             self._prepare(identifier)
@@ -44,8 +45,8 @@ class LeaseReads:
         return LeaseView(found.ttl_s, left_ms, tuple(sorted(names)))
 
     def look_up_leased(self) -> bool:
-        """Finds out whether some keys still have the lease that a snapshot gave them. Returns whether there are more. A
-        lease with many keys ends faster if this was done before."""
+        """Verifies that a batch of keys restored from a snapshot is still attached to its lease. Returns whether
+        unverified keys remain. Doing this in advance speeds up revoking a lease with many keys."""
         self._prepare()
         with self.lock:
             return self._state.leases.look_up_some()
@@ -56,18 +57,19 @@ class LeaseReads:
         self.prepare_keys(keys)
 
     def leases_renewed(self) -> int:
-        """The number of leases that were made or renewed since the leader last proposed the uptime."""
+        """Returns the number of leases granted or renewed since the leader last proposed the uptime."""
         return len(self._state.leases.renewed)
 
     def leases(self) -> list[int]:
-        """The numbers of all leases, in order."""
+        """Returns the IDs of all leases in ascending order."""
         with self.lock:
             found = list(self._state.leases.all)
         return sorted(found)
 
     def leases_due(self, now_ms: int, most: int) -> list[int]:
-        """Up to `most` leases that have expired at `now_ms`. That is an uptime, or the cluster's time by rules 2. By
-        rules 2, every node has to call this now and then, because it also drops old records of when leases were to
-        end."""
+        """Returns the IDs of up to `limit` leases that have expired at `now_ms`.
+
+        `now_ms` is the uptime, or the cluster time in cluster version 2. In that version every node must call this
+        method periodically, because it also removes stale entries from the expiry queue."""
         with self.lock:
             return self._state.leases.due(now_ms, most)

@@ -1,13 +1,15 @@
-"""Leases, as in etcd. A lease has a time to live, and its keys are deleted when it expires.
+"""etcd-compatible leases. A lease has an ID and a TTL, and its keys are deleted when it expires.
 
-A lease has a number. It expires by the cluster's *uptime*, which is the time for which the cluster has had a leader.
-The leader counts the uptime by its monotonic clock and proposes it every second (`Kind.UPTIME`, `server/node/maintenance/expiry.py`), with
-the index of the last entry that it had applied when it read that clock. Leases that were made or renewed up to this
-index live from this uptime on for their whole time. So no lease ends before its time, time without a leader does not
-count, and no wall clock matters. The same command ends the leases that have expired; no lease ends without a command.
+Leases expire by the cluster *uptime*, the total time for which the cluster has had a leader. The leader measures the
+uptime with its monotonic clock and proposes it every second (`CommandKind.UPTIME`,
+`server/node/maintenance/expiry.py`), together with the index that it had applied when it read the clock. Leases granted
+or renewed up to that index start their full TTL at that uptime. As a result no lease expires early, time without a
+leader does not count, and wall clocks are irrelevant. The same command revokes the expired leases. A lease is never
+removed without a command.
 
-By rules 2, a lease expires by the cluster's time (`server/node/maintenance/cluster_clock.py`). The commands that grant and renew it have
-that time, and times without a leader are added (`Pause`). These rules apply until all nodes are upgraded."""
+In cluster version 2, leases expire by the cluster time instead (`server/node/maintenance/cluster_clock.py`). The grant
+and renew commands carry that time, and periods without a leader extend the lease (`LeaderOutage`). This applies until
+all nodes are upgraded."""
 
 from __future__ import annotations
 
@@ -28,44 +30,46 @@ from rocinante.state.kv.lazy_delete import DeferredDeletion
 from rocinante.state.kv.mvcc import KvStore, Leased
 
 TTL_S_MAX: Final = 9_000_000_000
-"""The limit of etcd."""
+"""Maximum lease TTL, equal to etcd's limit."""
 TTL_S_MIN: Final = 2
-"""The shortest time to live that a node grants. As in etcd, an election must not take much longer than a lease
-lives."""
+"""Minimum lease TTL that a node grants. As in etcd, a lease must not be much shorter than a leader election."""
 LEASE_RULES: Final = 2
-"""Clusters that apply older rules have no leases."""
+"""First cluster version that supports leases."""
 NOT_YET_MS: Final = (1 << 64) - 1
-"""The end of a lease that was made or renewed after the uptime that the leader last proposed. Its real end is not known
-yet."""
+"""Placeholder expiry time of a lease that was granted or renewed after the last uptime proposal, and whose real expiry
+time is not known yet."""
 _LOOKED_UP_TOGETHER: Final = 64
-"""The keys of small leases that are looked up in one step (about 2 ms)."""
+"""Number of keys that are verified in one step across small leases (about 2 ms)."""
 _NOW: Final = struct.Struct(">Q")
 _ID: Final = struct.Struct(">q")
 _UPTIME: Final = struct.Struct(">QQQ")
 
 
 class Lease(NamedTuple):
+    """The TTL and expiry time of a lease."""
     ttl_s: int
-    """The time to live that was granted."""
+    """The granted TTL in seconds."""
     ends_ms: int
 
 
 class Pause(NamedTuple):
-    """A time without a leader, or the sum of several. Used by rules 2 only."""
+    """A period without a leader, or the sum of several, by which leases are extended. Used only in cluster version
+    2."""
 
     ends_ms: int
     lost_ms: int
 
 
 class _Keys:
-    """The keys of one lease."""
+    """The keys attached to one lease."""
 
-    __slots__ = ("names", "unsure")
+    __slots__ = ("unverified", "verified")
 
     def __init__(self) -> None:
         self.names: set[bytes] = set()
         self.unsure: set[bytes] = set()
-        """Keys that a snapshot gave to this lease, and that may not have it. They are looked up when somebody asks."""
+        """Keys that a snapshot lists for this lease but that may no longer be attached to it. They are verified on
+        demand."""
 
     @property
     def all(self) -> set[bytes]:
@@ -73,7 +77,7 @@ class _Keys:
 
 
 class Leases:
-    """The leases of one state."""
+    """All leases of the replicated state, with their attached keys and expiry queue."""
 
     def __init__(self, store: KvStore) -> None:
         self._store = store
@@ -81,31 +85,32 @@ class Leases:
         self.all: dict[int, Lease] = {}
         self._keys: dict[int, _Keys] = {}
         self._unsure: list[int] = []
-        """Leases of whose keys a snapshot was not certain (`_Keys.unsure`)."""
+        """IDs of the leases that have unverified keys from a snapshot (`_LeaseKeys.unverified`)."""
         self._ending: dict[int, list[int]] = {}
-        """For each interval of LEASE_MOMENT_MS, the leases that were to end in it after one of their renewals."""
+        """Maps each expiry bucket (`LEASE_BUCKET_MS` wide) to the leases that a grant or renewal scheduled to expire in
+        it."""
         self._moments: list[int] = []
-        """A heap of these intervals."""
+        """Min-heap of the expiry bucket numbers."""
         self._over: dict[int, None] = {}
-        """The leases that had expired at the last search."""
+        """Leases that the last scan found to be expired."""
         self.pauses: list[Pause] = []
-        """Times without a leader, the latest one last."""
+        """Periods without a leader, oldest first."""
         self.leader_term = 0
-        """The term of the leader that last proposed the time."""
+        """Term of the leader that last proposed the cluster time."""
         self._holds = 0
-        """The number of snapshots that are being written, and need to know which keys had a lease when they began."""
+        """Number of snapshots in progress that need to know which keys had a lease when they started."""
         self._let_go: list[tuple[int, bytes]] = []
-        """(lease, key) pairs that were dropped since then."""
+        """(lease ID, key) pairs that were detached while a snapshot was in progress."""
         self.renewed: dict[int, int] = {}
-        """The leases that were made or renewed after the uptime that the leader last proposed. Each has the index of
-        the entry that did so, and they are in order of that index."""
+        """Maps each lease granted or renewed after the last uptime proposal to the log index of that grant or renewal.
+        Ordered by index."""
 
     def __len__(self) -> int:
         return len(self.all)
 
     def grant(self, identifier: int, ttl_s: int, now_ms: int, index: int = 0) -> None:
-        """Adds a lease. `index` is that of the entry that makes it. By rules 2 it is 0, and the cluster's time `now_ms`
-        counts. Raises FailedPrecondition, OutOfRange, ResourceExhausted."""
+        """Creates a lease. `index` is the log index of the grant. In cluster version 2 it is 0, and the TTL starts at
+        the cluster time `now_ms`. Raises FailedPrecondition, OutOfRange or ResourceExhausted."""
         if ttl_s > TTL_S_MAX:
             raise errors.lease_ttl_too_large()
         if identifier in self.all:
@@ -134,16 +139,16 @@ class Leases:
         ending.append(identifier)
 
     def move_on(self, index: int) -> None:
-        """From this entry on, leases expire by the uptime. Each gets its whole time to live again, because the ends so
-        far came from the clocks of several hosts and may not be exact."""
+        """Switches leases to expiry by uptime, starting at log entry `index`. Every lease restarts its full TTL,
+        because the previous expiry times came from the clocks of several hosts and may be inaccurate."""
         self.pauses, self.leader_term = [], 0
         self._ending, self._moments, self._over = {}, [], {}
         for identifier in sorted(self.all):
             self._renewed(identifier, self.all[identifier].ttl_s, index)
 
     def count(self, index: int, uptime_ms: int) -> None:
-        """The leader proposes the uptime. It had applied the log up to `index` before it read its clock, so leases that
-        were renewed up to there get their whole time to live from this uptime on."""
+        """Starts the full TTL at `uptime_ms` for all leases granted or renewed up to log index `index`. This is safe
+        because the leader had applied that index before it read its clock."""
         while self.renewed:
             identifier, renewed_at = next(iter(self.renewed.items()))
             if renewed_at > index:
@@ -154,13 +159,13 @@ class Leases:
         self.due(uptime_ms, 0)
 
     def left_ms(self, lease: Lease, now_ms: int) -> int:
-        """The time until a lease expires if nobody renews it. `now_ms` is the uptime, or by rules 2 the cluster's
-        time."""
+        """Returns the time until a lease expires unless it is renewed. `now_ms` is the uptime, or the cluster time in
+        cluster version 2."""
         return lease.ttl_s * 1000 if lease.ends_ms == NOT_YET_MS else max(0, self.end_of(lease) - now_ms)
 
     def said(self, before_ms: int, now_ms: int, term: int) -> None:
-        """By rules 2: the leader of this term has moved the cluster's time. Records a pause if there was no leader for
-        a while, or if its process stood still."""
+        """Records a leader outage if the cluster time advanced so far that there was no leader or the leader's process
+        stalled. `term` is the term of the proposing leader. Used only in cluster version 2."""
         if not self.all:
             return
         is_new, self.leader_term = term != self.leader_term, term
@@ -172,7 +177,8 @@ class Leases:
             self.pauses[:2] = [Pause(second.ends_ms, first.lost_ms + second.lost_ms)]
 
     def end_of(self, lease: Lease) -> int:
-        """The time (ms) at which a lease expires, with the pauses added in which nobody could renew it."""
+        """Returns the expiry time of a lease in milliseconds, extended by the leader outages during which it could not
+        be renewed."""
         renewed_ms, lost_ms = lease.ends_ms - lease.ttl_s * 1000, 0
         for pause in reversed(self.pauses):
             if pause.ends_ms <= renewed_ms:
@@ -181,8 +187,8 @@ class Leases:
         return lease.ends_ms + lost_ms
 
     def due(self, now_ms: int, most: int) -> list[int]:
-        """See `LeaseReads.leases_due`. The cost depends only on the leases that have expired or were renewed since the
-        last call."""
+        """Returns the IDs of up to `limit` expired leases (see `LeaseReads.find_expired_leases`). The cost depends only
+        on the number of leases that expired or were renewed since the last call."""
         while self._moments and self._moments[0] < now_ms // bounds.LEASE_MOMENT_MS:
             for identifier in self._ending.pop(heappop(self._moments)):
                 if self._is_over(identifier, now_ms):
@@ -199,7 +205,7 @@ class Leases:
 
     def _is_over(self, identifier: int, now_ms: int) -> bool:
         lease = self.all.get(identifier)
-        if lease is None or lease.ends_ms > now_ms:  # it was renewed, and will be checked later
+        if lease is None or lease.ends_ms > now_ms:  # a renewed lease is checked again in a later bucket
             return False
         if (end_ms := self.end_of(lease)) <= now_ms:
             return True
@@ -207,8 +213,8 @@ class Leases:
         return False
 
     def renew(self, identifiers: Iterable[int], now_ms: int, index: int = 0) -> int:
-        """Gives these leases their whole time to live again. Returns how many of them exist. `now_ms` and `index` are
-        as for `grant`."""
+        """Restarts the full TTL of the listed leases, and returns how many of them exist. `now_ms` and `index` have the
+        same meaning as in `grant`."""
         found = 0
         for identifier in identifiers:
             lease = self.all.get(identifier)
@@ -221,12 +227,12 @@ class Leases:
         return found
 
     def check(self, identifier: int) -> None:
-        """Raises NotFound if there is no such lease."""
+        """Raises NotFound if the lease does not exist."""
         if identifier not in self.all:
             raise errors.lease_not_found()
 
     def _follow(self, changes: Iterable[Leased]) -> None:
-        """Notes which keys have which lease after a write."""
+        """Updates the keys attached to each lease after a write."""
         for key, before, now in changes:
             if before != now and (keys := self._keys.get(before)) is not None:
                 keys.names.discard(key)
@@ -236,7 +242,8 @@ class Leases:
                 self._keys.setdefault(now, _Keys()).names.add(key)
 
     def unsure(self, identifier: int = 0) -> list[bytes]:
-        """The keys that the next `look_up` of this lease looks up; 0: the next `look_up_some`."""
+        """Returns the keys that the next `verify_keys` call for this lease will read. With lease ID 0, returns those
+        for the next `verify_next_batch` call."""
         found: list[bytes] = []
         for each in [identifier] if identifier else reversed(self._unsure):
             if (keys := self._keys.get(each)) is not None:
@@ -246,8 +253,8 @@ class Leases:
         return found
 
     def look_up(self, identifier: int) -> bool:
-        """Looks up some of the keys of which a snapshot did not say for certain that they have this lease. Returns
-        whether there were any. Call it until then before `keys_of`."""
+        """Checks whether a batch of keys restored from a snapshot is still attached to this lease. Returns False if no
+        unverified keys were left. Call it until it returns False before calling `attached_keys`."""
         keys = self._keys.get(identifier)
         if keys is None or not keys.unsure:
             return False
@@ -259,7 +266,7 @@ class Leases:
         return True
 
     def look_up_some(self) -> bool:
-        """Looks up some of these keys of any leases. Returns whether there are more."""
+        """Verifies a batch of unverified keys across all leases. Returns whether more remain."""
         left = _LOOKED_UP_TOGETHER
         while self._unsure and left > 0:
             keys = self._keys.get(self._unsure[-1])
@@ -269,27 +276,28 @@ class Leases:
         return bool(self._unsure)
 
     def keys_of(self, identifier: int) -> list[bytes]:
-        """The keys that have this lease now, in no order."""
+        """Returns the keys currently attached to a lease, in arbitrary order."""
         keys = self._keys.get(identifier)
         names = [] if keys is None else list(keys.names)
         if not isinstance(self._store.keys, DeferredDeletion):
             return names
-        # Some of them may be deleted, and not be taken from the lease yet.
+        # A deferred deletion may have deleted some keys without detaching them from the lease yet.
         versions = self._store.keys.newest_all(names, heads=True)
         return [key for key, version in zip(names, versions, strict=True) if version and version.lease == identifier]
 
     def drop(self, identifier: int) -> None:
-        """Removes a lease that has ended."""
+        """Removes a revoked or expired lease."""
         del self.all[identifier]
         self.renewed.pop(identifier, None)
         self._over.pop(identifier, None)
         self._remember(identifier)
         self._keys.pop(identifier, None)
 
-    # --- the keys with a lease, for a snapshot that does not contain the keys themselves
+    # --- Lease attachments, for snapshots that do not contain the keys themselves
 
     def hold(self) -> None:
-        """Until `release`, `held` returns every key that has a lease now."""
+        """Retains the current lease attachments, so that `iter_pinned_keys` returns all of them until `unpin_keys` is
+        called."""
         self._holds += 1
 
     def release(self) -> None:
@@ -302,8 +310,8 @@ class Leases:
             self._let_go += [(identifier, key) for key in self._keys[identifier].all]
 
     def held(self, lock: AbstractContextManager[object]) -> Iterator[tuple[int, bytes]]:
-        """(lease, key) for every key that had a lease when `hold` was called. There may be more pairs, and some may
-        occur twice."""
+        """Yields (lease ID, key) for every key that had a lease when `pin_keys` was called. It may also yield
+        additional pairs and duplicates."""
         with lock:
             identifiers = list(self._keys)
         for first in range(0, len(identifiers), bounds.KV_PIECE_KEYS):
@@ -311,15 +319,15 @@ class Leases:
                 piece = identifiers[first : first + bounds.KV_PIECE_KEYS]
                 found = [(each, key) for each in piece if each in self._keys for key in self._keys[each].all]
             yield from found
-        with lock:  # comes last, because it has the pairs that were dropped meanwhile
+        with lock:  # must be last, to include the pairs detached during the iteration
             found = list(self._let_go)
         yield from found
 
     def load(self, leased: Iterable[tuple[int, bytes]]) -> None:
-        """Completes the leases after they were read from a snapshot. `leased` has (lease, key) for each key with a
-        lease. Raises ValueError."""
+        """Rebuilds the expiry queue and key attachments after leases were read from a snapshot. `leased` contains
+        (lease ID, key) for each key with a lease. Raises ValueError."""
         if {identifier for identifier, lease in self.all.items() if lease.ends_ms == NOT_YET_MS} != set(self.renewed):
-            raise ValueError("it is not known when some leases were renewed")
+            raise ValueError("cannot determine when some leases were renewed: the pending renewals do not match the leases without an expiry time")
         for identifier, lease in self.all.items():
             if lease.ends_ms != NOT_YET_MS:
                 self._set(identifier, lease)
@@ -329,16 +337,16 @@ class Leases:
         self._unsure = list(self._keys)
 
 
-# --- the bodies of the LEASE_* and UPTIME commands, big endian
+# --- Bodies of the LEASE_* and UPTIME commands (big endian)
 
 
 def encode_lease(now_ms: int, request: bytes) -> bytes:
-    """The body of a LEASE_GRANT: u64 now | etcdserverpb.LeaseGrantRequest."""
+    """Encodes the body of a LEASE_GRANT command: `u64 now | etcdserverpb.LeaseGrantRequest`."""
     return _NOW.pack(now_ms) + request
 
 
 def read_grant(body: memoryview) -> tuple[int, rpc_pb2.LeaseGrantRequest]:
-    """Decodes the body of a LEASE_GRANT. Raises InvalidArgument."""
+    """Decodes the body of a LEASE_GRANT command. Raises InvalidArgument."""
     if len(body) < _NOW.size:
         raise InvalidArgument("now", "is cut off")
     try:
@@ -351,23 +359,23 @@ def read_grant(body: memoryview) -> tuple[int, rpc_pb2.LeaseGrantRequest]:
 
 
 class Uptime(NamedTuple):
-    """The proposal of a leader."""
+    """The cluster uptime that a leader proposes in an UPTIME command."""
 
     term: int
-    """The leader's own term. A proposal of a deposed leader, which is applied in a later term, changes nothing."""
+    """Term of the proposing leader. A deposed leader's proposal that is applied in a later term is ignored."""
     applied: int
-    """The index of the last entry that the leader had applied when it read its clock."""
+    """Index of the last entry that the leader had applied when it read its clock."""
     uptime_ms: int
 
 
 def encode_uptime(said: Uptime, over: Iterable[int]) -> bytes:
-    """The body of an UPTIME: u64 term | u64 index | u64 uptime (ms) | i64 lease… It ends those of these leases that
-    have expired."""
+    """Encodes the body of an UPTIME command: `u64 term | u64 index | u64 uptime (ms) | i64 lease…`. The command revokes
+    the listed leases if they have expired."""
     return b"".join((_UPTIME.pack(*said), *map(_ID.pack, over)))
 
 
 def read_uptime(body: memoryview) -> tuple[Uptime, list[int]]:
-    """Decodes the body of an UPTIME. Raises InvalidArgument."""
+    """Decodes the body of an UPTIME command. Raises InvalidArgument."""
     if len(body) < _UPTIME.size or (len(body) - _UPTIME.size) % _ID.size:
         raise InvalidArgument("uptime", f"{len(body)} bytes are no uptime and leases")
     over = [identifier for (identifier,) in _ID.iter_unpack(body[_UPTIME.size :])]
@@ -375,18 +383,18 @@ def read_uptime(body: memoryview) -> tuple[Uptime, list[int]]:
 
 
 def encode_leases(now_ms: int, identifiers: Iterable[int]) -> bytes:
-    """The body of a LEASE_KEEP or LEASE_EXPIRE: u64 now | i64 lease…"""
+    """Encodes the body of a LEASE_KEEP or LEASE_EXPIRE command: `u64 now | i64 lease…`."""
     return b"".join((_NOW.pack(now_ms), *map(_ID.pack, identifiers)))
 
 
 def read_leases(body: memoryview) -> tuple[int, list[int]]:
-    """Decodes the body of a LEASE_KEEP or LEASE_EXPIRE. Raises InvalidArgument."""
+    """Decodes the body of a LEASE_KEEP or LEASE_EXPIRE command. Raises InvalidArgument."""
     if len(body) < _NOW.size or (len(body) - _NOW.size) % _ID.size:
         raise InvalidArgument("leases", f"{len(body)} bytes are no list of them")
     return _NOW.unpack_from(body)[0], [identifier for (identifier,) in _ID.iter_unpack(body[_NOW.size :])]
 
 
-# --- snapshots
+# --- Snapshot encoding
 
 _TERM: Final = struct.Struct(">Q")
 _PAUSE: Final = struct.Struct(">QQ")
@@ -396,13 +404,13 @@ UPTIME_LAYOUT: Final = struct.Struct(">Q")
 
 
 def lease_items(leases: dict[int, Lease]) -> Iterator[bytes]:
-    """i64 lease | i64 time to live (s) | u64 end (ms), for each lease, in order of their numbers."""
+    """Yields a snapshot record for each lease in ID order: `i64 lease | i64 TTL (s) | u64 expiry (ms)`."""
     return (LEASE_LAYOUT.pack(identifier, *leases[identifier]) for identifier in sorted(leases))
 
 
 def encode_pauses(leases: Leases) -> bytes:
-    """u64 term | (u64 end (ms) | u64 length (ms))… It is empty from rules 3 on, and if no leader has proposed the time
-    while there were leases."""
+    """Encodes the leader outages for a snapshot as `u64 term | (u64 end (ms) | u64 duration (ms))…`. The result is
+    empty from cluster version 3, or if no leader has proposed the time while leases existed."""
     if not leases.leader_term:
         return b""
     return _TERM.pack(leases.leader_term) + b"".join(_PAUSE.pack(*pause) for pause in leases.pauses)

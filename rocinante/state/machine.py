@@ -1,11 +1,10 @@
-"""The replicated state machine: keys, leases, flows, stick tables, users and client sessions. PURE and deterministic:
-equal entries give equal states, on every node.
+"""The replicated state machine, which holds keys, leases, flows, stick tables, users and client sessions. It performs
+no I/O and is deterministic: the same log entries produce the same state on every node.
 
-One thread calls `apply`, in log order. All other methods are for any thread, and hold `lock` for a bounded time only. A
-large read works in pieces, at one revision, and `apply` goes on in between. The caller owns the results of a reading
-method. No clock is read in `state/`. Disks come in only through `KeySource`, and randomness only through the secrets of
-the hash index; neither changes a result.
-"""
+A single thread calls `apply`, in log order. All other methods can be called from any thread, and hold `lock` only for a
+bounded time. A large read proceeds in chunks at a fixed revision, and `apply` can run between the chunks. The caller
+owns the results of a read. No code in `state/` reads a clock. Disk access goes only through `KeySource`, and the only
+randomness is the secrets of the hash index. Neither affects a result."""
 
 from __future__ import annotations
 
@@ -43,8 +42,8 @@ from rocinante.tables.flow_reads import FlowReads, Position
 
 
 class EventPage(NamedTuple):
-    """Events by revision, oldest first. Continue with `next_revision`. If that is `revision` + 1, there are no more
-    events now."""
+    """A page of key events grouped by revision, oldest first. The next page starts at `next_revision`. If that equals
+    `revision` + 1, there are currently no more events."""
 
     changes: list[KvChanges]
     next_revision: int
@@ -55,8 +54,8 @@ _MANY_OBJECTS: Final = 200_000
 
 
 class _Aside:
-    """Releases the lock for a while, so that others may read, and stops the garbage collector. It is used while many
-    objects are made: the collector would look at them again and again, which takes longer than making them."""
+    """Context manager that temporarily releases the state lock for readers and disables the garbage collector. It is
+    used while many objects are allocated, because repeated collections would take longer than the allocations."""
 
     def __init__(self, lock: Lock) -> None:
         self._lock = lock
@@ -68,40 +67,40 @@ class _Aside:
     def __exit__(self, *_: object) -> None:
         self._lock.acquire()
         if gc.get_count()[0] > _MANY_OBJECTS:
-            gc.freeze()  # they stay for long; to look at all of them now would stop the process for 0.1 s
+            gc.freeze()  # the objects are long-lived, and scanning them now would pause the process for 0.1 s
         gc.enable()
 
 
 class StateMachine(FlowReads, LeaseReads, LinkReads, StickReads):
+    """Applies committed log entries to the replicated state, and serves reads and snapshots of it."""
     def __init__(self, keys: KeySource | None = None) -> None:
-        """`keys` makes the stores for the keys of loaded snapshots. By default, all keys are in memory; those of an
-        empty machine always are."""
+        """Creates an empty state machine, whose keys are in memory. `keys` creates the key stores for restored
+        snapshots, which by default are also in memory."""
         self.lock: Lock = Lock()
         self._source = keys or IN_MEMORY
         self._between = Lock()
-        """Held while an entry is applied, since `lock` may be released in the middle of one."""
+        """Held for the entire application of an entry, because `lock` may be released partway through."""
         self._aside = _Aside(self.lock)
         self.on_deferred: Callable[[], None] = lambda: None
-        """Called when a deletion of many keys has begun, which `delete_some` carries out."""
+        """Callback invoked when a large deletion has been deferred and must be completed with `run_deletion_step`."""
         self.write_keys: Callable[[int], object] = lambda _revision: None
-        """Returns when the disk has all changes up to a revision, if the keys are on a disk. Call it before a long walk
-        over all keys, which then holds up nobody. Raises StorageError."""
+        """Callback that blocks until all key changes up to a revision are on disk, if keys are stored on disk. Call it
+        before a long scan of all keys, so that the scan does not block other threads. Raises StorageError."""
         self._begin(State())
         self._position = Position(0, 0)
         self._frozen: WeakSet[FrozenState] = WeakSet()
 
     def _begin(self, state: State) -> None:
         state.store.locks = self.lock, self._between
-        state.store.on_deferred = lambda: self.on_deferred()  # noqa: PLW0108  (it is set later)
+        state.store.on_deferred = lambda: self.on_deferred()  # noqa: PLW0108  # (the callback is assigned later)
         self._state, self._applier = state, Applier(state, self._aside)
         self._tables = state.tables
 
     def apply(self, index: int, term: int, data: bytes) -> Applied:
-        """Applies one entry. Empty data moves only the position. Bad data gives an outcome with an error, never an
-        exception, and changes nothing.
+        """Applies one committed log entry. Empty data only advances the position. Invalid data changes nothing and
+        produces an error outcome, never an exception.
 
-        Raises ValueError if the entry does not come after the last one, which is a mistake of the caller.
-        """
+        Raises ValueError if `index` is not greater than the last applied index, which is a bug in the caller."""
         with self._between, self.lock:
             if index <= self._state.index:
                 raise ValueError(f"entry {index} cannot be applied after entry {self._state.index}")
@@ -110,15 +109,15 @@ class StateMachine(FlowReads, LeaseReads, LinkReads, StickReads):
             return applied
 
     def move_on(self, index: int, term: int, data: bytes) -> None:
-        """Applies one RULES entry. Raises ValueError if this version does not know the rules, or if the entry does not
-        come after the last one. The node must stop then."""
+        """Applies a RULES log entry, which upgrades the cluster version. Raises ValueError if this release does not
+        support the version or the entry is out of order, in which case the node must stop."""
         with self.lock:
             if index <= self._state.index:
                 raise ValueError(f"entry {index} cannot be applied after entry {self._state.index}")
             self._applier.move_on(index, term, data)
             self._position = Position(index, term)
 
-    # --- values that are read at once, without the lock
+    # --- Values that are read without the lock
 
     @property
     def position(self) -> Position:
@@ -126,54 +125,54 @@ class StateMachine(FlowReads, LeaseReads, LinkReads, StickReads):
 
     @property
     def rules(self) -> Rules:
-        """The rules by which commands are applied now."""
+        """The cluster version under which commands are currently applied."""
         return self._state.rules
 
     @property
     def accounts(self) -> Accounts:
-        """The users and roles. Each change replaces the object."""
+        """The etcd users and roles. The object is immutable and is replaced on every change."""
         return self._state.accounts
 
     @property
     def etcd_alarms(self) -> Alarms:
-        """The alarms that etcd's clients have activated."""
+        """The alarms that clients have activated through the etcd API."""
         return self._state.alarms
 
     @property
     def revision(self) -> int:
-        """The KV store's revision; 1 for an empty store, as in etcd."""
+        """The current revision of the key-value store. As in etcd, an empty store has revision 1."""
         return self._state.store.revision
 
     @property
     def compacted_revision(self) -> int:
-        """The last compacted revision; 0 if there was no compaction."""
+        """The revision of the last compaction, or 0 if there has been none."""
         return max(0, self._state.store.compacted)
 
     @property
     def now_ms(self) -> int:
-        """The cluster's time as of the last CLOCK (unix ms); 0 before the first."""
+        """The cluster time in Unix milliseconds as of the last CLOCK command, or 0 before the first one."""
         return self._state.now_ms
 
     @property
     def time_corrections(self) -> int:
-        """The number of times that the cluster's time was corrected (`time_correction.py`)."""
+        """The number of times that the cluster time has been corrected (`time_correction.py`)."""
         return self._state.time_corrections
 
     @property
     def uptime_ms(self) -> int:
-        """The time for which the cluster has had a leader, as of the last UPTIME."""
+        """The total time for which the cluster has had a leader, as of the last UPTIME command."""
         return self._state.uptime_ms
 
     @property
     def stored_keys(self) -> DiskKeys | None:
-        """The store of the keys, if it is on the disk. Each `restore` replaces the object."""
+        """The on-disk key store, or None if keys are in memory. Every `restore` replaces the object."""
         keys = self._state.store.stored
         return keys if isinstance(keys, DiskKeys) else None
 
     def keys_saved(self, name: str, compacted: int, *, is_named: bool = True) -> None:
-        """Called when a snapshot of the state with this store of keys is durable, so that a restart begins with it.
-        `compacted` is the last compaction that the snapshot has. `is_named` is False if the snapshot does not refer to
-        the store, but contains the keys."""
+        """Records that a snapshot of the state with the key store `name` is durable, so that a restart begins from it.
+        `compacted` is the snapshot's compacted revision. `is_referenced` is False if the snapshot contains the keys
+        instead of referring to the store."""
         with self.lock:
             store, keys = self._state.store, self.stored_keys
             if keys is not None and keys.name == name:
@@ -182,28 +181,29 @@ class StateMachine(FlowReads, LeaseReads, LinkReads, StickReads):
 
     @property
     def is_deleting(self) -> bool:
-        """Whether there is something to do for `delete_some`. `freeze` does all of it first."""
+        """Whether a deferred deletion still has work for `run_deletion_step`. `freeze` completes that work first."""
         store = self._state.store
         return store.keys is not store.stored
 
     @property
     def deletions(self) -> int:
-        """The number of large deletions that are not carried out yet."""
+        """The number of deferred large deletions that have not completed yet."""
         return len(self._state.store.deferred)
 
     def delete_some(self) -> bool:
-        """Carries out a part of a large deletion that was answered already. Returns whether there was any. The results
-        of all reads stay the same, so it may be called at any time."""
+        """Executes one step of a large deletion that has already been acknowledged. Returns whether there was any work.
+        It does not affect read results, so it can be called at any time."""
         return self._state.store.delete_some()
 
     def keys_refilled(self) -> None:
-        """Called when all keys on the disk were read into memory (`DiskKeys.take_refilled`)."""
+        """Switches reads to memory after all keys on disk have been loaded (`DiskKeys.take_refilled`)."""
         with self._between, self.lock:
             if (keys := self.stored_keys) is not None:
                 keys.take_refilled()
 
     def recall_keys(self) -> bool:
-        """Reads some of what a write has to know of the keys on the disk. Returns whether there was anything left."""
+        """Loads the next batch of key versions that writes need from disk into the version cache. Returns False if
+        nothing was left to load."""
         if (keys := self.stored_keys) is None or (found := keys.recall_some()) is None:
             return False
         with self._between, self.lock:
@@ -212,12 +212,12 @@ class StateMachine(FlowReads, LeaseReads, LinkReads, StickReads):
 
     @property
     def keys_await_snapshot(self) -> bool:
-        """Whether a compaction waits for the next snapshot before it can free disk space."""
+        """Whether a compaction must wait for the next snapshot before it can free disk space."""
         store = self._state.store
         return self.stored_keys is not None and store.compacted > store.saved
 
     def pin_keys(self) -> Callable[[], None]:
-        """Keeps all versions of keys on the disk until the returned function is called."""
+        """Prevents the removal of key versions from disk until the returned function is called."""
         return self._state.store.pin(self.lock)
 
     def keys_count(self) -> int:
@@ -231,19 +231,18 @@ class StateMachine(FlowReads, LeaseReads, LinkReads, StickReads):
 
     @property
     def flow_records_written(self) -> int:
-        """The number of flow records that were applied since the process began, or since it last loaded a snapshot from
-        a leader."""
+        """The number of flow records applied since the process started or last installed a snapshot from the leader."""
         return self._applier.flow_records
 
     @property
     def stick_entries_written(self) -> int:
-        """The number of stick table entries that were applied since then."""
+        """The number of stick table entries applied since the process started or last installed a snapshot from the
+        leader."""
         return self._state.sticks.written
 
     def sizes(self) -> dict[str, int]:
-        """Figures for metrics: keys, kv_history (changes kept), kv_bytes (about), leases, sessions, session_results,
-        session_result_bytes, flows, flow_bytes (about), flow_origins, stick_entries, stick_bytes (about),
-        stick_tables."""
+        """Returns the object counts and memory sizes of the state, for metrics. `kv_history` is the number of retained
+        key changes. `kv_bytes`, `flow_bytes` and `stick_bytes` are approximate."""
         with self.lock:
             state = self._state
             return {
@@ -263,8 +262,8 @@ class StateMachine(FlowReads, LeaseReads, LinkReads, StickReads):
             }
 
     def release_memory(self) -> Iterator[int]:
-        """Gives the memory of emptied stores back to the kernel, in steps of FLOW_RELEASE_STEP_BYTES (each under half a
-        millisecond). Yields the bytes of each step. Stores that a snapshot still reads wait for the next call."""
+        """Returns the memory of emptied stores to the kernel in steps of `FLOW_RELEASE_STEP_BYTES` (under 0.5 ms each),
+        and yields the bytes released per step. Stores that a snapshot is still reading are left for the next call."""
         with self.lock:
             tables, sticks = self._state.tables, self._state.sticks
             dropped, sticks.dropped = [*tables.dropped, *sticks.dropped], []
@@ -273,20 +272,23 @@ class StateMachine(FlowReads, LeaseReads, LinkReads, StickReads):
         while stores:
             yield from stores.pop().give_back(table_bounds.FLOW_RELEASE_STEP_BYTES)
 
-    # --- keys. No method holds the lock while it waits for the disk.
+    # --- Keys. No method holds the lock while it waits for disk I/O.
 
     def keys_may_wait(self) -> bool:
-        """Whether a read of keys may have to wait for the disk now."""
+        """Returns whether reading keys may currently block on disk I/O."""
         return self._state.store.stored.may_wait
 
     def prepare_keys(self, keys: Sequence[bytes]) -> None:
-        """Has the system read what is needed to look up these keys with the lock."""
+        """Prefetches the disk data for these keys, so that a later lookup under the lock does not block."""
         if (stored := self.stored_keys) is not None:
             stored.prepare(keys)
 
     def kv_range(self, request: rpc_pb2.RangeRequest, *, may_cut: bool = False) -> rpc_pb2.RangeResponse:
-        """Answers a range request. Raises InvalidArgument, OutOfRange (a compacted or future revision),
-        ResourceExhausted (more than RANGE_RESPONSE_BYTES_MAX). `may_cut`: it has fewer keys instead, and `more`."""
+        """Executes an etcd range request.
+
+        Raises InvalidArgument, OutOfRange for a compacted or future revision, or ResourceExhausted if the response
+        exceeds `RANGE_RESPONSE_BYTES_MAX`. With `may_truncate`, an oversized response is truncated and has `more` set
+        instead."""
         check_range(request)
         if not request.range_end and not self.keys_may_wait():
             with self.lock:
@@ -298,37 +300,36 @@ class StateMachine(FlowReads, LeaseReads, LinkReads, StickReads):
             view.close()
 
     def kv_large_range(self, request: rpc_pb2.RangeRequest) -> LargeRange:
-        """The answer to a range request in pieces, whatever its size."""
+        """Returns a reader that produces the response to a range request of any size in chunks."""
         check_range(request)
         return LargeRange(self._state.store, self.lock, request)
 
     def kv_newest(self, keys: Sequence[bytes]) -> tuple[int, list[Version | None]]:
-        """Returns the present revision, and the newest version of each of these keys."""
+        """Returns the current revision and the latest version of each of these keys."""
         self.prepare_keys(keys)
         with self.lock:
             store = self._state.store
             revision, stored = store.read_revision, store.keys
             found = stored.newest_all(keys, heads=True)
         read = stored.read(list(zip(keys, found, strict=True)))
-        if read.count(None) > found.count(None):  # a compaction has removed the old version of a key that changed
+        if read.count(None) > found.count(None):  # a key changed and a compaction removed its old version
             return self.kv_newest(keys)
         return revision, read
 
     def kv_deletes_many(self, request: Write) -> bool:
-        """Whether the values that this write deletes and asks for are to be read by `kv_deleted`."""
+        """Returns whether a write requests so many previous values that they must be read with `kv_deleted_values`."""
         with self.lock:
             return deletes_many(self._state.store, request)
 
     def kv_deleted(self, request: Write) -> DeletedValues:
-        """The values that this write deletes. Close what this returns."""
+        """Returns a reader for the values that a write deletes. The caller must close it."""
         return DeletedValues(self._state.store, self.lock, request)
 
     def kv_txn_read(self, request: rpc_pb2.TxnRequest) -> rpc_pb2.TxnResponse:
-        """Answers a transaction that only reads (`rocinante.state.kv.txn_is_readonly`). Raises the same errors as
-        `kv_range`."""
+        """Executes a read-only transaction (see `txn_is_readonly`). Raises the same errors as `kv_range`."""
         check_txn(request, self.rules)
         if not txn_is_readonly(request):
-            raise InvalidArgument("request_txn", "writes: it has to be proposed")
+            raise InvalidArgument("request_txn", "contains writes, so it must be proposed instead of executed as a read")
         view = PinnedView(self._state.store, self.lock)
         try:
             chosen = choose(view, request)
@@ -346,50 +347,52 @@ class StateMachine(FlowReads, LeaseReads, LinkReads, StickReads):
         range_end: bytes = b"\0",
         limit: int = bounds.KV_EVENTS_PAGE_CHANGES_MAX,
     ) -> EventPage:
-        """The events from `start_revision` on, of one key (empty `range_end`) or a range; by default of all keys.
+        """Returns a page of events starting at `start_revision`, for one key (empty `range_end`), a range, or by
+        default all keys.
 
-        Looks at about `limit` changes, at most KV_EVENTS_PAGE_CHANGES_MAX. Raises InvalidArgument. Raises OutOfRange if
-        the revision is below the compacted one; then a watcher has to read the keys first.
-        """
+        Scans about `limit` changes, at most `KV_EVENTS_PAGE_CHANGES_MAX`. Raises InvalidArgument. Raises OutOfRange if
+        the revision has been compacted, in which case the watcher must first read the current keys."""
         if not key:
             raise errors.empty_key()
         if limit < 1:
-            raise InvalidArgument("limit", f"{limit} is not positive")
+            raise InvalidArgument("limit", f"must be positive, got {limit}")
         limit = min(limit, bounds.KV_EVENTS_PAGE_CHANGES_MAX)
         while (page := changes_since(self._state.store, start_revision, key, range_end, limit)) is None:
             while self.delete_some():
                 pass
         return EventPage(*page)
 
-    # --- snapshots
+    # --- Snapshots
 
     def freeze(self) -> FrozenState:
-        """Freezes the present state, so that it can be read later. Raises ResourceExhausted if there are
-        STATE_FREEZES_MAX frozen states already.
+        """Captures a point-in-time view of the state that can be read later. Raises ResourceExhausted if
+        `FROZEN_STATES_MAX` views are already open.
 
-        It takes a few milliseconds at most, after the present entry is applied. Close the frozen state as soon as it is
-        no longer needed.
-        """
-        while self.delete_some():  # in small steps, if this is not the thread that applies entries
+        It waits for the entry that is being applied and then takes at most a few milliseconds. Close the view as soon
+        as it is no longer needed."""
+        while self.delete_some():  # in small steps, in case this is not the apply thread
             pass
         with self._between, self.lock:
             self._state.store.finish()
             if sum([not held.closed for held in self._frozen]) >= bounds.STATE_FREEZES_MAX:
-                raise ResourceExhausted(f"{bounds.STATE_FREEZES_MAX} snapshots of the state are under way already")
+                raise ResourceExhausted(f"cannot snapshot the state: {bounds.STATE_FREEZES_MAX} snapshots are already in progress")
             frozen = FrozenState(self._state, self.lock)
             self._frozen.add(frozen)
             return frozen
 
     def flows_digest(self, origin: str, after_ms: int) -> FlowDigest:
-        """Freezes the flows of an origin for a digest, after the present entry is applied. The caller closes it."""
+        """Freezes the flows of an origin between two log entries, and returns a digest to compute over them. The caller
+        must close it."""
         with self._between, self.lock:
             return FlowDigest(self._state.tables.stores(origin), self._state.index, after_ms, self.lock)
 
     def skip(self, entries: int, revisions: int) -> Position:
-        """Leaves out log indexes and revisions. It is used when another cluster begins with this state, after the
-        cluster that it came from has gone on: so no number is used for two things. A client that watches from one of
-        the old numbers is told that its events are gone, and begins with the present state. For linked datacenters it
-        is a new cluster, so its incarnation is cleared, and a more advanced copy may replace its flows."""
+        """Advances the log index and revision to start a new cluster from this state, so that no number that the
+        original cluster has used since is reused.
+
+        A client that watches from one of the old numbers is notified that its events are no longer available, and
+        restarts from the current state. Linked datacenters see a new cluster: the incarnation is cleared, and a more
+        recent replica may replace its flows."""
         with self.lock:
             state = self._state
             state.store.skip(revisions)
@@ -406,11 +409,10 @@ class StateMachine(FlowReads, LeaseReads, LinkReads, StickReads):
             return self._position
 
     def restore(self, chunks: Iterable[bytes]) -> Position:
-        """Replaces the whole state by a snapshot's content. Raises SnapshotError, a ValueError that says what is wrong;
-        then nothing has changed.
+        """Replaces the entire state with the content of a snapshot. If the snapshot is invalid, raises `SnapshotError`
+        (a ValueError) and leaves the state unchanged.
 
-        Frozen states are not affected.
-        """
+        Frozen states are not affected."""
         state, replaced = restore_state(chunks, self._source), self._state.store.stored
         with self.lock:
             before, links = self._state.tables, state.tables.links

@@ -1,15 +1,17 @@
-"""Client sessions: every command of a session is carried out at most once (Ongaro's dissertation, section 6.3).
+"""Client sessions, which ensure that each command is executed at most once (Ongaro's Raft dissertation, section 6.3).
 
-Each session has a floor. The client has received the results of all seqs below it, or they had to be dropped. A command
-below the floor is refused, because it is unknown whether it was carried out. If the result of a command is kept, the
-client gets it again. Any other command is new. Seqs need not come in order.
+Each session has a floor: the results of all lower sequence numbers were acknowledged by the client or evicted. A
+command below the floor is rejected, because it is unknown whether it was executed. If a command's result is cached, the
+client receives it again. Any other command is new. Sequence numbers can arrive out of order.
 
-Beyond each of these limits, the oldest items are dropped: SESSIONS_MAX sessions (the one that was unused for longest
-goes), SESSION_WINDOW_MAX outcomes in one session (the lowest seq goes), SESSION_RESULT_BYTES_MAX for all outcomes
-together (the one that was applied first goes). A session also ends after SESSION_IDLE_MS_MAX without use, by the
-cluster's uptime (by its time before rules 3). So a retry that comes too late is refused, and is never carried out
-twice.
-"""
+Three limits cause eviction:
+
+- `SESSIONS_MAX` sessions: the least recently used session is evicted.
+- `SESSION_WINDOW_MAX` outcomes per session: the lowest sequence number is evicted.
+- `SESSION_RESULT_BYTES_MAX` for all outcomes: the earliest applied outcome is evicted.
+
+A session also expires after `SESSION_IDLE_MS_MAX` without use, measured in cluster uptime (in cluster time before
+cluster version 3). A retry that arrives too late is therefore rejected, and never executed twice."""
 
 from __future__ import annotations
 
@@ -26,7 +28,7 @@ from rocinante.state.command import encode_outcome
 
 
 class KeptSession(NamedTuple):
-    """A session as snapshots contain it."""
+    """A client session as stored in a snapshot."""
 
     session: int
     used_ms: int
@@ -34,6 +36,7 @@ class KeptSession(NamedTuple):
 
 
 class KeptOutcome(NamedTuple):
+    """A cached command outcome as stored in a snapshot."""
     session: int
     seq: int
     outcome: bytes
@@ -46,12 +49,12 @@ class _Session:
         self.used_ms = used_ms
         self.floor = floor
         self.seqs: list[int] = []
-        """The seqs whose outcome is kept, in order."""
+        """Sequence numbers that have a cached outcome, in ascending order."""
 
 
 class Sessions:
-    """All sessions, beginning with the one that was unused for longest, and their outcomes, beginning with the one that
-    was applied first."""
+    """The replicated table of client sessions and their cached outcomes. Sessions are in least recently used order, and
+    outcomes in the order in which they were applied."""
 
     def __init__(self) -> None:
         self._sessions: OrderedDict[int, _Session] = OrderedDict()
@@ -70,12 +73,12 @@ class Sessions:
 
     @property
     def outcome_bytes(self) -> int:
-        """The size of all outcomes, with SESSION_OUTCOME_OVERHEAD_BYTES for each."""
+        """Total size of the cached outcomes, including `SESSION_OUTCOME_OVERHEAD_BYTES` for each."""
         return self._bytes
 
     def open(self, session: int, now_ms: int) -> None:
-        """Opens a session. If it is open already, this counts as a use of it. Raises InvalidArgument for 0, which marks
-        the system's commands."""
+        """Opens a session, or marks it as used if it is already open. Raises InvalidArgument for session 0, which is
+        reserved for internal commands."""
         if session == 0:
             raise InvalidArgument("session", "0 is not a client session")
         known = self._sessions.get(session)
@@ -87,16 +90,17 @@ class Sessions:
         self._sessions[session] = _Session(now_ms)
 
     def close(self, session: int) -> None:
-        """Ends a session and drops its outcomes. Does nothing for an unknown one."""
+        """Closes a session and discards its cached outcomes. Does nothing if the session is unknown."""
         ended = self._sessions.pop(session, None)
         if ended is not None:
             self._drop(session, ended.seqs)
 
     def begin(self, session: int, seq: int, ack: int, now_ms: int) -> bytes | None:
-        """Returns None if a command is new, otherwise its kept outcome (for `decode_outcome`).
+        """Checks a command against its session before execution. Returns the cached outcome (see `decode_outcome`) for
+        a retry, or None for a new command.
 
-        Raises InvalidArgument for seq 0, and SessionExpired for an unknown session or a seq below its floor.
-        """
+        Raises InvalidArgument for sequence number 0, and SessionExpired for an unknown session or a sequence number
+        below its floor."""
         known = self._sessions.get(session)
         if known is None:
             raise SessionExpired(f"session {session:016x} is not known (any more): open a new one")
@@ -111,10 +115,10 @@ class Sessions:
         return self._outcomes.get((session, seq))
 
     def finish(self, session: int, seq: int, outcome: bytes) -> None:
-        """Keeps the outcome of a command that was new to `begin`."""
+        """Caches the outcome of a command that `begin_command` reported as new."""
         known = self._sessions.get(session)
         if known is None:
-            return  # The command itself ended the session.
+            return  # The command itself closed the session.
         if len(outcome) > bounds.SESSION_RESULT_BYTES_ONE_MAX:
             outcome = encode_outcome(
                 SessionExpired(f"seq {seq} was carried out; its result of {len(outcome)} bytes is too large to be kept")
@@ -129,15 +133,16 @@ class Sessions:
             self._forget_below(oldest, self._sessions[oldest], oldest_seq + 1)
 
     def are_new(self, session: int, seq: int, ack: int) -> bool:
-        """Whether all commands of a session from this seq on are certainly new to `begin`."""
+        """Returns True if all of a session's commands from `seq` onward are guaranteed to be new rather than
+        retries."""
         known = self._sessions.get(session)
         if known is None or seq < max(known.floor, ack):
             return False
         return not known.seqs or seq > known.seqs[-1]
 
     def keep_all(self, session: int, seq: int, ack: int, now_ms: int, outcomes: Sequence[bytes]) -> None:
-        """Does the same as `begin` and `finish` for each of these outcomes, whose seqs follow on each other, begin with
-        this one, and are new."""
+        """Caches the outcomes of new commands with consecutive sequence numbers starting at `seq`. Equivalent to
+        calling `begin_command` and `cache_outcome` for each."""
         size = sum(map(len, outcomes))
         known, kept_bytes = self._sessions[session], size + len(outcomes) * bounds.SESSION_OUTCOME_OVERHEAD_BYTES
         if size > bounds.SESSION_RESULT_BYTES_ONE_MAX or self._bytes + kept_bytes > bounds.SESSION_RESULT_BYTES_MAX:
@@ -155,12 +160,12 @@ class Sessions:
             self._forget_below(session, known, known.seqs[-limits.SESSION_WINDOW_MAX - 1] + 1)
 
     def expire(self, before_ms: int, now_ms: int) -> int:
-        """Called when the clock of the sessions moves. Ends the sessions that were idle for more than
-        SESSION_IDLE_MS_MAX, and returns their number.
+        """Closes the sessions that have been idle for more than `SESSION_IDLE_MS_MAX`, and returns their number. Call
+        it whenever the session clock advances from `before_ms` to `now_ms`.
 
-        The clock may move by more than that at once: for the first time in a new cluster, or after the whole cluster
-        was down. Then it is unknown when a session was used since the last move, and it counts as used now.
-        """
+        The clock can jump by more than the idle limit, on its first update in a new cluster or after the whole cluster
+        was down. The exact time of any use since the previous update is then unknown, so those sessions count as used
+        now."""
         if now_ms - before_ms > limits.SESSION_IDLE_MS_MAX:
             for known in reversed(self._sessions.values()):
                 if known.used_ms < before_ms:
@@ -176,21 +181,23 @@ class Sessions:
         return ended
 
     def keep(self) -> tuple[list[KeptSession], list[KeptOutcome]]:
-        """Copies of the sessions and outcomes. Their order is a part of the state."""
+        """Returns copies of all sessions and cached outcomes for a snapshot. Their order is part of the replicated
+        state."""
         sessions = [KeptSession(session, known.used_ms, known.floor) for session, known in self._sessions.items()]
         outcomes = [KeptOutcome(session, seq, outcome) for (session, seq), outcome in self._outcomes.items()]
         return sessions, outcomes
 
     @classmethod
     def load(cls, sessions: Iterable[KeptSession], outcomes: Iterable[KeptOutcome]) -> Sessions:
-        """Restores the result of `keep`. Raises ValueError if an outcome has no session, or occurs twice."""
+        """Rebuilds the session table from the result of `export`. Raises ValueError if an outcome has no session or is
+        duplicated."""
         made = cls()
         for session, used_ms, floor in sessions:
             made._sessions[session] = _Session(used_ms, floor)
         for session, seq, outcome in outcomes:
             known = made._sessions.get(session)
             if known is None or seq < known.floor or (session, seq) in made._outcomes:
-                raise ValueError(f"the outcome of session {session:016x}, seq {seq}, does not belong here")
+                raise ValueError(f"the outcome of session {session:016x}, seq {seq} is a duplicate, is below the session's floor, or has no session")
             made._outcomes[(session, seq)] = outcome
             insort(known.seqs, seq)
             made._bytes += len(outcome) + bounds.SESSION_OUTCOME_OVERHEAD_BYTES

@@ -1,4 +1,5 @@
-"""Defines `State`, the container of all replicated data. `applier.py` changes it, and `machine.py` guards it."""
+"""Defines `ReplicatedState`, the container for all replicated data. `applier.py` modifies it, and `machine.py`
+synchronizes access to it."""
 
 from __future__ import annotations
 
@@ -18,20 +19,20 @@ from rocinante.tables.flows import FlowTables
 from rocinante.tables.mmap_array import Entry
 
 Alarms = frozenset[tuple[int, int]]
-"""Pairs of a member's id and an etcdserverpb.AlarmType."""
+"""The active etcd alarms, as (member ID, `etcdserverpb.AlarmType`) pairs."""
 
 
 @dataclass(slots=True)
 class State:
-    """The whole replicated state."""
+    """All data that Raft replicates: keys, leases, flows, stick tables, sessions, users and alarms."""
 
     index: int = 0
     term: int = 0
     now_ms: int = 0
     time_corrections: int = 0
     uptime_ms: int = 0
-    """The time for which the cluster has had a leader (`leases.py`). It counts from rules 3 on, and then begins with
-    the value of `now_ms`."""
+    """Total time for which the cluster has had a leader (`leases.py`). It is initialized to `now_ms` on the upgrade to
+    cluster version 3, and unused before."""
     rules: Rules = FIRST
     store: KvStore = field(default_factory=KvStore)
     entry: Entry = field(default_factory=Entry)
@@ -52,12 +53,13 @@ class State:
 
     @property
     def idle_ms(self) -> int:
-        """The clock that measures how long client sessions have been idle."""
+        """The current time on the clock that measures session idleness: the uptime, or the cluster time before cluster
+        version 3."""
         return self.uptime_ms if self.rules.by_uptime else self.now_ms
 
     def forget_changes(self) -> None:
-        """Forgets when rows changed. Called when another cluster begins with this state, because no datacenter can ask
-        it for changes since an earlier index."""
+        """Clears the tombstones and the log indexes at which rows last changed. Used when a new cluster starts from
+        this state, because no datacenter can request changes since an earlier index from it."""
         self.tables.traces.clear()
         for rows in (*self.tables.all_rows(), *self.sticks.all_rows()):
             rows.changed[: rows.used] = 0

@@ -1,11 +1,10 @@
-"""Limits and rules that change the result of a command. They must be the same on every node, also in the middle of an
-upgrade.
+"""Cluster versions: numbered sets of the limits and features that affect the result of a command. They must be
+identical on all nodes, even during a rolling upgrade.
 
-Each set of rules has a number. A cluster applies all commands by one set, which is a part of its state. A log entry
-(`EntryKind.RULES`) switches to a newer set. The leader proposes it once every member says that it knows the new rules
-(`server/node/consensus/cluster_version.py`). To change what a command does, or to add a command, change the newest rules here and leave
-the older ones as they were. Rules that were in no release yet may still change.
-"""
+The active version is part of the replicated state and applies to all commands. A log entry (`EntryKind.RULES`) switches
+to a newer version. The leader proposes it once every member reports that it supports that version
+(`server/node/consensus/cluster_version.py`). To add a command or change its behavior, edit the latest version here and
+leave older ones unchanged. A version that has not been released yet may still change."""
 
 from __future__ import annotations
 
@@ -18,26 +17,27 @@ _NUMBER: Final = struct.Struct(">I")
 
 
 class Rules(NamedTuple):
+    """The limits and feature flags that determine how commands are applied in one cluster version."""
     number: int
     value_bytes_max: int
-    """The largest value of one key."""
+    """Maximum size of a key's value."""
     by_uptime: bool = False
-    """Leases and client sessions end by the cluster's uptime (`leases.py`) instead of its time."""
+    """Whether leases and client sessions expire by the cluster uptime (`leases.py`) instead of the cluster time."""
     clears_as_seen: bool = False
-    """A STICK_CLEAR may have the stamps of the entries that it means, and then clears only entries that have not
-    changed since."""
+    """Whether a STICK_CLEAR command can carry the stamps of its target entries, so that it clears only entries that
+    have not changed since."""
     clears_stay: bool = False
-    """A clear of stick entries gets a stamp in the future, and a STICK_PUT says which clears its writer knew of
-    (`sticks/rows.py`)."""
+    """Whether clearing stick entries assigns a future stamp, and a STICK_PUT command reports which clears its writer
+    had seen (`sticks/rows.py`)."""
     stamps_in_steps: bool = False
-    """The deletions of a revision with more than LINK_BULK_KEYS changes are remembered and forgotten together, and get
-    their stamps in steps (`replicated_keys/prefix.py`)."""
+    """Whether the tombstones of a revision with more than `LINK_BULK_KEYS` changes are stored and purged as a group,
+    and stamped incrementally (`replicated_keys/prefix.py`)."""
     leases_end_late: bool = False
-    """If a lease expires, the deletion of its linked keys counts as old as their writes. So another datacenter's later
-    write wins. This does not hold for a lease with more than LINK_BULK_KEYS keys."""
+    """Whether the deletion of an expired lease's replicated keys is dated at the time they were written, so that a
+    later write in another datacenter wins. This does not apply to a lease with more than `LINK_BULK_KEYS` keys."""
     causal_links: bool = False
-    """Writes of flows are ordered by causality (`flow_order.py`), positions have epochs (`tables/link_history.py`), and a full
-    table skips only the new flows of a link."""
+    """Whether flow writes are causally ordered (`flow_order.py`), link positions have epochs
+    (`tables/link_history.py`), and a flow table at capacity skips only the new flows of a link."""
 
 
 FIRST: Final = Rules(1, value_bytes_max=512 * limits.KIB)
@@ -54,23 +54,23 @@ NEWEST: Final = _ALL[-1]
 
 
 def rules_of(number: int) -> Rules:
-    """The rules with this number. Raises ValueError if this version does not know them: a node that went on by other
-    rules would differ from its cluster."""
+    """Returns the cluster version with this number. Raises ValueError if this release does not support it, because a
+    node that continued with another version would diverge from the cluster."""
     if not 1 <= number <= len(_ALL):
         raise ValueError(
-            f"the cluster applies by rules {number}, this software knows 1 to {len(_ALL)}: install a newer one"
+            f"cluster version {number} is not supported (this release supports 1 to {len(_ALL)}): install a newer release"
         )
     return _ALL[number - 1]
 
 
 def encode_rules(number: int) -> bytes:
-    """The data of a RULES entry."""
+    """Encodes a cluster version number as the data of a RULES log entry."""
     return _NUMBER.pack(number)
 
 
 def decode_rules(data: bytes) -> int:
-    """The number of the rules in a RULES entry. Raises ValueError."""
+    """Decodes the cluster version number from a RULES log entry. Raises ValueError."""
     if len(data) != _NUMBER.size:
-        raise ValueError(f"the number of rules has {len(data)} bytes, {_NUMBER.size} are expected")
+        raise ValueError(f"the encoded cluster version has {len(data)} bytes, expected {_NUMBER.size}")
     number: int = _NUMBER.unpack(data)[0]
     return number

@@ -1,3 +1,4 @@
-"""The commands that import changes from other datacenters. `tables/links.py` has the state of the links."""
+"""The state machine commands that import changes from other datacenters. The replicated link state is in
+`tables/links.py`."""
 
 __all__: list[str] = []

@@ -1,5 +1,5 @@
-"""Carries out the LINK_* commands (`commands.py`). Each takes effect completely, or raises an error and changes
-nothing."""
+"""Applies the LINK_* commands (`commands.py`), which import data from other datacenters. Each command either takes
+effect completely, or raises an error and changes nothing."""
 
 from __future__ import annotations
 
@@ -45,38 +45,40 @@ from rocinante.tables.mmap_array import I64, U64
 from rocinante.tables.rows import OUTSIDE, OVER, Raw, RowStore
 
 _TAKEN_RECORDS: Final = 32_768
-"""The flows that one batch takes over. As many IPv6 flows just fit into a batch."""
+"""Maximum number of flows per batch in a takeover. This many IPv6 flows just fit into one batch."""
 
 
 class _Gone(NamedTuple):
-    """Keys of the same length of removed records, each with the record's time."""
+    """Flow deletions received over a link: keys of equal width, each with the timestamp of the deleted record."""
 
     keys: Raw
     updated_ms: U64
     is_over: bool
-    """The flow ended under another origin (an OVER change), so this origin may have a newer record."""
+    """Whether the flow ended in another origin (an OVER change), in which case this origin may have a newer record."""
 
 
 _Change = ReadBatch | _Gone | Frame | StickChange
 
 
 class Taken(NamedTuple):
-    """The effect of a LINK_IMPORT. Nothing has changed if the link was not at the expected place."""
+    """The result of a LINK_IMPORT command. If the link was not at the expected position, nothing changed and
+    `is_applied` is False."""
 
     is_applied: bool = False
     records: int = 0
-    """The flow records that were written."""
+    """Number of flow records written."""
     flows: Sequence[FlowChanges] = ()
     keys: Sequence[KvChanges] = ()
     sticks: Sequence[StickChange] = ()
 
 
 def take_import(state: State, body: memoryview) -> Taken:
-    """Applies changes of a linked origin. Raises InvalidArgument, ResourceExhausted."""
+    """Applies a LINK_IMPORT command, which carries changes from a linked origin. Raises InvalidArgument or
+    ResourceExhausted."""
     asked = read_import(body, causal_links=state.rules.causal_links)
     tables, links, origin = state.tables, state.tables.links, asked.origin
     before = links.imports.get(origin, Imported())
-    # A whole table that was requested before the linked prefixes changed last would lack keys.
+    # A full sync that was requested before the replicated prefixes last changed would be missing keys.
     is_table = asked.flags & ImportFlags.BEGIN and asked.following.part
     is_old = bool(is_table) and asked.following.incarnation != state.keys.since
     if before.paused or before.place != asked.expected or is_old:
@@ -91,7 +93,7 @@ def take_import(state: State, body: memoryview) -> Taken:
         if isinstance(change, StickChange)
     ]
     if sticks:
-        link_codec.check_room(state.sticks, sticks)  # this comes first, because it may raise an error
+        link_codec.check_room(state.sticks, sticks)  # must come first, because it can raise
     refused_sticks, sticks = link_codec.take(state.sticks, sticks, asked.here_ms)
     if asked.flags & ImportFlags.BEGIN:
         tables.mark(origin)
@@ -101,8 +103,8 @@ def take_import(state: State, body: memoryview) -> Taken:
     source_ms, here_ms = asked.source_ms, asked.here_ms
     is_set_back = state.rules.causal_links and 0 < source_ms < before.source_ms - SOURCE_LATE_MS_MAX
     if before.place.incarnation == asked.following.incarnation and before.source_ms > source_ms and not is_set_back:
-        # Parts of a table may overtake each other, and a source that restarted may be behind. Its time does not go
-        # back, but the source counts as heard.
+        # Parts of a full sync can arrive out of order, and a restarted source can lag. Never move the source time
+        # backward, but still record the contact.
         source_ms, here_ms = before.source_ms, max(here_ms, before.here_ms)
     after = before._replace(
         source=asked.source,
@@ -119,7 +121,7 @@ def take_import(state: State, body: memoryview) -> Taken:
 def _change_flows(
     tables: FlowTables, asked: ImportCommand, wanted: Sequence[_Change], changes: list[FlowChanges]
 ) -> tuple[int, int]:
-    """Applies the writes and deletions of flows. Returns the numbers of written and of skipped records."""
+    """Applies imported flow writes and deletions. Returns the numbers of written and skipped records."""
     written = skipped = 0
     for change in wanted:
         if isinstance(change, _Gone):
@@ -146,12 +148,12 @@ def _change_keys(state: State, asked: ImportCommand, frames: Sequence[Frame]) ->
 
 
 def _with_source_state(imported: Imported, asked: ImportCommand, skipped: int) -> Imported:
-    """Adds the position of the copy, the clock skew and the skipped flows to the state of a link."""
+    """Returns the link state updated with the replica's position, the clock skew and the number of skipped flows."""
     epoch, skew_ms, *_, copy = asked.source_state
     epochs, position = imported.epochs, imported.position
     skipped += 0 if asked.flags & ImportFlags.BEGIN else imported.skipped
     incomplete = imported.incomplete and not asked.flags & ImportFlags.WHOLE
-    incomplete |= skipped > 0 and not asked.following.part  # only now does the position pass the skipped flows
+    incomplete |= skipped > 0 and not asked.following.part  # only now does the position advance past the skipped flows
     if is_copy(asked.origin):
         *earlier, position = copy.history or (position,)
         epochs, incomplete = (tuple(earlier), copy.incomplete) if copy.history else (epochs, imported.incomplete)
@@ -162,7 +164,8 @@ def _with_source_state(imported: Imported, asked: ImportCommand, skipped: int) -
 
 
 def _without_new_flows(tables: FlowTables, origin: str, batch: ReadBatch) -> ReadBatch | None:
-    """Returns the records of a batch that need no capacity; None if there are none."""
+    """Filters a batch down to the flows that already exist and need no extra capacity. Returns None if there are
+    none."""
 
     def are_known(keys: Raw, _updated_ms: Raw) -> Raw:
         store = tables.store(origin, keys.dtype.itemsize)
@@ -173,7 +176,8 @@ def _without_new_flows(tables: FlowTables, origin: str, batch: ReadBatch) -> Rea
 
 
 def _without_older_records(tables: FlowTables, origin: str, batch: ReadBatch) -> ReadBatch | None:
-    """Leaves out records that a recovering source wrote without knowing the later ones in this copy."""
+    """Filters out the records of a recovering source that are older than the records in this replica, which the source
+    has not seen yet."""
 
     def are_current(keys: Raw, updated_ms: Raw) -> Raw:
         store, current = tables.store(origin, keys.dtype.itemsize), np.ones(len(keys), np.bool_)
@@ -186,7 +190,7 @@ def _without_older_records(tables: FlowTables, origin: str, batch: ReadBatch) ->
 
 
 def _selected(batch: ReadBatch, select: Callable[[Raw, Raw], Raw]) -> ReadBatch | None:
-    """Returns the records that `select` chooses by their keys and timestamps; None if there are none."""
+    """Returns a batch of the records that `select` chooses by key and timestamp, or None if it chooses none."""
     if batch.pairs is not None:
         pairs: list[tuple[bytes, bytes]] = []
         for width, values in by_width(dict(batch.pairs)).items():
@@ -199,20 +203,21 @@ def _selected(batch: ReadBatch, select: Callable[[Raw, Raw], Raw]) -> ReadBatch 
 
 
 def sweep(tables: FlowTables, body: bytes | memoryview) -> tuple[int, list[FlowChanges]]:
-    """Deletes the marked rows of a range. Returns (deleted records, changes)."""
+    """Applies a LINK_SWEEP command, which deletes the marked rows in a range after a full sync. Returns (number of
+    deleted records, changes)."""
     rows = read_last_rows(body)
     imported, changes = tables.links.imports.get(rows.origin), list[FlowChanges]()
     store = tables.store(rows.origin, rows.key_bytes)
     if imported is None or not imported.sweeping or store is None:
         return 0, changes
-    # These records are only missing at the source; the flows have not ended there. So older records under other origins
-    # stay, and a source that began anew ends nobody else's flows.
+    # These records are merely missing at the source, and their flows have not ended. Older records in other origins are
+    # kept, so that a source that was reset does not end the flows of other datacenters.
     return tables.drop(rows.origin, store, store.marked(rows.first, rows.stop), FlowChange.DELETE, changes), changes
 
 
 def settle(tables: FlowTables) -> None:
-    """Called after each entry. The sweep of a table is complete when no row is marked any more, whatever removed the
-    last mark."""
+    """Clears the `sweeping` flag of each link that has no marked rows left. Runs after every log entry, because any
+    command can remove the last mark."""
     links = tables.links
     for origin, imported in links.imports.items():
         if imported.sweeping and not tables.is_marked(origin):
@@ -221,7 +226,8 @@ def settle(tables: FlowTables) -> None:
 
 
 def set_link(tables: FlowTables, body: memoryview) -> int:
-    """Returns 1 if it changed something, otherwise 0."""
+    """Applies a LINK_SET command, which pauses, resumes, resyncs or removes a link. Returns 1 if the link state
+    changed, otherwise 0."""
     action, origin = read_link_set(body)
     links = tables.links
     before = links.imports.get(origin)
@@ -248,8 +254,8 @@ def set_link(tables: FlowTables, body: memoryview) -> int:
 
 
 def take(tables: FlowTables, body: bytes | memoryview) -> tuple[int, list[FlowChanges]]:
-    """Moves the flows of another origin in these rows to this cluster's own origin, unless its own record is at least
-    as new. Returns (moved records, changes)."""
+    """Applies a LINK_TAKE command, which moves another origin's flows in a row range to the local origin. A flow is
+    skipped if its local record is at least as recent. Returns (number of moved records, changes)."""
     rows, own, later_ms = read_take(body)
     tables.check_own(own)
     store, changes = tables.store(rows.origin, rows.key_bytes), list[FlowChanges]()
@@ -265,8 +271,8 @@ def take(tables: FlowTables, body: bytes | memoryview) -> tuple[int, list[FlowCh
     batches = rewritten(store, wanted, 1, later_ms)
     tables.check_room(own, batches)
     changes += [tables.write(own, batch) for batch in batches]
-    # From rules 5 on the replaced records stay, as after any write. If they ended, a third datacenter could learn of
-    # that before it has the new ones.
+    # From cluster version 5 the replaced records are kept, as after any write. If they were ended, a third datacenter
+    # could receive the deletion before the new records.
     if rows.origin not in tables.links.imports:
         tables.drop(rows.origin, store, there, FlowChange.DELETE, changes)
     elif not tables.causal_links:
@@ -280,11 +286,11 @@ def _check_links(tables: FlowTables, origin: str) -> None:
         raise ResourceExhausted(f"origin: {bounds.FLOW_ORIGINS_MAX} are linked already")
 
 
-# --- changes
+# --- Imported changes
 
 
 def _read(changes: memoryview, origin: str) -> tuple[list[_Change], int]:
-    """Returns the valid changes, in order, and the number of invalid ones."""
+    """Decodes imported changes. Returns the valid ones in order, and the number of invalid ones."""
     wanted: list[_Change] = []
     refused = 0
     for kind, content in read_changes(changes):
@@ -320,8 +326,8 @@ def _delete(tables: FlowTables, origin: str, gone: _Gone, changes: list[FlowChan
     store = tables.store(origin, gone.keys.dtype.itemsize)
     keeps_tombstones = tables.causal_links and tables.entry.change is not None
     if keeps_tombstones and (is_unknown := ~are_held(tables.stores(origin), gone.keys)).any():
-        # An older record may still arrive from a third datacenter.
-        # The deletions in a recovered copy are this datacenter's own, and its next whole table has them again.
+        # Keep a tombstone, because an older record may still arrive from a third datacenter. Deletions in a recovered
+        # replica belong to the local origin, and are included in its next full sync.
         owner, keys = origin.partition("@")[0], gone.keys[is_unknown]
         flows = sum(each.live for each in tables.stores(owner) if each.key_bytes == keys.dtype.itemsize)
         tables.traces.add_tombstones(owner, keys, gone.updated_ms[is_unknown], tables.entry, flows)
@@ -330,13 +336,13 @@ def _delete(tables: FlowTables, origin: str, gone: _Gone, changes: list[FlowChan
         found = np.flatnonzero(rows >= 0)
         rows, first = np.unique(rows[found], return_index=True)
         tables.drop(origin, store, rows, FlowChange.DELETE, changes, gone.updated_ms[found[first]])
-    # A source that is recovering may have lost its own older record, and then cannot send a deletion of it.
+    # A recovering source may have lost its own older record, and then cannot send a deletion for it.
     tables.end_older("" if gone.is_over and is_causal else origin, gone.keys, gone.updated_ms, changes)
 
 
 def _write(tables: FlowTables, origin: str, batch: ReadBatch, changes: list[FlowChanges]) -> None:
-    """Writes a batch as it is. If one of its records is older than the time up to which its flow is OVER, that row is
-    marked as OVER again afterwards."""
+    """Writes an imported batch unchanged. If a record is older than the time at which its flow was marked `OVER`, the
+    row is marked `OVER` again afterward."""
     over: list[tuple[RowStore, I64, U64]] = []
     for keys in keys_in(batch):
         store = tables.store(origin, keys.dtype.itemsize)
@@ -354,11 +360,11 @@ def _write(tables: FlowTables, origin: str, batch: ReadBatch, changes: list[Flow
         end_late_records(tables, origin, batch, changes)
 
 
-# --- takeover
+# --- Takeover
 
 
 def _is_as_new(tables: FlowTables, own: str, keys: Raw, updated_ms: U64) -> Raw:
-    """For which of these records this cluster's own one is at least as new."""
+    """Returns a mask of the records for which the local origin has a record that is at least as recent."""
     found = np.zeros(len(keys), np.bool_)
     store = tables.store(own, keys.dtype.itemsize)
     if store is not None:
@@ -369,8 +375,8 @@ def _is_as_new(tables: FlowTables, own: str, keys: Raw, updated_ms: U64) -> Raw:
 
 
 def rewritten(store: RowStore, rows: I64, newer_ms: int, later_ms: int) -> list[ReadBatch]:
-    """Encodes these flows as batches for this cluster's own origin. Timestamps move by `newer_ms`. Deadlines move by
-    `later_ms`, the difference between this cluster's time and that of the origin."""
+    """Encodes rows as batches to write to the local origin. Timestamps are advanced by `timestamp_shift_ms`. Deadlines
+    are advanced by `deadline_shift_ms`, the difference between the cluster time and the origin's time."""
     parts = (rows[at : at + _TAKEN_RECORDS] for at in range(0, len(rows), _TAKEN_RECORDS))
     return [read_batch(batch) for part in parts for batch in _encoded(store, part, newer_ms, later_ms)]
 

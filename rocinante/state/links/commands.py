@@ -1,20 +1,21 @@
-"""Encodes and decodes the bodies of the LINK_* commands. Big endian.
+"""Encodes and decodes the bodies of the LINK_* commands, which replicate data between datacenters. All numbers are big
+endian.
 
-    changes: (u8 kind | u32 length | payload)…       encoded by the source; LINK_IMPORT has them unchanged
-        PUT     a batch as it stands in the source's log, packed or not
-        DELETE  u8 key width | n keys | n × u64 updated_ms of the record that was deleted
-        3 OVER  the same: older records of these flows under other origins have ended. It is for flows that moved to
-                this origin and ended before the reader of a whole table could hear of them
-        4 KEYS  writes of linked keys (state/replicated_keys/writes.py)
-        5 STICKS  writes into a stick table (state/sticks/link_codec.py)
-    LINK_IMPORT: u8 length | origin | u8 length | source | expected place | following place | u64 source_ms
-                 | u64 here_ms | u8 flags | [source state] | changes  place: u64 incarnation | u64 index | u32 part
-        source state, from rules 5 on, if flags has 4: u64 epoch | i64 skew_ms | u32 flows_max | u8 is_causal
-                 | u8 is_recovering | u8 incomplete | history
+    changes: (u8 kind | u32 length | payload)…       encoded by the source; LINK_IMPORT carries them unchanged
+        PUT     a flow batch as stored in the source's log, packed or not
+        DELETE  u8 key width | n keys | n × u64 updated_ms of the deleted record
+        3 OVER  same layout; older records of these flows in other origins have ended. Used for flows that moved to
+                this origin and ended before a subscriber in a full sync could receive them
+        4 KEYS  writes to replicated keys (state/replicated_keys/writes.py)
+        5 STICKS  writes to a stick table (state/sticks/link_codec.py)
+    LINK_IMPORT: u8 length | origin | u8 length | source | expected position | next position | u64 source time
+                 | u64 local time | u8 flags | [source state] | changes
+        position: u64 incarnation | u64 index | u32 part
+        source state (from cluster version 5, if flag 4 is set): u64 epoch | i64 skew_ms | u32 flows_max
+                 | u8 is_causal | u8 is_recovering | u8 incomplete | history
 
-The command that has the data also moves the link's place, and only if the link is at the place that the command
-expects. So a repeated command, or one from a deposed leader, changes nothing.
-"""
+The command that carries the data also advances the link's position, and takes effect only if the link is at the
+expected position. A duplicate command, or one from a deposed leader, therefore changes nothing."""
 
 from __future__ import annotations
 
@@ -43,71 +44,75 @@ _NUMBER: Final = struct.Struct(">Q")
 _SOURCE_STATE: Final = struct.Struct(">QqI???")
 _HAS_SOURCE_STATE: Final = 4
 SOURCE_LATE_MS_MAX: Final = 60_000
-"""The time of a source that is further behind its earlier time was set back (`state/time_correction.py`)."""
+"""Maximum amount by which a source's time can lag its previously reported time. A larger lag means that its cluster
+time was set back (`state/time_correction.py`)."""
 UPDATED_BYTES: Final = 8
 OVER_KIND: Final = 3
-"""The kind of an OVER change. PUT and DELETE changes have the numbers of FlowChange."""
+"""Change kind for flows that have ended in all origins (OVER). PUT and DELETE changes use the values of
+`FlowChange`."""
 KEYS_KIND: Final = 4
-"""The kind of a KEYS change."""
+"""Change kind for writes to replicated keys."""
 STICKS_KIND: Final = 5
-"""The kind of a STICKS change."""
+"""Change kind for writes to stick tables."""
 _LENGTH: Final = struct.Struct(">H")
 
 LATER_MS_MAX: Final = 10 * 365 * 86_400_000
-"""Ten years: the most by which a deadline moves when this cluster takes over a flow."""
+"""Maximum amount by which a flow's deadline is shifted in a takeover (ten years)."""
 
 
 class SourceState(NamedTuple):
-    """The part of a LINK_IMPORT that exists from rules 5 on."""
+    """Information about the source datacenter that a LINK_IMPORT command carries from cluster version 5."""
 
     epoch: int = 0
-    """The epoch of the following place; 0: the source has no epochs."""
+    """Epoch of the link's next position, or 0 if the source has no epochs."""
     skew_ms: int = 0
     flows_max: int = 0
-    """New flows are skipped while the cluster has this many; 0: never."""
+    """Number of flows in the cluster at which new imported flows are skipped. 0 means no limit."""
     is_causal: bool = False
-    """Whether the source orders its writes by causality, so that none of its live records is older than a deletion."""
+    """Whether the source orders its writes causally, so that none of its live records is older than a deletion."""
     is_recovering: bool = False
-    """Whether these are new writes of a source that has not recovered its flows from this copy yet."""
+    """Whether the changes are new writes from a source that has not yet recovered its flows from this replica."""
     copy: Copy = Copy()
-    """The source's earlier epochs, if they have changed. For a recovery: the copy that is imported."""
+    """The source's earlier epochs, if they have changed. During a recovery, the replica that is being imported."""
 
 
 class ImportFlags(IntFlag):
+    """Flags of a LINK_IMPORT command that mark the start and end of a full sync."""
     NONE = 0
     BEGIN = 1
-    """A whole table begins. All existing rows are marked."""
+    """A full sync starts. All existing rows are marked for the later sweep."""
     WHOLE = 2
-    """The whole table was transferred."""
+    """The full sync is complete."""
 
 
 class LinkSet(IntEnum):
-    """The actions of LINK_SET."""
+    """The operations that a LINK_SET command can perform on a link."""
 
     PAUSE = 1
     RESUME = 2
     RESYNC = 3
-    """Resets the place to (0, 0, 0), so that the whole table is transferred again."""
+    """Resets the link's position to (0, 0, 0), which forces a full sync."""
     FORGET = 4
-    """Removes the link. The flows stay, and anybody may write them."""
+    """Removes the link. Its flows are kept and become writable by any client."""
     DISCARD = 5
-    """From rules 5 on: RESYNC for a copy that is being dropped, so that its origin does not recover from it."""
+    """Like RESYNC, for a replica that is being dropped, so that its origin does not recover from it. Requires cluster
+    version 5."""
 
 
 class ExportPiece(NamedTuple):
-    """A part of an origin's table. An empty `cursor` means that nothing follows."""
+    """One chunk of an origin's flow table, exported to another datacenter. An empty `cursor` marks the last chunk."""
 
-    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
-    """The applied log index of the flows."""
+    index: int  # type: ignore[assignment]  # shadows tuple.index, which is not used
+    """The applied log index at which the flows were read."""
     now_ms: int
-    """The time by which these flows expire."""
+    """The time against which the deadlines of these flows are checked."""
     changes: bytes
     records: int
     cursor: bytes
 
 
 class ImportCommand(NamedTuple):
-    """The decoded body of a LINK_IMPORT."""
+    """The decoded body of a LINK_IMPORT command."""
 
     origin: str
     source: str
@@ -120,12 +125,12 @@ class ImportCommand(NamedTuple):
     source_state: SourceState = SourceState()
 
 
-# --- encoding
+# --- Encoding
 
 
 def encode_changes(changes: Iterable[FlowChanges]) -> tuple[bytes, int]:
-    """Encodes puts and deletes. Returns (bytes, records). Expired flows are left out, because they expire everywhere by
-    themselves."""
+    """Encodes flow writes and deletions for a link. Returns (data, number of records). Expirations are omitted, because
+    each datacenter expires flows independently."""
     parts: list[bytes | memoryview] = []
     records = 0
     for change in changes:
@@ -139,8 +144,9 @@ def encode_changes(changes: Iterable[FlowChanges]) -> tuple[bytes, int]:
 
 
 def checked_changes(changes: bytes) -> bytes:
-    """Prepares changes that came over the network for the log. A batch with an invalid record is replaced by an empty
-    one, which counts as refused when it is applied. Of all other changes, it looks at the frames only."""
+    """Validates changes received from the network before they are written to the log. A flow batch with an invalid
+    record is replaced by an empty one, which counts as rejected when applied. For other changes, only the framing is
+    read."""
     parts: list[bytes | memoryview] = []
     at = kept = 0
     view = memoryview(changes)
@@ -154,13 +160,13 @@ def checked_changes(changes: bytes) -> bytes:
 
 
 def has_values(changes: bytes) -> bool:
-    """Whether changes write any keys, instead of only deleting some."""
+    """Returns whether the encoded changes write a value to any replicated key, as opposed to only deleting keys."""
     for kind, content in read_changes(memoryview(changes)):
         if kind == KEYS_KIND and content:
             try:
                 entries = read_frame(content).entries
             except InvalidArgument:
-                continue  # an invalid frame changes nothing
+                continue  # an invalid frame has no effect
             if any(entry.value is not None for entry in entries):
                 return True
     return False
@@ -184,18 +190,18 @@ def _is_sound(batch: memoryview) -> bool:
 
 
 def encode_over(key_bytes: int, keys: bytes, updated_ms: bytes) -> bytes:
-    """Encodes an OVER change."""
+    """Encodes an OVER change, which ends the older records of these flows in all origins."""
     return _encode_gone(OVER_KIND, key_bytes, keys, updated_ms)
 
 
 def encode_keys(frames: Iterable[Frame]) -> bytes:
-    """Encodes KEYS changes."""
+    """Encodes writes to replicated keys as KEYS changes."""
     contents = map(encode_frame, frames)
     return b"".join([_FRAME.pack(KEYS_KIND, len(content)) + content for content in contents])
 
 
 def encode_sticks(changes: Iterable[StickChange]) -> bytes:
-    """Encodes STICKS changes."""
+    """Encodes stick table writes as STICKS changes."""
     contents = map(encode_change, changes)
     return b"".join([_FRAME.pack(STICKS_KIND, len(content)) + content for content in contents])
 
@@ -217,7 +223,8 @@ def encode_import(
     changes: bytes,
     source_state: SourceState | None = None,
 ) -> bytes:
-    """The body of a LINK_IMPORT. The command's result is 1, or 0 if the link was not at the expected place."""
+    """Encodes the body of a LINK_IMPORT command. The command returns 1, or 0 if the link was not at the expected
+    position."""
     fixed = _IMPORT.pack(*expected, *following, source_ms, here_ms, flags | _HAS_SOURCE_STATE * bool(source_state))
     if source_state is not None:
         *numbers, copy = source_state
@@ -226,40 +233,41 @@ def encode_import(
 
 
 def encode_incarnation(number: int) -> bytes:
-    """The body of a LINK_INCARNATION: `u64 number`. It has an effect only if the cluster has no incarnation yet."""
+    """Encodes the body of a LINK_INCARNATION command: `u64 incarnation`. The command has no effect if the cluster
+    already has an incarnation."""
     return _NUMBER.pack(number)
 
 
 def encode_link_set(origin: str, action: LinkSet) -> bytes:
-    """The body of a LINK_SET: `u8 action | u8 length | origin`."""
+    """Encodes the body of a LINK_SET command: `u8 action | u8 length | origin`."""
     return bytes((action,)) + write_origin(origin)
 
 
 def encode_link_keys(own: str, prefixes: Iterable[bytes]) -> bytes:
-    """The body of a LINK_KEYS: `u8 length | own datacenter | (u16 length | prefix)…`. The prefixes are sorted, and none
-    begins with another."""
+    """Encodes the body of a LINK_KEYS command: `u8 length | local datacenter | (u16 length | prefix)…`. The prefixes
+    must be sorted, and none may start with another."""
     return write_origin(own) + b"".join(map(write_text, prefixes))
 
 
 def encode_link_time(now_ms: int) -> bytes:
-    """The body of a LINK_TIME: `u64 now_ms`."""
+    """Encodes the body of a LINK_TIME command: `u64 now_ms`."""
     return _NUMBER.pack(now_ms)
 
 
 def encode_sweep(rows: Rows) -> bytes:
-    """The body of a LINK_SWEEP: the rows."""
+    """Encodes the body of a LINK_SWEEP command, which is a row range."""
     return write_rows(rows)
 
 
 def encode_take(rows: Rows, own: str, later_ms: int = 0) -> bytes:
-    """The body of a LINK_TAKE: that of a LINK_SWEEP, and `u8 length | own origin | u64 later_ms`.
+    """Encodes the body of a LINK_TAKE command: `row range | u8 length | local origin | u64 deadline shift (ms)`.
 
-    `later_ms` says how far this cluster's time is ahead of `Links.now_ms` of the origin. The deadlines move by it, so
-    that no flow expires early."""
+    `deadline_shift_ms` is how far the cluster time is ahead of the origin's `Links.now_ms`. Deadlines are advanced by
+    it, so that no flow expires early."""
     return write_rows(rows) + write_origin(own) + _NUMBER.pack(later_ms)
 
 
-# --- decoding; each function raises InvalidArgument
+# --- Decoding. Each function raises InvalidArgument for a malformed body.
 
 
 def read_import(body: memoryview, *, causal_links: bool = True) -> ImportCommand:
@@ -288,7 +296,7 @@ def read_import(body: memoryview, *, causal_links: bool = True) -> ImportCommand
 
 
 def read_changes(changes: memoryview) -> Iterable[tuple[int, memoryview | None]]:
-    """Yields (kind, payload) of each change. The payload is None if the rest is incomplete."""
+    """Yields (kind, payload) for each encoded change. The payload is None if the remaining data is truncated."""
     at, end = 0, len(changes)
     while at < end:
         if at + _FRAME.size > end:

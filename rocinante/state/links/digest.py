@@ -1,9 +1,8 @@
-"""Computes the digest by which a copy of an origin's flows is compared with its source.
+"""Computes the digest used to compare a replica of an origin's flows with its source.
 
-Both sides freeze the origin's rows at the same position of the link, and hash them while writes continue. A flow has
-different row numbers on the two sides, so the digest is a sum of hashes for each of BUCKETS groups of keys. Each side
-expires flows by itself, so flows that expire before an agreed time are left out.
-"""
+Both sides freeze the origin's rows at the same link position, and hash them while writes continue. Row numbers differ
+between the two sides, so the digest is a sum of hashes for each of `BUCKETS` key buckets. Each side expires flows
+independently, so flows that expire before an agreed time are excluded."""
 
 from __future__ import annotations
 
@@ -19,21 +18,23 @@ from rocinante.tables.rows import FREE, OVER, FrozenRows, Piece, Raw, RowStore, 
 
 BUCKETS: Final = 1024
 STEP_ROWS: Final = 4096
-"""The rows that one step hashes (about 1 ms)."""
+"""Number of rows hashed per step (about 1 ms)."""
 _STEP_PAUSE_S: Final = 0.005
 _WORD_BYTES: Final = 8
 _HALF: Final = np.uint64(32)
 _FACTORS: Final[U64] = np.arange(1, 64, 2, dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15)
-"""An odd multiplier for each word of a key and a slot. They are a part of the link protocol."""
+"""Odd hash multipliers, one for each 64-bit word of a key and slot. They are part of the link protocol."""
 
 
 class FlowDigest:
-    """The digest of frozen rows. Call `compute`, or `step` until it returns False, and `close` in any case."""
+    """An incrementally computed digest of an origin's frozen flow rows. Call `compute`, or call `step` until it returns
+    False, and always call `close`."""
 
     def __init__(
         self, stores: Sequence[RowStore], index: int, after_ms: int, lock: AbstractContextManager[object]
     ) -> None:
-        """The caller holds `lock`. Only flows whose deadline is after `after_ms` count."""
+        """Freezes the rows of `stores` for hashing. The caller must hold `lock`. Only flows with a deadline after
+        `after_ms` are included."""
         self.index, self.after_ms = index, after_ms
         self._lock = lock
         self._frozen = [FrozenRows(store, np.zeros(0, np.uint32)) for store in stores]
@@ -42,15 +43,15 @@ class FlowDigest:
         self._row = 0
         self._sums: U64 = np.zeros(BUCKETS, np.uint64)
         self._has_ended = np.zeros(BUCKETS, np.bool_)
-        """The buckets with flows that have ended here, which the source may not know yet."""
+        """Marks the buckets with flows that ended locally, which the source may not know about yet."""
 
     async def compute(self, sleep: Callable[[float], Awaitable[None]]) -> None:
-        """Hashes all rows, with a pause after each step so that requests are served."""
+        """Hashes all rows, sleeping after each step so that requests can be served."""
         while self.step():
             await sleep(_STEP_PAUSE_S)
 
     def step(self) -> bool:
-        """Hashes the next rows. Returns whether more are left."""
+        """Hashes the next chunk of rows, and returns whether any remain."""
         with self._lock:
             if self._frozen:
                 frozen = self._frozen[-1]
@@ -73,7 +74,7 @@ class FlowDigest:
         return sums
 
     def differences(self, source: Sequence[int]) -> int:
-        """Counts the buckets in which the source's digest differs from this one."""
+        """Returns the number of buckets in which the source's digest differs from this one."""
         is_different = self._sums.astype(np.uint32) != np.array(source, np.uint32)
         return int(np.count_nonzero(is_different & ~self._has_ended))
 
@@ -91,7 +92,7 @@ class FlowDigest:
         is_over = piece.states[rows] == OVER
         self._has_ended[buckets[is_over]] = True
         hashes[is_over | (deadlines_of(piece.slots) <= np.uint64(self.after_ms))] = 0
-        self._sums += np.bincount(buckets, hashes, BUCKETS).astype(np.uint64)  # exact: the sums are below 2^53
+        self._sums += np.bincount(buckets, hashes, BUCKETS).astype(np.uint64)  # exact, because the sums are below 2^53
 
 
 def _hashes(items: Raw, first_word: int) -> U64:

@@ -1,4 +1,4 @@
-"""Converts the description of a datacenter's copy (`tables/link_history.py`) to and from messages."""
+"""Converts replica descriptions and epoch positions (`tables/link_history.py`) to and from protobuf messages."""
 
 from __future__ import annotations
 

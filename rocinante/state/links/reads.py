@@ -1,12 +1,10 @@
-"""The methods of `StateMachine` that serve links to other datacenters.
+"""State machine queries that export data to linked datacenters, and coalescing of the flow changes sent to them.
 
-The changes of one origin are merged, so that only the last one of each flow is left. A datacenter that is behind does
-not need every step, and one large batch costs the reader a fraction of many small
-ones. Nothing is lost by that, because only the last state of a flow is in the source's table. If a flow was deleted in
-between, the deletion stays as well: it also ends the older records of the flow under other origins. Large packed
-batches in which few flows can occur twice stay as they are, because merging them would cost more than all other work on
-them.
-"""
+An origin's changes are coalesced so that only the last change of each flow remains. A lagging datacenter does not need
+the intermediate states, and one large batch costs the subscriber much less than many small ones. Nothing is lost,
+because the source's table also holds only the last state of each flow. An intermediate deletion is kept, because it
+also ends older records of the flow in other origins. Large packed batches in which few flows can repeat are left
+unchanged, because coalescing them would cost more than all other processing of them."""
 
 from __future__ import annotations
 
@@ -48,28 +46,29 @@ from rocinante.tables.rows import OUTSIDE, OVER, Raw, RowStore, last_of
 
 
 class StickPiece(NamedTuple):
-    """A part of the stick tables, and the place with which to continue. None: nothing follows."""
+    """One exported chunk of the stick tables, with the position at which to continue (None after the last chunk)."""
 
     changes: bytes
     place: tuple[bytes, str, int] | None
 
 
 _OVER: Final = b"\xff"
-"""First byte of a cursor that reads the OVER rows, which come last. Cursors within tables begin
-with their version."""
+"""First byte of an export cursor that reads the `OVER` rows, which are sent last. A cursor within a table starts with
+its format version instead."""
 _TRACES: Final = b"\xfe"
-"""First byte of a cursor that has passed the origin's table, and reads the traces of removed flows."""
+"""First byte of an export cursor that has finished the origin's table and reads the tombstones of removed flows."""
 _TRACES_PLACE: Final = struct.Struct(">BQ")
-"""The position of the key length in WIDTHS, and the number of the piece of the trail."""
+"""Layout of a tombstone cursor: the index of the key width in `WIDTHS`, and the chunk number in the tombstone log."""
 _LOOKED_AT: Final = 32
-"""A request for changes looks at this many times more rows in one piece (about 1 ms)."""
+"""Factor by which an incremental export scans more rows per chunk than a full sync (about 1 ms)."""
 EXPORT_OUTSIDE_BYTES: Final = 1024 * 1024
-"""The approximate size of names and application data in one piece of an exported table. FLOW_BATCH_ROWS bounds the
-number of its records."""
+"""Approximate limit on the size of names and application data in one exported chunk. `FLOW_BATCH_ROWS` limits the
+number of records."""
 
 
 class LinkReads:
-    """See the module."""
+    """Mixin that provides the `StateMachine` queries for replicating flows, keys and stick tables to other
+    datacenters."""
 
     lock: AbstractContextManager[object]
     keys_may_wait: Callable[[], bool]
@@ -77,121 +76,124 @@ class LinkReads:
 
     @property
     def incarnation(self) -> int:
-        """The number by which other datacenters know this cluster; 0: it has none yet."""
+        """The ID by which other datacenters identify this cluster, or 0 if none has been assigned yet."""
         return self._state.tables.links.incarnation
 
     @property
     def imports(self) -> Mapping[str, Imported]:
-        """All linked origins at this moment, in a mapping that does not change any more. Takes no lock."""
+        """The current state of each linked origin, as an immutable mapping. Does not take the lock."""
         return self._state.tables.links.imports
 
     @property
     def links(self) -> Links:
-        """The state of all links, with this node's own settings."""
+        """The state of all links, including this node's local settings."""
         return self._state.tables.links
 
     def link_place(self, origin: str) -> tuple[int, LinkPlace]:
-        """Returns the applied log index of this cluster, and the place up to which the changes of a linked origin were
-        taken over."""
+        """Returns this cluster's applied log index, and the position up to which a linked origin's changes have been
+        imported."""
         with self.lock:
             return self._state.index, self.imports.get(origin, Imported()).place
 
     def copy_of_origin(self, origin: str) -> Copy:
-        """Describes this cluster's copy of an origin. A copy that came through a hub has no position in its log."""
+        """Describes this cluster's replica of an origin. A replica received through a hub has no position in the
+        origin's log."""
         imported = self.imports.get(origin)
         return imported.copy if imported is not None and imported.source == origin else Copy()
 
     def covers(self, copy: Copy) -> bool:
-        """Checks whether this cluster's own flows have every change that another datacenter's copy has."""
+        """Returns whether this cluster's local flows include every change in another datacenter's replica of them."""
         with self.lock:
             links, index = self._state.tables.links, self._state.index
             positions = (*copy.history[-1:], *copy.recovered_as[-1:])
             return not positions or any(links.history.covers(each, links.incarnation, index) for each in positions)
 
-    # --- linked keys
+    # --- Replicated keys
 
     @property
     def linked_prefixes(self) -> tuple[bytes, ...]:
-        """The prefixes of the linked keys. Keys are shared with the datacenters that name the same prefixes."""
+        """The prefixes of the replicated keys. Keys are shared with the datacenters that configure the same
+        prefixes."""
         return self._state.keys.prefixes
 
     @property
     def key_bytes(self) -> int:
-        """The approximate size of all keys with their history."""
+        """The approximate size of all keys, including their history."""
         return self._state.store.keys.size_bytes
 
     @property
     def keys_since(self) -> int:
-        """The log index of the last change of the prefixes."""
+        """The log index at which the replicated prefixes last changed."""
         return self._state.keys.since
 
     @property
     def keys_changed(self) -> int:
-        """The log index at which linked keys, or what is known of them, changed last. It may be too high, but never too
-        low."""
+        """The log index at which replicated keys or their replication metadata last changed. It may be too high, but is
+        never too low."""
         return self._state.tables.links.keys_changed
 
     @property
     def key_writers(self) -> Mapping[int, str]:
-        """The datacenter of each cluster that ever wrote linked keys. Entries are only added."""
+        """The datacenter name of every cluster that has written replicated keys. Entries are never removed."""
         return self._state.keys.names
 
     @property
     def key_conflict_counts(self) -> Mapping[str, int]:
-        """For each other datacenter, the number of its writes that conflicted with one here: neither writer knew of the
-        other write."""
+        """The number of write conflicts with each other datacenter. Two writes conflict if neither writer had seen the
+        other's write."""
         return self._state.keys.conflict_counts
 
     def key_conflicts(self) -> tuple[Conflict, ...]:
-        """The last LINK_CONFLICTS_MAX conflicts, the newest first."""
+        """Returns the most recent write conflicts on replicated keys (at most `LINK_CONFLICTS_MAX`), newest first."""
         with self.lock:
             return tuple(reversed(self._state.keys.conflicts))
 
     def key_table(self, prefix: bytes) -> KeyTable:
-        """Begins to read all keys under a linked prefix, for `key_piece`. Raises NotFound if the prefix is not
-        linked."""
-        while self._state.store.delete_some():  # the table has the stamps of all deletions before it
+        """Starts exporting all keys under a replicated prefix, to be read with `next_key_chunk`. Raises NotFound if the
+        prefix is not replicated."""
+        while self._state.store.delete_some():  # the export must include the stamps of all earlier deletions
             pass
         with self.lock:
             state = self._state
             if prefix not in state.keys.regions:
-                raise NotFound(f"keys: {prefix!r:.80} do not travel any more")
+                raise NotFound(f"keys: prefix {prefix!r:.80} is no longer replicated")
             return KeyTable(state.store, state.keys, prefix)
 
     def key_piece(self, table: KeyTable) -> KeyPiece | None:
-        """The next keys of a table. None: nothing follows."""
+        """Returns the next chunk of a key export, or None when the export is complete."""
         if self.keys_may_wait():
             table.read_ahead(self.lock)
         with self.lock:
             return table.piece(self._state.index)
 
     def encode_seen(self, seen: Seen) -> bytes:
-        """Encodes up to where another datacenter knows each writer's writes, after it has received everything
-        before."""
+        """Encodes, for each writer, the last key write that the receiving datacenter has once it has applied all
+        preceding changes."""
         return encode_keys(seen_frames(seen, self._state.keys))
 
-    # --- flows
+    # --- Flows
 
     def origin_now_ms(self, origin: str, now_ms: int) -> int:
-        """The time by which the flows of an origin expire. `now_ms` is this cluster's time."""
+        """Returns the time against which an origin's flow deadlines are checked. `now_ms` is the local cluster time."""
         return self._state.tables.links.now_ms(origin, now_ms)
 
     def has_time_of(self, origin: str) -> bool:
-        """Whether `origin_now_ms` returns the own time of a linked origin."""
+        """Returns whether a linked origin has reported its time, which `origin_now_ms` then uses."""
         return self.imports.get(origin, Imported()).source_ms != 0
 
     def index_to_have(self, origin: str, index: int) -> int:
-        """The log index that a link must have taken over to have the changes of an origin as of `index`. A link
-        reports its progress with the next change, and otherwise only now and then. So if nothing has changed since,
-        this is the index of the last change."""
+        """Returns the log index that a link must have imported to contain an origin's changes as of `index`.
+
+        A link reports its progress with each change, but otherwise only periodically. If nothing has changed recently,
+        the result is therefore the index of the last change."""
         is_here = self._state.index >= index  # read first, so that all changes up to the index are included
         links = self._state.tables.links
         changed = max(links.changed.get(origin, 0), links.over_changed, links.sticks_changed)
         return min(index, changed) if is_here and changed else index
 
     def flows_marked(self, origin: str, cursor: bytes = b"") -> DuePage:
-        """The next rows with marked ones, for LINK_SWEEP, while `Imported.sweeping` is set. The rows are None if there
-        are none left. Raises InvalidArgument for an invalid cursor."""
+        """Returns the next row range with marked rows for a LINK_SWEEP command, while `Imported.sweeping` is set. The
+        range is None if no marked rows remain. Raises InvalidArgument for an invalid cursor."""
         with self.lock:
             tables = self._state.tables
             if origin not in tables.links.imports or not tables.links.imports[origin].sweeping:
@@ -199,34 +201,36 @@ class LinkReads:
             return DuePage(*tables.marked_piece(cursor, origin, limits.EXPIRE_ROWS))
 
     def knows_changes(self, origin: str, place: int) -> bool:
-        """Whether `export_piece` and `stick_piece` can tell the changes of an origin since this log index."""
+        """Returns whether `export_flow_chunk` and `export_stick_chunk` can provide an origin's changes since this log
+        index."""
         with self.lock:
             state = self._state
             return place <= state.index and state.tables.traces.reach(origin, place, state.index)
 
     def export_piece(self, origin: str, cursor: bytes = b"", now_ms: int = 0, since: int = 0) -> ExportPiece:
-        """The flows in the next rows of an origin, as changes: at most FLOW_BATCH_ROWS records, and about 1 MiB.
-        `now_ms` is this cluster's time; 0 stands for the time of the last CLOCK. With `since`, it returns only flows
-        that changed after that log index, and in the end those that were removed since.
+        """Exports the next chunk of an origin's flows as encoded changes, with at most `FLOW_BATCH_ROWS` records and
+        about 1 MiB.
 
-        Raises InvalidArgument for an invalid cursor or an empty origin. Raises OutOfRange if the removed flows are no
-        longer known back to `since`.
-        """
+        `now_ms` is the local cluster time, or 0 for the time of the last CLOCK command. With `since`, only flows that
+        changed after that log index are exported, followed by the flows removed since then.
+
+        Raises InvalidArgument for an invalid cursor or an empty origin. Raises OutOfRange if the tombstones no longer
+        reach back to `since`."""
         if not origin:
             raise InvalidArgument("origin", "is empty")
         with self.lock:
             tables, index = self._state.tables, self._state.index
             now_ms = tables.links.now_ms(origin, now_ms or self._state.now_ms)
             if since and not tables.traces.reach(origin, since, index):
-                raise OutOfRange(f"since: it is not known any more what is gone of {origin} since {since}")
-            # Deletions come before OVER rows. Otherwise the end of a newer record would expose a deleted older one.
+                raise OutOfRange(f"since: the deletions of origin {origin} since index {since} are no longer available")
+            # Send deletions before `OVER` rows. Otherwise, ending a newer record would expose an older, deleted one.
             last = _OVER if tables.count_over() else b""
             if cursor.startswith(_TRACES):
                 changes, records, cursor = _gone_piece(tables, origin, since, index, cursor)
                 return ExportPiece(index, now_ms, changes, records, cursor or last)
             if cursor.startswith(_OVER):
                 return ExportPiece(index, now_ms, *_over_piece(tables, origin, cursor[1:], since, index))
-            # A whole table has tombstones too, because a record that is only missing ends no older one.
+            # A full sync also includes tombstones, because a record that is merely missing does not end older records.
             has_traces = since or (self._state.rules.causal_links and tables.traces.has(origin))
             rows_max = limits.FLOW_BATCH_ROWS * (_LOOKED_AT if since else 1)
             place, batches = tables.resume(cursor, origin, rows_max), list[bytes]()
@@ -243,14 +247,14 @@ class LinkReads:
         return ExportPiece(index, now_ms, *encode_changes(puts), cursor or (_TRACES if has_traces else last))
 
     def encode_ended(self, origin: str, change: FlowChanges) -> tuple[bytes, int]:
-        """Encodes the flows of a change that have ended in all datacenters. Returns (bytes, records)."""
+        """Encodes the flows of a change that have ended in all datacenters. Returns (data, number of records)."""
         keys = np.frombuffer(change.keys.packed, f"V{change.keys.key_bytes}")
         with self.lock:
             return _encode_ended(self._state.tables, origin, keys, np.frombuffer(change.over, ">u8"))
 
     def new_flows_piece(self, origin: str, cursor: bytes, since: int) -> ExportPiece:
-        """Returns the own flows in the next rows that were written after a log index (0: at any time). Flows from a
-        backup or a copy are left out, and so are deletions."""
+        """Exports the next chunk of local flows that were written after the log index `since` (0 for all). Flows
+        restored from a backup or replica are omitted, as are deletions."""
         with self.lock:
             tables, index = self._state.tables, self._state.index
             place = tables.resume(cursor, origin, limits.FLOW_BATCH_ROWS)
@@ -267,21 +271,21 @@ class LinkReads:
         return ExportPiece(index, self._state.now_ms, *encode_changes(puts), cursor)
 
     def flows_ranges(self, origin: str) -> list[Rows]:
-        """Divides all rows of an origin into ranges that one command can handle."""
+        """Splits an origin's rows into ranges that are small enough for one command each."""
         with self.lock:
             sizes = [(store.key_bytes, store.used) for store in self._state.tables.stores(origin)]
         step = limits.EXPIRE_ROWS
         return [Rows(origin, width, first, first + step) for width, used in sizes for first in range(0, used, step)]
 
     def stick_piece(self, place: tuple[bytes, str, int] | None, now_ms: int, since: int = 0) -> StickPiece:
-        """The next part of all stick tables, as changes. With `since`, it has only entries that changed after that log
-        index."""
+        """Exports the next chunk of the stick tables as encoded changes. With `since`, only entries that changed after
+        that log index are included."""
         with self.lock:
             changes, place = table_piece(self._state.sticks, place, now_ms, since, self._state.index)
         return StickPiece(encode_sticks(changes), place)
 
     def encode_sticks(self, changes: Iterable[StickChange], now_ms: int) -> bytes:
-        """Encodes changes of stick tables for another datacenter. Each entry gets the time that it has left now."""
+        """Encodes stick table changes for another datacenter, giving each entry its current remaining lifetime."""
         told, since = list[StickChange](), list[StickChange]()
         late: dict[tuple[bytes, str], list[StickChange]] = {}
         for change in changes:
@@ -289,7 +293,7 @@ class LinkReads:
                 late.setdefault((change.definition, change.source), []).append(change)
             else:
                 told.append(change)
-        for some in late.values():  # each entry is looked up and sent once, however often it was written
+        for some in late.values():  # look up and send each entry once, however often it was written
             written = last_written(some)
             for at in range(0, len(written.keys), PIECE_ROWS):
                 piece = written.piece(at)
@@ -301,8 +305,8 @@ class LinkReads:
 
 
 def _encode_ended(tables: FlowTables, origin: str, keys: Raw, ended_ms: Raw) -> tuple[bytes, int]:
-    """Encodes an OVER change for the stream of an origin. Flows that live on under another origin are left to that
-    one's stream, so that no reader ends a record before it has the replacement."""
+    """Encodes an OVER change for an origin's stream. Flows that are still live in another origin are left to that
+    origin's stream, so that no subscriber ends a record before it has the replacement."""
     others = [store for table in tables.of("") if table.origin != origin for store in table.stores.values()]
     wanted = ~are_held(others, keys)
     if not wanted.any():
@@ -311,7 +315,8 @@ def _encode_ended(tables: FlowTables, origin: str, keys: Raw, ended_ms: Raw) -> 
 
 
 def _over_piece(tables: FlowTables, origin: str, cursor: bytes, since: int, index: int) -> tuple[bytes, int, bytes]:
-    """Returns (changes, records, cursor) with the OVER rows of all origins, from up to FLOW_BATCH_ROWS rows."""
+    """Exports the next chunk of `OVER` rows (ended flows) of all origins, from at most `FLOW_BATCH_ROWS` rows. Returns
+    (changes, number of records, cursor)."""
     while (place := tables.resume(cursor, "", limits.FLOW_BATCH_ROWS)) is not None:
         store = tables.tables[place.origin].stores[place.key_bytes]
         rows = store.ended_over(place.first, place.stop) if store.over else np.zeros(0, np.int64)
@@ -328,7 +333,8 @@ def _over_piece(tables: FlowTables, origin: str, cursor: bytes, since: int, inde
 
 
 def _gone_piece(tables: FlowTables, origin: str, since: int, index: int, cursor: bytes) -> tuple[bytes, int, bytes]:
-    """Returns (changes, records, cursor) with flows that were removed here, but may be in a copy as of `since`."""
+    """Exports the next chunk of flows that were removed locally but may still be in a replica as of `since`. Returns
+    (changes, number of records, cursor)."""
     width, number = _TRACES_PLACE.unpack_from(cursor, 1) if len(cursor) > 1 else (0, 0)
     for following in range(width, len(WIDTHS)):
         key_bytes = WIDTHS[following]
@@ -355,8 +361,8 @@ def _gone(origin: str, key_bytes: int, keys: Raw, updated_ms: Raw) -> Iterator[F
 
 
 def _bounded(store: RowStore, rows: I64, stop: int) -> tuple[I64, int]:
-    """Returns the first of these rows, and the row with which to continue. They are no more than FLOW_BATCH_ROWS, and
-    their values outside the slots take about EXPORT_OUTSIDE_BYTES at most."""
+    """Truncates `rows` to one export chunk, and returns them with the row at which to continue. A chunk has at most
+    `FLOW_BATCH_ROWS` rows and about `EXPORT_OVERFLOW_BYTES` of values stored outside the slots."""
     if len(rows) > limits.FLOW_BATCH_ROWS:
         rows = rows[: limits.FLOW_BATCH_ROWS]
         stop = int(rows[-1]) + 1
@@ -370,20 +376,22 @@ def _bounded(store: RowStore, rows: I64, stop: int) -> tuple[I64, int]:
 
 
 _WIDTHS: Final = FIXED_KINDS | PACKED_KINDS
-"""The length of the keys, by the kind of the batch."""
+"""Key width in bytes for each batch kind."""
 BATCH_RECORDS: Final = 32_768
-"""The most records in one change. Twice as many IPv6 records would pass FLOW_BATCH_BYTES_MAX."""
+"""Maximum number of records in one change. Twice as many IPv6 records would exceed `FLOW_BATCH_BYTES_MAX`."""
 
 LARGE_RECORDS: Final = 512
-"""From this many records in a batch on average, applying a further batch costs less than merging it."""
+"""Average number of records per batch from which applying an extra batch is cheaper than coalescing it."""
 REPEATED_SHARE: Final = 4
-"""If at most this part of an origin's flows has changed, only few of them changed twice."""
+"""If at most 1/N of an origin's flows have changed, few of them are assumed to have changed twice. This is N."""
 
 
 def merged(changes: Sequence[FlowChanges], flows: int = 0) -> Sequence[FlowChanges]:
-    """Returns fewer changes with the same result. `changes` are those of one origin, in the order in which they were
-    applied; the origin has about `flows` flows. Batches with names or application data stay as they are, and the
-    changes before and after them are merged separately."""
+    """Coalesces flow changes into fewer changes with the same effect.
+
+    `changes` must belong to one origin and be in the order applied. `flows` is the origin's approximate flow count.
+    Batches with names or application data are left unchanged, and the changes before and after them are coalesced
+    separately."""
     records = sum(map(_records, changes))
     is_large = records >= LARGE_RECORDS * len(changes) and records * REPEATED_SHARE <= flows
     if is_large and all(is_packed(change.written) for change in changes if change.written):
@@ -430,7 +438,8 @@ def _width(change: FlowChanges) -> int:
 
 
 def _last(changes: Sequence[FlowChanges], key_bytes: int) -> Iterator[FlowChanges]:
-    """Yields the deletions, and then the last write of each flow that was written after its last deletion."""
+    """Yields the last deletion of each deleted flow, then the last write of each flow that was not deleted
+    afterward."""
     origin = changes[0].origin
     slot_bytes = SLOT_BYTES[key_bytes]
     keys, values, is_put = [], [], []
@@ -439,7 +448,7 @@ def _last(changes: Sequence[FlowChanges], key_bytes: int) -> Iterator[FlowChange
             some, slots = split(payload(change.batch), key_bytes)
         else:
             some = np.frombuffer(change.keys.packed, f"V{key_bytes}")
-            # A deletion has the time of the removed record in place of a value.
+            # For a deletion, the slot holds the timestamp of the removed record instead of a value.
             slots = np.zeros((len(some), slot_bytes), np.uint8)
             if change.updated:
                 slots[:, :UPDATED_BYTES] = np.frombuffer(change.updated, np.uint8).reshape(-1, UPDATED_BYTES)

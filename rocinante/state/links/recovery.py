@@ -1,13 +1,15 @@
-"""Merges another datacenter's copy of this datacenter's flows into the own table (LINK_REWIND, LINK_RECOVER).
+"""Recovers this datacenter's lost flows by merging another datacenter's replica of them into the local table
+(LINK_REWIND, LINK_RECOVER).
 
-An empty disk, a backup and an old volume snapshot take the same path, once for each copy that this cluster's history
-does not cover (`tables/link_history.py`), in any order. The copy is imported under a temporary origin. An own record is *outdated*
-if the copy's history contains the write that made it: the copy then replaces it, or deletes it if the flow is missing.
-Between all other records the later timestamp decides. Recovered rows are marked until they are written again, so that a
-more advanced copy can replace them later.
+Recovery is the same for an empty disk, a backup and an old volume snapshot. It runs once for each replica that this
+cluster's history does not cover (`tables/link_history.py`), in any order. The replica is imported under a temporary
+origin. A local record is *outdated* if the replica's history contains the write that created it. The replica then
+replaces the record, or deletes it if the replica lacks the flow. For all other records, the later timestamp wins.
+Recovered rows stay marked until they are written again, so that a more recent replica can replace them later.
 
-    LINK_REWIND:  u64 new incarnation | history of the copy
-    LINK_RECOVER: u8 step | u8 length | own origin | u8 length | temporary origin | u64 later_ms | rows (not for FINISH)
+    LINK_REWIND:  u64 new incarnation | history of the replica
+    LINK_RECOVER: u8 step | u8 length | local origin | u8 length | temporary origin | u64 deadline shift (ms)
+                  | row range (except for FINISH)
 """
 
 from __future__ import annotations
@@ -35,12 +37,13 @@ _NUMBER_BYTES: Final = 8
 
 
 class RecoveryStep(IntEnum):
+    """The steps of merging a replica into the local flow table with LINK_RECOVER commands."""
     SWEEP = 1
-    """Deletes the outdated records in these own rows whose flow the copy lacks."""
+    """Deletes the outdated local records in a row range whose flow is missing from the replica."""
     MERGE = 2
-    """Moves these rows of the copy into the own table."""
+    """Moves a row range of the replica into the local table."""
     FINISH = 3
-    """Adds the copy's history to the own one, and removes the temporary origin."""
+    """Merges the replica's history into the local history, and removes the temporary origin."""
 
 
 def encode_rewind(incarnation: int, copy: Copy) -> bytes:
@@ -53,7 +56,8 @@ def encode_recover(step: RecoveryStep, own: str, label: str, later_ms: int = 0, 
 
 
 def start_history(state: State, index: int) -> None:
-    """Turns the log before rules 5 into the first epoch, and gives each copy its position in that form."""
+    """Initializes the link history on the upgrade to cluster version 5. The existing log becomes the first epoch, and
+    each replica's position is converted to an epoch position."""
     links = state.tables.links
     links.history = links.history._replace(current=links.incarnation)
     end_epoch(state, index)
@@ -63,7 +67,8 @@ def start_history(state: State, index: int) -> None:
 
 
 def start_epoch(state: State, body: memoryview) -> int:
-    """Starts an epoch, unless the present term has one. Returns 1 if it did."""
+    """Applies a LINK_EPOCH command, which starts a log epoch unless the current term already has one. Returns 1 if it
+    started one, otherwise 0."""
     epoch_id, links = read_incarnation(body), state.tables.links
     if links.history.current:
         return 0
@@ -72,7 +77,7 @@ def start_epoch(state: State, body: memoryview) -> int:
 
 
 def end_epoch(state: State, last: int) -> None:
-    """Ends the present epoch of the log at this index."""
+    """Closes the current log epoch at `last_index`."""
     links = state.tables.links
     if links.history.current:
         ended = Epoch(links.history.current, last, links.incarnation, state.keys.count, is_local=True)
@@ -80,8 +85,11 @@ def end_epoch(state: State, last: int) -> None:
 
 
 def rewind(state: State, body: memoryview) -> int:
-    """Gives the cluster a new incarnation if a copy shows that its log was rewound, because the lost part of the log
-    has used the old one's positions and numbers of key writes. Returns 1 if it did."""
+    """Applies a LINK_REWIND command, which assigns a new incarnation if a replica shows that this cluster's log was
+    rewound. Returns 1 if it did, otherwise 0.
+
+    The old incarnation cannot be kept, because the lost part of the log already used its positions and key write
+    numbers."""
     incarnation = read_incarnation(body[:_NUMBER_BYTES])
     copy, links = Copy(read_positions(body, _NUMBER_BYTES)[0]), state.tables.links
     if any(position.epoch == links.history.current for position in copy.history):
@@ -93,13 +101,14 @@ def rewind(state: State, body: memoryview) -> int:
     state.keys.rewind(incarnation, fork.key_writes)
     links.history = links.history.extended([Epoch(links.incarnation, fork.last)])
     links.incarnation, links.keys_changed = incarnation, state.entry.index
-    for origin, imported in links.imports.items():  # whole tables bring back the lost keys and stick entries
+    for origin, imported in links.imports.items():  # a full sync restores the lost keys and stick entries
         links.set(origin, imported._replace(place=LinkPlace()))
     return 1
 
 
 def recover(tables: FlowTables, body: bytes) -> tuple[int, list[FlowChanges]]:
-    """Executes one step of a recovery. Returns (own records that were deleted or written, changes)."""
+    """Applies a LINK_RECOVER command, which is one step of a recovery. Returns (number of local records deleted or
+    written, changes)."""
     own, at = read_origin(body, 1)
     label, at = read_origin(body, at)
     later_ms = int.from_bytes(body[at : at + _NUMBER_BYTES])
@@ -140,7 +149,7 @@ def _merge(tables: FlowTables, own: str, label: str, span: Rows, later_ms: int, 
     if copied is None:
         return 0
     held = copied.held(span.first, span.stop)
-    rows = held[~copied.are_marked(held)]  # marked ones are left from an earlier attempt
+    rows = held[~copied.are_marked(held)]  # marked rows are left over from an earlier attempt
     if store is not None:
         found, there = held_rows(store, copied.keys[rows])
         rows = np.delete(rows, found[_is_kept(tables, own, label, store, there, copied.updated_ms(rows[found]))])
@@ -157,12 +166,13 @@ def _merge(tables: FlowTables, own: str, label: str, span: Rows, later_ms: int, 
 
 
 def _is_kept(tables: FlowTables, own: str, label: str, store: RowStore, rows: I64, copied_ms: Raw) -> NDArray[np.bool_]:
-    """Checks which own records win over the copy's records of the same flows, which have these timestamps."""
+    """Returns a mask of the local records that win over the replica's records of the same flows, whose timestamps are
+    `replica_ms`."""
     own_ms = store.updated_ms(rows)
     outdated = _is_outdated(tables, label, store, rows)
     is_kept: NDArray[np.bool_] = (own_ms >= copied_ms) & ~outdated
-    # A write made during the recovery may expire, return with one copy, and so look outdated to the next copy. Its
-    # trace ends older records, as it would if the flow were not in the table (`flow_order.end_late_records`).
+    # A write made during recovery can expire, be restored from one replica, and then appear outdated to the next. Its
+    # tombstone ends older records, as it would if the flow were not in the table (`flow_order.end_late_records`).
     if (newer := np.flatnonzero(outdated & (own_ms > copied_ms))).size:
         for _, found, traced_ms in tables.traces.find(store.keys[rows[newer]], 0, lambda origin: origin == own):
             is_kept[newer[found]] = traced_ms > copied_ms[newer[found]]
@@ -170,9 +180,9 @@ def _is_kept(tables: FlowTables, own: str, label: str, store: RowStore, rows: I6
 
 
 def _keep_tombstones(tables: FlowTables, own: str, copied: RowStore, ended: I64) -> None:
-    """Records the flows of a copy that have ended during its transfer as own deletions. If they were only missing from
-    the next whole table, its readers would show an older record of another origin until that origin's deletion
-    arrives."""
+    """Adds local tombstones for the replica's flows that ended during its transfer. If they were merely missing from
+    the next full sync, subscribers would expose an older record from another origin until that origin's deletion
+    arrived."""
     ended = ended[~are_held(tables.stores(own), copied.keys[ended])]
     if ended.size and tables.entry.change is not None:
         flows = sum(each.live for each in tables.stores(own) if each.key_bytes == copied.key_bytes)

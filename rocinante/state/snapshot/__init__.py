@@ -1,3 +1,3 @@
-"""Encodes the state machine as a snapshot, and restores it."""
+"""Serializes the replicated state to a snapshot, and restores it from one."""
 
 __all__: list[str] = []

@@ -1,12 +1,10 @@
-"""Encodes the state as the content of a snapshot (`format.py` has the layout).
+"""Serializes the replicated state to snapshot content. `format.py` defines the layout.
 
-A frozen state is written while `apply` goes on. It keeps the versions of keys at its revision from being removed, and
-the stores of flows copy the rows that are overwritten (`tables/rows.py`). It takes the machine's lock for one piece at a
-time.
+A frozen state is serialized while `apply` continues. It pins the key versions at its revision, and the flow stores copy
+rows before overwriting them (`tables/rows.py`). It holds the state machine lock for one chunk at a time.
 
-A snapshot that a node keeps for itself refers to the keys on its disk instead of containing them: the sections STORED,
-BLOCKS and LEASED replace the one with the versions. For a follower or a backup, `whole_content` puts the versions back.
-"""
+A node's local snapshot refers to the keys on its disk instead of containing them: the STORED, BLOCKS and LEASED
+sections replace the VERSIONS sections. For a follower or a backup, `inline_key_versions` puts the versions back."""
 
 from __future__ import annotations
 
@@ -48,10 +46,10 @@ STORE_LAYOUT: Final = struct.Struct(">BIQQQ")
 ROWS_LAYOUT: Final = struct.Struct(">QI")
 OUTSIDE_LAYOUT: Final = struct.Struct(">I")
 ROWS_PIECE: Final = 4096
-"""The rows in one section."""
+"""Number of rows per snapshot section."""
 _ROWS_TOGETHER: Final = 4 * ROWS_PIECE
-"""The rows that are copied at once under the lock (0.2 ms, or 1 ms if all of them have changed meanwhile). While
-`apply` runs without a pause, it releases the lock only for moments."""
+"""Number of rows copied per lock acquisition (0.2 ms, or 1 ms if all of them have changed since the freeze). The lock
+is available only briefly while `apply` is busy."""
 FREE_PIECE: Final = 65_536
 MARKS_PIECE: Final = 65_536
 NUMBER_LAYOUT: Final = struct.Struct(">Q")
@@ -62,7 +60,7 @@ COPY_LAYOUT: Final = struct.Struct(">QQqQ?")
 LIVE_LAYOUT: Final = struct.Struct(">I")
 LEASED_LAYOUT: Final = struct.Struct(">q")
 _SECTION_BYTES: Final = 256 * 1024
-"""A section of small items ends when it reaches this size."""
+"""Target size of a snapshot section that contains small records."""
 
 _PLACES_TOGETHER: Final = 65_536
 
@@ -71,15 +69,17 @@ T = TypeVar("T")
 
 
 class Around(Protocol):
+    """A function that wraps the iterator of a key scan, for example to throttle or cancel it."""
     def __call__(self, items: Iterable[T], /) -> Iterator[T]: ...
 
 
 class FrozenState:
-    """The state as it was after one entry. It holds memory until `close` or the end of a `with`. For any thread."""
+    """A point-in-time view of the replicated state after one log entry, from which snapshots are written. It retains
+    memory until it is closed, directly or as a context manager. It can be used from any thread."""
 
     def __init__(self, state: State, lock: AbstractContextManager[object]) -> None:
-        """The caller holds the lock. The cost is a copy of the sessions, the leases, the numbers of free rows, and the
-        recorded deletions of linked keys."""
+        """Freezes the state. The caller must hold the lock. Only the sessions, leases, free row numbers and tombstones
+        of replicated keys are copied."""
         self.index = state.index
         self.term = state.term
         self.revision = state.store.revision
@@ -112,29 +112,31 @@ class FrozenState:
         self._drained = False
 
     def chunks(self, chunk_bytes: int = limits.SNAPSHOT_CHUNK_BYTES) -> Iterator[bytes]:
-        """The snapshot's content, in chunks of this size (the last one may be shorter). It may be called more than
-        once."""
+        """Yields the snapshot content in chunks of `chunk_bytes`, of which the last may be shorter. Can be called more
+        than once."""
         return rechunk(self._content(), chunk_bytes)
 
     def drain(self) -> Iterator[bytes]:
-        """The content in parts of any size, for the last time: rows that were read are released, so that changes to
-        them need no copy any more. Keys on this node's disk are only referred to, because the content is for this node
-        itself."""
+        """Yields the content of a node-local snapshot in parts of arbitrary size, after which the frozen state cannot
+        be read again.
+
+        Rows are released as they are read, so later changes to them need no copy. Keys on this node's disk are
+        referenced rather than included."""
         content = self._content(own=True)
         self._drained = True
         return content
 
     def digest(self) -> bytes:
-        """The BLAKE2b-256 hash of the content. It is equal on all nodes after the same entry, and equal to the digest
-        of the snapshot's file."""
+        """Returns the BLAKE2b-256 hash of the snapshot content. It is identical on all nodes after the same log entry,
+        and equals the digest of the snapshot file."""
         digest = blake2b(digest_size=32)
         for part in self._content():
             digest.update(part)
         return digest.digest()
 
     def close(self) -> None:
-        """Releases the state. That takes O(1) under the lock, since nothing has to be merged. The calling thread frees
-        the copies."""
+        """Releases the frozen state. This takes O(1) time under the lock, because nothing needs to be merged. The
+        copies are freed on the calling thread."""
         with self._lock:
             if self._closed:
                 return
@@ -159,17 +161,17 @@ class FrozenState:
 
     @property
     def keys_name(self) -> str:
-        """The name of the key store to which `drain` refers instead of writing the versions; "": the content has
-        them."""
+        """The name of the on-disk key store that `drain` references instead of writing key versions. Empty if the
+        content includes the versions."""
         return "" if self._recoverable is None else self._recoverable.name
 
     def _content(self, *, own: bool = False) -> Iterator[bytes]:
         if self._closed or self._drained:
-            raise ValueError("the frozen state is closed, or was drained")
+            raise ValueError("cannot read the frozen state: it is closed or already drained")
         return frame(VERSION_OLDEST if self._rules is FIRST else VERSION, self._sections(own=own))
 
     def _sections(self, *, own: bool) -> Iterator[_Section]:
-        """All sections of the content. They depend only on the frozen state."""
+        """Yields all sections of the snapshot. They depend only on the frozen state."""
         yield Tag.META, META_LAYOUT.pack(self.index, self.term, self._now_ms, self.revision, self.compacted)
         if self._rules is not FIRST:
             yield Tag.RULES, encode_rules(self._rules.number)
@@ -224,16 +226,16 @@ class FrozenState:
         yield Tag.END, END_LAYOUT.pack(versions, len(sessions), len(outcomes), len(tables))
 
     def located(self, revision: int, around: Around) -> Located:
-        """Where the versions of all keys stand that are needed at this revision. `around` gets the items of the walk,
-        and may give them on slowly or end it."""
+        """Scans the store and returns the locations of all key versions that are needed at `revision`. `wrap_scan`
+        wraps the scan's iterator, and can throttle or cancel it."""
         keys = self._store.stored
         if (walks := keys.walks(revision)) is not None:
             return joined(around(walks.places(self.compacted, revision, _PLACES_TOGETHER)))
         return located(around(all_kept(keys, self.compacted, revision, self._lock)), hold=self._recoverable is None)
 
     def in_order(self, found: Located, chosen: NDArray[np.bool_] | None = None) -> tuple[InOrder, Callable[[], None]]:
-        """The chosen ones (None: all) of these versions in order of revision. They may be read after `close`, until the
-        second one of what this returns is called."""
+        """Returns the key versions selected by `mask` (all if None) in revision order, and a release function. The
+        versions remain readable after `close`, until that function is called."""
         made = self._store.stored.in_order(found, chosen)
         return made, (lambda: None) if self._recoverable is None else self._store.pin(self._lock)
 
@@ -265,21 +267,22 @@ class FrozenState:
 
 
 def rules_in(chunks: Iterable[bytes]) -> int:
-    """The number of the rules that the state in a snapshot applies. Reads only the beginning. Raises SnapshotError."""
+    """Returns the cluster version number recorded in a snapshot, reading only its first sections. Raises
+    `SnapshotError`."""
     found = [decode_rules(payload) for tag, payload in islice(unframe(chunks), 2) if tag == Tag.RULES]
     return found[0] if found else FIRST.number
 
 
 class _FrozenTable(NamedTuple):
-    """The flows of one origin as they were."""
+    """The flows of one origin at the time the state was frozen."""
 
     origin: str
     stores: list[FrozenRows]
 
 
 def key_versions(keys: Keys, compacted: int, revision: int, lock: Lock) -> Iterator[tuple[_Section, int]]:
-    """The sections with all versions of keys that are still needed at this revision after a compaction at `compacted`,
-    and the number of versions in each."""
+    """Yields the VERSIONS sections with all key versions that are still needed at `revision` after a compaction at
+    `compacted`, each with its number of versions."""
     if (walks := keys.walks(revision)) is None:
         return _version_sections(all_whole(keys, compacted, revision, lock))
     return (((Tag.VERSIONS, payload), count) for payload, count in walks.sections(compacted, revision, _SECTION_BYTES))
@@ -353,8 +356,11 @@ def packed(tag: int, items: Iterator[bytes]) -> Iterator[_Section]:
 
 
 def whole_content(chunks: Iterable[bytes], keys: DiskKeys, lock: Lock) -> Iterator[bytes]:
-    """Yields the content in parts of any size. A snapshot that contains its keys is not changed. Raises SnapshotError
-    if the snapshot is damaged, or if a later one has replaced it."""
+    """Yields the content of a snapshot with its reference to the on-disk key store replaced by the key versions, in
+    parts of arbitrary size.
+
+    A snapshot that already contains its keys is passed through unchanged. Raises `SnapshotError` if the snapshot is
+    corrupt or has been superseded by a later one."""
     sections = unframe(chunks)
     first = list(islice(sections, 2))
     version = VERSION if any(tag == Tag.RULES for tag, _ in first) else VERSION_OLDEST
@@ -368,7 +374,7 @@ def _completed(sections: Iterable[_Section], keys: DiskKeys, lock: Lock) -> Iter
             *_, revision, compacted = META_LAYOUT.unpack(payload)
         if tag == Tag.STORED:
             if read_origin(payload, 0)[0] != keys.name or keys.sweeper.allowed > max(0, compacted):
-                raise SnapshotError("snapshot: its keys were replaced, or compacted since")
+                raise SnapshotError("snapshot: the key store that it refers to has since been replaced or compacted")
             for section, count in key_versions(keys, compacted, revision, lock):
                 versions += count
                 yield section

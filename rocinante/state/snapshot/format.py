@@ -1,10 +1,10 @@
-"""The sections of a snapshot's content, each with a checksum of its own.
+"""The binary format of snapshot content: a header followed by tagged sections, each with its own checksum.
 
-    "RSTATE" | u16 version | section…     section = u8 tag | u32 length | payload | u32 CRC-32 of tag, length and
-    payload
+    content = "RSTATE" | u16 version | section…
+    section = u8 tag | u32 length | payload | u32 CRC-32 of tag, length and payload
 
-Big endian. The content depends only on the state, not on its division into chunks. So equal states have equal digests.
-"""
+All numbers are big endian. The content depends only on the state and not on how it is split into chunks, so equal
+states have equal digests."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from rocinante.state import bounds
 
 MAGIC: Final = b"RSTATE"
 VERSION: Final = 3
-"""The present version. A cluster that still applies its first rules writes the version before, which older software can
-read."""
+"""The current snapshot format version. A cluster that is still at cluster version 1 writes the previous format, which
+older releases can read."""
 VERSION_OLDEST: Final = 2
 _START: Final = struct.Struct(">6sH")
 _HEADER: Final = struct.Struct(">BI")
@@ -27,113 +27,130 @@ _CRC: Final = struct.Struct(">I")
 
 
 class Tag(IntEnum):
-    """The sections of a snapshot, in their order. The text under each is its layout; numbers are big endian. A section
-    of items (…) ends at some size, and another one with the same tag follows."""
+    """The types of snapshot sections, in the order in which they appear. Each member's docstring gives the payload
+    layout (big endian). A list of records (…) is split into several sections with the same tag when it grows large."""
 
     META = 1
-    """u64 index | u64 term | u64 now_ms | i64 revision | i64 compacted revision"""
+    """Log position, cluster time and revisions: `u64 index | u64 term | u64 now_ms | i64 revision | i64 compacted
+    revision`."""
     RULES = 10
-    """u32 number; missing for the first rules"""
+    """The cluster version: `u32 number`. Omitted for version 1."""
     LINKS = 11
-    """u64 incarnation | (u8 length | origin | u8 length | source | place | u64 source_ms | u64 here_ms | u8 flags
-    | u64 refused)…  place: u64 incarnation | u64 index | u32 part; flags: 1 paused, 2 sweeping; in order of origin;
-    missing if nothing is linked"""
+    """The state of the links, sorted by origin. Omitted if nothing is linked.
+
+    Layout: `u64 incarnation | (u8 length | origin | u8 length | source | position | u64 source time | u64 local time |
+    u8 flags | u64 rejected)…`. A position is `u64 incarnation | u64 index | u32 part`. The flags are 1 (paused) and 2
+    (sweeping)."""
     HISTORY = 34
-    """u64 present epoch | inherited positions | (u64 epoch | u64 last | u64 writer | u64 key writes | u8 is local)…
-    with positions: u16 count | (u64 epoch | u64 last)…  missing if the log has no epochs"""
+    """The epoch history of the log. Omitted if the log has no epochs.
+
+    Layout: `u64 current epoch | inherited positions | (u64 epoch | u64 last | u64 writer | u64 key writes | u8
+    is_local)…`. Positions are `u16 count | (u64 epoch | u64 last)…`."""
     COPY = 35
-    """u8 length | origin | u64 epoch | u64 last | i64 skew_ms | u64 skipped | u8 incomplete | positions  from rules 5
-    on, one for each link"""
+    """The replica state of one link, from cluster version 5: `u8 length | origin | u64 epoch | u64 last | i64 skew_ms |
+    u64 skipped | u8 incomplete | positions`."""
     CHANGES = 23
-    """u64 since | u64 latest tombstone (missing if 0); only if the cluster has an incarnation or epochs"""
+    """The log index since which changes are tracked: `u64 since | u64 latest tombstone (omitted if 0)`. Present only if
+    the cluster has an incarnation or epochs."""
     TRACES = 24
-    """u8 length | origin | u8 key width | u64 since | u64 last | (key | u64 updated_ms | u32 changed)…  in order of
-    origin and width; an empty trail has one without records"""
+    """Flow tombstones, sorted by origin and key width: `u8 length | origin | u8 key width | u64 since | u64 last | (key
+    | u64 updated_ms | u32 changed)…`. An empty tombstone log has one section without records."""
     LINKED_KEYS = 13
-    """u8 length | own datacenter | u64 now_ms | u64 writes | u64 since | (u64 writer | u8 length | datacenter)…  in
-    order of writer; this one and those up to COUNTS are missing if no prefix was ever linked"""
+    """Metadata of the replicated keys: `u8 length | local datacenter | u64 now_ms | u64 writes | u64 since | (u64
+    writer | u8 length | datacenter)…`, sorted by writer. This section and the following ones up to COUNTS are omitted
+    if no prefix was ever replicated."""
     LATEST = 31
-    """u64 latest time of any stamp; from rules 3 on"""
+    """The latest time of any replicated key stamp, as a `u64`. Present from cluster version 3."""
     REGION = 14
-    """u16 length | prefix | u64 writer | u64 since | u64 floor | (u64 writer | u64 seen)…  in order of the prefixes;
-    its stamps and deletions follow"""
+    """One replicated prefix, in prefix order and followed by its stamps and tombstones: `u16 length | prefix | u64
+    writer | u64 since | u64 floor | (u64 writer | u64 seen)…`."""
     STAMPS = 15
-    """(u16 length | key | u8 length | stamp)…  in the order of `Shards.items`"""
+    """The stamps of a prefix's keys, in the order of `Shards.items`: `(u16 length | key | u8 length | stamp)…`."""
     DELETIONS = 16
-    """the same, in the order of their deletion"""
+    """The tombstones of a prefix's keys, in deletion order. The layout is that of STAMPS."""
     BULK = 32
-    """u64 deleted keys | u64 latest time: a large deletion, the oldest first; its own deletions follow"""
+    """The header of one bulk deletion, oldest first and followed by its tombstones: `u64 deleted keys | u64 latest
+    time`."""
     BULK_DELETIONS = 33
-    """the same as DELETIONS, in order of the keys"""
+    """The tombstones of a bulk deletion, in key order. The layout is that of DELETIONS."""
     CONFLICT = 17
-    """u16 length | key | u64 seen_ms | won | lost  with u8 length | datacenter | u64 ms | i64 size | u32 length | value
-    for each side"""
+    """One write conflict on a replicated key: `u16 length | key | u64 seen_ms | winner | loser`. Each side is `u8
+    length | datacenter | u64 ms | i64 size | u32 length | value`."""
     COUNTS = 18
-    """(u64 conflicts | u8 length | datacenter)…  sorted by datacenter"""
+    """The number of write conflicts per datacenter, sorted by name: `(u64 conflicts | u8 length | datacenter)…`."""
     LEASES = 20
-    """(i64 lease | i64 time to live (s) | u64 end (ms))…  in order of the lease; the end is 2^64 - 1 if it is not known
-    yet"""
+    """The leases, sorted by ID: `(i64 lease | i64 TTL (s) | u64 expiry (ms))…`. The expiry is 2^64 - 1 if it is not
+    known yet."""
     PAUSES = 25
-    """u64 term | (u64 end (ms) | u64 how long (ms))…  by rules 2: when nobody could renew the leases"""
+    """The leader outages during which leases could not be renewed (cluster version 2): `u64 term | (u64 end (ms) | u64
+    duration (ms))…`."""
     UPTIME = 26
-    """u64 uptime (ms); from rules 3 on"""
+    """The cluster uptime: `u64 uptime (ms)`. Present from cluster version 3."""
     RENEWED = 27
-    """(i64 lease | u64 index)…  leases without an end, in order of the index"""
+    """The leases whose expiry is not known yet, sorted by the log index of their renewal: `(i64 lease | u64
+    index)…`."""
     TIME_CORRECTIONS = 40
-    """u64 corrections of the cluster's time; missing if there was none"""
+    """The number of cluster time corrections, as a `u64`. Omitted if there have been none."""
     ETCD_ALARMS = 41
-    """(u64 member | u8 alarm type)…  sorted; missing if none is active"""
+    """The active etcd alarms, sorted: `(u64 member | u8 alarm type)…`. Omitted if there are none."""
     ACCESS = 21
-    """u8 authentication is on | u64 revision; missing if there never was a user or a role"""
+    """The auth store header: `u8 auth enabled | u64 auth revision`. Omitted if no user or role ever existed."""
     ACCOUNTS = 22
-    """(u8 is a role | u32 length | authpb.User or authpb.Role)…  users, then roles, by name"""
+    """The users and then the roles, sorted by name: `(u8 is_role | u32 length | authpb.User or authpb.Role)…`."""
     VERSIONS = 2
-    """(u16 key length | key | i64 main | u32 sub | i64 create | i64 version | i64 lease | u8 is value | u32 length
-    | value)…  in order of the keys, then of the revisions; without versions that a compaction made unreachable"""
+    """The key versions, sorted by key and revision, without those that a compaction made unreachable: `(u16 key length
+    | key | i64 main | u32 sub | i64 create | i64 version | i64 lease | u8 has value | u32 length | value)…`."""
     STORED = 28
-    """u8 length | name of the ordered store | u64 bytes that the keys take; this one and the next two stand instead of
-    the versions if a node has its keys on the disk (encode.py)"""
+    """A reference to the on-disk key store: `u8 length | store name | u64 size of the keys in bytes`. STORED, BLOCKS
+    and LEASED replace VERSIONS if the node keeps its keys on disk (`encode.py`)."""
     BLOCKS = 29
-    """(u16 length | first key of a block | u32 live keys in it)…"""
+    """The live key count of each block in the on-disk key store: `(u16 length | first key of the block | u32 live
+    keys)…`."""
     LEASED = 30
-    """(i64 lease | u16 length | key)…  some of the keys may have another lease by now, or be deleted"""
+    """The keys attached to leases: `(i64 lease | u16 length | key)…`. Some of the keys may since have been deleted or
+    attached to another lease."""
     SESSIONS = 3
-    """(u64 session | u64 used_ms | u64 floor)…  the one unused for longest first"""
+    """The client sessions, least recently used first: `(u64 session | u64 used_ms | u64 floor)…`."""
     OUTCOMES = 4
-    """(u64 session | u64 seq | u32 length | outcome)…  in the order in which they were applied"""
+    """The cached command outcomes, in the order applied: `(u64 session | u64 seq | u32 length | outcome)…`."""
     TABLE = 5
-    """u8 length | origin | u8 stores  one for each origin, sorted by name; its stores follow"""
+    """The header of one origin's flow table, sorted by origin and followed by its stores: `u8 length | origin | u8
+    store count`."""
     STORE = 6
-    """u8 key width | u32 slot width | u64 rows used | u64 rows with a flow | u64 free rows  narrow keys first; its rows
-    follow"""
+    """The header of one row store, narrowest keys first and followed by its rows: `u8 key width | u32 slot width | u64
+    used rows | u64 live rows | u64 free rows`."""
     ROWS = 7
-    """u64 first row | u32 n | n × u8 state | keys | slots | (u32 length | value)…  keys and slots of the rows with a
-    flow, values of those whose value does not fit its slot; if there is a section CHANGES, n × u32 follows: when the
-    rows with a flow changed last (tables/mmap_array.py)"""
+    """A range of rows: `u64 first row | u32 n | n × u8 state | keys | slots | (u32 length | value)…`.
+
+    Keys and slots are present only for live rows, and values only for rows whose value does not fit its slot. If the
+    snapshot has a CHANGES section, one `u32` per live row follows, recording when the row last changed
+    (`tables/mmap_array.py`)."""
     FREE_ROWS = 8
-    """u32 row…  the row that was freed last is the last"""
+    """The free list of a row store, most recently freed row last: `u32 row…`."""
     MARKS = 12
-    """u64 first row | bits, eight a byte, the first one highest; only if rows are marked, because a whole table is
-    being transferred"""
+    """A bitmap of marked rows, most significant bit first: `u64 first row | bits`. Present only if rows are marked
+    because a full sync is in progress."""
     STICK = 19
-    """u32 stick tables that follow this one | u64 stamp | u64 cleared | u64 written_ms | u64 rows used | u64 rows with
-    an entry | u16 length | definition | source  in order; its rows follow in the same sections as those of flows"""
+    """The header of one stick table, in sorted order: `u32 remaining stick tables | u64 stamp | u64 cleared | u64
+    written_ms | u64 used rows | u64 live rows | u16 length | definition | source`. Its rows follow in the same section
+    types as flow rows."""
     END = 9
-    """u64 versions | u64 sessions | u64 outcomes | u64 tables"""
+    """The last section, with totals for verification: `u64 versions | u64 sessions | u64 outcomes | u64 tables`."""
 
 
 def takers(*loaders: object) -> dict[int, Callable[[bytes], None]]:
-    """For each tag, the method that takes its sections: `take_` and the tag's name."""
+    """Maps each section tag to the method of `loaders` that loads it, which is found by the tag's lowercase name."""
     names = {tag: f"take_{tag.name.lower()}" for tag in Tag}
     return {tag: getattr(loader, names[tag]) for tag in Tag for loader in loaders if hasattr(loader, names[tag])}
 
 
 class SnapshotError(ValueError):
-    """The content of a snapshot is damaged, or has an unknown version."""
+    """Raised when snapshot content is corrupt or has an unsupported format version."""
 
 
 def frame(version: int, sections: Iterable[tuple[int, bytes]]) -> Iterator[bytes]:
-    """The content in parts, in order."""
+    """Yields the byte strings that make up the snapshot content: the header, and each section with its length and
+    checksum."""
     yield _START.pack(MAGIC, version)
     for tag, payload in sections:
         header = _HEADER.pack(tag, len(payload))
@@ -143,9 +160,9 @@ def frame(version: int, sections: Iterable[tuple[int, bytes]]) -> Iterator[bytes
 
 
 def rechunk(parts: Iterable[bytes], chunk_bytes: int) -> Iterator[bytes]:
-    """Joins the parts, and divides them into chunks of exactly this size; only the last one may be shorter."""
+    """Regroups byte strings into chunks of exactly `chunk_bytes`. Only the last chunk may be shorter."""
     if chunk_bytes <= 0:
-        raise ValueError(f"chunk_bytes: {chunk_bytes} is not positive")
+        raise ValueError(f"chunk_bytes: must be positive, got {chunk_bytes}")
     buffer = bytearray()
     for part in parts:
         buffer += part
@@ -160,7 +177,7 @@ def rechunk(parts: Iterable[bytes], chunk_bytes: int) -> Iterator[bytes]:
 
 
 def unframe(chunks: Iterable[bytes]) -> Iterator[tuple[int, bytes]]:
-    """Yields (tag, payload) of each section after checking it. Raises SnapshotError."""
+    """Yields (tag, payload) for each snapshot section after verifying its checksum. Raises `SnapshotError`."""
     check = FrameCheck()
     for chunk in chunks:
         yield from check.feed(chunk)
@@ -168,16 +185,18 @@ def unframe(chunks: Iterable[bytes]) -> Iterator[tuple[int, bytes]]:
 
 
 class FrameCheck:
-    """Reads and checks content that arrives piece by piece. `feed` and `end` raise SnapshotError."""
+    """An incremental parser that splits snapshot content into sections and verifies their checksums. `feed` and
+    `finish` raise `SnapshotError`."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
-        """The received part of the present section."""
+        """The bytes received so far of the current, incomplete section."""
         self._begun = False
         self._sections = 0
 
     def feed(self, data: bytes) -> list[tuple[int, bytes]]:
-        """Returns (tag, payload) of each section that is complete now. The payloads are not decoded."""
+        """Consumes more content, and returns (tag, payload) for each section that is now complete. Payloads are not
+        decoded."""
         buffer, found, at = self._buffer, list[tuple[int, bytes]](), 0
         buffer += data
         if not self._begun:
@@ -195,7 +214,7 @@ class FrameCheck:
             payload = bytes(buffer[begin:end])
             if _CRC.unpack_from(buffer, end)[0] != crc32(payload, crc32(header)):
                 raise SnapshotError(
-                    f"snapshot: {where} (tag {header[0]}, {length} bytes) is damaged: its checksum is wrong"
+                    f"snapshot: {where} (tag {header[0]}, {length} bytes) is corrupt: its checksum is wrong"
                 )
             found.append((header[0], payload))
             self._sections += 1
@@ -205,19 +224,19 @@ class FrameCheck:
 
     def end(self) -> None:
         if self._buffer or not self._sections:
-            raise SnapshotError(f"snapshot: ends within section {self._sections}")
+            raise SnapshotError(f"snapshot: the content is truncated, it ends within section {self._sections}")
 
 
 def _check_start(content: bytearray) -> None:
     magic, version = _START.unpack_from(content)
     if magic != MAGIC:
-        raise SnapshotError(f"snapshot: begins with {magic!r}, {MAGIC!r} is expected")
+        raise SnapshotError(f"snapshot: invalid magic bytes {magic!r}, expected {MAGIC!r}")
     if not VERSION_OLDEST <= version <= VERSION:
-        raise SnapshotError(f"snapshot: version {version}; this software reads {VERSION_OLDEST} to {VERSION}")
+        raise SnapshotError(f"snapshot: unsupported format version {version}; this software reads {VERSION_OLDEST} to {VERSION}")
 
 
 def _section_length(header: bytes, where: str) -> int:
     length: int = _HEADER.unpack(header)[1]
     if length > bounds.STATE_SECTION_BYTES_MAX:
-        raise SnapshotError(f"snapshot: {where} is damaged: its length says {length} bytes")
+        raise SnapshotError(f"snapshot: {where} is corrupt: its length of {length} bytes exceeds the limit")
     return length

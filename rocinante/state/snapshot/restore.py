@@ -1,5 +1,5 @@
-"""Makes a state from the content of a snapshot (`format.py` has the layout). It checks everything, and uses nothing
-of an incomplete snapshot."""
+"""Rebuilds the replicated state from snapshot content (`format.py` defines the layout). All content is validated, and
+nothing from an incomplete snapshot is used."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _BESIDE_META: Final = frozenset(tag for tag in Tag if tag > Tag.END) - {Tag.MARK
 
 
 def restore_state(chunks: Iterable[bytes], source: KeySource = IN_MEMORY) -> State:
-    """Returns the state. Raises SnapshotError, which says what is wrong."""
+    """Builds and returns the state that a snapshot contains. Raises `SnapshotError` if the content is invalid."""
     builder = _Builder(source)
     try:
         for tag, payload in unframe(chunks):
@@ -48,7 +48,7 @@ def restore_state(chunks: Iterable[bytes], source: KeySource = IN_MEMORY) -> Sta
             except SnapshotError:
                 raise
             except (struct.error, ValueError, IndexError, OverflowError, DecodeError, InvalidArgument) as error:
-                raise SnapshotError(f"snapshot: a section with tag {tag} cannot be read: {error}") from error
+                raise SnapshotError(f"snapshot: cannot decode a section with tag {tag}: {error}") from error
         return builder.finish()
     except BaseException:
         builder.give_up()
@@ -56,7 +56,7 @@ def restore_state(chunks: Iterable[bytes], source: KeySource = IN_MEMORY) -> Sta
 
 
 class _KeysBuilder:
-    """Takes the versions of keys, in order of key and revision."""
+    """Builds a key store from the key versions in a snapshot, which must be sorted by key and revision."""
 
     def __init__(self, source: KeySource) -> None:
         self.source = source
@@ -65,7 +65,7 @@ class _KeysBuilder:
         self._keys: Keys | None = None
         self._key = b""
         self._versions: list[Version] = []
-        """The versions of the last key so far. More may follow."""
+        """The versions read so far for the current key. More may follow in the next section."""
 
     def _store(self) -> Keys:
         if self._keys is None:
@@ -86,7 +86,7 @@ class _KeysBuilder:
             at += length
             last = (self._key, *self._versions[-1][:2]) if self._versions else (b"", 0, 0)
             if at > end or not 1 < main <= revision or last >= (key, main, sub) or (length and not is_value):
-                raise SnapshotError(f"snapshot: the version of {key!r} at revision {main} does not belong here")
+                raise SnapshotError(f"snapshot: the version of key {key!r} at revision {main} is invalid or out of order")
             if key != self._key:
                 self._pass_on(keys, compacted)
                 self._key, self._versions = key, []
@@ -111,13 +111,13 @@ class _KeysBuilder:
 
 
 class _Builder:
-    """Takes the sections in order."""
+    """Builds the replicated state from snapshot sections, and validates their order and content."""
 
     def __init__(self, source: KeySource) -> None:
         self._state = State()
         self._keys = _KeysBuilder(source)
         self._stored_name = ""
-        """The name of the ordered store that has the keys; "" if the snapshot contains them."""
+        """Name of the on-disk key store that the snapshot refers to. Empty if the snapshot contains the keys."""
         self._stored_bytes = 0
         self._counts = Counts([], [])
         self._revision = 0
@@ -129,11 +129,11 @@ class _Builder:
         self._stores_due = 0
         self._store: RowStore | None = None
         self._store_expected = (0, 0, 0)
-        """The expected numbers of rows: used, with a flow, free."""
+        """Expected row counts of the current store: (used, live, free)."""
         self._has_changes = False
-        """Whether the snapshot says when rows changed."""
+        """Whether the snapshot records when each row last changed."""
         self._sticks_due = -1
-        """The number of stick tables that must still follow; -1: not known yet."""
+        """Number of stick tables that are still expected, or -1 if not known yet."""
         self._last_tag = 0
         self._ended = False
         self._handlers = takers(self, KeysLoader(self._state.keys))
@@ -147,19 +147,19 @@ class _Builder:
             due = tag >= self._last_tag or tag in (Tag.TABLE, Tag.STORE)
             due = due and (self._sticks_due < 0 or tag not in (Tag.TABLE, Tag.STORE))
         if self._ended or (tag == Tag.META) != (self._last_tag == 0) or not due:
-            raise SnapshotError(f"snapshot: a section with tag {tag} does not belong behind one with {self._last_tag}")
+            raise SnapshotError(f"snapshot: a section with tag {tag} is not allowed after one with tag {self._last_tag}")
         if tag in (Tag.TABLE, Tag.STICK, Tag.END):
             self._end_table()
         handler = self._handlers.get(tag)
         if handler is None:
-            raise SnapshotError(f"snapshot: a section with tag {tag} is not known")
+            raise SnapshotError(f"snapshot: unknown section tag {tag}")
         handler(payload)
         if tag not in (*_BESIDE_META, Tag.MARKS):
             self._last_tag = Tag.STORE if tag == Tag.STICK else tag
 
     def finish(self) -> State:
         if not self._ended:
-            raise SnapshotError("snapshot: its last section is missing")
+            raise SnapshotError("snapshot: the END section is missing")
         try:
             self._state.sessions = Sessions.load(self._sessions, self._outcomes)
         except ValueError as error:
@@ -179,14 +179,14 @@ class _Builder:
         self._state.keys.writer = self._state.tables.links.incarnation
         self._state.tables.links.keys_changed = self._state.index
         if self._state.tables.links.incarnation and not self._has_changes:
-            self._state.tables.traces.since = self._state.index  # an early version wrote the snapshot
+            self._state.tables.traces.since = self._state.index  # the snapshot is from a release without change tracking
         return self._state
 
     def take_meta(self, payload: bytes) -> None:
         state = self._state
         state.index, state.term, state.now_ms, self._revision, self._compacted = encode.META_LAYOUT.unpack(payload)
         if self._revision < 1 or not -1 <= self._compacted <= self._revision:
-            raise SnapshotError(f"snapshot: revision {self._revision}, compacted {self._compacted} cannot be")
+            raise SnapshotError(f"snapshot: invalid revision {self._revision} or compacted revision {self._compacted}")
 
     def take_rules(self, payload: bytes) -> None:
         self._state.rules = rules_of(decode_rules(payload))
@@ -201,7 +201,7 @@ class _Builder:
             *place, source_ms, here_ms, flags, refused = encode.LINK_LAYOUT.unpack_from(payload, at)
             at += encode.LINK_LAYOUT.size
             if not origin or origin <= max(links.imports, default="") or flags > 3:
-                raise SnapshotError(f"snapshot: the link of origin {origin!r} does not belong here")
+                raise SnapshotError(f"snapshot: the link for origin {origin!r} is invalid or out of order")
             paused, sweeping = bool(flags & 1), bool(flags & 2)
             links.set(origin, Imported(source, LinkPlace(*place), source_ms, here_ms, paused, sweeping, refused))
 
@@ -214,7 +214,7 @@ class _Builder:
         epoch, last, skew_ms, skipped, incomplete = encode.COPY_LAYOUT.unpack_from(payload, at)
         epochs, end = read_positions(payload, at + encode.COPY_LAYOUT.size)
         if origin not in links.imports or end != len(payload):
-            raise SnapshotError(f"snapshot: the copy of origin {origin!r} has no link, or a wrong length")
+            raise SnapshotError(f"snapshot: the replica section for origin {origin!r} has no matching link or has an invalid length")
         imported = links.imports[origin]._replace(epochs=epochs, position=EpochPosition(epoch, last))
         links.set(origin, imported._replace(skew_ms=skew_ms, skipped=skipped, incomplete=incomplete))
 
@@ -224,14 +224,14 @@ class _Builder:
         if ended := payload[number.size :]:
             (traces.ended_ms,) = number.unpack(ended)
         if self._has_changes or not self._state.tables.links.tracks_changes:
-            raise SnapshotError("snapshot: it is said twice, or to nobody, since when changes are known")
+            raise SnapshotError("snapshot: the CHANGES section is duplicated, or the cluster does not track changes")
         self._has_changes = True
 
     def take_traces(self, payload: bytes) -> None:
         origin, at = read_origin(payload, 0)
         key_bytes, since, last = encode.TRACES_LAYOUT.unpack_from(payload, at)
         if not self._has_changes or not origin or key_bytes not in WIDTHS:
-            raise SnapshotError(f"snapshot: traces of flows of origin {origin!r} do not belong here")
+            raise SnapshotError(f"snapshot: unexpected or invalid flow tombstones for origin {origin!r}")
         records = payload[at + encode.TRACES_LAYOUT.size :]
         self._state.tables.traces.load((origin, key_bytes), since, [(last, records)] if last else ())
 
@@ -239,7 +239,7 @@ class _Builder:
         leases = self._state.leases.all
         for identifier, ttl_s, ends_ms in LEASE_LAYOUT.iter_unpack(payload):
             if identifier in leases:
-                raise SnapshotError(f"snapshot: the lease {identifier:x} stands twice")
+                raise SnapshotError(f"snapshot: duplicate lease {identifier:x}")
             leases[identifier] = Lease(ttl_s, ends_ms)
 
     def take_pauses(self, payload: bytes) -> None:
@@ -265,13 +265,13 @@ class _Builder:
 
     def take_versions(self, payload: bytes) -> None:
         if self._stored_name:
-            raise SnapshotError("snapshot: it has keys, and names a store of them")
+            raise SnapshotError("snapshot: contains both key versions and a reference to an on-disk key store")
         self._keys.take(payload, self._revision, self._compacted)
 
     def take_stored(self, payload: bytes) -> None:
         name, at = read_origin(payload, 0)
         if self._stored_name or not name:
-            raise SnapshotError("snapshot: the store of its keys has no name, or two")
+            raise SnapshotError("snapshot: the name of the on-disk key store is empty or specified twice")
         self._stored_name, (self._stored_bytes,) = name, encode.NUMBER_LAYOUT.unpack(payload[at:])
 
     def take_blocks(self, payload: bytes) -> None:
@@ -282,7 +282,7 @@ class _Builder:
             (number,) = encode.LIVE_LAYOUT.unpack_from(payload, at)
             at += encode.LIVE_LAYOUT.size
             if names and name <= names[-1]:
-                raise SnapshotError(f"snapshot: the block of {name!r} does not stand in order")
+                raise SnapshotError(f"snapshot: the key block starting at {name!r} is out of order")
             names.append(name)
             live.append(number)
 
@@ -309,16 +309,16 @@ class _Builder:
             self._outcomes.append(KeptOutcome(session, seq, outcome))
             at += length
         if at != end:
-            raise SnapshotError("snapshot: the last outcome of a section is cut off")
+            raise SnapshotError("snapshot: the last cached command outcome in a section is truncated")
 
     def take_table(self, payload: bytes) -> None:
         self._end_store()
         origin_end = 1 + payload[0]
         origin = payload[1:origin_end].decode()
         if len(payload) != origin_end + 1 or not 1 <= payload[-1] <= len(WIDTHS):
-            raise SnapshotError("snapshot: a table is cut off, or has a number of stores that cannot be")
+            raise SnapshotError("snapshot: a flow table header is truncated or has an invalid store count")
         if origin <= self._origin or len(self._state.tables.tables) >= table_bounds.FLOW_ORIGINS_MAX:
-            raise SnapshotError(f"snapshot: the table of origin {origin!r} does not stand in order, or is too many")
+            raise SnapshotError(f"snapshot: the flow table of origin {origin!r} is out of order or exceeds the limit on origins")
         self._origin = origin
         self._stores_due = payload[-1]
         self._table = self._state.tables.add(origin)
@@ -328,20 +328,20 @@ class _Builder:
         table = self._table
         key_bytes, slot_bytes, used, live, free = encode.STORE_LAYOUT.unpack(payload)
         if table is None or not self._stores_due or key_bytes in table.stores:
-            raise SnapshotError("snapshot: a store stands where none is due")
+            raise SnapshotError("snapshot: unexpected or duplicate row store section")
         if SLOT_BYTES.get(key_bytes) != slot_bytes or used > ROWS_MAX or not live:
-            raise SnapshotError(f"snapshot: a store of {key_bytes} and {slot_bytes} bytes, {used} rows, cannot be")
+            raise SnapshotError(f"snapshot: invalid row store: {key_bytes}-byte keys, {slot_bytes}-byte slots, {used} rows")
         self._stores_due -= 1
         self._store = table.store(key_bytes)
         self._store_expected = (used, live, used - live)
         if free != used - live:
-            raise SnapshotError(f"snapshot: {live} rows with flows and {free} free ones are not {used}")
+            raise SnapshotError(f"snapshot: {live} live rows and {free} free rows do not add up to {used} used rows")
 
     def take_stick(self, payload: bytes) -> None:
         store, used, live, following = read_header(payload, self._state.entry)
         sticks, name = self._state.sticks, (store.definition, store.source)
         if self._sticks_due not in (-1, following + 1) or name <= max(sticks.stores, default=(b"", "")):
-            raise SnapshotError(f"snapshot: the stick table {store.table.name!r} does not belong here")
+            raise SnapshotError(f"snapshot: stick table {store.table.name!r} is unexpected or out of order")
         self._sticks_due = following
         sticks.stores[name] = store
         if used:
@@ -355,7 +355,7 @@ class _Builder:
         states = np.frombuffer(payload, np.uint8, count, at)
         at += count
         if not 1 <= count <= encode.ROWS_PIECE or (states > OVER).any():
-            raise SnapshotError(f"snapshot: {count} rows, or their states, cannot be")
+            raise SnapshotError(f"snapshot: a section of {count} rows has an invalid row count or row state")
         live = int(np.count_nonzero(states))
         keys = np.frombuffer(payload, store.keys.dtype, live, at)
         at += keys.nbytes
@@ -372,7 +372,7 @@ class _Builder:
             changed = np.frombuffer(payload, ">u4", live, at).astype(np.uint32)
             at += changed.nbytes
         if at != len(payload):
-            raise SnapshotError("snapshot: a piece of a table has not the length that it should")
+            raise SnapshotError("snapshot: the length of a ROWS section does not match its content")
         store.load(Piece(first, states, keys, slots, outside, changed))
 
     def take_free_rows(self, payload: bytes) -> None:
@@ -385,7 +385,7 @@ class _Builder:
 
     def _due_store(self) -> RowStore:
         if self._store is None:
-            raise SnapshotError("snapshot: rows stand before their store")
+            raise SnapshotError("snapshot: a row section appears before its store header")
         return self._store
 
     def _end_store(self) -> None:
@@ -394,21 +394,21 @@ class _Builder:
             return
         found = (store.used, store.live, store.used - store.live)
         if found != self._store_expected:
-            raise SnapshotError(f"snapshot: a store has {found} rows; {self._store_expected} are expected")
+            raise SnapshotError(f"snapshot: a row store has {found} (used, live, free) rows, expected {self._store_expected}")
         store.check_loaded()
 
     def _end_table(self) -> None:
         self._end_store()
         if self._stores_due:
-            raise SnapshotError(f"snapshot: {self._stores_due} stores of origin {self._origin!r} are missing")
+            raise SnapshotError(f"snapshot: {self._stores_due} row stores of origin {self._origin!r} are missing")
         self._table = None
 
     def take_end(self, payload: bytes) -> None:
         found = (self._keys.count, len(self._sessions), len(self._outcomes), len(self._state.tables.tables))
         if encode.END_LAYOUT.unpack(payload) != found:
-            raise SnapshotError(f"snapshot: its end says {encode.END_LAYOUT.unpack(payload)} items, {found} were found")
+            raise SnapshotError(f"snapshot: the END section lists {encode.END_LAYOUT.unpack(payload)} (versions, sessions, outcomes, tables), but {found} were found")
         if self._sticks_due > 0:
             raise SnapshotError(f"snapshot: {self._sticks_due} stick tables are missing")
         if len(self._sessions) > bounds.SESSIONS_MAX:
-            raise SnapshotError(f"snapshot: {len(self._sessions)} sessions; at most {bounds.SESSIONS_MAX}")
+            raise SnapshotError(f"snapshot: {len(self._sessions)} client sessions exceed the limit of {bounds.SESSIONS_MAX}")
         self._ended = True
