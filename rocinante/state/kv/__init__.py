@@ -1,3 +1,3 @@
-"""The key-value store with etcd v3's semantics: its checks, its versions, its reads and writes."""
+"""The key-value store with etcd v3 semantics: request validation, MVCC storage, reads and writes."""
 
 __all__: list[str] = []

@@ -1,8 +1,9 @@
-"""The store for keys: the versions of each key, and the changes of each revision. `mvcc.py` builds etcd's semantics on
-it.
+"""Storage backend of the key-value store: the versions of each key and the changes of each revision. `mvcc.py`
+implements etcd's semantics on top of it.
 
-The latest changes are in memory (`overlay.py`), above a store that has the versions before them. For `storage: memory`
-they are all keys, and nothing is below. `DiskKeys` has the disk there."""
+The latest changes are kept in an in-memory overlay (`overlay.py`) on top of a base store that holds the earlier
+versions. With `storage: memory`, the overlay holds all keys and the base store is empty. `DiskBackend` uses the disk as
+its base store."""
 
 from __future__ import annotations
 
@@ -36,12 +37,12 @@ from rocinante.state.kv.versions import (
 
 
 class Nothing:
-    """The store below an overlay that has all keys. It answers as `Heads` does."""
+    """Null base store for an overlay that holds all keys. Has the read interface of `CachedRecordStore`."""
 
     may_wait = False
 
     def prepare(self, keys: Sequence[bytes], written: int) -> None:
-        """Does nothing."""
+        """Does nothing, because there is no disk to prefetch from."""
 
     def newest(self, keys: Sequence[bytes], _written: int) -> list[Version | None]:
         return [None] * len(keys)
@@ -59,49 +60,51 @@ NOTHING: Final = Nothing()
 
 
 class Keys:
-    """A version never changes. Each read names a revision, so that writes in the meantime do not change its result. A
-    method with a parameter `lock` takes the machine's lock for moments only. The caller of any other method holds it
-    already. One thread writes."""
+    """In-memory storage for key versions, and the base class of the disk backend.
+
+    Versions are immutable and every read specifies a revision, so concurrent writes do not affect its result. Methods
+    with a `lock` parameter acquire the state machine lock only briefly. All other methods require the caller to hold
+    it. Only one thread writes."""
 
     def __init__(self, records: Heads | Nothing = NOTHING) -> None:
         self.near = Overlay()
         self._records = records
         self._below: Heads | Nothing = NOTHING
-        """The store below `near`. It is `_records`, unless `near` has all keys."""
+        """The base store under `overlay`: `_records`, or the empty store if `overlay` holds all keys."""
         self._counted: KeyIndex | Fences = self.near.index
-        """Has the number of keys in any range."""
+        """Counts the live keys in any range."""
         self._known_from = -1
-        """`near` has all changes after this revision."""
+        """`overlay` holds all changes after this revision."""
 
     @property
     def written(self) -> int:
-        """The store below has all changes up to this revision."""
+        """Returns the revision up to which all changes have been flushed to the base store."""
         return 1
 
     @property
     def size_bytes(self) -> int:
-        """The approximate size of all versions."""
+        """Returns the approximate total size of all key versions."""
         return self.near.size_bytes
 
     @property
     def history_size(self) -> int:
-        """The approximate number of changes that are kept for reads at older revisions."""
+        """Returns the approximate number of changes retained for reads at older revisions."""
         return len(self.near.history)
 
     def __len__(self) -> int:
-        """The number of keys that exist now."""
+        """Returns the number of live keys."""
         return len(self._counted)
 
     # --- reading
 
     @property
     def may_wait(self) -> bool:
-        """Whether a read may have to wait for the disk now."""
+        """Returns whether a read may currently block on disk I/O."""
         return self._below.may_wait
 
     def newest_all(self, keys: Sequence[bytes], *, heads: bool = False) -> list[Version | None]:
-        """The newest version of each key; None if the key does not exist or was deleted. With `heads`, the values may
-        be UNREAD."""
+        """Returns the latest version of each key, or None for a missing or deleted key. With `skip_values`, values may
+        be `UNREAD`."""
         near = self.near.index
         others = [key for key in keys if key not in near.versions]
         if not others:
@@ -111,22 +114,23 @@ class Keys:
         return [near.newest(key) if key in near.versions else next(found) for key in keys]
 
     def read(self, pairs: Sequence[tuple[bytes, Version | None]]) -> list[Version | None]:
-        """Returns these versions with their values, and reads those that are UNREAD. None stays None, and stands for a
-        version that a compaction has removed. For any thread."""
+        """Returns the given versions with their `UNREAD` values loaded from disk.
+
+        The result is None where the input is None or a compaction has removed the version. Thread-safe."""
         return [version for _, version in pairs]
 
     def whole(self, pairs: Iterable[Pair]) -> Iterator[Pair]:
-        """Does the same for many versions, a few at a time: together they may be larger than the memory. Leaves out
-        those that are gone."""
+        """Yields the given key-version pairs with their values loaded, skipping versions removed by a compaction. Loads
+        a few at a time, because all values together may not fit in memory."""
         return iter(pairs)
 
     def prepare(self, keys: Sequence[bytes]) -> None:
-        """Has the system read what is needed to look up these keys, if that may take long. Call it before the lock is
-        taken for that, so that nobody waits for the disk with the lock."""
+        """Warms the OS page cache for a lookup of `keys` if disk reads may be slow. Call it before acquiring the lock,
+        so that the lock is not held during disk I/O."""
         self._below.prepare(keys, self.written)
 
     def at(self, key: bytes, revision: int, lock: Lock, *, heads: bool = False) -> Version | None:
-        """The version that a key had at this revision. With `heads`, its value may be UNREAD."""
+        """Returns the version of `key` at `revision`. With `skip_values`, its value may be `UNREAD`."""
         if lock is not NO_LOCK:
             self.prepare([key])
         head: Version | None = None
@@ -145,9 +149,10 @@ class Keys:
     def piece(
         self, span: Span, revision: int, lock: Lock, *, heads: bool = False, keys_max: int = 0
     ) -> tuple[list[Pair], Span | None]:
-        """The first keys of a range as they were at this revision, in order, and the rest of the range. With `heads`,
-        their values may be UNREAD. It looks at no more than `keys_max` keys, including deleted ones (0:
-        KV_PIECE_KEYS)."""
+        """Returns the first keys of a range at `revision`, in key order, and the remaining range.
+
+        With `skip_values`, values may be `UNREAD`. Scans at most `keys_max` keys, including deleted ones (0 means
+        `KV_PIECE_KEYS`)."""
         keys_max = keys_max or bounds.KV_PIECE_KEYS
         with lock:
             recent, last = self.near.first(span, revision, keys_max)
@@ -170,12 +175,12 @@ class Keys:
     def kept(
         self, span: Span, compacted: int, revision: int, lock: Lock
     ) -> tuple[list[tuple[bytes, list[Version]]], Span | None]:
-        """Does the same as `piece`, with all versions of each key that are still needed at this revision after a
-        compaction at `compacted`. The values may be UNREAD."""
+        """Returns the first keys of a range, each with all versions that are still needed at `revision` after a
+        compaction at `compacted`, and the remaining range. Values may be `UNREAD`."""
         keys_max = bounds.KV_PIECE_KEYS
         with lock:
-            # A compaction may remove a deletion from memory before it is written, and the disk still has the key then.
-            # But only the disk has all versions that an older compaction has left.
+            # A compaction may remove a tombstone from memory before it is flushed, in which case the disk still has the
+            # key. However, only the disk has all versions that an older compaction retained.
             below = self._below if self.near.swept <= compacted else self._records
             written = self.written if below is not NOTHING else 1
             versions = self.near.index.versions
@@ -191,23 +196,28 @@ class Keys:
         return kept, None if last is None else Span(last, span.end, includes_start=False)
 
     def walks(self, revision: int) -> Walks | None:  # noqa: ARG002  (there is no disk)
-        """Walks over all keys that hold up nobody. None: not everything up to this revision is on a disk."""
+        """Returns scanners that read all keys from disk without blocking other threads, or None if some changes up to
+        `revision` are not on disk."""
         return None
 
     def in_order(self, found: Located, chosen: NDArray[np.bool_] | None) -> InOrder:
-        """Puts the chosen ones (None: all) of these versions in order of revision. A store on the disk has them until a
-        compaction removes them. This one holds on to the versions themselves."""
+        """Sorts the versions selected by `mask` (None selects all) by revision.
+
+        A disk backend keeps the versions until a compaction removes them. This backend holds references to them
+        instead."""
         order = order_of(found, chosen)
         return InOrder(Places(found, order), lambda: (found.pairs[at] for at in order))
 
     def count(self, span: Span, revision: int, lock: Lock) -> int | None:
-        """The number of keys that a range had at this revision. None: the caller has to walk over them."""
+        """Returns the number of keys in a range at `revision`, or None if the caller must scan the range to count
+        them."""
         with lock:
             total, blocks, outside = self._counted.about(span)
             since = None if revision < self._known_from else self.near.born_since(blocks, revision)
         if since is None:
             return None
-        # Not as they are now: the revision of a deferred deletion grows while the lock is free.
+        # Count at `revision`, not in the current state: the revision of a deferred deletion gains changes while the
+        # lock is released.
         return total - since - sum([self._walked(part, revision, lock) for part in outside])
 
     def _walked(self, part: Span, revision: int, lock: Lock) -> int:
@@ -219,84 +229,87 @@ class Keys:
         return found
 
     def count_at_most(self, span: Span) -> int:
-        """The number of keys in a range now, or a little more. It reads nothing."""
+        """Returns a close upper bound on the current number of keys in a range, without reading any of them."""
         return self._counted.about(span)[0]
 
     def changes(self, revision: int, changes_max: int, lock: Lock) -> tuple[list[tuple[int, list[Change]]], bool]:
-        """Returns (revision, its changes) for this revision and later ones, and whether more may follow. After
-        `changes_max` changes, it begins no further revision."""
+        """Returns (revision, changes) pairs from `revision` on, and whether more may follow. Stops at the first
+        revision boundary after `changes_max` changes."""
         with lock:
             return self.near.changes(revision, changes_max)
 
     # --- writing
 
     def extend(self, changes: list[Change]) -> None:
-        """Adds changes to the present write."""
+        """Adds changes to the current write transaction."""
         self.near.extend(changes)
 
     def commit(self, revision: int, changes: list[Change]) -> None:
-        """Ends the present write, whose changes have this revision or the next ones. In memory there is nothing to
-        do."""
+        """Commits the current write transaction, whose changes have `revision` or later revisions. A no-op for the
+        in-memory backend."""
 
     def rollback(self, changes: Sequence[Change]) -> None:
-        """Undoes everything since the last commit."""
+        """Undoes all changes since the last commit."""
         self.near.rollback(changes)
 
     # --- compaction
 
     def compact(self, before: int, revision: int) -> None:
-        """Begins to remove the versions that only reads before `revision` can see. `before` is the last compaction."""
+        """Starts removing the versions that are visible only to reads before `revision`. `previous_revision` is the
+        revision of the previous compaction."""
         self.near.compact(before, revision)
 
     def allow(self, compacted: int) -> None:
-        """Allows the compaction at this revision on the disk, too. Neither a reader nor a restart needs older versions
-        any more."""
+        """Allows the compaction at revision `compacted` to run on disk as well, because neither readers nor crash
+        recovery need older versions anymore."""
 
     def step(self, changes_max: int, *, pinned: bool) -> bool:
-        """Does a part of the outstanding work between two writes. Returns whether there is more. `pinned` says that
-        somebody reads at an older revision, so that no version may be removed."""
+        """Runs one step of pending maintenance between two writes, and returns whether more remains. `pinned` means
+        that a reader is using an older revision, so no version may be removed."""
         return self.near.step(changes_max, pinned=pinned)
 
     # --- snapshots
 
     def load(self, key: bytes, versions: list[Version], compacted: int) -> None:
-        """Adds a key with its versions, oldest first, to a store that is being filled in order of the keys."""
+        """Adds a key and its versions (oldest first) from a snapshot. Keys must be loaded in sorted order."""
         self.near.load(key, versions, compacted)
 
     def loaded(self, revision: int, compacted: int) -> None:
-        """Called after the last `load`."""
+        """Completes loading a snapshot after the last `load_key` call."""
         self.near.loaded(revision, compacted)
 
     def recoverable(self) -> Recoverable | None:
-        """The data with which a snapshot may refer to the versions. None: the snapshot has to contain them."""
+        """Returns a reference to the on-disk versions that a snapshot can store in their place, or None if the snapshot
+        must contain the versions."""
         return None
 
 
 class Recoverable(NamedTuple):
-    """The data with which a snapshot refers to the versions that are on the disk already."""
+    """Reference from a snapshot to key versions that are already on disk."""
 
     name: str
-    """The name of the ordered store."""
+    """The name of the on-disk ordered store."""
     size_bytes: int
     counts: Counts
 
 
 class KeySource(Protocol):
-    """Makes the key stores of a state machine: one at the start, and another one for each snapshot that it loads."""
+    """Creates the key backends of a state machine: one at startup and one for each snapshot that it loads."""
 
     def fresh(self) -> Keys:
-        """Makes an empty store."""
+        """Creates an empty key backend."""
 
     def found(self, stored: Recoverable, revision: int, compacted: int) -> Keys:
-        """Opens the store that a snapshot refers to, as it was at that moment. Raises ValueError."""
+        """Opens the backend that a snapshot refers to, in its state at the time of the snapshot. Raises ValueError on
+        failure."""
 
     def forget(self, keys: Keys) -> None:
-        """Called when a store is no longer used."""
+        """Releases a key backend that is no longer in use."""
 
 
 def all_kept(keys: Keys, compacted: int, revision: int, lock: Lock) -> Iterator[tuple[bytes, list[Version]]]:
-    """Each key with the versions that are still needed at this revision after a compaction at `compacted`. The values
-    may be UNREAD."""
+    """Yields each key with the versions that are still needed at `revision` after a compaction at `compacted`. Values
+    may be `UNREAD`."""
     span: Span | None = Span(b"\0", FROM_KEY)
     while span is not None:
         found, span = keys.kept(span, compacted, revision, lock)
@@ -304,28 +317,29 @@ def all_kept(keys: Keys, compacted: int, revision: int, lock: Lock) -> Iterator[
 
 
 def all_whole(keys: Keys, compacted: int, revision: int, lock: Lock) -> Iterator[Pair]:
-    """The same versions one by one, with their values."""
+    """Yields each version that is still needed at `revision` after a compaction at `compacted`, with its key and
+    value."""
     return keys.whole((key, version) for key, kept in all_kept(keys, compacted, revision, lock) for version in kept)
 
 
 class InMemory:
-    """Implements `KeySource`."""
+    """`BackendFactory` that creates in-memory backends."""
 
     def fresh(self) -> Keys:
         return Keys()
 
-    def found(self, stored: Recoverable, revision: int, compacted: int) -> Keys:  # noqa: ARG002  (whatever it is)
-        raise ValueError(f"its keys are in {stored.name}, beside it: only their node can read it")
+    def found(self, stored: Recoverable, revision: int, compacted: int) -> Keys:  # noqa: ARG002  (always fails)
+        raise ValueError(f"its keys are stored separately in {stored.name}, so only the node that wrote it can load it")
 
     def forget(self, keys: Keys) -> None:
-        """Does nothing: the memory is freed with the last reference."""
+        """Does nothing, because the memory is freed when the last reference is dropped."""
 
 
 IN_MEMORY: Final = InMemory()
 
 
 class PassingKeys(Keys):
-    """Nothing is found in it."""
+    """Key backend that counts the live keys of a snapshot without storing them."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -334,12 +348,12 @@ class PassingKeys(Keys):
     def __len__(self) -> int:
         return self._live
 
-    def load(self, key: bytes, versions: list[Version], compacted: int) -> None:  # noqa: ARG002  (they go)
+    def load(self, key: bytes, versions: list[Version], compacted: int) -> None:  # noqa: ARG002  (keys are discarded)
         self._live += versions[-1].value is not None
 
 
 class Passing(InMemory):
-    """Implements `KeySource`."""
+    """`BackendFactory` whose backends only count keys, for inspecting a snapshot."""
 
     def fresh(self) -> Keys:
         return PassingKeys()

@@ -1,13 +1,12 @@
-"""The store for keys on the disk. It also keeps recent keys in memory, or all keys while the table is small.
+"""On-disk key backend. Also keeps recent keys in memory, or all keys while they fit.
 
-Each change goes into memory first, and the backlog (`write_behind.py`) brings it to the disk later. While all keys fit into
-memory, no read needs the disk. After that, memory has the changes that are not written yet and the most recent ones.
-Other keys are read from the disk, for which `version_cache.py` remembers where they are. If all keys fit into memory again,
-also after a start, `refill_some` reads them back.
+Each change is applied in memory first and flushed to disk later by the write-behind queue (`write_behind.py`). While
+all keys fit in memory, reads never access the disk. Once they no longer fit, memory holds only the unflushed and the
+most recent changes. Other keys are read from disk, and `version_cache.py` caches their positions. When all keys fit
+again, including after a restart, `reload_step` loads them back.
 
-Threads: the thread that applies entries changes the store, and holds the machine's lock. One other thread at a time
-does the work on the disk, without the lock.
-"""
+Threading: the apply thread modifies the backend while holding the state machine lock. One other thread at a time
+performs disk I/O without the lock."""
 
 from __future__ import annotations
 
@@ -31,16 +30,18 @@ from rocinante.state.kv.versions import Change, Lock, Pair, Version, all_heads, 
 from rocinante.state.kv.write_behind import Backlog, Sweeper
 
 _REFILL_SHARE: Final = 2
-"""All keys are read back into memory when they take no more than the room for them there, divided by this."""
+"""All keys are reloaded into memory when their size is at most the memory limit divided by this value."""
 _SOON_LOADED_BYTES: Final = 16 * MIB
-"""This much can be written into another store in a second or two."""
+"""Amount of data that can be loaded into a new store within a second or two."""
 
 
 class DiskKeys(Keys):
+    """Key backend that persists versions in an on-disk ordered store, behind an in-memory overlay."""
     def __init__(self, stored: KeyStore, near_bytes_max: int, wake: Callable[[], None] = lambda: None) -> None:
-        """All keys are in memory while they take no more than `near_bytes_max`. After that, the most recent ones may
-        take half of it, and what is known of the others one and a half times as much. `wake` is called when there is
-        work on the disk."""
+        """Initializes the backend with a memory budget.
+
+        All keys stay in memory while they need at most `overlay_bytes_max`. Beyond that, the most recent keys may use
+        half of that amount, and the version cache 1.5 times that amount. `wake` is called when disk work is pending."""
         self._heads = Heads(stored, near_bytes_max * 3 // 2)
         super().__init__(self._heads)
         self.backlog = Backlog(self._heads, wake)
@@ -48,20 +49,20 @@ class DiskKeys(Keys):
         self._near_bytes_max = near_bytes_max
         self._recall: Recall | None = None
         self._left: Overlay | None = None
-        """The overlay that `near` has replaced. Its memory is freed in small steps."""
+        """The overlay that `overlay` replaced. Its memory is freed incrementally."""
         self._fences = Fences()
-        """Counts the keys while `near` does not have all of them."""
+        """Counts the keys while `overlay` does not hold all of them."""
         self._uncommitted_bytes = self._compacted = 0
         self._refill: Refill | None = None
         self.is_refilled = False
-        """Whether `take_refilled` may be called."""
+        """Whether `finish_reload` may be called."""
         self.is_saved = True
-        """False: no snapshot names this store yet, so that a restart would have to fill another store with all of these
-        keys."""
+        """False while no snapshot refers to this store, in which case a restart would have to load all of its keys into
+        a new store."""
 
     @property
     def name(self) -> str:
-        """The name of the ordered store."""
+        """Returns the name of the on-disk ordered store."""
         return self._heads.stored.name
 
     @property
@@ -70,7 +71,7 @@ class DiskKeys(Keys):
 
     @property
     def is_whole(self) -> bool:
-        """Whether all keys are in memory."""
+        """Returns whether all keys are in memory."""
         return self._below is NOTHING
 
     @property
@@ -133,7 +134,7 @@ class DiskKeys(Keys):
         self._counted.note(changes, -1)
         self._uncommitted_bytes = 0
 
-    # --- compaction, and what is to be done in memory
+    # --- compaction and in-memory maintenance
 
     def compact(self, before: int, revision: int) -> None:
         self._compacted = revision
@@ -147,8 +148,7 @@ class DiskKeys(Keys):
             self._left = None
         near, most = self.near, self._near_bytes_max
         if self.is_whole:
-            # To leave the keys to the disk takes long while much waits to be written, for example after a large
-            # deletion.
+            # Switching to the disk is slow while many changes are unflushed, for example after a large deletion.
             if near.size_bytes <= most or (near.size_bytes <= 2 * most and self.is_write_due):
                 return near.step(changes_max, pinned=pinned)
             self._left, self._fences, self._known_from = near, Fences(near.index.counts()), near.changed
@@ -164,50 +164,52 @@ class DiskKeys(Keys):
         return False
 
     def _leave_to_disk(self, changed: int) -> None:
-        """From now on, only recent changes are in memory."""
+        """Replaces the full in-memory overlay with one that holds only recent changes."""
         self.near = Overlay(RecentIndex())
         self.near.changed = changed
         self._below, self._counted = self._heads, self._fences
 
-    # --- the disk
+    # --- disk I/O
 
     @property
     def is_write_due(self) -> bool:
-        """Whether enough waits to be written. A few changes cost nearly as much as many."""
+        """Returns whether enough changes are queued to justify a flush. A small batch costs almost as much as a large
+        one."""
         return self.backlog.size_bytes >= bounds.KV_TOGETHER_BYTES // 4 or self._refill is not None
 
     def sweep_some(self) -> bool:
-        """Carries out a part of a compaction on the disk. Returns whether there was anything to do."""
+        """Runs one step of the on-disk compaction. Returns whether there was any work."""
         return self._refill is None and self.sweeper.sweep_some()
 
     def reclaim(self) -> Iterator[None]:
-        """Gives back the disk space of removed versions, in steps. Use a thread of its own, since it may take
+        """Incrementally frees the disk space of compacted versions. Run it in a dedicated thread, because it may take
         minutes."""
         return self.sweeper.reclaim(self._fences.counts().names)
 
     def settle(self, revision: int) -> None:
-        """Returns when everything up to this revision is written and synced."""
+        """Blocks until all changes up to `revision` are written and synced to disk."""
         self.backlog.write_until(revision)
         self.sweeper.settle(revision)
 
-    # --- all keys in memory again
+    # --- reloading all keys into memory
 
     def refill_some(self) -> bool:
-        """Reads some keys back into memory if all of them fit there. Returns whether it has done anything."""
+        """Loads a batch of keys from disk back into memory if all keys fit there. Returns whether there was any
+        work."""
         if self._refill is None:
             if self.is_whole or self._left is not None or _REFILL_SHARE * self.size_bytes > self._near_bytes_max:
                 return False
             self._refill = Refill(self._heads, self.sweeper.swept)
         self.is_refilled = not self._refill.step(self.backlog.written)
-        if self._refill.near.size_bytes > self._near_bytes_max:  # the table has grown meanwhile
+        if self._refill.near.size_bytes > self._near_bytes_max:  # the data grew during the reload
             self._left, self._refill, self.is_refilled = self._refill.near, None, False
         return True
 
     def take_refilled(self) -> None:
-        """From now on, `near` has all keys, provided that none were written since the last step. Called between two
-        entries, with the machine's lock."""
+        """Switches to the reloaded overlay that holds all keys, unless changes were flushed since the last
+        `reload_step`. Must be called between log entries, with the state machine lock held."""
         self.is_refilled = False
-        if self._uncommitted_bytes:  # a deferred deletion is being carried out
+        if self._uncommitted_bytes:  # a deferred deletion is in progress
             return
         if self._refill is not None and self._refill.finish(self.backlog.waiting(), self.backlog.written):
             near, self._refill, self._recall = self._refill.near, None, None
@@ -215,25 +217,27 @@ class DiskKeys(Keys):
             if self._compacted > 0:
                 near.compact(0, self._compacted)
             if len(near.index) != len(self._fences):
-                found = f"it has {len(near.index)} keys, and {len(self._fences)} are expected"
+                found = f"it contains {len(near.index)} keys, expected {len(self._fences)}"
                 raise self._heads.stored.damaged(found)
             self._left, self.near, self._known_from = self.near, near, near.swept - 1
             self._below, self._counted = NOTHING, near.index
 
     def recall_some(self) -> Recalled | None:
-        """After a start, reads the newest versions of some keys for `recalled`. None: nothing is to be read."""
+        """Reads the latest versions of the next batch of keys to warm the version cache after a restart. Returns None
+        if there is nothing to read. Pass the result to `apply_warmup_batch`."""
         if self._recall is None or self._refill is not None:
             return None
         return self._recall.read(self.backlog.written)
 
     def recalled(self, found: Recalled) -> None:
-        """Called between two entries, with the machine's lock."""
+        """Adds a batch from `read_warmup_batch` to the version cache. Must be called between log entries, with the
+        state machine lock held."""
         if self._recall is not None:
             self._recall.take(found, self._known_from, self.near.index.versions)
             if self._recall.is_done:
                 self._recall = None
 
-    # --- as a snapshot has them
+    # --- snapshots
 
     def load(self, key: bytes, versions: list[Version], compacted: int) -> None:
         changes = [Change(key, version, version_at(versions, version.main - 1)) for version in versions]
@@ -265,11 +269,12 @@ class DiskKeys(Keys):
         return Recoverable(self.name, self.backlog.added_bytes, self._counted.counts())
 
     def recover(self, found: Recoverable, revision: int, compacted: int) -> None:
-        """Continues with the keys in the ordered store as they were at this revision. Raises ValueError."""
+        """Restores the backend from the existing on-disk store as of `revision`. Raises ValueError if the store does
+        not match the snapshot."""
         if (end := self._heads.end()) < revision:
-            raise ValueError(f"the keys in keys/{found.name} end at revision {end}, the snapshot at {revision}")
+            raise ValueError(f"the key store keys/{found.name} ends at revision {end}, but the snapshot requires revision {revision}")
         if self._heads.swept() > max(0, compacted):
-            raise ValueError(f"versions of keys that the snapshot needs were removed from keys/{found.name}")
+            raise ValueError(f"key versions required by the snapshot have been compacted in keys/{found.name}")
         self._heads.begin(is_empty=False)
         self._recall = Recall(self._heads)
         self._fences = Fences(found.counts)

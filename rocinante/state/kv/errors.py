@@ -1,5 +1,5 @@
-"""etcd's errors, with its texts and codes (etcdserver/api/v3rpc/rpctypes/error.go), so that etcd's clients know
-them. Each name makes a new error."""
+"""Factories for etcd's errors. Messages and codes match etcdserver/api/v3rpc/rpctypes/error.go so that etcd clients
+recognize them. Each call creates a new exception."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from rocinante.state import bounds
 
 empty_key: Final = partial(InvalidArgument, "", "etcdserver: key is not provided")
 key_not_found: Final = partial(InvalidArgument, "", "etcdserver: key not found")
-"""etcd also gives this error for an operation without a request."""
+"""etcd also returns this error for a transaction operation that contains no request."""
 value_provided: Final = partial(InvalidArgument, "", "etcdserver: value is provided")
 lease_provided: Final = partial(InvalidArgument, "", "etcdserver: lease is provided")
 lease_not_found: Final = partial(NotFound, "etcdserver: requested lease not found")
@@ -36,6 +36,6 @@ response_too_large: Final = partial(
 
 
 def is_response_too_large(error: RocinanteError) -> bool:
-    """Whether an error is `response_too_large`. It has no type of its own, because outcomes are kept by their types
-    (`command.py`)."""
+    """Returns whether `error` was created by `response_too_large`. That error has no class of its own, because command
+    results are serialized by type (`command.py`)."""
     return error.message == response_too_large().message

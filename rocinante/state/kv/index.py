@@ -1,4 +1,4 @@
-"""Finds the versions of keys in memory by key, in key order, and at a revision, and counts keys."""
+"""In-memory indexes that look up key versions by key, range and revision, and count the keys in a range."""
 
 from __future__ import annotations
 
@@ -17,33 +17,34 @@ from rocinante.state.kv.versions import FROM_KEY, Change, Span, Version, main_of
 _SPARSE: Final = 16
 _version_of, _number_of = itemgetter(1), itemgetter(3)
 _REBUILT_SHARE: Final = 8
-"""A sorted list is rebuilt to remove a range that has at least its length divided by this. Otherwise it is faster to
-remove the keys one by one."""
+"""A range is removed from a sorted list by rebuilding the list if it covers at least 1/N of the list. For smaller
+ranges, removing keys one by one is faster."""
 _RUN_CHANGES: Final = 4096
 _TOGETHER: Final = 128
-"""The keys of one run that are sorted with those of the others at a time."""
+"""Number of keys taken from each sorted run per merge step."""
 
 
 class Counts(NamedTuple):
-    """The number of live keys in each block. A block begins at its name, and ends before the next one."""
+    """Number of live keys in each block of the keyspace. A block extends from its start key up to, but not including,
+    the next block's start key."""
 
     names: list[bytes]
     live: list[int]
 
 
 def blocks_of(keys: Sequence[bytes]) -> Counts:
-    """Divides live keys, which are in order, into blocks. It looks at only one key of each block."""
+    """Splits sorted live keys into blocks. Accesses only one key per block."""
     step = bounds.KV_BLOCK_KEYS // 2
     starts = range(0, len(keys), step)
     return Counts([keys[at] for at in starts], [min(step, len(keys) - at) for at in starts])
 
 
 class KeyIndex:
-    """All keys with at least one version.
+    """In-memory index of all keys that have at least one version.
 
-    A key is in `live` while its newest version is a value, and in `dead` while that is a tombstone. Both are sorted,
-    so a range is read by a walk, and counted by bisection. The versions of a key are in order of revision, oldest
-    first."""
+    A key is in `live` while its latest version is a value, and in `dead` while it is a tombstone. Both lists are
+    sorted, so a range is read by iteration and counted by binary search. The versions of a key are ordered by revision,
+    oldest first."""
 
     __slots__ = ("dead", "live", "versions")
 
@@ -53,19 +54,19 @@ class KeyIndex:
         self.dead: SortedList[bytes] = SortedList()
 
     def __len__(self) -> int:
-        """The number of live keys."""
+        """Returns the number of live keys."""
         return len(self.live)
 
     def newest(self, key: bytes) -> Version | None:
-        """The newest version of a key; None if that is a tombstone or missing."""
+        """Returns the latest version of `key`, or None if the key is missing or deleted."""
         versions = self.versions.get(key)
         if versions is None or versions[-1].value is None:
             return None
         return versions[-1]
 
     def extend(self, changes: Sequence[tuple[bytes, Version, object]]) -> None:
-        """Adds the newest versions of some keys."""
-        if len(changes) > 1 and not any(map(_number_of, map(_version_of, changes))):  # a tombstone has number 0
+        """Appends a new version to each of the changed keys."""
+        if len(changes) > 1 and not any(map(_number_of, map(_version_of, changes))):  # a tombstone has version number 0
             self._bury(changes)
             return
         known = self.versions
@@ -80,19 +81,19 @@ class KeyIndex:
             versions.append(version)
 
     def _bury(self, changes: Sequence[tuple[bytes, Version, object]]) -> None:
-        """Adds tombstones to these live keys."""
+        """Appends a tombstone to each of the given live keys."""
         keys = [change[0] for change in changes]
         deque(map(list.append, map(self.versions.__getitem__, keys), map(_version_of, changes)), maxlen=0)
         keys.sort()
         start, stop = self.live.bisect_left(keys[0]), self.live.bisect_right(keys[-1])
-        if stop - start == len(keys) >= len(self.live) // _REBUILT_SHARE:  # the keys are a whole range
+        if stop - start == len(keys) >= len(self.live) // _REBUILT_SHARE:  # the keys form a contiguous range
             del self.live[start:stop]
         else:
             deque(map(self.live.remove, keys), maxlen=0)
         self.dead.update(keys)
 
     def pop(self, key: bytes) -> Version:
-        """Removes the newest version of a key."""
+        """Removes and returns the latest version of `key`."""
         versions = self.versions[key]
         version = versions.pop()
         if versions:
@@ -108,38 +109,38 @@ class KeyIndex:
             (self.dead if is_dead else self.live).add(key)
 
     def at(self, key: bytes, revision: int) -> Version | None:
-        """The version that was valid at `revision`. None: the key did not exist, or was deleted."""
+        """Returns the version of `key` at `revision`, or None if the key did not exist or was deleted."""
         versions = self.versions.get(key)
         if versions is None:
             return None
         return version_at(versions, revision)
 
     def counts(self) -> Counts:
-        """The live keys in blocks. It looks at only one key of each block."""
+        """Returns the number of live keys per block. Accesses only one key per block."""
         return blocks_of(self.live)
 
     def note(self, changes: Sequence[Change], by: int = 1) -> None:
-        """Does nothing. `Fences` counts the changes here."""
+        """Does nothing. Exists for compatibility with `BlockKeyCounter`, which updates its counts here."""
 
     def about(self, span: Span) -> tuple[int, Span, list[Span]]:
-        """Does the same as `Fences.about`, and is exact."""
+        """Returns the exact number of live keys in a range, in the result format of `BlockKeyCounter.count_blocks`."""
         return self.count(span), span, []
 
     def count(self, span: Span) -> int:
-        """The number of live keys in a range, by bisection."""
+        """Returns the number of live keys in a range, using binary search."""
         end = len(self.live) if span.end == FROM_KEY else self.live.bisect_left(span.end)
         return max(0, end - self.live.bisect_left(span.start))
 
     def walk_now(self, key: bytes, range_end: bytes, inclusive: bool = True) -> Iterator[bytes]:
-        """The keys of a range in order, without deleted ones; `inclusive` False leaves `key` itself out."""
+        """Iterates over the live keys of a range in order. If `inclusive` is False, `key` itself is excluded."""
         return _irange(self.live, key, range_end, inclusive)
 
     def walk_all(self, key: bytes, range_end: bytes, inclusive: bool = True) -> Iterator[bytes]:
-        """The keys of a range in order, including deleted ones."""
+        """Iterates over the keys of a range in order, including deleted keys."""
         return merge(_irange(self.live, key, range_end, inclusive), _irange(self.dead, key, range_end, inclusive))
 
     def load(self, key: bytes, versions: list[Version]) -> None:
-        """Adds a key with its versions. `loaded` sorts the keys afterwards."""
+        """Adds a key and its versions from a snapshot. `finish_load` sorts the keys afterward."""
         self.versions[key] = versions
 
     def loaded(self) -> None:
@@ -147,12 +148,11 @@ class KeyIndex:
         self.dead.update(key for key, versions in self.versions.items() if versions[-1].value is None)
 
     def compact_key(self, key: bytes, revision: int, versions_max: int) -> list[Version]:
-        """Drops the oldest versions that no read at `revision` or later can see, up to `versions_max`, and returns
-        them.
+        """Removes and returns up to `versions_max` of the oldest versions of `key` that are invisible to reads at
+        `revision` or later.
 
-        A tombstone of exactly this revision stays, because a watch that resumes at it must still see it (etcd issue
-        19179).
-        """
+        A tombstone at exactly `revision` is kept, because a watch that resumes there must still see it (etcd issue
+        19179)."""
         versions = self.versions.get(key)
         if versions is None:
             return []
@@ -179,23 +179,25 @@ def _irange(keys: SortedList[bytes], key: bytes, range_end: bytes, inclusive: bo
 
 
 class RecentIndex(KeyIndex):
-    """The index of the recent part of a larger store. Keys come and go there with each put, so they are not kept in
-    order: only reads of a range need that. `live` and `dead` stay empty."""
+    """Index of the recently changed keys of a larger store.
+
+    Almost every put adds or evicts a key, so keys are not kept fully sorted: only range reads need that. `live` and
+    `dead` stay empty."""
 
     __slots__ = ("_latest", "_new", "_runs")
 
     def __init__(self) -> None:
         super().__init__()
         self._runs: deque[tuple[int, list[bytes]]] = deque()
-        """The revision of the last of some changes, and their keys in order. A key may be in several runs, and it stays
-        in them after its versions were forgotten."""
+        """Sorted runs of changed keys, each with the revision of its last change. A key may appear in several runs and
+        remains there after its versions are evicted."""
         self._latest: list[bytes] = []
-        """The keys of the changes after these runs, in order …"""
+        """Sorted keys of the changes made after the last run in `_runs`."""
         self._new: list[bytes] = []
-        """… and those that came since the last read of a range."""
+        """Keys changed since the last range read, not yet inserted into `_open_run`."""
 
     def __len__(self) -> int:
-        """The number of keys, including deleted ones."""
+        """Returns the number of keys, including deleted keys."""
         return len(self.versions)
 
     def extend(self, changes: Sequence[tuple[bytes, Version, object]]) -> None:
@@ -233,7 +235,8 @@ class RecentIndex(KeyIndex):
     walk_now = walk_all
 
     def _merged(self, parts: list[tuple[list[bytes], int, int]]) -> Iterator[bytes]:
-        """The keys in these parts of runs, in order. It sorts a few at a time, which is quicker than `heapq.merge`."""
+        """Yields the keys in the given slices of sorted runs, in order. Sorts small batches, which is faster than
+        `heapq.merge`."""
         while parts:
             ends = [names[start + _TOGETHER] for names, start, stop in parts if start + _TOGETHER < stop]
             last = min(ends, default=None)
@@ -247,8 +250,8 @@ class RecentIndex(KeyIndex):
             parts = rest
 
     def forget(self, changes: Sequence[Change]) -> None:
-        """Drops the versions of the oldest changes, all of a key at once: one that is written all the time has
-        hundreds of thousands."""
+        """Evicts the versions created by the oldest changes. Each key's versions are removed in one operation, because
+        a hot key can have hundreds of thousands."""
         known = self.versions
         for key, count in Counter([change[0] for change in changes]).items():
             versions = known[key]
@@ -261,10 +264,11 @@ class RecentIndex(KeyIndex):
 
 
 class Fences:
-    """Counts the keys of a range without walking over all of them: it keeps the number of live keys in each block.
+    """Counts the keys in a range without a full scan, by tracking the number of live keys in each block of the
+    keyspace.
 
-    A block has up to KV_BLOCK_KEYS keys. The count of a range is the sum of its blocks; only in the first and the last
-    block, the caller has to walk over keys."""
+    A block holds up to `KV_BLOCK_KEYS` keys. The count for a range is the sum over its blocks, so the caller has to
+    scan only the first and last block."""
 
     __slots__ = ("_large", "_live", "_names", "_total")
 
@@ -276,7 +280,7 @@ class Fences:
         self._names[0] = b""
         self._total = sum(self._live)
         self._large: set[bytes] = set()
-        """Blocks that have too many keys."""
+        """Start keys of the blocks that have too many keys."""
 
     def __len__(self) -> int:
         return self._total
@@ -285,13 +289,13 @@ class Fences:
         return Counts(self._names.copy(), self._live.copy())
 
     def note(self, changes: Sequence[Change], by: int = 1) -> None:
-        """Counts the keys that these changes have created or deleted. With `by` -1, it takes that back."""
-        for number, more in ((1, by), (0, -by)):  # of a first version, and of a deletion
+        """Updates the counts for the keys that `changes` created or deleted. A `sign` of -1 reverts the update."""
+        for number, more in ((1, by), (0, -by)):  # version 1 is a creation, 0 a deletion
             if keys := sorted([key for key, version, _ in changes if version[3] == number]):
                 self.change_all(keys, more)
 
     def change_all(self, keys: Sequence[bytes], by: int) -> None:
-        """Counts keys that were created (1) or deleted (-1). They are in order."""
+        """Updates the block counts for sorted keys that were created (`sign` 1) or deleted (`sign` -1)."""
         done = 0
         while done < len(keys):
             at = bisect_right(self._names, keys[done]) - 1
@@ -303,17 +307,17 @@ class Fences:
         self._total += by * len(keys)
 
     def add_last(self, key: bytes) -> None:
-        """Counts a key that sorts after all others, while a store is being filled."""
+        """Counts a key that sorts after all existing keys. Used while loading a snapshot."""
         if self._live[-1] >= bounds.KV_BLOCK_KEYS // 2:
             self._names.append(key)
             self._live.append(0)
         self._live[-1] += 1
         self._total += 1
 
-    # --- blocks that grew or shrank
+    # --- splitting and merging blocks
 
     def large(self) -> Span | None:
-        """A block that has to be split."""
+        """Returns the range of a block that has too many keys and must be split, or None if there is none."""
         while self._large:
             name = self._large.pop()
             at = bisect_left(self._names, name)
@@ -322,7 +326,7 @@ class Fences:
         return None
 
     def split(self, block: Span, keys: Sequence[bytes]) -> None:
-        """Splits a block. `keys` are all of its live keys, in order."""
+        """Splits an oversized block. `keys` must be all of its live keys, in order."""
         at = bisect_right(self._names, block.start) - 1 if block.start != b"\0" else 0
         step = bounds.KV_BLOCK_KEYS // 2
         starts = range(0, len(keys), step)
@@ -331,8 +335,8 @@ class Fences:
         self._live[at : at + 1] = [len(keys[start : start + step]) for start in starts] or [0]
 
     def tidy(self) -> None:
-        """Merges neighbours if most blocks have few keys. Afterwards two neighbours have more than half a block, so the
-        next calls find nothing to do."""
+        """Merges adjacent blocks if most blocks have few keys. Afterward, any two adjacent blocks together hold more
+        than half a block, so repeated calls have no work to do."""
         if self._total * _SPARSE >= len(self._names) * bounds.KV_BLOCK_KEYS:
             return
         names, merged = self._names[:1], self._live[:1]
@@ -347,8 +351,8 @@ class Fences:
     # --- counting
 
     def about(self, span: Span) -> tuple[int, Span, list[Span]]:
-        """Returns the number of keys in all blocks that a range touches, the range that these blocks have, and the
-        parts of it outside the given range. The caller counts the keys in these parts and subtracts them."""
+        """Returns the number of keys in all blocks that overlap `span`, the range that these blocks cover, and the
+        parts of that range outside `span`. The caller counts the keys in those parts and subtracts them."""
         if span.end != FROM_KEY and span.end <= span.start:
             return 0, span, []
         first = bisect_right(self._names, span.start) - 1

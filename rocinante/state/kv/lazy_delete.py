@@ -1,14 +1,14 @@
-"""The deletion of many keys, which is carried out in small steps after it was answered.
+"""Deferred deletion: large deletions are acknowledged immediately and then applied in small steps.
 
-To delete 100,000 keys takes some hundred milliseconds, in which nobody else could write. So `mvcc.py` lays this over
-its keys, and from then on nobody sees the deleted ones. In steps, the deletions are then made in the store below, and
-after them the changes that have come since. In the end, that store has what it would have had without this, and takes
-over again.
+Deleting 100,000 keys takes several hundred milliseconds, which would block all other writes. Instead, `mvcc.py` stacks
+a `DeferredDeletion` on top of its backend, which hides the deleted keys right away. The deletions, followed by the
+changes made since, are then applied to the backend step by step. The backend ends up in the same state as after an
+immediate deletion, and is used directly again.
 
-A transaction may delete several ranges and write other keys, too. All of this is one revision, whose changes are made
-below in the order of the transaction.
+A transaction may delete several ranges and also write other keys. All of this forms one revision, whose changes are
+applied to the backend in transaction order.
 
-Only the present state is read through this. A snapshot and the history need more: they complete the deletion first."""
+Only reads of the current state go through this layer. Snapshots and history reads complete the deletion first."""
 
 from __future__ import annotations
 
@@ -37,25 +37,27 @@ from rocinante.state.kv.versions import (
 )
 
 _FROZEN_KEYS: Final = 8192
-"""After each so many deletions, the garbage collector is told to leave them alone. They stay for long, and to look at
-all of them again would stop the process for 50 ms."""
+"""`gc.freeze` is called after this many deletions. The tombstones are long-lived, and rescanning them would pause the
+process for 50 ms."""
 
 
 class Hidden(Protocol):
+    """A set of keys that are logically deleted but still exist in the backend."""
     def has(self, key: bytes) -> bool: ...
 
     def around(self, span: Span) -> list[Span]:
-        """The parts of a range that may have other keys."""
+        """Returns the parts of `span` that may contain keys outside this deletion."""
 
     def within(self, span: Span) -> int:
-        """The number of hidden keys in these parts."""
+        """Returns the number of hidden keys inside the ranges that `visible_spans` returns for `span`."""
 
     def first(self, keys: Keys, revision: int, keys_max: int, lock: Lock) -> tuple[list[Pair], Hidden | None]:
-        """The first hidden keys as they were at this revision, and the rest. The values may be UNREAD."""
+        """Returns the first hidden keys with their versions at `revision`, and the remainder of the deletion. Values
+        may be `UNREAD`."""
 
 
 class HiddenRange(NamedTuple):
-    """Implements `Hidden`."""
+    """`PendingDeletion` of a contiguous key range."""
 
     span: Span
 
@@ -72,7 +74,7 @@ class HiddenRange(NamedTuple):
             parts.append(span if span.start >= stop else Span(stop, span.end))
         return parts
 
-    def within(self, span: Span) -> int:  # noqa: ARG002  (there are none)
+    def within(self, span: Span) -> int:  # noqa: ARG002  (the visible spans contain no hidden keys)
         return 0
 
     def first(self, keys: Keys, revision: int, keys_max: int, lock: Lock) -> tuple[list[Pair], Hidden | None]:
@@ -81,12 +83,12 @@ class HiddenRange(NamedTuple):
 
 
 class HiddenKeys(NamedTuple):
-    """Implements `Hidden` for keys that do not stand together, such as those of a lease."""
+    """`PendingDeletion` of a non-contiguous set of keys, such as the keys attached to a lease."""
 
     names: list[bytes]
-    """All of them, in order."""
+    """All keys to delete, in order."""
     done: int = 0
-    """The number of keys at the front that are hidden no longer."""
+    """Number of leading keys that have already been deleted from the backend."""
 
     def has(self, key: bytes) -> bool:
         at = self._place(key)
@@ -105,7 +107,7 @@ class HiddenKeys(NamedTuple):
     def first(
         self,
         keys: Keys,
-        revision: int,  # noqa: ARG002  (they have not changed since)
+        revision: int,  # noqa: ARG002  (the keys are unchanged since that revision)
         keys_max: int,
         lock: Lock,
     ) -> tuple[list[Pair], Hidden | None]:
@@ -118,48 +120,49 @@ class HiddenKeys(NamedTuple):
 
 
 class Next(NamedTuple):
-    """A part of the deletion. Nothing is changed yet."""
+    """One prepared step of a deferred deletion, not yet applied."""
 
     hidden: Hidden
-    """The keys that existed below when this was read."""
+    """The pending deletion as it was when this step was prepared."""
     changes: list[Change]
     rest: Hidden | None
 
 
 Part = Hidden | list[Change]
-"""A part of a revision: keys to delete, or other changes."""
+"""One part of a revision: either keys to delete or a list of other changes."""
 
 
 class DeferredDeletion:
-    """Implements the part of `Keys` that the present state needs."""
+    """Layer over a key backend that hides the keys of a large deletion until they are removed. Implements the subset of
+    `KeyBackend` needed for the current state."""
 
     def __init__(self, below: Keys | DeferredDeletion, revision: int) -> None:
-        """The store below has nothing of this revision yet."""
+        """Initializes the layer. `base` must not contain any change of `revision` yet."""
         self.below = below
         self.changes_count = 0
-        """The number of all changes of the revision."""
+        """Total number of changes in the revision."""
         self.changes: list[Change] = []
-        """Those that were made below so far."""
+        """The changes of the revision that have been applied to `base` so far."""
         self.is_done = False
-        """Whether the store below has everything. It takes over at once: no entry may be applied in between."""
+        """Whether `base` has all changes. If so, it must replace this layer before the next log entry is applied."""
         self.revision = revision
         self._parts: tuple[Part, ...] = ()
-        """The others, in order."""
+        """The parts of the revision that have not been applied to `base` yet, in order."""
         self._hidden: tuple[Hidden, ...] = ()
-        """The deleted keys that still exist below."""
+        """The deleted keys that still exist in `base`."""
         self._hidden_count = 0
         self._since = Overlay(RecentIndex())
-        """The changes since, and those of the revision itself that are not in `_hidden`."""
+        """Changes of later revisions, plus the changes of this revision that are not in `_hidden`."""
         self._since.changed = revision
         self._reached = revision
-        """The store below has the later changes up to this revision."""
+        """Later changes up to this revision have been applied to `base`."""
         self._born = 0
-        """How many more keys there are after the changes that it does not have yet."""
+        """Net number of keys created by the changes that have not been applied to `base` yet."""
         self._compaction: tuple[int, int] | None = None
 
     @property
     def ranges(self) -> int:
-        """The number of ranges that reads have to go around."""
+        """Returns the number of hidden ranges that reads must skip."""
         return len(self._hidden)
 
     @property
@@ -168,7 +171,7 @@ class DeferredDeletion:
 
     @property
     def waiting_bytes(self) -> int:
-        """The size of the changes since."""
+        """Returns the size of the changes buffered on top of the deletion."""
         return self._since.size_bytes
 
     @property
@@ -176,8 +179,10 @@ class DeferredDeletion:
         return self.below.history_size + len(self._since.history)
 
     def __len__(self) -> int:
-        """Some callers do not hold the lock. For them, a step may have changed only one of these numbers yet. While all
-        keys are being deleted, the sum would be below zero."""
+        """Returns the number of live keys, clamped to zero.
+
+        A caller without the lock may see a step that has updated only one of the counters. While all keys are being
+        deleted, the sum could then be negative."""
         return max(0, len(self.below) - self._hidden_count + self._born)
 
     # --- reading
@@ -242,11 +247,13 @@ class DeferredDeletion:
         return most - self._within(span) + len(self._since.index)
 
     def before(self, key: bytes) -> Version | None:
-        """The version of a key that this revision has deleted. Its value may be UNREAD."""
+        """Returns the version of `key` that this revision deleted, or None if the key is not hidden. Its value may be
+        `UNREAD`."""
         return self.below.newest_all([key], heads=True)[0] if self._hides(key) else None
 
     def deleted_in(self, span: Span) -> int:
-        """The number of keys in a range that this revision deletes in steps. Called before the first step."""
+        """Returns the number of keys in a range whose deletion this revision defers. Must be called before the first
+        step."""
         if not self.has_deleted(span):
             return 0
         left = sum([self._count_below(part) for part in self._visible(span)]) - self._within(span)
@@ -257,36 +264,37 @@ class DeferredDeletion:
         return len(all_heads(self.below, span, self.revision - 1)[0]) if count is None else count
 
     def has_deleted(self, span: Span) -> bool:
-        """Whether this revision may have deleted keys of a range in steps."""
+        """Returns whether the deferred deletion may include keys in `span`."""
         return self._visible(span) != [span] or self._within(span) > 0
 
     @property
     def due(self) -> list[Change]:
-        """The changes of the revision that are not made below yet, without the keys that go in steps."""
+        """Returns the changes of this revision that have not been applied to `base` yet, excluding the deferred
+        deletions."""
         return [change for part in self._parts if isinstance(part, list) for change in part]
 
     def _hides(self, key: bytes) -> bool:
         return any(hidden.has(key) for hidden in self._hidden)
 
     def _visible(self, span: Span) -> list[Span]:
-        """The parts of a range that may have keys which are not hidden."""
+        """Returns the parts of `span` that may contain visible keys."""
         parts = [span]
         for hidden in self._hidden:
             parts = [part for whole in parts for part in hidden.around(whole)]
         return parts
 
     def _within(self, span: Span) -> int:
-        """The number of hidden keys in these parts."""
+        """Returns the number of hidden keys inside the ranges that `_visible_spans` returns for `span`."""
         return sum([hidden.within(span) for hidden in self._hidden])
 
     # --- writing
 
     def hide(self, span: Span, count: int) -> None:
-        """Deletes the keys of a range. `count` is their number. The revision has changed none of them so far."""
+        """Marks the `count` keys in a range as deleted. This revision must not have changed any of them yet."""
         self._hide([HiddenRange(part) for part in self._visible(span)], count)
 
     def hide_keys(self, keys: list[bytes]) -> None:
-        """Deletes these keys, which exist and are in order."""
+        """Marks `keys` as deleted. They must exist and be sorted."""
         self._hide([HiddenKeys(keys)], len(keys))
 
     def _hide(self, hidden: Sequence[Hidden], count: int) -> None:
@@ -299,29 +307,32 @@ class DeferredDeletion:
         self._hidden = tuple([part for part in parts if not isinstance(part, list)])
 
     def extend(self, changes: list[Change]) -> None:
-        """Changes of the revision itself are made below between its deletions, and later ones after them."""
+        """Buffers changes. Those of this revision are applied to `base` in order with its deletions, and those of later
+        revisions afterward."""
         self._since.extend(changes)
         if changes[0].version.main == self.revision:
             self._parts += (changes,)
             self._born += births(changes)
             self.changes_count += len(changes)
 
-    def commit(self, revision: int, changes: list[Change]) -> None:  # noqa: ARG002  (each change has it)
+    def commit(self, revision: int, changes: list[Change]) -> None:  # noqa: ARG002  (each change carries its revision)
         self._born += births(changes)
 
     def rollback(self, changes: Sequence[Change]) -> None:
-        """Undoes changes of a later revision. To undo its own, the caller goes on with the store below."""
+        """Undoes changes of a later revision. To undo the deletion's own revision, the caller discards this layer and
+        uses `base`."""
         self._since.rollback(changes)
 
     def compact(self, before: int, revision: int) -> None:
-        """Remembers the compaction: the store below still needs the deleted keys."""
+        """Postpones a compaction until the deletion completes, because `base` still needs the deleted keys."""
         self._compaction = (before if self._compaction is None else self._compaction[0], revision)
 
-    # --- carrying it out, while the store below is no deferred deletion itself
+    # --- applying the deletion (`base` must not be a deferred deletion itself)
 
     def look(self, changes_max: int, lock: Lock) -> Next | None:
-        """Reads the keys that are to be deleted next. Any thread may call it, while entries are applied: `carry_out`
-        notices if that has changed something. None: other changes come next."""
+        """Reads the next batch of keys to delete, or returns None if other changes come next.
+
+        May be called from any thread while log entries are applied: `apply_step` detects a stale result."""
         parts = self._parts
         if not parts or isinstance(parts[0], list):
             return None
@@ -332,8 +343,8 @@ class DeferredDeletion:
         return Next(hidden, deletions(keys, [version for _, version in pairs], self.revision, len(self.changes)), rest)
 
     def carry_out(self, found: Next | None, changes_max: int) -> list[Change]:
-        """Carries out a part between two entries, and returns the deletions. It does nothing if another thread was
-        faster."""
+        """Applies one step between log entries and returns the deletions that it made. Does nothing if another thread
+        has already applied the step."""
         below, parts = self.below, self._parts
         assert not isinstance(below, DeferredDeletion)
         if not parts:
@@ -358,7 +369,7 @@ class DeferredDeletion:
         return changes
 
     def _made(self, below: Keys, changes: list[Change], rest: Part | None) -> None:
-        """Notes that these changes of the first part were made, and the rest of it was not."""
+        """Records that `changes` from the first pending part were applied, and that `rest` of it is still pending."""
         self.changes += changes
         others = self._parts[1:]
         self._set_parts((rest, *others) if rest else others)
@@ -366,7 +377,7 @@ class DeferredDeletion:
             below.commit(self.revision, self.changes)
 
     def _pass_on(self, below: Keys, changes_max: int) -> None:
-        """Gives the store below some of the changes since."""
+        """Applies a batch of the buffered later revisions to the base backend."""
         found, goes_on = self._since.changes(self._reached + 1, changes_max)
         for revision, changes in found:
             below.extend(changes)

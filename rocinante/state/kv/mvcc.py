@@ -1,10 +1,9 @@
-"""The multi-version store, which etcd calls mvcc. There is one writer at a time. Readers hold the machine's lock, or
-use a view (`view.py`).
+"""The multi-version (MVCC) key-value store, equivalent to etcd's mvcc package. There is one writer at a time. Readers
+either hold the state machine lock or use a view (`view.py`).
 
-A store begins at revision 1; every write (a put, a delete that deletes something, a transaction that changes something)
-makes one new revision `main`, its changes numbered by `sub`. Until `commit`, reads at `read_revision` see the changes,
-and `rollback` undoes them.
-"""
+A store starts at revision 1. Every write that changes something (a put, a delete or a transaction) creates one new
+revision `main`, whose changes are numbered by `sub`. Before `commit`, the changes are visible to reads at
+`read_revision` and can be undone with `rollback`."""
 
 from __future__ import annotations
 
@@ -33,20 +32,21 @@ from rocinante.state.kv.versions import (
 )
 
 _TUPLE: Final[Any] = tuple.__new__
-"""Makes named tuples without a call of Python code for each."""
+"""Constructs named tuples without running Python code for each one."""
 _previous_of: Final = itemgetter(Change._fields.index("previous"))
 _LITTLE: Final = 16
-"""The keys of a deferred deletion that each entry deletes, at least."""
+"""Minimum number of keys of a deferred deletion that are deleted per applied log entry."""
 NEVER_COMPACTED: Final = -1
-"""The value of a store that was never compacted. As in etcd (compactMainRev), it allows one compaction at 0."""
+"""Compaction revision of a store that has never been compacted. As in etcd (compactMainRev), it allows one compaction
+at revision 0."""
 
 
 Put = tuple[bytes, bytes, int]
-"""A key, its value and its lease (0: none)."""
+"""A key, its value and its lease ID (0 for no lease)."""
 
 
 class Leased(NamedTuple):
-    """A change of a key that has a lease or had one (0: none)."""
+    """A change to a key that was or is now attached to a lease. A lease ID of 0 means no lease."""
 
     key: bytes
     before: int
@@ -54,7 +54,7 @@ class Leased(NamedTuple):
 
 
 class _Burial(NamedTuple):
-    """The prepared deletion of many keys. Nothing is changed yet."""
+    """A deletion of multiple keys that has been prepared but not yet applied."""
 
     changes: list[Change]
     size: int
@@ -62,51 +62,53 @@ class _Burial(NamedTuple):
 
 
 class KvStore:
+    """MVCC key-value store with revisions, write transactions and compaction."""
     def __init__(self, keys: Keys | None = None) -> None:
         self.revision = 1
         self.compacted = NEVER_COMPACTED
         self.keys: Keys | DeferredDeletion = Keys() if keys is None else keys
         self.locks: tuple[Lock, Lock] = (NO_LOCK, NO_LOCK)
-        """The machine's lock, and the one that is held while an entry is applied."""
+        """The state machine lock, and the lock that is held while a log entry is applied."""
         self.on_deferred: Callable[[], None] = lambda: None
-        """Called when there is a deletion to carry out with `delete_some`."""
+        """Callback invoked when a deferred deletion needs to be driven by `run_deletion_step`."""
         self.pins: list[int] = []
-        """For each view and frozen state, a compaction that it can do with. No later one is carried out meanwhile."""
+        """The compaction revision pinned by each open view and frozen state. Later compactions are postponed while a
+        pin exists."""
         self.on_leased: Callable[[list[Leased]], None] = lambda _leased: None
-        """Called at a commit, with the changes of keys that have a lease or had one."""
+        """Callback invoked on commit with the changes to keys that were or are attached to a lease."""
         self.on_deleted: Callable[[int, list[Change], bool], None] = lambda _revision, _changes, _is_last: None
-        """Called after each step of a deferred deletion: with its revision, the deletions of this step, and whether all
-        of its keys are deleted now."""
+        """Callback invoked after each step of a deferred deletion. Receives the revision, the deletions of that step,
+        and whether all keys are now deleted."""
         self.saved = 0
-        """The compaction as the newest snapshot has it. A restart begins there."""
+        """The compaction revision in the latest snapshot. Recovery after a restart begins there."""
         self.committed_bytes = 0
-        """The approximate size of the events of the last commit."""
+        """Approximate size of the events of the last commit."""
         self.committed: list[Change] = []
         """The changes of the last commit."""
         self._changes: list[Change] = []
         self._before: dict[bytes, Version | None] = {}
-        """For each key that the present write changes, the version before it."""
+        """The previous version of each key that the current write changes."""
         self._deferred: DeferredDeletion | None = None
-        """The present write, if it has a deferred deletion."""
+        """The deferred deletion of the current write, if any."""
         self._changed_bytes = 0
         self._leased: list[Leased] = []
         self._appended = 0
-        """The number of changes since the last `compact_step`."""
+        """Number of changes since the last `compact_step`."""
 
     @property
     def read_revision(self) -> int:
-        """The revision at which a read sees the present state. Within a write that has changed something, that is the
+        """Returns the revision at which reads see the current state. Inside a write that has made changes, this is the
         next revision."""
         return self.revision + 1 if self._changes or self._deferred is not None else self.revision
 
     @property
     def _sub(self) -> int:
-        """The number of the next change of this write."""
+        """Returns the sub-revision for the next change of the current write."""
         return len(self._changes) if self._deferred is None else self._deferred.changes_count
 
     @property
     def deferred(self) -> list[DeferredDeletion]:
-        """The deferred deletions that are not carried out yet, the latest first."""
+        """Returns the unfinished deferred deletions, newest first."""
         found, keys = list[DeferredDeletion](), self.keys
         while isinstance(keys, DeferredDeletion):
             found.append(keys)
@@ -115,23 +117,23 @@ class KvStore:
 
     @property
     def stored(self) -> Keys:
-        """The store below the deferred deletions. It has everything only after `finish`."""
+        """Returns the backend underneath all deferred deletions. It is up to date only after `finish_deletions`."""
         keys = self.keys
         while isinstance(keys, DeferredDeletion):
             keys = keys.below
         return keys
 
     def has_stored(self, revision: int) -> bool:
-        """Whether `stored` has all changes up to this revision."""
+        """Returns whether `base_backend` contains all changes up to `revision`."""
         return all(revision < deletion.revision for deletion in self.deferred)
 
-    # --- one write: any number of put and delete, then commit or rollback
+    # --- write transaction: any number of puts and deletes, then commit or rollback
 
     def put(self, key: bytes, value: bytes, lease: int) -> None:
         self.put_all([(key, value, lease)])
 
     def put_all(self, puts: Sequence[Put]) -> None:
-        """Puts these keys, which are all different."""
+        """Adds puts of distinct keys to the current write."""
         main, sub = self.revision + 1, self._sub
         newest = self.keys.newest_all([key for key, _, _ in puts], heads=True)
         versions = [
@@ -141,7 +143,8 @@ class KvStore:
         self._extend([key for key, _, _ in puts], versions, newest)
 
     def commit_each(self, changes: list[Change]) -> KvRun:
-        """Makes each of these changes a revision of its own, from the next one on. There must be no other changes."""
+        """Commits each change as its own revision, starting at the next revision. There must be no other uncommitted
+        changes."""
         self._count(changes, map(_previous_of, changes))
         self.keys.extend(changes)
         self.keys.commit(self.revision + 1, changes)
@@ -150,12 +153,11 @@ class KvStore:
         return KvRun(partial(_revisions_of, changes, self.stored), len(changes))
 
     def delete(self, key: bytes, range_end: bytes, aside: AbstractContextManager[object] | None = None) -> int:
-        """Deletes a key or a range. Returns the number of deleted keys.
+        """Deletes a key or range and returns the number of deleted keys.
 
-        The deletion of a large range is deferred, unless this write has put or deleted some of its keys already. For a
-        smaller one, `aside` is entered while the tombstones are made, so that others may read. It is given if this
-        write changes nothing else.
-        """
+        Deleting a large range is deferred, unless the current write has already put or deleted keys in it. For a
+        smaller range, the context manager `unlocked` is entered while the tombstones are built, so that readers can
+        proceed. It is passed only if the write changes nothing else."""
         if not range_end:
             return self.delete_each([key])
         span = Span(key, range_end)
@@ -169,26 +171,26 @@ class KvStore:
         return self._bury(prepared)
 
     def delete_each(self, keys: Sequence[bytes]) -> int:
-        """Deletes these keys, which are all different. Returns how many of them existed."""
+        """Deletes the given distinct keys and returns how many of them existed."""
         return self._bury(self._look_up(keys))
 
     def _look_up(self, keys: Sequence[bytes]) -> _Burial:
-        """Prepares the deletion of those of these keys that exist."""
+        """Prepares the deletion of those `keys` that exist."""
         found = zip(keys, self.keys.newest_all(keys, heads=True), strict=True)
         there = [(key, previous) for key, previous in found if previous is not None]
         return self._prepare([key for key, _ in there], [previous for _, previous in there])
 
     def _may_defer(self, span: Span) -> bool:
-        """Whether this write can defer the deletion of one more range."""
+        """Returns whether the current write can defer the deletion of `span`."""
         if self._deferred is not None and self._deferred.ranges >= bounds.KV_DEFERRED_MAX:
             return False
         return not any(map(span.has, self._before))
 
     def _defer(self, count: int) -> DeferredDeletion:
-        """Prepares this write for the deferred deletion of so many keys."""
+        """Prepares the current write to defer the deletion of `count` keys, and returns its deferred deletion."""
         self._changed_bytes += count * (2 * VERSION_BYTES_BESIDE + self.keys.size_bytes // len(self.keys))
         if self._deferred is None:
-            if self._changes:  # the store below gets them in steps, too
+            if self._changes:  # these changes also reach the backend in steps
                 self.keys.rollback(self._changes)
             while len(self.deferred) >= bounds.KV_DEFERRED_MAX:
                 self._delete_some(bounds.KV_DELETE_STEP_KEYS, NO_LOCK, NO_LOCK)
@@ -199,7 +201,7 @@ class KvStore:
         return self._deferred
 
     def delete_keys(self, keys: list[bytes], aside: AbstractContextManager[object] = NO_LOCK) -> int:
-        """Deletes these keys, which exist and are in order. This write changes nothing else."""
+        """Deletes `keys`, which must exist and be sorted. The current write must not change anything else."""
         if len(keys) > bounds.KV_DELETE_AT_ONCE_KEYS:
             self._defer(len(keys)).hide_keys(keys)
             return len(keys)
@@ -225,7 +227,7 @@ class KvStore:
         return len(made.changes)
 
     def commit(self) -> KvChanges | None:
-        """Makes the changes a revision, and returns its events; None if there were no changes."""
+        """Commits the pending changes as a new revision. Returns its events, or None if there were no changes."""
         if not self._changes and self._deferred is None:
             return None
         self.revision += 1
@@ -258,13 +260,15 @@ class KvStore:
 
     @property
     def committed_deletion(self) -> DeferredDeletion | None:
-        """The deferred deletion of the last commit. Its other changes are in `due`. Asked before another write."""
+        """Returns the deferred deletion of the last commit, if any. Its other changes are in `pending_changes`. Valid
+        only until the next write."""
         keys = self.keys
         return keys if isinstance(keys, DeferredDeletion) and keys.changes is self.committed else None
 
     def committed_in(self, spans: Iterable[Span]) -> list[Change]:
-        """The changes of the last commit, at least those of keys in these ranges. Called before another write. If the
-        commit has deferred the deletion of such keys, all of it is carried out now."""
+        """Returns the changes of the last commit, including at least those in `spans`. Valid only until the next write.
+
+        If the commit deferred the deletion of keys in these ranges, the entire deletion is completed first."""
         deletion = self.committed_deletion
         if deletion is not None:
             if not any(map(deletion.has_deleted, spans)):
@@ -273,7 +277,7 @@ class KvStore:
         return self.committed
 
     def rollback(self) -> None:
-        """Undoes the changes since the last commit."""
+        """Undoes all changes since the last commit."""
         if self._deferred is not None:
             self.keys, self._deferred = self._deferred.below, None
         else:
@@ -282,7 +286,7 @@ class KvStore:
         self._changed_bytes = 0
 
     def _extend(self, keys: Sequence[bytes], versions: list[Version], replaced: Sequence[Version | None]) -> None:
-        # If one write changes a key twice, prev_kv of both events is the key's value at the revision before.
+        # If a write changes a key twice, prev_kv of both events is the key's value at the previous revision.
         known = replaced
         if (deletion := self._deferred) is not None:
             known = [previous or deletion.before(key) for key, previous in zip(keys, replaced, strict=True)]
@@ -293,7 +297,7 @@ class KvStore:
         self._count(changes, replaced)
 
     def _count(self, changes: list[Change], replaced: Iterable[Version | None]) -> None:
-        """Notes the size of changes, and the leases that they touch."""
+        """Accumulates the size of `changes` and records the leases that they affect."""
         size = VERSION_BYTES_BESIDE * len(changes)
         for (key, (_, _, _, _, value, lease), _), previous in zip(changes, replaced, strict=True):
             size += len(key) + len(value or b"")
@@ -309,27 +313,28 @@ class KvStore:
     # --- deferred deletions
 
     def delete_some(self) -> bool:
-        """Carries out a part of a deferred deletion. Returns whether there was any. For any thread that holds no lock
-        of the machine. The results of all reads stay the same."""
+        """Applies one step of a deferred deletion and returns whether one was pending.
+
+        May be called from any thread that holds no state machine lock. Does not affect the result of any read."""
         return self._delete_some(bounds.KV_DELETE_STEP_KEYS, *self.locks)
 
     def finish(self) -> None:
-        """Carries out all deferred deletions, so that `stored` has everything. Called between two writes."""
+        """Completes all deferred deletions so that `base_backend` is up to date. Must be called between writes."""
         while self._delete_some(bounds.KV_DELETE_STEP_KEYS, NO_LOCK, NO_LOCK):
             pass
 
     def _delete_some(self, changes_max: int, lock: Lock, applying: Lock) -> bool:
         if not (deferred := self.deferred):
             return False
-        deletion = deferred[-1]  # the others wait for the oldest one
+        deletion = deferred[-1]  # deletions complete oldest first
         found = deletion.look(changes_max, lock)
         with applying, lock:
             deferred = self.deferred
             if not deferred or deferred[-1] is not deletion:
-                return True  # meanwhile an entry has completed it, or taken it back
+                return True  # a log entry completed or rolled it back concurrently
             deleted = deletion.carry_out(found, changes_max)
             leased = [(key, before.lease) for key, _, before in deleted if before is not None and before.lease]
-            if leased:  # a key may have been written again since
+            if leased:  # a key may have been rewritten since
                 now = self.keys.newest_all([key for key, _ in leased], heads=True)
                 self.on_leased(
                     [Leased(*pair, version.lease if version else 0) for pair, version in zip(leased, now, strict=True)]
@@ -342,14 +347,14 @@ class KvStore:
         return True
 
     def deleting(self, key: bytes) -> int:
-        """The revision that has deleted a key, if a step still has to carry that out; 0: there is none."""
+        """Returns the revision of the deferred deletion that has yet to remove `key`, or 0 if there is none."""
         return next((each.revision for each in self.deferred if each.before(key) is not None), 0)
 
     # --- compaction
 
     def compact(self, revision: int) -> None:
-        """Begins to remove the versions that only reads before `revision` can see; `compact_step` does the work. Raises
-        OutOfRange."""
+        """Starts a compaction that removes the versions visible only to reads before `revision`. `compact_step` does
+        the actual work. Raises OutOfRange for a compacted or future revision."""
         if revision <= self.compacted:
             raise errors.compacted()
         if revision > self.revision:
@@ -358,17 +363,16 @@ class KvStore:
         self.compacted = revision
 
     def compact_step(self, changes_max: int) -> bool:
-        """Carries out a part of the last compaction. Returns whether there is more to do. Reads give the same results
-        at any time.
+        """Runs one step of the latest compaction and returns whether more work remains. Does not affect the result of
+        any read.
 
-        It removes more than `changes_max` changes if more were made since the last call. Otherwise a compaction would
-        never end while each entry has thousands of them.
-        """
+        Removes more than `changes_max` changes if more were made since the last call. Otherwise, a compaction would
+        never finish while each log entry makes thousands of changes."""
         appended, self._appended = 2 * self._appended, 0
         if isinstance(self.keys, DeferredDeletion):
-            pressure = self.keys.waiting_bytes // bounds.KV_TOGETHER_BYTES  # large values may come faster than it ends
+            pressure = self.keys.waiting_bytes // bounds.KV_TOGETHER_BYTES  # large puts can outpace the deletion
             if not pressure and self.stored.may_wait:
-                return True  # `delete_some` reads the deleted keys without the lock
+                return True  # `run_deletion_step` reads the keys without the lock
             return self._delete_some(max(pressure * changes_max, _LITTLE, appended), NO_LOCK, NO_LOCK)
         self.keys.allow(self.removable)
         pinned = min(self.pins, default=self.compacted) < self.compacted
@@ -376,12 +380,12 @@ class KvStore:
 
     @property
     def removable(self) -> int:
-        """The compaction that may be carried out on the disk: neither a reader nor a restart needs older versions."""
+        """Returns the revision up to which the disk can be compacted without affecting readers or crash recovery."""
         return min([self.saved, *self.pins])
 
     def pin(self, lock: Lock) -> Callable[[], None]:
-        """No version is removed from the disk before what this returns is called: once, or more often. An outstanding
-        compaction may still end."""
+        """Prevents versions from being removed from disk, and returns an idempotent function that releases the pin. A
+        compaction that is already in progress may still finish."""
         is_held = True
         with lock:
             pin = self.removable
@@ -397,10 +401,12 @@ class KvStore:
         return release
 
     def skip(self, revisions: int) -> None:
-        """Leaves out this many revisions, and drops the history before them. A watch that waits for one of them gets
-        the error that it was compacted. Call it only while nobody reads at an older revision."""
+        """Advances the revision by `revisions` and compacts all earlier history.
+
+        A watch waiting for a skipped revision fails with a compaction error. Must not be called while a reader is using
+        an older revision."""
         if self.pins or self._changes:
-            raise ValueError("the store is being read or written")
+            raise ValueError("cannot skip revisions while the store is being read or written")
         self.finish()
         self.revision += revisions
         if self.compacted < self.revision:
@@ -410,12 +416,12 @@ class KvStore:
 
 
 def _revisions_of(changes: list[Change], keys: Keys) -> list[KvChanges]:
-    """The events of changes that are a revision each."""
+    """Returns one group of watch events per change, for changes that each have their own revision."""
     return [KvChanges(change.version.main, partial(events_of, [change], keys), 1) for change in changes]
 
 
 def events_of(changes: list[Change], keys: Keys, with_previous: bool = True) -> Made:
-    """The events of these changes. Reads the previous values that are on the disk."""
+    """Builds the watch events for `changes`, loading previous values from disk if needed."""
     events, read_bytes = [], 0
     for key, version, before in changes:
         previous = before if with_previous else None
@@ -427,7 +433,7 @@ def events_of(changes: list[Change], keys: Keys, with_previous: bool = True) -> 
 
 
 def next_version(previous: Version | None, main: int, sub: int, value: bytes, lease: int) -> Version:
-    """The version that a put makes of the one before."""
+    """Returns the version that a put creates on top of `previous`."""
     create, number = (main, 1) if previous is None else (previous.create, previous.version + 1)
     version: Version = _TUPLE(Version, (main, sub, create, number, value, lease))
     return version

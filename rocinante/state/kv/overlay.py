@@ -1,5 +1,5 @@
-"""Changes of keys in memory: their versions by key, and the changes in order of revision. They lie over a store that
-has the versions before them."""
+"""In-memory overlay of key changes, indexed by key and by revision. It sits on top of a base store that holds the
+earlier versions."""
 
 from __future__ import annotations
 
@@ -13,18 +13,19 @@ from rocinante.state.kv.index import KeyIndex, RecentIndex
 from rocinante.state.kv.versions import VERSION_BYTES_BESIDE, Change, Span, Version, births, size_bytes, version_at
 
 _TRIM_CHANGES_MIN: Final = 4096
-"""The lists are cut only when at least this many changes at the front are no longer needed, and half of the list. So
-cutting costs O(1) for each change."""
+"""The lists are trimmed only when at least this many leading changes, and at least half of the list, are obsolete. This
+keeps trimming at amortized O(1) per change."""
 _DROPPED: Final = Change(b"", Version(0, 0, 0, 0, None, 0), None)
 _VERSIONS_SHARE: Final = 4
-"""A step of a compaction removes at most this many versions for each change that it may look at."""
+"""A compaction step removes at most this many versions per change that it is allowed to scan."""
 _BIRTHS_MAX: Final = 100_000
-"""The most changes that are looked at to count the keys that a range had a moment ago."""
+"""Maximum number of changes scanned to compute the key count of a range at a recent revision."""
 
 
 class History:
-    """The changes since the last compaction, in order of revision. Watches that resume read them, and so does the
-    compaction itself. Each change keeps its number when compactions cut the front."""
+    """The changes since the last compaction, in revision order. Read by resuming watches and by compaction.
+
+    Each change has a position that stays the same when a compaction trims the front of the log."""
 
     __slots__ = ("_changes", "_cut", "_first", "_mains")
 
@@ -32,21 +33,21 @@ class History:
         self._mains: list[int] = []
         self._changes: list[Change] = []
         self._first = 0
-        """The place of the oldest needed change in the lists."""
+        """List index of the oldest change that is still needed."""
         self._cut = 0
-        """The number of changes that were cut from the lists."""
+        """Number of changes trimmed from the front of the lists."""
 
     def __len__(self) -> int:
         return len(self._mains) - self._first
 
     @property
     def first(self) -> int:
-        """The number of the oldest change."""
+        """Returns the position of the oldest change in the log."""
         return self._cut + self._first
 
     def extend(self, changes: list[Change]) -> None:
         first, last = changes[0].version.main, changes[-1].version.main
-        # A deletion may make a million changes in one revision: `repeat` is quicker there.
+        # A deletion can make a million changes in one revision, and `repeat` is faster in that case.
         self._mains += repeat(first, len(changes)) if first == last else [change[1][0] for change in changes]
         self._changes += changes
 
@@ -56,20 +57,20 @@ class History:
         self._changes.pop()
 
     def number_of(self, revision: int) -> int:
-        """The number of the first change of this revision or a later one."""
+        """Returns the position of the first change at or after `revision`."""
         return self._cut + bisect_left(self._mains, revision, self._first)
 
     def after(self, revision: int) -> int:
-        """The number of the first change after this revision."""
+        """Returns the position of the first change after `revision`."""
         return self._cut + bisect_right(self._mains, revision, self._first)
 
     def slice(self, start: int, stop: int) -> list[Change]:
-        """The changes with these numbers."""
+        """Returns the changes at positions `start` up to, but not including, `stop`."""
         return self._changes[max(start - self._cut, self._first) : max(stop - self._cut, 0)]
 
     def by_revision(self, revision: int, changes_max: int) -> Iterator[tuple[int, list[Change]]]:
-        """Yields (revision, its changes) from this revision on. After `changes_max` changes, it begins no further
-        revision."""
+        """Yields (revision, changes) pairs from `revision` on. Stops at the first revision boundary after `changes_max`
+        changes."""
         at = self.number_of(revision) - self._cut
         end = len(self._mains)
         stop = min(end, at + changes_max)
@@ -80,8 +81,8 @@ class History:
             at = last
 
     def drop_before(self, number: int) -> None:
-        """Drops the changes before the one with this number. Called for a few at a time, because all of them are freed
-        here."""
+        """Drops the changes before `position`. Callers drop a few at a time, because their memory is freed
+        synchronously."""
         first = max(self._first, number - self._cut)
         self._changes[self._first : first] = repeat(_DROPPED, first - self._first)
         self._mains[self._first : first] = repeat(0, first - self._first)
@@ -93,36 +94,40 @@ class History:
             self._first = 0
 
     def shrink(self, changes_max: int) -> bool:
-        """Frees some of the newest changes. Returns whether there are more."""
+        """Frees up to `changes_max` of the newest changes and returns whether any remain."""
         del self._mains[-changes_max:]
         del self._changes[-changes_max:]
         return bool(self._changes)
 
 
 class Overlay:
-    """The latest changes of keys. One thread writes."""
+    """In-memory store of the latest key changes. Only one thread writes to it."""
 
     def __init__(self, index: KeyIndex | None = None) -> None:
-        """Without `index`, these are all keys, with every version that a read may still need: nothing is below."""
+        """Initializes the overlay. Without `index`, it has no base store and holds all keys, with every version that a
+        read may still need."""
         self.index = KeyIndex() if index is None else index
         self.history = History()
         self.size_bytes = 0
-        """The approximate size of all versions."""
+        """Approximate total size of all versions."""
         self.changed = 0
         """The revision of the last change."""
         self.swept = 0
-        """Versions that only reads before this revision could see may have been removed."""
+        """Versions visible only to reads before this revision may have been removed."""
         self._compacted = 0
         self._sweep_at = 0
-        """The number of the change up to which the last compaction was carried out."""
+        """Position in `history` up to which the latest compaction has progressed."""
         self._sweeping = False
         self._loading: list[Change] = []
 
     # --- reading
 
     def first(self, span: Span, revision: int, keys_max: int) -> tuple[dict[bytes, Version | None], bytes | None]:
-        """The versions at this revision of the first keys of a range, in order, and the last key that it looked at
-        (None: all). Leaves out keys that have only later versions here: the store below knows what they were."""
+        """Returns the versions at `revision` of the first keys of a range, in order, and the last key scanned (None if
+        the whole range was scanned).
+
+        Omits keys that have only later versions in the overlay, because their earlier versions are in the base
+        store."""
         versions, is_now = self.index.versions, revision >= self.changed
         names = list(islice((self.index.walk_now if is_now else self.index.walk_all)(*span), keys_max))
         last = names[-1] if len(names) == keys_max else None
@@ -133,7 +138,8 @@ class Overlay:
         }, last
 
     def born_since(self, span: Span, revision: int) -> int | None:
-        """How many more keys a range has now than at this revision. None: there were too many changes to tell."""
+        """Returns the net number of keys created in a range since `revision`, or None if there are too many changes to
+        scan."""
         if revision >= self.changed:
             return 0
         first, last = self.history.after(revision), self.history.after(self.changed)
@@ -142,8 +148,8 @@ class Overlay:
         return births(change for change in self.history.slice(first, last) if span.has(change.key))
 
     def changes(self, revision: int, changes_max: int) -> tuple[list[tuple[int, list[Change]]], bool]:
-        """Returns (revision, its changes) for this revision and later ones, and whether more follow. After
-        `changes_max` changes, it begins no further revision."""
+        """Returns (revision, changes) pairs from `revision` on, and whether more follow. Stops at the first revision
+        boundary after `changes_max` changes."""
         found = list(self.history.by_revision(revision, changes_max))
         following = found[-1][0] + 1 if found else revision
         return found, self.history.number_of(following) != self.history.after(self.changed)
@@ -151,18 +157,18 @@ class Overlay:
     # --- writing
 
     def extend(self, changes: list[Change]) -> None:
-        """Adds changes to the present write."""
+        """Adds changes to the current write transaction."""
         self.index.extend(changes)
         self.history.extend(changes)
-        # Otherwise the garbage collector would look at millions of versions again and again, and stop the node for
-        # tenths of a second.
+        # Otherwise, the garbage collector would repeatedly scan millions of versions and pause the node for hundreds of
+        # milliseconds.
         native.compiled.gc_untrack_changes(changes, self.index.versions)
         content_bytes = sum([len(key) + len(version[4] or b"") for key, version, _ in changes])
         self.size_bytes += content_bytes + VERSION_BYTES_BESIDE * len(changes)
         self.changed = changes[-1].version.main
 
     def rollback(self, changes: Sequence[Change]) -> None:
-        """Undoes everything since the last commit."""
+        """Undoes all changes since the last commit."""
         for change in reversed(changes):
             self.index.pop(change.key)
             self.history.pop()
@@ -170,8 +176,8 @@ class Overlay:
             self.changed = change.version.main - 1
 
     def forget(self, until: int, changes_max: int) -> int:
-        """Drops the oldest changes up to this revision, with their versions. Returns the revision of the last dropped
-        change; 0: there was none."""
+        """Evicts the oldest changes up to revision `until`, along with their versions. Returns the revision of the last
+        evicted change, or 0 if there was none."""
         history = self.history
         some = history.slice(history.first, min(history.first + changes_max, history.after(until)))
         assert isinstance(self.index, RecentIndex)
@@ -181,7 +187,7 @@ class Overlay:
         return some[-1].version.main if some else 0
 
     def shrink(self, items_max: int) -> bool:
-        """Frees a part of the content, which nobody reads any more. Returns whether there is more."""
+        """Frees part of the memory of an overlay that is no longer in use. Returns whether more remains."""
         index = self.index
         for _ in range(min(items_max, len(index.versions))):
             index.versions.popitem()
@@ -194,17 +200,18 @@ class Overlay:
     # --- compaction
 
     def compact(self, before: int, revision: int) -> None:
-        """Begins to remove the versions that only reads before `revision` can see. `before` is the last compaction."""
-        # The running sweep need not look again at the changes that it has passed, except for the tombstones that it had
-        # to keep.
+        """Starts removing the versions that are visible only to reads before `revision`. `previous_revision` is the
+        revision of the previous compaction."""
+        # A running compaction does not need to rescan the changes that it has passed, except for the tombstones that it
+        # had to keep.
         kept = self.history.number_of(before)
         self._sweep_at = min(self._sweep_at, kept) if self._sweeping else self.history.first
         self._sweeping = True
         self._compacted = revision
 
     def step(self, changes_max: int, *, pinned: bool) -> bool:
-        """Does a part of the outstanding work between two writes. Returns whether there is more. `pinned` says that
-        somebody reads at an older revision, so that no version may be removed."""
+        """Runs one step of a pending compaction between two writes, and returns whether more remains. `pinned` means
+        that a reader is using an older revision, so no version may be removed."""
         if not self._sweeping or pinned:
             return self._sweeping
         self.swept = self._compacted
@@ -216,7 +223,7 @@ class Overlay:
                 self.size_bytes -= sum([size_bytes(key, version) for version in gone])
                 room -= len(gone)
                 if not room:
-                    stop = number  # the key may have more: a million, if it is written all the time
+                    stop = number  # a hot key may have a million more versions
                     break
         self._sweep_at = stop
         self._sweeping = stop < self.history.after(self._compacted)
@@ -226,7 +233,7 @@ class Overlay:
     # --- loading a snapshot
 
     def load(self, key: bytes, versions: list[Version], compacted: int) -> None:
-        """Adds a key with its versions, oldest first, to a store that is being filled in order of the keys."""
+        """Adds a key and its versions (oldest first) from a snapshot. Keys must be loaded in sorted order."""
         self.index.load(key, versions)
         for version in versions:
             self.size_bytes += size_bytes(key, version)
@@ -234,7 +241,7 @@ class Overlay:
                 self._loading.append(Change(key, version, version_at(versions, version.main - 1)))
 
     def loaded(self, revision: int, compacted: int) -> None:
-        """Called after the last `load`."""
+        """Builds the sorted index and the change log after the last `load_key` call."""
         self.index.loaded()
         self.swept = compacted
         self._loading.sort(key=lambda change: change.version[:2])

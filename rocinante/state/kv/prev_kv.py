@@ -1,12 +1,11 @@
-"""The values of the ranges that a write deletes, for a caller that wants them (`prev_kv`).
+"""Reads the previous values (`prev_kv`) of large range deletions outside the state machine.
 
-If the state machine read those of a large range, all writers would wait: it takes more than half a second for 100,000
-keys on the disk, most of it only to find them. So the command does not ask for them, and the node that answers reads
-them beside the service. A session keeps the outcome without them, too, and a retry reads them from the history.
+Reading them in the state machine would block all writers: 100,000 keys on disk take more than half a second, mostly for
+the lookups. The proposed command therefore omits `prev_kv`, and the node that serves the request reads the values in
+the background. Client sessions also store the result without them, so a retry reads them from the history.
 
-They are read before the deletion, to learn whether they fit into an answer. If somebody writes at the same time, the
-changes up to the deletion are added.
-"""
+The values are read before the deletion to check that they fit in a response. Concurrent changes up to the deletion's
+revision are merged in afterward."""
 
 from __future__ import annotations
 
@@ -34,9 +33,10 @@ _INNER: Final = {
 
 
 def deletes_many(store: KvStore, request: Write) -> bool:
-    """Whether the values of the ranges that a write deletes are to be read beside the service. The state machine reads
-    them if they are few, or if a transaction may have put some of them itself: a range up to the last key allows
-    that."""
+    """Returns whether the previous values of the ranges that a write deletes should be read outside the state machine.
+
+    The state machine reads them itself if there are few, or if the transaction may have put some of those keys, which
+    is allowed for an open-ended range."""
     puts: list[bytes] = []
     count = 0
     for kind, operation in _operations(request):
@@ -51,14 +51,14 @@ def deletes_many(store: KvStore, request: Write) -> bool:
 
 
 def asks_for_values(request: rpc_pb2.TxnRequest) -> bool:
-    """Whether a transaction asks for the values of a range that it deletes."""
+    """Returns whether a transaction requests `prev_kv` for any range deletion."""
     return any(kind == DELETE and _asks(operation) for kind, operation in operations(request))
 
 
 def without_values(request: Write) -> Write:
-    """The same write, which does not ask for the values of ranges."""
+    """Returns a copy of the request with `prev_kv` cleared on all range deletions."""
     plain = type(request)()
-    plain.CopyFrom(request)  # type: ignore[arg-type]  # of the same type
+    plain.CopyFrom(request)  # type: ignore[arg-type]  # both have the same type
     for kind, operation in _operations(plain):
         if kind == DELETE and _asks(operation):
             operation.prev_kv = False
@@ -66,31 +66,35 @@ def without_values(request: Write) -> Write:
 
 
 def lacks_values(request: Write, answer: Answer) -> bool:
-    """Whether the state machine was not asked for all values that the request asks for."""
+    """Returns whether `response` lacks previous values that `request` asked for, because the state machine did not read
+    them."""
     return any(_lacks(*each) for each in _carried_out(request, answer))
 
 
 def with_values(answer: Answer, values: Sequence[bytes]) -> bytes:
-    """The encoded answer with the values that `DeletedValues.values` has returned."""
+    """Serializes `response`, adding the previous values returned by `PrevKvReader.get_encoded_prev_kvs`."""
     return b"".join(_encoded(answer, iter(values)))
 
 
 class DeletedValues:
-    """For any thread. No version that it may need is removed until it is closed."""
+    """Reads the previous values of the keys that a request deletes. Usable from any thread. Pins the versions that it
+    needs until it is closed."""
 
     def __init__(self, store: KvStore, lock: AbstractContextManager[object], request: Write) -> None:
         self._store, self._lock, self._request = store, lock, request
         self._view = PinnedView(store, lock)
         self._looked: list[rpc_pb2.DeleteRangeRequest] = []
         self._found: list[list[Pair]] = []
-        """The values before the write, for each of these deletions."""
+        """The keys and values before the write, for each request in `_deletions`."""
 
     def close(self) -> None:
         self._view.close()
 
     def look(self) -> bool:
-        """Reads the values as they are before the write. Returns whether an answer has room for them beside the other
-        keys that the request reads. Raises ResourceExhausted if they alone are too large for it."""
+        """Reads the values that the write is about to delete, and returns whether they fit in one response together
+        with the other keys that the request reads.
+
+        Raises ResourceExhausted if the deleted values alone are too large."""
         view, request = self._view, self._request
         chosen: list[Operation] = [(DELETE, request)]
         if isinstance(request, rpc_pb2.TxnRequest):
@@ -103,19 +107,20 @@ class DeletedValues:
         try:
             for operation in [operation for kind, operation in chosen if kind == RANGE]:
                 read_range(view, operation)
-        except RocinanteError:  # the state machine knows whether it is one for the transaction, too
+        except RocinanteError:  # the state machine decides whether the transaction fails too
             return False
         return True
 
     def values(self, answer: Answer) -> list[bytes]:
-        """For each deletion that was carried out, the values that the answer lacks, encoded. This node has applied the
-        write. Raises OutcomeUnknown if it does not have the values any more."""
+        """Returns the encoded previous values that are missing from `response`, one item per executed deletion.
+
+        This node must have applied the write. Raises OutcomeUnknown if the values are no longer available."""
         before = answer.header.revision - 1
         if self._store.revision < before or before < self._view.compacted:
-            raise OutcomeUnknown("the keys were deleted, but this node does not have their last values")
+            raise OutcomeUnknown("the keys were deleted, but their previous values are no longer available on this node")
         deletions = list(_carried_out(self._request, answer))
         recent = None
-        # A retry looks at the keys that were put after the deletion.
+        # For a retry, the view was opened after the deletion and shows keys that were put later.
         if self._view.revision <= before and self._looked == [deletion for deletion, _ in deletions]:
             recent = changed_between(self._store, self._view.revision, before)
         view, gone = View(self._store, self._lock), list[Span]()
@@ -128,7 +133,7 @@ class DeletedValues:
                 elif _lacks(deletion, deleted):
                     found = _read(view, deletion, before, gone)
             except ResourceExhausted:
-                raise OutcomeUnknown("the keys were deleted, but others have made their values too large") from None
+                raise OutcomeUnknown("the keys were deleted, but concurrent writes made their previous values too large to return") from None
             values.append(b"".join(_encoded_pairs(found)))
             gone.append(_span(deletion))
         return values
@@ -141,7 +146,7 @@ def _operations(request: Write) -> Iterator[Operation]:
 def _carried_out(
     request: Write, answer: Answer
 ) -> Iterator[tuple[rpc_pb2.DeleteRangeRequest, rpc_pb2.DeleteRangeResponse]]:
-    """The deletions that were carried out, in order, with their answers."""
+    """Yields the request and response of each executed deletion, in order."""
     if isinstance(request, rpc_pb2.DeleteRangeRequest):
         assert isinstance(answer, rpc_pb2.DeleteRangeResponse)
         yield request, answer
@@ -167,8 +172,8 @@ def _span(deletion: rpc_pb2.DeleteRangeRequest) -> Span:
 
 
 def _read(view: View, deletion: rpc_pb2.DeleteRangeRequest, revision: int, gone: list[Span]) -> list[Pair]:
-    """The keys and values of a deletion at this revision, without those that the same write has deleted before. Raises
-    ResourceExhausted."""
+    """Returns the keys and values in a deletion's range at `revision`, excluding those that the same write deleted
+    earlier. Raises ResourceExhausted if they are too large."""
     pairs = view.pairs(deletion.key, deletion.range_end, revision, 0, heads=True)
     if gone:
         pairs = [pair for pair in pairs if not any(span.has(pair[0]) for span in gone)]
@@ -178,7 +183,8 @@ def _read(view: View, deletion: rpc_pb2.DeleteRangeRequest, revision: int, gone:
 def _changed(
     view: View, found: list[Pair], recent: dict[bytes, Version | None], span: Span, gone: list[Span]
 ) -> list[Pair]:
-    """The keys and values that `_read` has found, with the recent changes. Raises ResourceExhausted."""
+    """Merges recent changes into the pairs returned by `_read_deleted_pairs`. Raises ResourceExhausted if the result is
+    too large."""
     changed = {
         key: version for key, version in recent.items() if span.has(key) and not any(each.has(key) for each in gone)
     }
@@ -186,8 +192,8 @@ def _changed(
 
 
 def _encoded_pairs(pairs: list[Pair]) -> Iterator[bytes]:
-    """Parts of an answer, whose bytes joined are those of the whole. No other thread runs while a part is made, and the
-    whole would take tens of milliseconds."""
+    """Encodes pairs in chunks that concatenate to one DeleteRangeResponse. Encoding blocks all other threads, and
+    encoding everything in one call would take tens of milliseconds."""
     for at in range(0, len(pairs), bounds.KV_PIECE_KEYS):
         part = rpc_pb2.DeleteRangeResponse()
         add_all(part, pairs[at : at + bounds.KV_PIECE_KEYS])
@@ -195,7 +201,7 @@ def _encoded_pairs(pairs: list[Pair]) -> Iterator[bytes]:
 
 
 def _encoded(answer: Answer, values: Iterator[bytes]) -> list[bytes]:
-    """The parts of the encoded answer. Each deletion takes the next ones of `values`."""
+    """Returns the serialized response as a list of chunks. Each deletion consumes the next item of `values`."""
     if isinstance(answer, rpc_pb2.DeleteRangeResponse):
         return [answer.SerializeToString(), next(values)]
     parts = [rpc_pb2.TxnResponse(header=answer.header, succeeded=answer.succeeded).SerializeToString()]

@@ -1,19 +1,23 @@
-"""Stores the versions of keys in an ordered store. Their records form four groups by the first letter of the key:
+"""On-disk layout of key versions in the ordered store. The first byte of a record's key selects one of four record
+types:
 
-    "r" | main | sub                  → create | version | lease | place of the value before | u16 length | key | value
-    "k" | key | 0 0 | ~main | ~sub    → create | version | lease | u32 length of the value
-    "g" | main | sub                  → place of the version that this change replaced | u8 is a deletion | key
-    "m" …                             → figures of the store itself
+    "r" | main | sub                  → create | version | lease | position of the previous value | u16 length | key
+                                        | value
+    "k" | key | 0 0 | ~main | ~sub    → create | version | lease | u32 value length
+    "g" | main | sub                  → position of the version that this change replaced | u8 is deletion | key
+    "m" …                             → store metadata
 
-`main` is a revision and `sub` the number of a change in it (u64 and u32, big endian). Together they are the *place* of
-a change (0: none). The records "r" have the values, in the order in which they are written, so LevelDB has next to
-nothing to merge. The records "k" serve reads of ranges: they are in order of the keys, and the newest version of each
-key comes first. In them, a NUL in a key is written as 0 255. The records "g" tell a compaction what to remove.
+`main` is a revision and `sub` is the index of a change within it (u64 and u32, big endian). Together they form the
+*position* of a change (0 means none).
 
-The record of a place always has the same content, also when entries of the log are applied and written again after a
-restart. So a read at a given revision is right whatever the store has of later revisions: all records, none, or some of
-them after a power cut.
-"""
+- "r" records hold the values in write order, so LevelDB has almost nothing to merge.
+- "k" records serve range reads. They are sorted by key, with the newest version of each key first. A NUL byte in a key
+  is escaped as 0 255.
+- "g" records tell compaction what to remove.
+
+The record at a given position always has the same content, even when log entries are reapplied and rewritten after a
+restart. A read at a given revision is therefore correct whether the store has all, none or (after a power failure) some
+of the records of later revisions."""
 
 from __future__ import annotations
 
@@ -29,42 +33,44 @@ from rocinante.state import bounds
 from rocinante.state.kv.versions import FROM_KEY, UNREAD, Change, Pair, Span, Version, retained
 
 _TUPLE: Final[Any] = tuple.__new__
-"""Makes named tuples without a call of Python code for each."""
+"""Constructs named tuples without running Python code for each one."""
 _KEY_BYTES: Final = struct.Struct(">H")
 _KEY_BYTES_AT: Final = RECORD.size - _KEY_BYTES.size
 _NUMBER: Final = struct.Struct(">Q")
 _FREED: Final = b"mfreed"
 _SWEPT: Final = (b"mswept", b"rswept")
-"""The last compaction that removed something is noted beside the keys and beside the values: after a power cut, either
-removal may be there without the other."""
+"""The last compaction that removed something is recorded with both the index records and the values, because after a
+power failure either removal may have persisted without the other."""
 _MARK: Final = b"mmark"
-"""The revision up to which the records beside the values were synced …"""
+"""Metadata key for the revision up to which all records other than the values were synced."""
 _VALUES_MARK: Final = b"rmark"
-"""… and the one up to which the values were."""
+"""Metadata key for the revision up to which the values were synced."""
 _HAS_BOTH: Final = b"mmarks"
-"""The last revision at which both marks were written. Version 0.3.0 writes only the first one, also after a later
-version has written both."""
+"""Metadata key for the last revision at which both sync marks were written. Version 0.3.0 writes only the index mark,
+even after a later version has written both."""
 BYTES_BESIDE: Final = 100
-"""The bytes that a version takes on the disk beside its value and twice its key."""
+"""On-disk overhead of one version, in addition to its value and two copies of its key."""
 _TOGETHER: Final = 1000
 _VALUES_TOGETHER: Final = 16
-"""The most values that are read at once. A reader that stops early has read no more than twice what it needed."""
+"""Maximum number of values read in one batch. A reader that stops early has read at most twice as many as it needed."""
 _RECLAIMED_TOGETHER: Final = 100_000
-"""The revisions whose disk space is given back in one step …"""
+"""Number of revisions whose disk space is reclaimed in one step, subject to `_RECLAIM_STEPS_MAX`."""
 _RECLAIM_STEPS_MAX: Final = 10_000
-"""… unless there would be more steps than this. A restored cluster may have left out any number of revisions."""
+"""Maximum number of steps for reclaiming the space of values. A restored cluster may have skipped any number of
+revisions."""
 _JUMP_ENTRIES: Final = 16
-"""Records that a scan reads beyond the requested number. So it can pass over this many older versions without another
-look-up."""
+"""Extra records that a scan reads beyond the requested count, so that it can skip this many older versions without
+another seek."""
 
 
 def size_on_disk(key: bytes, value_bytes: int) -> int:
-    """The approximate size of one version on the disk."""
+    """Returns the approximate size of one version on disk."""
     return BYTES_BESIDE + 2 * len(key) + value_bytes
 
 
 def encoded(changes: Sequence[Change], changes_max: int) -> Iterator[list[Item]]:
-    """Yields the items of these changes, of `changes_max` at a time. It needs all changes of a revision, in order."""
+    """Encodes changes as ordered store items, yielding one batch per `changes_max` changes. `changes` must contain
+    complete revisions, in order."""
     latest: dict[bytes, Version] = {}
     for at in range(0, len(changes), changes_max):
         yield native.compiled.encode_changes(changes[at : at + changes_max], latest)
@@ -76,37 +82,39 @@ def _bounds(span: Span) -> tuple[bytes, bytes]:
 
 
 def _behind(name: bytes) -> bytes:
-    """The beginning of the next key."""
+    """Returns the smallest record key that sorts after all versions of the encoded key `name`."""
     return name[:-1] + b"\1"
 
 
 def newest_heads(items: list[Item], limit: bytes, last: bytes, keys_max: int) -> list[Pair]:
-    """Of these records "k", the first one of each key whose place is not before `limit`, as (key, version). Leaves out
-    the key with the name `last`."""
+    """Decodes "k" records into (key, version) pairs, taking the first record of each key whose encoded position is not
+    before `limit`. Skips the key whose encoded name is `last`."""
     return native.compiled.decode_newest_versions(items, limit, last, keys_max, Version, UNREAD)
 
 
 class Records:
-    """Reads and writes the records of one store."""
+    """Reads and writes key versions as records in an on-disk ordered store."""
 
     def __init__(self, stored: KeyStore) -> None:
         self.stored = stored
         self.compacted = 0
-        """Versions that only reads before this revision can see may be missing. `write_behind.py` sets it."""
+        """Versions visible only to reads before this revision may be missing. Set by `write_behind.py`."""
 
     # --- single keys
 
     def heads_of(self, keys: Sequence[bytes], revision: int) -> list[Version | None]:
-        """For each key the version that was valid at this revision, without its value. None: the key did not exist, or
-        was deleted."""
+        """Returns the version of each key at `revision`, without its value, or None if the key did not exist or was
+        deleted."""
         names, limit = list(map(name_of, keys)), inverse(revision)
         items = self.stored.seek_all([name + limit for name in names], list(map(_behind, names)))
         found = dict(newest_heads([item for item in items if item is not None], limit, b"", len(keys)))
         return [None if (head := found.get(key)) is None or head.value is None else head for key in keys]
 
     def read_all(self, keys: Sequence[bytes], versions: Sequence[Version]) -> list[Version | None]:
-        """The whole version of each key at its place. None: a compaction has removed it. Raises StorageError if the
-        value of a version is missing that a reader may still need, or if another key is at its place."""
+        """Reads the value of each given version from disk. The result is None for versions removed by a compaction.
+
+        Raises StorageError if a value that readers may still need is missing, or if its position holds a different
+        key."""
         records = self.stored.get_all([b"r" + PLACE.pack(*version[:2]) for version in versions])
         try:
             return [
@@ -117,21 +125,22 @@ class Records:
             raise self.stored.damaged(str(error)) from error
 
     def _may_need(self, key: bytes, version: Version) -> bool:
-        """Whether reads may still see this version, so that no compaction can have removed it."""
+        """Returns whether reads may still see `version`, in which case no compaction can have removed it."""
         if version.main > self.compacted:
             return True
         (kept,) = self.heads_of([key], self.compacted)
         return kept is not None and kept[:2] == version[:2]
 
     def read(self, pairs: Sequence[tuple[bytes, Version | None]]) -> list[Version | None]:
-        """These versions with their values. None stays None, and stands for a version that a compaction has removed."""
+        """Returns the given versions with their values loaded. The result is None where the input is None or a
+        compaction has removed the version."""
         unread = [(key, version) for key, version in pairs if version is not None and version.value is UNREAD]
         read = iter(self.read_all([key for key, _ in unread], [version for _, version in unread]) if unread else ())
         return [next(read) if version is not None and version.value is UNREAD else version for _, version in pairs]
 
     def whole(self, pairs: Iterable[Pair]) -> Iterator[Pair]:
-        """Yields these versions with their values, and reads a few at a time. Leaves out those that a compaction has
-        removed."""
+        """Yields the given key-version pairs with their values, reading a few at a time. Skips versions removed by a
+        compaction."""
         rest, together = iter(pairs), 1
         while some := list(islice(rest, together)):
             together = min(2 * together, _VALUES_TOGETHER)
@@ -142,7 +151,8 @@ class Records:
     # --- ranges
 
     def heads(self, span: Span, revision: int, keys_max: int) -> tuple[list[Pair], bool]:
-        """The newest version of each key at this revision, including deletions, and whether these are all."""
+        """Returns the latest version at `revision` of up to `keys_max` keys in a range, including tombstones, and
+        whether the end of the range was reached."""
         found: list[Pair] = []
         (start, stop), limit, last = _bounds(span), inverse(revision), b""
         while len(found) < keys_max and start < stop:
@@ -161,14 +171,15 @@ class Records:
     def histories(
         self, span: Span, compacted: int, revision: int, keys_max: int
     ) -> tuple[list[tuple[bytes, list[Version]]], bool]:
-        """All versions of each key that reads at `compacted` to `revision` can see, oldest first, without values."""
+        """Returns, for up to `keys_max` keys in a range, all versions visible to reads from `compacted` to `revision`,
+        and whether the end of the range was reached. Versions are oldest first and have no values."""
         (start, stop), limit = _bounds(span), inverse(revision)
         if start >= stop:
             return [], True
         items, is_all = self.stored.scan(start, stop, keys_max)
         some = newest_heads(items, limit, b"", keys_max)
         if len(some) == len(items) and (is_all or len(some) > 1):
-            # Each record is another key's, as mostly. The last key may have more of them.
+            # Common case: every record belongs to a different key. The last key may have more records.
             return [(key, _kept(version, compacted)) for key, version in (some if is_all else some[:-1])], is_all
         found: list[tuple[bytes, list[Version]]] = []
         name, versions, is_done = b"", list[Version](), False
@@ -196,8 +207,8 @@ class Records:
     # --- by revision
 
     def changes(self, first: int, last: int, changes_max: int) -> tuple[list[tuple[int, list[Change]]], bool]:
-        """Returns (revision, its changes) from `first` to `last`, and whether these are all. Each revision is
-        complete."""
+        """Returns (revision, changes) pairs for the revisions from `first` to `last`, and whether all of them were
+        read. Never splits a revision."""
         found: list[tuple[int, list[Change]]] = []
         size = 0
         for count, change in enumerate(self._in_order(first, last, changes_max)):
@@ -211,11 +222,11 @@ class Records:
         return found, True
 
     def everything(self, first: int, last: int) -> Iterator[tuple[bytes, Version]]:
-        """All versions of these revisions, in the order in which they were written."""
+        """Iterates over all versions of the revisions from `first` to `last`, in write order."""
         return ((key, version) for key, version, _ in self._in_order(first, last, _TOGETHER))
 
     def _in_order(self, first: int, last: int, together: int) -> Iterator[Change]:
-        """The changes of these revisions. It reads so many at a time."""
+        """Yields the changes of the revisions from `first` to `last`, reading `batch_size` records at a time."""
         start, stop = b"r" + PLACE.pack(first, 0), b"r" + PLACE.pack(last + 1, 0)
         is_all = False
         while not is_all:
@@ -228,13 +239,12 @@ class Records:
     # --- compaction
 
     def sweep(self, start: bytes, compacted: int, buried: int, changes_max: int) -> bytes:
-        """Removes some of the versions that only reads before `compacted` could see, beginning at the record `start`.
-        Returns where to continue; empty: the sweep is complete.
+        """Removes one batch of the versions that are visible only to reads before `compacted`, beginning at the record
+        key `start`. Returns the key to continue from, or an empty key if the pass is complete.
 
-        All that was replaced before `buried` must have been removed durably by earlier sweeps. Only now the records "g"
-        of these changes go, and the deletions among them. Otherwise a power cut might undo the removal of a value, but
-        not that of the deletion that hides it, and the key would exist again.
-        """
+        Earlier passes must have durably removed every version replaced before `purge_before`. Only then are the "g"
+        records and tombstones of those changes removed. Otherwise, a power failure could undo the removal of a value
+        but not of the tombstone that hides it, and the key would reappear."""
         items, is_all = self.stored.scan(start, b"g" + PLACE.pack(compacted + 1, 0), changes_max)
         removed: list[bytes] = []
         gone: list[tuple[bytes, int, int]] = []
@@ -252,7 +262,8 @@ class Records:
         names = [name_of(key) + inverse(main, sub) for key, main, sub in gone]
         freed = 0
         for (key, *place), name, head in zip(gone, names, self.stored.get_all(names), strict=True):
-            # If a crash has undone only this removal, the value would be read back into memory as one that counts.
+            # Remove the value even without its "k" record: if a crash undid only this removal, a reload would treat the
+            # value as live.
             removed.append(b"r" + PLACE.pack(*place))
             if head is not None:
                 freed += size_on_disk(key, HEAD.unpack(head)[3])
@@ -265,12 +276,12 @@ class Records:
 
     @staticmethod
     def sweep_start(buried: int) -> bytes:
-        """The record at which the next sweep begins."""
+        """Returns the record key at which the next compaction pass starts."""
         return b"g" + PLACE.pack(buried, 0)
 
     def reclaim(self, compacted: int, names: Sequence[bytes]) -> Iterator[None]:
-        """Gives back disk space after a sweep that removed much, in steps of some seconds at most. `names` are keys in
-        order, with some thousands of other keys between two of them."""
+        """Frees disk space after a large compaction, in steps of at most a few seconds. `boundary_keys` are sorted keys
+        that lie a few thousand keys apart."""
         steps = [(b"g", b"g" + PLACE.pack(compacted, 0))]
         stops = [name_of(name) for name in names]
         steps += zip([b"k", *stops], [*stops, b"l"], strict=True)
@@ -281,23 +292,23 @@ class Records:
             self.stored.reclaim(*step)
             yield
 
-    # --- figures
+    # --- metadata
 
     def freed_bytes(self) -> int:
-        """The bytes that all compactions have removed."""
+        """Returns the total number of bytes removed by all compactions."""
         return self._figure(_FREED)
 
     def swept(self) -> int:
-        """The last compaction that removed something."""
+        """Returns the revision of the last compaction that removed something."""
         return max(map(self._figure, _SWEPT))
 
     def end(self) -> int:
-        """The revision up to which the store is known to have everything, beside the values and of them."""
+        """Returns the revision up to which both the index records and the values are known to be on disk."""
         end, values = self._figure(_MARK), self._figure(_VALUES_MARK)
         return end if values >= self._figure(_HAS_BOTH) else min(end, values)
 
     def settle(self, revision: int) -> None:
-        """Returns when everything up to this revision is synced."""
+        """Blocks until all changes up to `revision` are synced to disk, and records that in the sync marks."""
         number = _NUMBER.pack(revision)
         self.stored.settle([(_VALUES_MARK, number), (_MARK, number), (_HAS_BOTH, number)])
 
@@ -307,7 +318,8 @@ class Records:
 
 
 def _kept(version: Version, compacted: int) -> list[Version]:
-    """Does the same as `retained` for a key with one version."""
+    """Returns `[version]`, or an empty list for a tombstone before `compacted`. Fast path of `retained_versions` for a
+    key with one version."""
     return [version] if version.value is not None or version.main >= compacted else []
 
 
@@ -317,8 +329,8 @@ def _whole(key: bytes, version: Version, record: bytes | None) -> Version:
         raise ValueError(f"the value of the change {main}.{sub} is missing")
     begins = RECORD.size + len(key)
     if record[_KEY_BYTES_AT:begins] != _KEY_BYTES.pack(len(key)) + key:
-        raise ValueError(f"the change {main}.{sub} is not of the key {key!r}")
-    if not number:  # it is not known whether this is a deletion
+        raise ValueError(f"the record of change {main}.{sub} does not belong to key {key!r}")
+    if not number:  # unknown whether this is a tombstone
         return _decode(main, sub, record).version
     whole: Version = _TUPLE(Version, (main, sub, create, number, record[begins:], lease))
     return whole
@@ -335,7 +347,8 @@ def _decode(main: int, sub: int, record: bytes) -> Change:
 def last_known(
     names: list[bytes], on_disk: Sequence[tuple[bytes, object]], keys_max: int, *, is_all: bool
 ) -> bytes | None:
-    """The key up to which both parts of a range were read. None: up to its end."""
+    """Returns the last key covered by both the in-memory and the on-disk scan of a range, or None if both reached the
+    end of the range."""
     ends = [names[-1]] if len(names) == keys_max else []
     if not is_all:
         ends.append(on_disk[-1][0])

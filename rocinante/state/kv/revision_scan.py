@@ -1,5 +1,5 @@
-"""Versions of keys in order of revision, as etcd's database has them. Numbers are held, and the versions are read again
-each time."""
+"""Iterates over key versions in revision order, as etcd's database stores them. Only their positions are kept in
+memory, and the versions are reread on each pass."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ _IS_DELETION, _IS_NEWEST = 1, 2
 
 
 class Located(NamedTuple):
-    """Versions of keys, in order of the keys. Each array has an item for each version."""
+    """Positions (revision and sub-revision) of key versions, in key order. Each array has one element per version."""
 
     mains: NDArray[np.int64]
     subs: NDArray[np.uint32]
     flags: NDArray[np.uint8]
     pairs: list[tuple[bytes, Version]]
-    """The versions themselves, if the store has them in memory."""
+    """The versions themselves, if the backend keeps them in memory."""
 
     @property
     def deletions(self) -> NDArray[np.bool_]:
@@ -31,7 +31,7 @@ class Located(NamedTuple):
 
     @property
     def newest(self) -> NDArray[np.bool_]:
-        """Whether no other version of the key is newer."""
+        """Returns a mask of the versions that are the latest of their key."""
         return self._has(_IS_NEWEST)
 
     def _has(self, flag: int) -> NDArray[np.bool_]:
@@ -40,7 +40,8 @@ class Located(NamedTuple):
 
 
 def located(found: Iterable[tuple[bytes, list[Version]]], *, hold: bool) -> Located:
-    """Finds out where the versions of some keys are. With `hold`, the result has the versions themselves, too."""
+    """Collects the positions of the versions of the given keys. With `keep_versions`, the result also references the
+    versions themselves."""
     mains, subs, flags, pairs = array("q"), array("I"), array("B"), list[tuple[bytes, Version]]()
     for key, versions in found:
         newest = len(versions) - 1
@@ -54,7 +55,7 @@ def located(found: Iterable[tuple[bytes, list[Version]]], *, hold: bool) -> Loca
 
 
 def joined(parts: Iterable[tuple[bytes, bytes, bytes]]) -> Located:
-    """The same from the parts that the compiled module has found."""
+    """Concatenates the chunks of version positions produced by the C extension."""
     found = bytearray(), bytearray(), bytearray()
     for part in parts:
         for whole, more in zip(found, part, strict=True):
@@ -70,12 +71,12 @@ def _of_bytes(found: tuple[bytearray | array[int], ...], pairs: list[tuple[bytes
 
 
 class Places:
-    """Where some versions stand among all changes, in order. Takes 13 bytes for each."""
+    """Positions of selected key versions, sorted by revision. Uses 13 bytes per version."""
 
     __slots__ = ("deletions", "mains", "subs")
 
     def __init__(self, among: Located, order: NDArray[np.int64]) -> None:
-        """`order` has the numbers of the versions."""
+        """Selects the positions at the indexes in `order`."""
         self.mains, self.subs, self.deletions = among.mains[order], among.subs[order], among.deletions[order]
 
     def __len__(self) -> int:
@@ -88,11 +89,11 @@ class Places:
 
     @property
     def ends(self) -> tuple[int, int]:
-        """The first and the last revision; (1, 0) without any."""
+        """Returns the first and last revision, or (1, 0) if there are no positions."""
         return (int(self.mains[0]), int(self.mains[-1])) if len(self) else (1, 0)
 
     def pick(self, walk: Iterable[tuple[bytes, Version]]) -> Iterator[tuple[bytes, Version]]:
-        """The versions at these places, out of a walk along all versions in the same order."""
+        """Yields the versions at these positions from an iterator over all versions in revision order."""
         versions = iter(walk)
         for place in self:
             for key, version in versions:
@@ -104,15 +105,17 @@ class Places:
 
 
 class InOrder(NamedTuple):
+    """A set of key versions that can be read repeatedly in revision order."""
     places: Places
     read: Callable[[], Iterator[tuple[bytes, Version]]]
-    """All of them with their keys and values, from any thread. May be called more than once."""
+    """Iterates over the versions with their keys and values. May be called repeatedly and from any thread."""
     encoded: Callable[[int], Iterator[tuple[bytes, bytes]]] | None = None
-    """The same in pieces of so many bytes (`native.ordered.Walks.written`). None: the compiled module cannot do it."""
+    """Iterates over the versions in encoded chunks of the given size in bytes (`Walks.written`). None if the C
+    extension cannot do this."""
 
 
 def order_of(among: Located, chosen: NDArray[np.bool_] | None) -> NDArray[np.int64]:
-    """The numbers of the chosen versions (None: of all) in order of revision."""
+    """Returns the indexes of the versions selected by `mask` (None selects all), sorted by revision."""
     numbers = np.arange(len(among.mains)) if chosen is None else np.flatnonzero(chosen)
     order: NDArray[np.int64] = numbers[np.lexsort((among.subs[numbers], among.mains[numbers]))]
     return order

@@ -1,13 +1,13 @@
-"""Writes of single keys: a put or a deletion, with or without a condition.
+"""Fast path for single-key writes: a put or delete, with or without a condition.
 
-Clients write little else. Kubernetes, Patroni and locks create, update or delete a key if it still has the version that
-they know; a put is the same without a condition. `native.compiled` reads such requests, and any other one is left to
-`writer.py`.
+These make up most client writes. Kubernetes, Patroni and locks create, update or delete a key if it still has the
+version that they last saw, and a plain put is the same without the condition. `native.compiled` parses such requests.
+All other requests go to `writer.py`.
 
-Most entries have only these writes. Each is decided at once, by what is remembered of its key. No value is read from
-the disk for that, unless the answer needs one. All of them are carried out together (`settle`), since that takes a
-fraction of the time. An outcome has the same bytes as that of `writer.py`: sessions and snapshots keep it.
-"""
+Most log entries contain only such writes. Each one is evaluated immediately against the cached version of its key,
+without reading a value from disk unless the response needs it. They are then committed as one batch (`commit`), which
+is several times faster. Results must be byte-identical to those of `writer.py`, because sessions and snapshots store
+them."""
 
 from __future__ import annotations
 
@@ -25,39 +25,39 @@ from rocinante.state.kv.mvcc import KvStore
 from rocinante.state.kv.versions import ABSENT, HOLDS, Change, Version, deletions, encoded
 
 Condition = tuple[int, int, int, bool]
-"""The place of a number in the key's newest Version, how it is compared (etcd's CompareResult) and with what. Then,
-whether the answer has the key if the condition does not hold."""
+"""The index of a numeric field in the key's latest `Version`, the comparison operator (etcd's CompareResult), the
+operand, and whether the response includes the key if the condition fails."""
 SingleWrite = tuple[bytes, bytes | None, int, int, Condition | None]
-"""The key, its value (None: it is deleted), its lease (0: none), the kind of the command, and the condition, if any."""
+"""The key, its value (None to delete it), its lease ID (0 for none), the command kind, and an optional condition."""
 
 _TUPLE: Final[Any] = tuple.__new__
-"""Makes named tuples without a call of Python code for each."""
+"""Constructs named tuples without running Python code for each one."""
 _TXN: Final = int(Kind.KV_TXN)
 _TAGS: Final = {
     int(Kind.KV_PUT): encode_outcome(rpc_pb2.PutResponse()),
     int(Kind.KV_DELETE): encode_outcome(rpc_pb2.DeleteRangeResponse()),
     _TXN: encode_outcome(rpc_pb2.TxnResponse()),
 }
-"""An outcome begins with its tag. The fields of the answer follow."""
+"""The tag that starts an encoded result, by command kind. The response fields follow it."""
 _DELETED: Final = rpc_pb2.DeleteRangeResponse(deleted=1).SerializeToString()
 _FOUND: Final = rpc_pb2.RangeResponse(count=1).SerializeToString()
 _SUCCEEDED: Final = rpc_pb2.TxnResponse(succeeded=True).SerializeToString()
 _RESPONSES, _RANGE, _PUT, _DELETE = (bytes((field << 3 | 2,)) for field in (3, 1, 2, 3))
-"""The tag of a TxnResponse's list, and those that a ResponseOp can have."""
+"""Protobuf tags of TxnResponse.responses and of the ResponseOp variants."""
 
 
 class SingleWrites:
-    """The writes of single keys in the present entry that are decided, and not carried out yet."""
+    """Batch of single-key writes from the current log entry that have been evaluated but not yet committed."""
 
     def __init__(self, store: KvStore, check_lease: Callable[[int], None]) -> None:
-        """`check_lease` raises NotFound."""
+        """Initializes an empty batch. `check_lease` must raise NotFound for an unknown lease."""
         self._store, self._check_lease = store, check_lease
         self._changes: list[Change] = []
         self._newest: dict[bytes, Version | None] = {}
-        """The versions of the keys after these changes."""
+        """The latest version of each key after the changes in `_changes`."""
 
     def decide(self, writes: Sequence[SingleWrite]) -> list[bytes]:
-        """Decides what these writes do, one after the other. Returns their encoded outcomes."""
+        """Evaluates `writes` in order, adds their changes to the batch, and returns their encoded results."""
         changes, newest = self._changes, self._newest
         first = revision = self._store.revision + len(changes)
         headers = native.compiled.encode_headers(first, len(writes) + 1)
@@ -97,7 +97,7 @@ class SingleWrites:
         return outcomes
 
     def _refusal(self, header: bytes, key: bytes, found: Version | None, *, reads: bool) -> bytes:
-        """The outcome of a transaction whose condition does not hold."""
+        """Returns the encoded result of a transaction whose condition failed."""
         if not reads:
             return _TAGS[_TXN] + header
         answer = header
@@ -107,7 +107,7 @@ class SingleWrites:
         return _TAGS[_TXN] + header + _before_answer(_RANGE, len(answer)) + answer
 
     def settle(self) -> KvRun | None:
-        """Carries out what was decided. Each change is a revision of its own. None: nothing has changed."""
+        """Commits the batch with one revision per change. Returns the events, or None if nothing changed."""
         if not self._changes:
             return None
         changes, self._changes, self._newest = self._changes, [], {}
@@ -115,12 +115,12 @@ class SingleWrites:
 
 
 def _before_answer(tag: bytes, answer_bytes: int) -> bytes:
-    """The bytes of a TxnResponse with one operation before the answer of that operation."""
+    """Returns the bytes that precede the operation's response in a TxnResponse with a single operation."""
     operation = tag + varint(answer_bytes)
     return _RESPONSES + varint(len(operation) + answer_bytes) + operation
 
 
 @cache
 def _succeeded(deletes: bool, answer_bytes: int) -> bytes:
-    """The bytes of a successful transaction's response between its header and the answer of its write."""
+    """Returns the bytes between the header of a successful TxnResponse and the response of its single write."""
     return _SUCCEEDED + _before_answer(_DELETE if deletes else _PUT, answer_bytes)

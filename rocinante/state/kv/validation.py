@@ -1,8 +1,7 @@
-"""Checks a request without knowing the state. Services do so before they propose it, and `apply` checks it again.
+"""Stateless validation of KV requests. Services validate a request before proposing it, and `apply` validates it again.
 
-The rules and texts are etcd's (etcdserver/api/v3rpc/key.go). The limits on sizes are our own. All functions raise
-InvalidArgument.
-"""
+The rules and error messages are etcd's (etcdserver/api/v3rpc/key.go). The size limits are specific to Rocinante. All
+checks raise InvalidArgument."""
 
 from __future__ import annotations
 
@@ -23,7 +22,7 @@ RANGE: Final = "request_range"
 DELETE: Final = "request_delete_range"
 TXN: Final = "request_txn"
 Operation = tuple[str, Any]
-"""The name of the field that a RequestOp has, and its request."""
+"""The name of the field that is set in a RequestOp, and the request in that field."""
 _SORT_ORDERS: Final = frozenset(rpc_pb2.RangeRequest.SortOrder.values())
 _SORT_TARGETS: Final = frozenset(rpc_pb2.RangeRequest.SortTarget.values())
 
@@ -59,17 +58,18 @@ def check_delete(request: rpc_pb2.DeleteRangeRequest) -> None:
 
 
 def check_compact(request: rpc_pb2.CompactionRequest) -> None:
-    """Accepts everything. It exists so that every request has its check."""
+    """Accepts any compaction request. Exists so that every request type has a validator."""
 
 
 def check_txn(request: rpc_pb2.TxnRequest, rules: Rules) -> None:
-    """Checks keys, sizes, the number of operations and their nesting, and that no key is written twice."""
+    """Validates a transaction's keys, sizes, operation count and nesting depth, and checks that no key is written
+    twice."""
     for branch in _check_operations(request, rules, limits.TXN_OPERATIONS_MAX, bounds.TXN_DEPTH_MAX):
         _check_writes(branch)
 
 
 def operations(request: rpc_pb2.TxnRequest) -> Iterator[Operation]:
-    """All operations of a transaction, in both branches and at any depth."""
+    """Yields all operations of a transaction, from both branches and all nesting levels."""
     for operation in chain(request.success, request.failure):
         kind = operation.WhichOneof("request") or ""
         inner: Any = getattr(operation, kind, None)
@@ -80,7 +80,7 @@ def operations(request: rpc_pb2.TxnRequest) -> Iterator[Operation]:
 
 
 def txn_is_readonly(request: rpc_pb2.TxnRequest) -> bool:
-    """Whether neither branch, at any depth, can write."""
+    """Returns whether a transaction has no writes in either branch at any nesting level."""
     return all(kind == RANGE for kind, _ in operations(request))
 
 
@@ -95,8 +95,8 @@ class _Branch(NamedTuple):
 def _check_operations(
     request: rpc_pb2.TxnRequest, rules: Rules, operations_max: int, depth_max: int
 ) -> tuple[_Branch, _Branch]:
-    """Does the same as etcd's checkTxnRequest. The number of operations at each level is subtracted from the limit for
-    the levels within it."""
+    """Validates the operations of a transaction like etcd's checkTxnRequest, and returns the writes of both branches.
+    The operation count at each level is subtracted from the limit for its nested levels."""
     operations = max(len(request.compare), len(request.success), len(request.failure))
     if operations > operations_max:
         raise errors.too_many_operations()
@@ -135,17 +135,16 @@ def _check_branch(
 
 
 class _Intervals:
-    """A set of half-open key intervals.
+    r"""A set of half-open key intervals.
 
-    An interval whose end is not after its start is empty. That includes the end "\\0", which etcd's interval tree takes
-    literally. So etcd allows a transaction that deletes "from this key on" and puts such a key.
-    """
+    An interval whose end is not after its start is empty. This includes the end "\\0", which etcd's interval tree takes
+    literally. As a result, etcd accepts a transaction that deletes an open-ended range and also puts a key in it."""
 
     def __init__(self) -> None:
         self._intervals: list[tuple[bytes, bytes]] = []
         self._starts: list[bytes] = []
         self._ends: list[bytes] = []
-        """For each interval, the greatest end up to it. They are sorted, like the starts."""
+        """Running maximum of the interval ends, in the order of `_starts`. This list is therefore sorted too."""
 
     def add(self, key: bytes, range_end: bytes) -> None:
         end = range_end or key + b"\0"
@@ -173,8 +172,8 @@ class _Intervals:
 
 
 def _check_writes(branch: _Branch) -> tuple[set[bytes], _Intervals]:
-    """Does the same as etcd's checkIntervals. Returns the keys that this branch puts, and the ranges that it deletes.
-    Raises an error if a key is put twice, or put and deleted."""
+    """Raises an error if a transaction branch puts a key twice, or both puts and deletes it, like etcd's
+    checkIntervals. Returns the keys that the branch puts and the ranges that it deletes."""
     puts: set[bytes] = set()
     deletes = _Intervals()
     for key, range_end in branch.deletes:
@@ -182,7 +181,7 @@ def _check_writes(branch: _Branch) -> tuple[set[bytes], _Intervals]:
     for success, failure in branch.nested:
         puts_then, deletes_then = _check_writes(success)
         puts_else, deletes_else = _check_writes(failure)
-        # Only one of the two branches is carried out, so both may put the same key.
+        # Only one of the two branches is executed, so both may put the same key.
         inner = puts_then | puts_else
         if not puts.isdisjoint(inner) or any(key in deletes for key in inner):
             raise errors.duplicate_key()

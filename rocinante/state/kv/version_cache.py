@@ -1,4 +1,4 @@
-"""What a node remembers of keys that are only on its disk, and how it reads keys back into memory after a start."""
+"""In-memory cache of the latest version of on-disk keys, plus cache warming and key reloading after a restart."""
 
 from __future__ import annotations
 
@@ -18,24 +18,24 @@ _SECRET_BYTES: Final = 16
 
 
 class Heads(Records):
-    """The records, and in memory the newest version of each key, without its value.
+    """`RecordStore` with an in-memory cache of each key's latest version, without its value.
 
-    A put needs the version before it, and a read needs the place of the value. Looking them up in LevelDB takes a good
-    part of the time in which a node applies a put. So the compiled module remembers these versions, with 28 bytes for
-    each key. When its memory is full, it forgets the oldest ones, and LevelDB is asked for them. After a start it knows
-    none, until `Recall` has told it of all. Without the module, LevelDB is always asked.
+    A put needs the key's previous version, and a read needs the position of the value. Looking these up in LevelDB
+    accounts for a large share of the time it takes to apply a put, so the C extension caches them at 28 bytes per key.
+    When the cache is full, the oldest entries are evicted and lookups fall back to LevelDB. After a restart, the cache
+    is empty until `CacheWarmer` has filled it. Without the C extension, every lookup goes to LevelDB.
 
-    The owner calls `note` with each change, so a remembered version is never out of date."""
+    The owner calls `update_cache` for every change, so a cached version is never stale."""
 
     def __init__(self, stored: KeyStore, bytes_max: int) -> None:
-        """An empty store. It may take `bytes_max` of the memory."""
+        """Initializes an empty store whose cache may use up to `bytes_max` of memory."""
         super().__init__(stored)
         self._bytes_max = bytes_max
         self.begin(is_empty=True)
 
     def begin(self, *, is_empty: bool) -> None:
-        """Forgets everything. `is_empty` says that the disk has no keys yet. Then a key that was never noted does not
-        exist."""
+        """Clears the version cache. `is_empty` means that the disk has no keys yet, so a key that was never cached is
+        known not to exist."""
         secret = secrets.token_bytes(_SECRET_BYTES)
         known = self._known = native.compiled.NativeVersionCache(
             self._bytes_max, secret, Version, UNREAD, is_complete=is_empty
@@ -48,8 +48,8 @@ class Heads(Records):
         return not self.stored.is_quick
 
     def prepare(self, keys: Sequence[bytes], written: int) -> None:
-        """Has the system read what `newest` needs from the disk for these keys, if that may take long. For any
-        thread."""
+        """Warms the OS page cache with the records that `get_latest` needs for `keys`, if disk reads may be slow.
+        Thread-safe."""
         if not self.may_wait:
             return
         _, unknown = self._known.lookup(keys)
@@ -57,8 +57,10 @@ class Heads(Records):
             self.heads_of([keys[number] for number in unknown], written)
 
     def newest(self, keys: Sequence[bytes], written: int) -> list[Version | None]:
-        """The newest version of each key, without its value. None: the key does not exist, or was deleted. The disk
-        must have all changes of these keys, up to the revision `written`. The caller holds the machine's lock."""
+        """Returns the latest version of each key without its value, or None for a missing or deleted key.
+
+        All changes to these keys must be on disk, at or before `flushed_revision`. The caller must hold the state
+        machine lock."""
         found, unknown = self._known.lookup(keys)
         if unknown:
             asked = [keys[number] for number in unknown]
@@ -70,17 +72,17 @@ class Heads(Records):
 
 
 class Recalled(NamedTuple):
-    """The newest versions of some keys, as they were at a revision."""
+    """The latest versions of a batch of keys as of `revision`, read to warm the version cache."""
 
     revision: int
     pairs: list[Pair]
     rest: Span | None
-    """The keys that are left."""
+    """The range that remains to be read."""
 
 
 class Recall:
-    """Tells `Heads` of all keys on the disk again after a start, while the node serves. Until then, each write of a key
-    looks up its last version on the disk."""
+    """Fills the version cache from disk after a restart, while the node serves requests. Until it finishes, each write
+    has to look up the key's latest version on disk."""
 
     def __init__(self, heads: Heads) -> None:
         self._heads = heads
@@ -91,16 +93,18 @@ class Recall:
         return self._rest is None
 
     def read(self, written: int) -> Recalled:
-        """Reads the next keys. `written` is the last revision on the disk."""
+        """Reads the latest versions of the next batch of keys. `flushed_revision` is the last revision on disk."""
         assert self._rest is not None
         pairs, is_all = self._heads.heads(self._rest, written, bounds.KV_RECALL_KEYS)
         return Recalled(written, pairs, None if is_all else Span(pairs[-1][0], FROM_KEY, includes_start=False))
 
     def take(self, found: Recalled, known_from: int, changed: Container[bytes]) -> None:
-        """Notes what was read. Nobody may change keys meanwhile. `changed` has each key that has changed since
-        `known_from`, among others: `heads` has heard of these changes."""
+        """Adds a batch to the version cache. Keys must not be modified concurrently.
+
+        `changed_keys` contains at least every key changed since `base_revision`. The cache already has those
+        changes."""
         if found.revision < known_from:
-            return  # a key may have been deleted since; the next call of `read` reads the same keys again
+            return  # a key may have been deleted since; `read_batch` rereads the same keys
         if not self._heads.learn([pair for pair in found.pairs if pair[0] not in changed]):
             self._rest = None
             return
@@ -110,20 +114,22 @@ class Recall:
 
 
 class Refill:
-    """Reads all keys of a small table back from the disk into memory, while the node serves: after a start, or when a
-    large table has become small."""
+    """Loads all keys of a small store from disk back into memory while the node serves requests. Used after a restart,
+    or when a large store has shrunk."""
 
     def __init__(self, records: Records, compacted: int) -> None:
-        """`compacted` is the last compaction that was carried out on the disk. There must be none until the end."""
+        """Initializes the reloader. `compacted` is the last compaction completed on disk. No other compaction may run
+        until the reload ends."""
         self.near = Overlay()
         self.near.swept = compacted
         self._records = records
         self._done = self._last = 0
-        """`near` has everything up to the first revision, and is being filled up to the second one."""
+        """`overlay` is complete up to `_loaded_revision` and is being filled up to `_target_revision`."""
         self._walk: Iterator[tuple[bytes, Version]] = iter(())
 
     def step(self, written: int) -> bool:
-        """Reads some more. `written` is the last revision on the disk. Returns whether anything up to there is left."""
+        """Loads the next batch of versions and returns whether any remain up to `flushed_revision`, the last revision
+        on disk."""
         some = list(islice(self._walk, bounds.KV_SWEEP_CHANGES))
         for key, version in some:
             self._add(key, version)
@@ -133,8 +139,10 @@ class Refill:
         return self._done < written
 
     def finish(self, waiting: Iterable[tuple[int, list[Change], int]], written: int) -> bool:
-        """Adds the changes that still wait to be written, as they were before `written` was read. Nobody may change
-        keys meanwhile. Returns False if some were written since the last step: then more steps are needed."""
+        """Completes the reload by adding the unflushed changes. Returns False if changes were flushed since the last
+        batch, in which case more batches are needed.
+
+        `unflushed` must have been read before `flushed_revision`. Keys must not be modified concurrently."""
         if self._done < written:
             return False
         for revision, changes, _ in waiting:

@@ -1,4 +1,4 @@
-"""The versions of keys, the changes that make them, and ranges of keys. All parts of the key store use these."""
+"""Basic types and helpers shared by the key-value store: key versions, changes and key ranges."""
 
 from __future__ import annotations
 
@@ -13,29 +13,29 @@ from rocinante import native
 from rocinante.pb.etcd import kv_pb2, rpc_pb2
 
 FROM_KEY: Final = b"\0"
-"""The end of a range that has all keys from its start on."""
+"""The range end that selects all keys from the start key on."""
 VERSION_BYTES_BESIDE: Final = 200
-"""The memory that a version takes beside its key and value."""
+"""Memory overhead of one version, in addition to its key and value."""
 _KVS: Final = rpc_pb2.RangeResponse.DESCRIPTOR.fields_by_name["kvs"].number
 _TUPLE: Final[Any] = tuple.__new__
-"""Makes named tuples without a call of Python code for each."""
+"""Constructs named tuples without running Python code for each one."""
 main_of = itemgetter(0)
 Lock = AbstractContextManager[object]
-"""The machine's lock. A method with a `lock` parameter takes it for moments only. The caller of any other method holds
-it already."""
+"""The state machine lock. Methods with a `lock` parameter acquire it only briefly. All other methods require the caller
+to hold it."""
 NO_LOCK: Final = nullcontext()
 
 
 class _Unread(bytes):
-    """The type of UNREAD."""
+    """Type of the `UNREAD` sentinel."""
 
 
 UNREAD: Final[bytes] = _Unread()
-"""Stands for the value of a version on the disk that was not read yet. Compare it by identity."""
+"""Placeholder for a value that is on disk and has not been read yet. Compare by identity."""
 
 
 class Version(NamedTuple):
-    """One version of a key. A tombstone has `value` None and version 0."""
+    """One version of a key. A tombstone has `value` None and `version` 0."""
 
     main: int
     sub: int
@@ -46,21 +46,21 @@ class Version(NamedTuple):
 
 
 ABSENT: Final = Version(0, 0, 0, 0, b"", 0)
-"""What a comparison sees of a key that does not exist."""
+"""The version that a transaction comparison sees for a missing key."""
 HOLDS: Final[tuple[Callable[[Any, Any], bool], ...]] = (eq, gt, lt, ne)
-"""The comparisons of a transaction, by etcd's CompareResult."""
+"""The comparison operators of a transaction, indexed by etcd's CompareResult."""
 Pair = tuple[bytes, Version]
 
 
 class Change(NamedTuple):
-    """A new version of a key, and the value that it had before, if any."""
+    """A new version of a key, together with its previous version, if any."""
 
     key: bytes
     version: Version
     previous: Version | None
 
     def event(self) -> kv_pb2.Event:
-        """The event as etcd has it. For a deletion, `kv` has only the key and mod_revision."""
+        """Converts the change to an etcd watch event. For a deletion, `kv` contains only the key and mod_revision."""
         key, version, previous = self
         event = kv_pb2.Event()
         if version.value is None:
@@ -75,7 +75,7 @@ class Change(NamedTuple):
 
 
 class Span(NamedTuple):
-    """A range of keys, as in etcd's requests."""
+    """A key range, with the same semantics as in etcd requests."""
 
     start: bytes
     end: bytes
@@ -86,21 +86,23 @@ class Span(NamedTuple):
 
 
 def deletions(keys: Sequence[bytes], previous: Iterable[Version | None], main: int, first: int) -> list[Change]:
-    """The deletions of these keys, which had these versions. They are the changes from `first` on of the revision
-    `main`. There may be a million, so no Python code runs for each."""
+    """Builds the tombstone changes for `keys` in revision `main`, numbered from `first_sub`. `previous` has their
+    previous versions.
+
+    There may be a million keys, so no Python code runs per key."""
     numbers = range(first, first + len(keys))
     fields = zip(repeat(main), numbers, repeat(0), repeat(0), repeat(None), repeat(0))
     return list(map(_TUPLE, repeat(Change), zip(keys, map(_TUPLE, repeat(Version), fields), previous, strict=True)))
 
 
 def births(changes: Iterable[Change]) -> int:
-    """How many more keys there are after these changes."""
+    """Returns the number of keys that `changes` create minus the number that they delete."""
     numbers = [version.version for _, version, _ in changes]
     return numbers.count(1) - numbers.count(0)
 
 
 def version_at(versions: list[Version], revision: int) -> Version | None:
-    """The version of a key that was valid at `revision`. None: the key did not exist, or was deleted."""
+    """Returns the version of a key that was current at `revision`, or None if the key did not exist or was deleted."""
     newest = versions[-1]
     if newest.main > revision:
         at = bisect_right(versions, revision, key=main_of) - 1
@@ -111,14 +113,14 @@ def version_at(versions: list[Version], revision: int) -> Version | None:
 
 
 def versions_between(versions: list[Version], after: int, until: int) -> list[Version]:
-    """The versions of a key that came after one revision, up to another one. It takes no longer for a key that was
-    written a million times."""
+    """Returns the versions of a key with revisions greater than `after` and at most `until`. Uses binary search, so it
+    stays fast for a key with a million versions."""
     return versions[bisect_right(versions, after, key=main_of) : bisect_right(versions, until, key=main_of)]
 
 
 def retained(versions: list[Version], compacted: int, revision: int) -> list[Version]:
-    """The versions of a key that are still needed at `revision` after a compaction at `compacted`. They are the same on
-    all nodes."""
+    """Returns the versions of a key that are still needed at `revision` after a compaction at `compacted`. The result
+    is the same on all nodes."""
     first = max(0, bisect_right(versions, compacted, key=main_of) - 1)
     last = bisect_right(versions, revision, key=main_of)
     kept = versions[first:last]
@@ -128,19 +130,21 @@ def retained(versions: list[Version], compacted: int, revision: int) -> list[Ver
 
 
 def size_bytes(key: bytes, version: Version) -> int:
-    """The approximate size of one version in memory."""
+    """Returns the approximate size of one version in memory."""
     return VERSION_BYTES_BESIDE + len(key) + len(version.value or b"")
 
 
 class Ranges(Protocol):
+    """A store whose key ranges can be read in chunks."""
     def piece(
         self, span: Span, revision: int, lock: Lock, *, heads: bool = False, keys_max: int = 0
     ) -> tuple[list[Pair], Span | None]:
-        """See `Keys.piece`."""
+        """Returns the first keys of a range at `revision` and the remaining range, like `KeyBackend.read_chunk`."""
 
 
 def all_heads(keys: Ranges, span: Span, revision: int) -> tuple[list[bytes], list[Version]]:
-    """The keys of a range at this revision, and their versions. The values may be UNREAD. The caller holds the lock."""
+    """Returns all keys in a range at `revision` and their versions. Values may be `UNREAD`. The caller must hold the
+    state machine lock."""
     names: list[bytes] = []
     versions: list[Version] = []
     rest: Span | None = span
@@ -152,8 +156,8 @@ def all_heads(keys: Ranges, span: Span, revision: int) -> tuple[list[bytes], lis
 
 
 def laid_over(older: list[Pair], recent: dict[bytes, Version | None], last: bytes | None) -> list[Pair]:
-    """The keys of two parts of a store up to the key `last` (None: all), in order, without deleted ones. `recent` has
-    the newer versions, and is in order, too."""
+    """Merges the sorted keys of two storage layers up to `last_key` (None for all), omitting deleted keys. Versions in
+    `recent` take precedence."""
     found: Iterable[tuple[bytes, Version | None]] = older or recent.items()
     if older and recent:
         versions = {**dict(older), **recent}
@@ -166,8 +170,8 @@ def laid_over(older: list[Pair], recent: dict[bytes, Version | None], last: byte
 
 
 def fill(message: kv_pb2.KeyValue, key: bytes, version: Version, *, keys_only: bool = False) -> None:
-    """Writes a version, which must not be a tombstone, into an empty message. (Setting fields is twice as fast as
-    passing them.)"""
+    """Copies a key and its version into an empty KeyValue message. The version must not be a tombstone. Assigning
+    fields is twice as fast as passing them to the constructor."""
     main, _, create, number, value, lease = version
     message.key = key
     message.create_revision = create
@@ -182,12 +186,12 @@ def fill(message: kv_pb2.KeyValue, key: bytes, version: Version, *, keys_only: b
 def add_all(
     answer: rpc_pb2.RangeResponse | rpc_pb2.DeleteRangeResponse, pairs: list[Pair], *, keys_only: bool = False
 ) -> None:
-    """Adds these keys to the list of an answer."""
+    """Appends `pairs` to the `kvs` of a RangeResponse or the `prev_kvs` of a DeleteRangeResponse."""
     name = "kvs" if isinstance(answer, rpc_pb2.RangeResponse) else "prev_kvs"
     field = answer.DESCRIPTOR.fields_by_name[name].number
     answer.MergeFromString(native.compiled.encode_pairs(pairs, field, keys_only))
 
 
 def encoded(pairs: list[Pair], *, keys_only: bool = False) -> bytes:
-    """An encoded RangeResponse with nothing but these keys."""
+    """Returns a serialized RangeResponse that contains only the given key-value pairs."""
     return native.compiled.encode_pairs(pairs, _KVS, keys_only)

@@ -1,10 +1,10 @@
-"""Reads keys at one revision, in pieces, so that nobody holds the machine's lock for long.
+"""Reads keys at a fixed revision in chunks, so that the state machine lock is never held for long.
 
-`apply` holds the lock already, and uses a `View` without one. The reading methods of the machine use a `PinnedView`. It
-takes the lock for each piece, and keeps the store from removing versions until it is closed.
+`apply` already holds the lock and uses a `KvView` without one. The state machine's read methods use a `PinnedView`,
+which acquires the lock for each chunk and prevents compaction from removing versions until it is closed.
 
-The functions `change…` read the history: for watches that resume, and for a reader that brings up to date what it has
-read."""
+`read_events_since` and `read_changed_keys` read the history, for resuming watches and for readers that need to bring an
+earlier result up to date."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ _KEY_VALUE_OVERHEAD_BYTES: Final = 32
 
 
 class View:
-    """The present state of the store. Within a write, it includes the effect of that write. The errors are those of
-    etcd's mvcc."""
+    """Read view of the current state of the key-value store. Inside a write, it includes that write's changes. Raises
+    the same errors as etcd's mvcc package."""
 
     def __init__(self, store: KvStore, lock: AbstractContextManager[object] = NO_LOCK) -> None:
         self._store = store
         self._lock = lock
         self.budget_bytes = bounds.RANGE_RESPONSE_BYTES_MAX
-        """The bytes that are left for the answers to one request."""
+        """Bytes remaining in the response size limit of the current request."""
 
     @property
     def revision(self) -> int:
-        """The current revision for this view."""
+        """Returns the current revision as seen by this view."""
         return self._store.read_revision
 
     @property
@@ -45,7 +45,8 @@ class View:
         return self._store.compacted
 
     def at(self, revision: int) -> int:
-        """The revision that a request asks for (<= 0: the current one). Raises OutOfRange."""
+        """Returns the revision to read at for a requested `revision`, where 0 or less means the current one. Raises
+        OutOfRange for a future or compacted revision."""
         if revision > self.revision:
             raise errors.future_revision()
         if revision <= 0:
@@ -57,8 +58,8 @@ class View:
     def pieces(
         self, key: bytes, range_end: bytes, revision: int, *, heads: bool = False, keys_max: int = 0
     ) -> Iterator[list[Pair]]:
-        """Yields the keys of a range, with the versions that were valid at `revision`, in key order. With `heads`,
-        their values may be UNREAD."""
+        """Yields the keys of a range with their versions at `revision`, in chunks and in key order. With `skip_values`,
+        values may be `UNREAD`."""
         keys = self._store.keys
         if not range_end:
             version = keys.at(key, revision, self._lock, heads=heads)
@@ -79,8 +80,10 @@ class View:
         heads: bool = False,
         may_be_many: bool = True,
     ) -> list[Pair]:
-        """The first `limit` keys of a range with their versions; 0: all. If they may not be many, it raises
-        ResourceExhausted as soon as an answer with all of them would be too large without any value."""
+        """Returns the first `limit` keys of a range with their versions, or all keys if `limit` is 0.
+
+        Unless `allow_oversized` is set, raises ResourceExhausted as soon as the keys would exceed the response size
+        limit even without their values."""
         pairs: list[Pair] = []
         keys_max = min(limit, bounds.KV_PIECE_KEYS)
         for piece in self.pieces(key, range_end, revision, heads=heads, keys_max=keys_max):
@@ -92,20 +95,22 @@ class View:
         return pairs
 
     def count(self, key: bytes, range_end: bytes, revision: int) -> int:
-        """The number of keys in a range at `revision`. If the store cannot tell, it walks over them."""
+        """Returns the number of keys in a range at `revision`. Falls back to a scan if the backend cannot count
+        them."""
         counted = self._store.keys.count(Span(key, range_end), revision, self._lock) if range_end else None
         if counted is None:
             return sum(map(len, self.pieces(key, range_end, revision, heads=True)))
         return counted
 
     def read(self, pairs: list[Pair]) -> Iterator[Pair]:
-        """Yields these pairs with their values, which are read only then."""
+        """Yields `pairs` with their values, loading the values lazily."""
         return self._store.keys.whole(pairs)
 
     def answer(self, pairs: list[Pair], *, keys_only: bool = False) -> Iterator[Pair]:
-        """Yields these pairs for the answer. It reads the values that are still UNREAD one by one, because all of them
-        may be more than the memory holds. Raises ResourceExhausted as soon as the answers to one request pass
-        RANGE_RESPONSE_BYTES_MAX."""
+        """Yields `pairs` for a response and counts them against the response size limit.
+
+        Loads `UNREAD` values lazily, because they may not all fit in memory. Raises ResourceExhausted as soon as the
+        responses to one request exceed `RANGE_RESPONSE_BYTES_MAX`."""
         for key, version in pairs if keys_only else self.read(pairs):
             self.budget_bytes -= len(key) + _KEY_VALUE_OVERHEAD_BYTES
             if not keys_only:
@@ -116,7 +121,7 @@ class View:
 
 
 class PinnedView(View):
-    """The store at the revision at which the view was made. For any thread. It must be closed."""
+    """Read view fixed at the revision at which it was created. Usable from any thread. Must be closed."""
 
     def __init__(self, store: KvStore, lock: AbstractContextManager[object]) -> None:
         super().__init__(store, lock)
@@ -139,9 +144,11 @@ class PinnedView(View):
 
 
 def read_range(view: View, request: rpc_pb2.RangeRequest, *, may_cut: bool = False) -> rpc_pb2.RangeResponse:
-    """Answers etcd's Range request (etcdserver/apply.go). Filters and sorting come before the limit, and `count` is
-    that of the whole range. Raises ResourceExhausted if the answer would pass RANGE_RESPONSE_BYTES_MAX. `may_cut`: if
-    the keys are in order, it has fewer of them instead, up to RANGE_CUT_BYTES, and `more`."""
+    """Executes an etcd Range request (etcdserver/apply.go). Filters and sorting apply before the limit, and `count`
+    covers the whole range.
+
+    Raises ResourceExhausted if the response would exceed `RANGE_RESPONSE_BYTES_MAX`. With `allow_truncation`, an
+    unsorted and unfiltered read is instead truncated at `RANGE_CUT_BYTES` and sets `more`."""
     response = rpc_pb2.RangeResponse()
     response.header.revision = view.revision
     may_cut = may_cut and is_in_order(request)
@@ -151,7 +158,7 @@ def read_range(view: View, request: rpc_pb2.RangeRequest, *, may_cut: bool = Fal
     found: list[Pair] = []
     try:
         for pair in view.answer(pairs, keys_only=keys_only):
-            found.append(pair)  # noqa: PERF402  (those before an error count)
+            found.append(pair)  # noqa: PERF402  (keep the pairs read before an error)
     except ResourceExhausted:
         if not (may_cut and found):
             raise
@@ -161,7 +168,8 @@ def read_range(view: View, request: rpc_pb2.RangeRequest, *, may_cut: bool = Fal
 
 
 def choose_range(view: View, request: rpc_pb2.RangeRequest, response: rpc_pb2.RangeResponse) -> list[Pair]:
-    """The keys for the answer to a Range request, whose values may be UNREAD. Sets `count` and `more` of the answer."""
+    """Returns the key-version pairs for a Range request, and sets `count` and `more` in `response`. Values may be
+    `UNREAD`."""
     revision = view.at(request.revision)
     key, range_end = request.key, request.range_end
     if request.count_only:
@@ -169,7 +177,7 @@ def choose_range(view: View, request: rpc_pb2.RangeRequest, response: rpc_pb2.Ra
         return []
     fetch = request.limit + 1 if request.limit > 0 and not _needs_all(request) else 0
     pairs = view.pairs(key, range_end, revision, fetch, heads=True, may_be_many=not is_in_order(request))
-    # If there are fewer pairs than were asked for, they are all there is.
+    # Fewer pairs than requested means that the whole range was read.
     response.count = view.count(key, range_end, revision) if 0 < fetch <= len(pairs) else len(pairs)
     pairs = _filtered(pairs, request)
     response.more = 0 < request.limit < len(pairs)
@@ -181,7 +189,8 @@ def choose_range(view: View, request: rpc_pb2.RangeRequest, response: rpc_pb2.Ra
 
 
 def is_in_order(request: rpc_pb2.RangeRequest) -> bool:
-    """Whether the answer has the keys of the range as they follow each other, up to the limit."""
+    """Returns whether a Range request returns consecutive keys in key order up to its limit, without sorting or
+    filtering."""
     return request.sort_target == rpc_pb2.RangeRequest.KEY and not _needs_all(request)
 
 
@@ -208,8 +217,8 @@ def _filtered(pairs: list[Pair], request: rpc_pb2.RangeRequest) -> list[Pair]:
 
 
 def _sorted_by_value(view: View, pairs: list[Pair], request: rpc_pb2.RangeRequest) -> list[Pair]:
-    """Sorts by value. Pairs behind the limit are dropped on the way, because all values may be more than the memory
-    holds."""
+    """Sorts pairs by value. Pairs beyond the limit are dropped while reading, because the values may not all fit in
+    memory."""
     is_cut = 0 < request.limit < len(pairs)
     found: list[Pair] = []
     size, size_max = 0, bounds.RANGE_RESPONSE_BYTES_MAX
@@ -228,7 +237,7 @@ def _sorted_by_value(view: View, pairs: list[Pair], request: rpc_pb2.RangeReques
 
 
 def _sorted(pairs: list[Pair], request: rpc_pb2.RangeRequest) -> list[Pair]:
-    """Sorts as etcd does. A target other than KEY without an order means ascending. Equal items stay in key order."""
+    """Sorts pairs as etcd does. A target other than KEY with no sort order means ascending. Ties stay in key order."""
     order, target = request.sort_order, request.sort_target
     if order == rpc_pb2.RangeRequest.NONE and target != rpc_pb2.RangeRequest.KEY:
         order = rpc_pb2.RangeRequest.ASCEND
@@ -249,24 +258,25 @@ def _sorted(pairs: list[Pair], request: rpc_pb2.RangeRequest) -> list[Pair]:
 
 
 class LargeRange:
-    """Reads a range whose answer takes more memory than one reader may have. For any thread, one at a time. It must be
-    closed.
+    """Streams a Range response that exceeds the memory limit for one reader. Usable from any thread, but not
+    concurrently. Must be closed.
 
-    The answer is one message, whose size has to be known before its first byte. So the range is read twice, in pieces:
-    once for the size, and once for the answer. Meanwhile no compaction removes what belongs to it."""
+    The response is a single message whose size must be known before its first byte is sent. The range is therefore read
+    twice in chunks: once for the size and once for the content. Its versions are protected from compaction until the
+    reader is closed."""
 
     def __init__(self, store: KvStore, lock: AbstractContextManager[object], request: rpc_pb2.RangeRequest) -> None:
         self._view = PinnedView(store, lock)
         self._request = request
         self._chosen: list[Pair] | None = None
-        """The keys, if their order or a filter needs all of them at once."""
+        """The selected keys, if sorting or filtering requires all of them up front."""
         self._pairs: Iterator[Pair] = iter(())
         self._together = 1
-        """The number of keys in the next piece."""
+        """Number of keys in the next chunk."""
         self.close = self._view.close
 
     def begin(self) -> rpc_pb2.RangeResponse:
-        """The answer without its keys. Raises what `read_range` raises."""
+        """Starts the read and returns the response without its keys. Raises the same errors as `read_range`."""
         view, request, response = self._view, self._request, rpc_pb2.RangeResponse()
         response.header.revision = view.revision
         if is_in_order(request):
@@ -278,7 +288,7 @@ class LargeRange:
         return response
 
     def rewind(self) -> None:
-        """Begin again with the first piece."""
+        """Restarts reading from the first chunk."""
         self._pairs, self._together = self._walk(), 1
 
     def _walk(self) -> Iterator[Pair]:
@@ -289,7 +299,7 @@ class LargeRange:
         return islice(chain.from_iterable(pieces), request.limit or None)
 
     def piece(self) -> bytes:
-        """The next keys, encoded as a part of a RangeResponse; empty: there are no more."""
+        """Returns the next keys, encoded as a fragment of a RangeResponse, or empty bytes at the end."""
         keys_only = self._request.keys_only
         some = list(islice(self._pairs, self._together))
         piece = encoded(some if keys_only else list(self._view.read(some)), keys_only=keys_only)
@@ -301,12 +311,14 @@ class LargeRange:
 def changes_since(
     store: KvStore, revision: int, key: bytes, range_end: bytes, changes_max: int
 ) -> tuple[list[KvChanges], int, int] | None:
-    """Returns the events from `revision` on, the revision with which to continue, and the last one that it looked
-    for. For any thread that does not hold the machine's lock. None: call `delete_some` first, as long as it has
-    anything to do. Raises OutOfRange below the compacted revision.
+    """Returns the watch events in a key range from `revision` on, the revision to continue from, and the store's
+    revision at the time of the call.
 
-    Looks at about `changes_max` changes. Each revision is complete.
-    """
+    Returns None while a deferred deletion is pending: call `run_deletion_step` until it has no more work, then retry.
+    Raises OutOfRange if `revision` has been compacted.
+
+    Scans about `changes_max` changes and never splits a revision. May be called from any thread that does not hold the
+    state machine lock."""
     lock = store.locks[0]
     with lock:
         stored, until, compacted = store.stored, store.revision, store.compacted
@@ -323,14 +335,14 @@ def changes_since(
     found: list[KvChanges] = []
     following, span = max(revision, 1), Span(key, range_end or key + b"\0")
     for main, changes in of_revisions:
-        if main > until:  # a large deletion may have begun since, of which only a part is there
+        if main > until:  # a large deletion may have started since and be only partly applied
             goes_on = False
             break
         wanted = [change for change in changes if span.has(change.key)]
         if main == compacted:
             wanted = _survivors(wanted)
         if wanted:
-            # etcd reads prev_kv at the revision before. For the compacted revision, that one is gone.
+            # etcd reads prev_kv at the preceding revision, which no longer exists for the compacted revision.
             make = partial(events_of, wanted, stored, main > compacted)
             found.append(KvChanges(main, make, len(wanted)))
         following = main + 1
@@ -340,9 +352,11 @@ def changes_since(
 
 
 def changed_between(store: KvStore, after: int, until: int) -> dict[bytes, Version | None] | None:
-    """The keys that have changed after one revision, up to another one that is applied already, and their newest
-    versions there. The values may be UNREAD. None: a large deletion of that time is not carried out yet. For any
-    thread that does not hold the machine's lock. The caller keeps the first revision from being compacted."""
+    """Returns the keys changed after revision `after` up to the applied revision `until`, with their latest versions in
+    that interval. Values may be `UNREAD`.
+
+    Returns None if a deferred deletion in that interval is unfinished. May be called from any thread that does not hold
+    the state machine lock. The caller must protect `after` from compaction."""
     lock = store.locks[0]
     with lock:
         if not store.has_stored(until):
@@ -351,7 +365,8 @@ def changed_between(store: KvStore, after: int, until: int) -> dict[bytes, Versi
     changed: dict[bytes, Version | None] = {}
     following, goes_on = after + 1, True
     while goes_on and following <= until:
-        # Each revision has a change, so this does not begin the next one. That may be a deletion of a million keys.
+        # Every revision has at least one change, so this limit stops before the revision after `until`, which may
+        # delete a million keys.
         most = min(until - following + 1, bounds.KV_EVENTS_PAGE_CHANGES_MAX)
         found, goes_on = stored.changes(following, most, lock)
         for main, changes in found:
@@ -361,6 +376,6 @@ def changed_between(store: KvStore, after: int, until: int) -> dict[bytes, Versi
 
 
 def _survivors(changes: list[Change]) -> list[Change]:
-    """The last change of each key at the compacted revision. The compaction has removed the others."""
+    """Returns the last change of each key at the compacted revision. Compaction has removed the earlier ones."""
     last = {change.key: change.version.sub for change in changes}
     return [change for change in changes if last[change.key] == change.version.sub]

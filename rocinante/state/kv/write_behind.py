@@ -1,8 +1,7 @@
-"""The work on the disk, behind the log: changes of keys are written in large batches, and versions are removed after a
-compaction.
+"""Write-behind disk I/O for the key-value store: flushes key changes in large batches and removes compacted versions.
 
-The thread that applies entries adds changes. One other thread at a time does the work, without a lock. Each number is
-changed by only one of the two."""
+The apply thread queues changes. One other thread at a time performs the I/O, without a lock. Each counter is modified
+by only one of the two threads."""
 
 from __future__ import annotations
 
@@ -18,14 +17,14 @@ from rocinante.state.kv.versions import Change, Pair
 
 _RECLAIM_BYTES: Final = 64 * MIB
 _RECLAIM_SHARE: Final = 4
-"""Disk space of removed versions is given back once they took _RECLAIM_BYTES, and at least the size of all keys divided
-by this."""
+"""Disk space is reclaimed once the removed versions total at least `_RECLAIM_BYTES_MIN` and at least 1/N of the size of
+all keys."""
 _BLOCKS_TOGETHER: Final = 256
-"""The blocks of keys whose disk space is given back in one step."""
+"""Number of key blocks whose disk space is reclaimed in one step."""
 
 
 class _Taken(NamedTuple):
-    """Whole revisions that are being written in several parts."""
+    """A batch of complete revisions that is being flushed to disk in several parts."""
 
     items: int
     last: int
@@ -35,20 +34,20 @@ class _Taken(NamedTuple):
 
 
 class Backlog:
-    """Changes of keys that are not written yet."""
+    """Queue of key changes that have not been flushed to disk yet."""
 
     def __init__(self, records: Records, wake: Callable[[], None]) -> None:
-        """`wake` is called when there is enough to write."""
+        """Initializes an empty queue. `wake` is called when enough changes are queued to flush."""
         self._records, self._wake = records, wake
         self.written = 1
-        """The disk has everything up to this revision. It may also have records of later revisions, which are being
-        written or are left from before a restart. Nobody reads those."""
+        """All changes up to this revision are on disk. The disk may also hold records of later revisions, from a flush
+        in progress or from before a restart. Those are never read."""
         self._waiting: deque[tuple[int, list[Change], int]] = deque()
-        """(first revision, the changes of it and of the next ones, their size) in order."""
+        """Tuples of (first revision, changes of that and subsequent revisions, size in bytes), in order."""
         self.added_bytes = self._written_bytes = 0
-        """The size of all versions that ever came here, and of those that are on the disk."""
+        """Total size of all versions ever queued, and of those already flushed."""
         self._taken_bytes = 0
-        """The size of those that are being written."""
+        """Size of the versions that are currently being flushed."""
         self._taken: _Taken | None = None
         self._parts_written = 0
         self._loading: list[Change] = []
@@ -59,13 +58,13 @@ class Backlog:
 
     @property
     def waiting_bytes(self) -> int:
-        """The size of the changes that are not being written yet. A revision that deleted a million keys is written for
-        seconds, and nothing is gained if others wait for that."""
+        """Returns the size of the queued changes, excluding the batch being flushed. Flushing a revision that deleted a
+        million keys takes seconds, and there is no benefit in making other writes wait for it."""
         return self.size_bytes - self._taken_bytes
 
     def waiting(self) -> deque[tuple[int, list[Change], int]]:
-        """The changes that are not written yet, and maybe some that are: a copy, because the other thread takes changes
-        out. Read it before `written`."""
+        """Returns a copy of the unflushed changes, possibly including some that are already flushed. A copy is needed
+        because the disk thread removes items. Call this before reading `flushed_revision`."""
         return self._waiting.copy()
 
     def add(self, revision: int, changes: list[Change], size_bytes: int) -> None:
@@ -75,16 +74,16 @@ class Backlog:
             self._wake()
 
     def write_some(self) -> bool:
-        """Writes a part of the changes to the disk (about 5 ms). Returns whether there were any."""
+        """Flushes part of the queued changes to disk (about 5 ms). Returns whether there were any."""
         taken, self._taken = self._taken or self._take(), None
         if taken is None:
             return False
-        self._records.stored.write(next(taken.parts, []))  # after a failure, the next call begins with the first part
+        self._records.stored.write(next(taken.parts, []))  # after a failure, the next call restarts the batch
         self._parts_written += 1
         if self._parts_written < taken.parts_count:
             self._taken = taken
             return True
-        self.written = taken.last  # set before the changes leave the queue: see `waiting`
+        self.written = taken.last  # must be set before dequeuing; see `copy_queue`
         for _ in range(taken.items):
             self._waiting.popleft()
         self._written_bytes += taken.size_bytes
@@ -92,7 +91,7 @@ class Backlog:
         return True
 
     def _take(self) -> _Taken | None:
-        """Takes the next revisions to write. A large one may be a million changes."""
+        """Builds the next batch of revisions to flush. A single revision may have a million changes."""
         waiting = self._waiting
         together: list[Change] = []
         items = size = 0
@@ -112,7 +111,7 @@ class Backlog:
             self._records.stored.write(items)
 
     def awaits(self, revision: int) -> bool:
-        """Whether there are changes up to this revision that are not written yet."""
+        """Returns whether any changes up to `revision` are still unflushed."""
         return self.written < revision and bool(self._waiting) and self._waiting[0][0] <= revision
 
     def write_until(self, revision: int) -> None:
@@ -120,7 +119,7 @@ class Backlog:
             self.write_some()
 
     def versions(self, first: int, last: int) -> Iterator[Pair]:
-        """All versions of these revisions in order, those too that still wait."""
+        """Yields all versions of the revisions from `first` to `last` in order, including unflushed ones."""
         while first <= last:
             waiting = self.waiting()
             written = min(self.written, last)
@@ -136,48 +135,49 @@ class Backlog:
     # --- loading a snapshot
 
     def load(self, changes: list[Change], size_bytes: int) -> None:
-        """Writes changes of any revisions, many at a time."""
+        """Buffers changes loaded from a snapshot and writes them in batches. They may belong to any revisions."""
         self._loading += changes
         self.added_bytes += size_bytes
         if self.size_bytes >= bounds.KV_TOGETHER_BYTES or len(self._loading) >= bounds.KV_WRITE_CHANGES:
             self.loaded()
 
     def loaded(self) -> None:
-        """Writes the rest."""
+        """Writes the remaining changes buffered by `load_changes`."""
         self._write(self._loading)
         self._loading, self._written_bytes = [], self.added_bytes
 
     def begin(self, revision: int, size_bytes: int) -> None:
-        """The disk has everything up to this revision, with this size."""
+        """Resets the counters to reflect a disk that holds all changes up to `revision`, with a total size of
+        `size_bytes`."""
         self.written = revision
         self.added_bytes = self._written_bytes = size_bytes
 
 
 class Sweeper:
-    """Removes versions of keys from the disk after a compaction, and gives their space back."""
+    """Removes compacted key versions from disk and reclaims their space."""
 
     def __init__(self, records: Records, wake: Callable[[], None]) -> None:
-        """`wake` is called when there is something to remove."""
+        """Initializes the compactor. `wake` is called when there are versions to remove."""
         self._records, self._wake = records, wake
         self.swept = 0
-        """The last compaction that was carried out."""
+        """Revision of the last compaction completed on disk."""
         self._buried = self._may_bury = 0
-        """Deletions are removed up to the first revision; they may be removed up to the second one."""
+        """Tombstones have been removed up to `_purged_before`, and may be removed up to `_purge_limit`."""
         self._following = Records.sweep_start(0)
         self._limits: tuple[int, int] | None = None
-        """The limits of the present sweep. It removes the versions that this compaction made unreachable, and the
-        deletions before this revision."""
+        """Limits of the current pass: the compaction revision whose unreachable versions it removes, and the revision
+        before which it removes tombstones."""
         self.freed_bytes = self._reclaimed_bytes = 0
-        """The size of all versions that were ever removed, and of those whose space was given back."""
+        """Total size of all versions ever removed, and of those whose space has been reclaimed."""
 
     @property
     def allowed(self) -> int:
-        """The compaction that may be carried out on the disk: nobody reads older revisions, not even after a
+        """Returns the revision up to which the disk may be compacted. No reader needs older revisions, even after a
         restart."""
         return self._records.compacted
 
     def begin(self, compacted: int) -> None:
-        """Continues with what is on the disk."""
+        """Initializes the compaction state from the existing on-disk store."""
         self._records.compacted = max(0, compacted)
         self.freed_bytes = self._reclaimed_bytes = self._records.freed_bytes()
 
@@ -187,7 +187,7 @@ class Sweeper:
             self._wake()
 
     def sweep_some(self) -> bool:
-        """Carries out a part of the last allowed compaction. Returns whether there was anything to do."""
+        """Runs one step of the latest allowed compaction. Returns whether there was any work."""
         allowed, may_bury = self._limits or (self.allowed, self._may_bury)
         if self.swept >= allowed and self._buried >= may_bury:
             return False
@@ -201,21 +201,23 @@ class Sweeper:
 
     @property
     def is_behind(self) -> bool:
-        """Whether another compaction waits for the present one."""
+        """Returns whether a newer compaction is waiting for the current pass to finish."""
         return self._limits is not None and self._limits[0] < self.allowed
 
     def settle(self, revision: int) -> None:
-        """Returns when everything up to this revision, and every removal, is synced."""
+        """Blocks until all changes up to `revision` and all removals are synced to disk."""
         swept = self.swept
         self._records.settle(revision)
         self._may_bury = swept
 
     def is_reclaimable(self, size_bytes: int) -> bool:
-        """Whether enough was removed to call `reclaim`. `size_bytes` is the size of all keys."""
+        """Returns whether enough data has been removed to make `reclaim_space` worthwhile. `size_bytes` is the size of
+        all keys."""
         freed = self.freed_bytes - self._reclaimed_bytes
         return freed >= _RECLAIM_BYTES and freed >= size_bytes // _RECLAIM_SHARE
 
     def reclaim(self, blocks: Sequence[bytes]) -> Iterator[None]:
-        """Gives back the disk space of removed versions, in steps. `blocks` are the names of the blocks of keys."""
+        """Incrementally frees the disk space of removed versions. `block_start_keys` has the start key of each block of
+        the keyspace."""
         self._reclaimed_bytes = self.freed_bytes
         return self._records.reclaim(self.swept, blocks[_BLOCKS_TOGETHER::_BLOCKS_TOGETHER])

@@ -1,8 +1,8 @@
-"""Carries out the writing requests of etcd's KV service, and transactions (etcdserver/apply.go). Each takes effect
-completely, or raises an error and changes nothing.
+"""Executes the write requests and transactions of etcd's KV service (etcdserver/apply.go). Each request is atomic: it
+either takes full effect, or raises an error and changes nothing.
 
-All comparisons of a transaction, also those of nested ones, see the state before it. Each operation sees the effect of
-the operations before it."""
+All comparisons of a transaction, including those of nested transactions, see the state before the transaction. Each
+operation sees the effects of the preceding operations."""
 
 from __future__ import annotations
 
@@ -28,19 +28,20 @@ _COMPARED: Final = {
     rpc_pb2.Compare.VALUE: ("value", "value"),
     rpc_pb2.Compare.LEASE: ("lease", "lease"),
 }
-"""The field of a Version that is compared, and the one that has the operand, by the target of a comparison."""
+"""Maps a comparison target to the `Version` field to compare and the Compare field that holds the operand."""
 
 
 class Chosen(NamedTuple):
-    """A transaction whose branch is chosen."""
+    """The branch of a transaction that its comparisons selected."""
 
     succeeded: bool
     operations: list[Operation]
-    """In place of a nested transaction, it has another `Chosen`."""
+    """A nested transaction is replaced by its own selected `TxnBranch`."""
 
 
 def choose(view: View, request: rpc_pb2.TxnRequest) -> Chosen:
-    """Evaluates the comparisons, and those of the nested transactions in the chosen branch."""
+    """Evaluates a transaction's comparisons and returns the selected branch, with nested transactions resolved
+    recursively."""
     succeeded = all(_holds(view, compare) for compare in request.compare)
     operations: list[Operation] = []
     for operation in request.success if succeeded else request.failure:
@@ -53,13 +54,13 @@ def choose(view: View, request: rpc_pb2.TxnRequest) -> Chosen:
 
 
 def no_lease(_identifier: int) -> None:
-    """The check for a store without leases."""
+    """Raises NotFound for any lease ID. This is the lease check for a store without leases."""
     raise errors.lease_not_found()
 
 
 def check_chosen(view: View, chosen: Chosen, check_lease: Callable[[int], None] = no_lease) -> None:
-    """Raises an error if the state does not allow the operations, before anything is changed. It checks first all puts,
-    then all ranges."""
+    """Validates the operations of a branch against the current state before anything is changed. Checks all puts first,
+    then all ranges, and raises the first error."""
     revisions: list[int] = []
     for kind, request in flat(chosen):
         if kind == PUT:
@@ -74,12 +75,12 @@ def check_chosen(view: View, chosen: Chosen, check_lease: Callable[[int], None] 
 
 
 def is_single_write(chosen: Chosen) -> bool:
-    """Whether only one of the operations may change something."""
+    """Returns whether exactly one operation in a transaction branch is a write."""
     return sum([kind != RANGE for kind, _ in flat(chosen)]) == 1
 
 
 def check_put_state(view: View, request: rpc_pb2.PutRequest, check_lease: Callable[[int], None]) -> None:
-    """A put that keeps the key's value or lease needs an existing key. A put with a lease needs an existing lease."""
+    """Raises an error if a put keeps the value or lease of a missing key, or refers to a lease that does not exist."""
     if (request.ignore_value or request.ignore_lease) and not view.count(request.key, b"", view.revision):
         raise errors.key_not_found()
     if request.lease:
@@ -87,7 +88,7 @@ def check_put_state(view: View, request: rpc_pb2.PutRequest, check_lease: Callab
 
 
 def flat(chosen: Chosen) -> Iterator[Operation]:
-    """The operations in order, with those of nested transactions instead of these."""
+    """Yields the operations of a branch in order, expanding nested transactions in place."""
     for operation in chosen.operations:
         if operation[0] == TXN:
             yield from flat(operation[1])
@@ -96,13 +97,13 @@ def flat(chosen: Chosen) -> Iterator[Operation]:
 
 
 PutAll = Callable[[Sequence[rpc_pb2.PutRequest], Sequence[rpc_pb2.PutResponse]], None]
-"""Carries out puts of different keys, and fills in their responses."""
+"""Executes puts of distinct keys and fills in their responses."""
 Delete = Callable[[rpc_pb2.DeleteRangeRequest], rpc_pb2.DeleteRangeResponse]
 
 
 def run(view: View, chosen: Chosen, put_all: PutAll | None, delete: Delete | None) -> rpc_pb2.TxnResponse:
-    """Carries out the chosen operations in order, and puts that follow on each other at once. `put_all` and `delete`
-    may be None if the transaction only reads."""
+    """Executes the operations of a transaction branch in order, batching consecutive puts. `put_many` and `delete` may
+    be None for a read-only transaction."""
     response = rpc_pb2.TxnResponse(header=rpc_pb2.ResponseHeader(), succeeded=chosen.succeeded)
     add = response.responses.add
     for kind, operations in groupby(chosen.operations, itemgetter(0)):
@@ -123,8 +124,8 @@ def run(view: View, chosen: Chosen, put_all: PutAll | None, delete: Delete | Non
 
 
 def _holds(view: View, compare: rpc_pb2.Compare) -> bool:
-    """Whether a comparison is true. For a range, it must be true for each key. The comparison of a value is never true
-    for a missing key."""
+    """Returns whether a transaction comparison is true. For a range, it must be true for every key. A value comparison
+    is always false for a missing key."""
     found = False
     heads = compare.target != rpc_pb2.Compare.VALUE
     for piece in view.pieces(compare.key, compare.range_end, view.revision, heads=heads):
@@ -137,21 +138,23 @@ def _holds(view: View, compare: rpc_pb2.Compare) -> bool:
 
 
 def _compare(compare: rpc_pb2.Compare, version: Version) -> bool:
-    """Compares one version, as etcd's compareKV does. A missing operand counts as zero. An unknown target counts as
-    equal, and an unknown result as true."""
+    """Evaluates a comparison against one version, like etcd's compareKV. A missing operand is treated as zero, an
+    unknown target as equal, and an unknown operator as true."""
     name = _COMPARED.get(compare.target)
     found, operand = (getattr(version, name[0]), getattr(compare, name[1])) if name else (0, 0)
     return not 0 <= compare.result < len(HOLDS) or HOLDS[compare.result](found, operand)
 
 
 def refuse_values(_body: object) -> NoReturn:
-    """Carries out KV_REFUSED."""
+    """Applies a `KV_REFUSED` command by raising `response_too_large`."""
     raise errors.response_too_large()
 
 
 class KvWriter:
-    """Every request method returns the response, whose header has only `revision`, and the events (None: nothing
-    changed). `compact` returns the response alone, and `drop` the events."""
+    """Applies etcd KV write requests to a `KvStore`.
+
+    `put`, `delete` and `txn` return the response, whose header has only `revision` set, and the events (None if nothing
+    changed). `compact` returns only the response, and `delete_existing` only the events."""
 
     def __init__(
         self,
@@ -160,14 +163,16 @@ class KvWriter:
         aside: AbstractContextManager[object],
         check_lease: Callable[[int], None] = no_lease,
     ) -> None:
-        """`aside` is entered while much is prepared and nothing is changed. `check_lease` raises NotFound."""
+        """Initializes the writer. The context manager `unlocked` is entered during lengthy preparation that changes
+        nothing. `check_lease` must raise NotFound for an unknown lease."""
         self._check_lease = check_lease
         self._store = store
         self.rules = rules
         self._aside = aside
 
     def put(self, request: rpc_pb2.PutRequest) -> tuple[rpc_pb2.PutResponse, KvChanges | None]:
-        """Raises InvalidArgument, and NotFound if the lease or the previous version does not exist."""
+        """Applies a Put request. Raises InvalidArgument if it is invalid or needs a previous version that does not
+        exist, and NotFound for an unknown lease."""
         validation.check_put(request, self.rules)
         if request.lease:
             self._check_lease(request.lease)
@@ -176,13 +181,15 @@ class KvWriter:
         return response, self._store.commit()
 
     def delete(self, request: rpc_pb2.DeleteRangeRequest) -> tuple[rpc_pb2.DeleteRangeResponse, KvChanges | None]:
-        """Raises InvalidArgument, and ResourceExhausted if the previous values are too large for an answer."""
+        """Applies a DeleteRange request. Raises InvalidArgument if it is invalid, and ResourceExhausted if the previous
+        values are too large for a response."""
         validation.check_delete(request)
         response = self._delete(View(self._store), request, is_single=True)
         return response, self._store.commit()
 
     def txn(self, request: rpc_pb2.TxnRequest) -> tuple[rpc_pb2.TxnResponse, KvChanges | None]:
-        """Raises InvalidArgument, NotFound if a lease does not exist, OutOfRange, ResourceExhausted."""
+        """Applies a Txn request atomically. Raises InvalidArgument, NotFound (unknown lease), OutOfRange or
+        ResourceExhausted."""
         validation.check_txn(request, self.rules)
         view = View(self._store)
         chosen = choose(view, request)
@@ -199,13 +206,13 @@ class KvWriter:
         return response, changes
 
     def compact(self, request: rpc_pb2.CompactionRequest) -> rpc_pb2.CompactionResponse:
-        """Raises OutOfRange if the revision was compacted already, or is in the future."""
+        """Applies a Compaction request. Raises OutOfRange if the revision is already compacted or in the future."""
         validation.check_compact(request)
         self._store.compact(request.revision)
         return rpc_pb2.CompactionResponse(header=rpc_pb2.ResponseHeader(revision=self._store.revision))
 
     def drop(self, keys: list[bytes]) -> KvChanges | None:
-        """Deletes these keys, which exist and are in order, in one revision."""
+        """Deletes `keys` in a single revision. They must exist and be sorted."""
         self._store.delete_keys(keys, self._aside)
         return self._store.commit()
 
@@ -234,7 +241,8 @@ class KvWriter:
     def _delete(
         self, view: View, request: rpc_pb2.DeleteRangeRequest, *, is_single: bool
     ) -> rpc_pb2.DeleteRangeResponse:
-        """`is_single` says that this write changes nothing else."""
+        """Deletes the requested range without committing. `is_only_write` means that the current write changes nothing
+        else."""
         response = rpc_pb2.DeleteRangeResponse()
         aside = self._aside if is_single and request.range_end else None
         if request.prev_kv:

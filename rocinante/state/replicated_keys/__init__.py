@@ -1,8 +1,11 @@
-"""Linked keys: the keys under prefixes that linked datacenters share. Each datacenter may write them. PURE.
+"""Replicated keys: keys under prefixes that are shared between linked datacenters, each of which may write them.
+Performs no I/O.
 
-`keys.py` has the rules · `prefix.py` remembers the writes and deletions under one prefix · `writes.py` has the stamps
-of writes, and encodes them for other datacenters · `export.py` collects what they are sent · `snapshot_format.py` encodes all
-of it for a snapshot.
+- `keys.py`: conflict resolution.
+- `prefix.py`: the stamps and tombstones under one prefix.
+- `writes.py`: write stamps, and the encoding of writes for other datacenters.
+- `export.py`: collects the data to send to other datacenters.
+- `snapshot_format.py`: snapshot encoding.
 """
 
 __all__: list[str] = []

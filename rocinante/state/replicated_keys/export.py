@@ -1,4 +1,4 @@
-"""Collects the linked keys for other datacenters: their changes, or everything under a prefix."""
+"""Exports replicated keys to other datacenters, either as incremental changes or as a full sync of a prefix."""
 
 from __future__ import annotations
 
@@ -14,33 +14,37 @@ from rocinante.state.replicated_keys.keys import LinkedKeys
 from rocinante.state.replicated_keys.writes import ENTRY_BYTES_BESIDE, Frame, KeyEntry, KeyWrites, Stamp, Told, unpack
 
 PIECE_BYTES: Final = 1024 * 1024
-"""A piece ends after the key with which it passes this size."""
+"""A full-sync chunk ends after the key that takes it past this size."""
 Seen = dict[bytes, dict[int, int]]
-"""For each prefix and writer, up to which of its writes everything was sent."""
+"""For each prefix and writer, the sequence number up to which all writes have been sent."""
 
 
 class KeyPiece(NamedTuple):
-    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
-    """The applied log index at which the piece was read."""
+    """One chunk of a full sync of replicated keys."""
+    index: int  # type: ignore[assignment]  # shadows the unused tuple.index
+    """The applied log index at which the chunk was read."""
     frame: Frame
 
 
 class Rest:
-    """Many deletions, which are sent a few at a time beside all later changes. Otherwise these would have to wait, and
-    so would all writers of the other datacenter, which applies a message at once."""
+    """Queue of large deletions that are sent in small batches, interleaved with later changes.
+
+    Sending them all at once would delay later changes, and would block all writers in the receiving datacenter, which
+    applies each message in one step."""
 
     def __init__(self) -> None:
         self._left: deque[Iterator[Frame]] = deque()
 
     def __bool__(self) -> bool:
-        """Whether some of them may be left."""
+        """Returns whether any deletions may still be queued."""
         return bool(self._left)
 
     def add(self, frames: Iterator[Frame]) -> None:
         self._left.append(frames)
 
     def take(self) -> Frame | None:
-        """The next ones. None: there are no more. Raises OutOfRange if this node no longer knows them."""
+        """Returns the next frame of deletions, or None if the backlog is empty. Raises OutOfRange if they are no longer
+        available on this node."""
         while self._left:
             if (frame := next(self._left[0], None)) is not None:
                 return frame
@@ -51,9 +55,10 @@ class Rest:
 def frames_of(
     writes: Iterable[KeyWrites], prefixes: Collection[bytes], seen: Seen, writers: Mapping[int, str], rest: Rest
 ) -> list[Frame]:
-    """Frames with the writes under these prefixes. `writers` has the datacenter of each writer. Many deletions are
-    added to `rest` instead. The progress that the writes imply is added to `seen`; it may be sent only after all writes
-    before it, and after the rest."""
+    """Builds the frames for the writes under `prefixes`. `writers` maps each writer to its datacenter.
+
+    Large deletions are added to `backlog` instead. The progress implied by the writes is merged into `seen`, and must
+    not be sent until all earlier writes and the backlog have been sent."""
     frames: list[Frame] = []
     for _, prefix, entries, known, floor, late in writes:
         if prefix not in prefixes:
@@ -75,7 +80,7 @@ def _divided(entries: Sequence[KeyEntry]) -> Iterator[Sequence[KeyEntry]]:
 
 
 def _named(frame: Frame, entries: Sequence[KeyEntry]) -> Frame:
-    """A frame with these entries, and with the names of their writers only."""
+    """Returns a copy of `frame` with the given entries and only their writers' datacenter names."""
     names = {entry.stamp.writer: frame.names[entry.stamp.writer] for entry in entries}
     return frame._replace(entries=entries, names=names)
 
@@ -92,17 +97,17 @@ def seen_frames(seen: Seen, keys: LinkedKeys) -> list[Frame]:
 
 
 class KeyTable:
-    """Reads all keys under one prefix, piece by piece. The caller holds the machine's lock.
+    """Reads all keys under one prefix in chunks for a full sync. The caller must hold the state machine lock.
 
-    First come the recorded deletions, then the keys in order. Each piece of keys says up to where each writer's writes
-    were known here when it was read. So a key that was written before that, and is missing in the piece, was
+    Tombstones come first, then the live keys in order. Each chunk of keys records how far each writer's writes were
+    known when it was read, so a key that was written before that point and is missing from the chunk has been
     deleted."""
 
     def __init__(self, store: KvStore, keys: LinkedKeys, prefix: bytes) -> None:
         self._store, self._keys = store, keys
         self._region = keys.regions[prefix]
         self.seen = self._seen()
-        """Up to which write of each writer the whole table is complete."""
+        """For each writer, the sequence number up to which the full sync is complete."""
         self._gone = [*self._region.dead.items(), *(item for bulk in self._region.bulks for item in bulk.dead.items())]
         self._first: bytes | None = prefix
 
@@ -110,8 +115,8 @@ class KeyTable:
         return self._region.seen | {self._keys.writer: self._keys.count}
 
     def read_ahead(self, lock: Lock) -> None:
-        """Has the system read the next keys from the disk, so that `piece` need not wait for it. Called without the
-        lock."""
+        """Warms the OS page cache with the next keys so that `read_chunk` does not block on disk I/O. Must be called
+        without the lock."""
         if self._gone or self._first is None:
             return
         keys, size = self._store.keys, 0
@@ -122,7 +127,7 @@ class KeyTable:
                 break
 
     def piece(self, index: int) -> KeyPiece | None:
-        """The next piece. None: nothing follows. `index` is the last applied one."""
+        """Returns the next chunk of the full sync, or None at the end. `index` is the last applied log index."""
         region = self._region
         if self._gone:
             some, self._gone = self._gone[: bounds.KV_PIECE_KEYS], self._gone[bounds.KV_PIECE_KEYS :]

@@ -1,10 +1,10 @@
-"""The rules for linked keys.
+"""Conflict resolution for keys that are replicated between datacenters.
 
-Of all writes of a key, every datacenter keeps the one with the greatest stamp. Deletions are writes, too, but only a
-limited number of them stays on record. That is safe because each cluster remembers, for every other writer, up to which
-write it has compared that writer's writes with its own (docs/internals/decisions.md). If an older write arrives again,
-and its key is missing here, the key was deleted since. So the write is ignored, whichever datacenter sends it.
-"""
+For each key, every datacenter keeps the write with the greatest stamp. Deletions are writes too, but only a limited
+number of tombstones is retained. This is safe because each cluster tracks, for every other writer, the sequence number
+up to which it has merged that writer's writes (docs/internals/decisions.md). If an older write arrives again and its
+key is missing locally, the key has since been deleted. The write is therefore ignored, whichever datacenter sends
+it."""
 
 from __future__ import annotations
 
@@ -36,76 +36,77 @@ from rocinante.state.replicated_keys.writes import (
 from rocinante.state.versions import Rules
 
 _FROZEN_ENTRIES: Final = 4096
-"""After so many writes from other datacenters, the garbage collector is told to leave alone what they made. It stays
-for long, and to look at it again would stop the process for up to 150 ms while many keys arrive."""
+"""`gc.freeze` is called after this many writes from other datacenters. Their objects are long-lived, and rescanning
+them would pause the process for up to 150 ms during a large import."""
 DELETED: Final = -1
-"""The `size` of a side that deleted the key."""
+"""Value of `ConflictSide.size` for a write that deleted the key."""
 
 
 class Side(NamedTuple):
-    """One of two conflicting writes, which did not know of each other."""
+    """One of the two concurrent writes in a conflict."""
 
     datacenter: str
     ms: int
     value: bytes
-    """The beginning of the value, if it is long."""
+    """The written value, truncated if it is long."""
     size: int
-    """The size of the whole value; DELETED if the write deleted the key."""
+    """Size of the full value, or `DELETED_SIZE` if the write deleted the key."""
 
 
 class Conflict(NamedTuple):
+    """Two concurrent writes of different values to a replicated key, and which of them won."""
     key: bytes
     seen_ms: int
-    """The time at which this cluster found the conflict."""
+    """The time at which this cluster detected the conflict."""
     won: Side
     lost: Side
 
 
 class LinkedKeys:
+    """Replication state of the keys shared between datacenters. Stamps local writes and merges remote ones."""
     def __init__(self, store: KvStore) -> None:
         self._store = store
         store.on_deleted = self._bury_some
         self._bulks: dict[int, BulkDeletion] = {}
-        """By their revisions, the large deletions whose stamps are being made."""
+        """Large deletions whose stamps are still being generated, by revision."""
         self.latest_ms = 0
-        """No stamp that was ever kept here has a later time. Every node knows the same one from rules 3 on."""
+        """Upper bound on the time of every stamp ever stored here. Identical on all nodes from cluster version 3 on."""
         self.own = ""
         """The name of this datacenter."""
         self.writer = 0
-        """This cluster's incarnation. Until it has one, its writes have the writer 0; then they are renamed."""
+        """This cluster's incarnation. Until it has one, its writes use writer ID 0 and are reassigned later."""
         self.now_ms = 0
-        """The time at which the writes of the present entry were made, as the leader recorded it in the entry."""
+        """Time of the writes in the current log entry, as recorded in the entry by the leader."""
         self.count = 0
-        """The number of the last write that was made here."""
+        """Sequence number of the last local write."""
         self.since = 0
-        """The log index of the last change of the prefixes. A transfer cannot continue from a place before it."""
+        """Log index of the last change to the prefixes. A transfer cannot resume from an earlier position."""
         self.names: dict[int, str] = {}
         """The datacenter of each writer."""
         self.regions: dict[bytes, Region] = {}
         self.prefixes: tuple[bytes, ...] = ()
-        """Sorted. No prefix begins with another."""
+        """The replicated prefixes, sorted. None of them is a prefix of another."""
         self.conflicts: deque[Conflict] = deque(maxlen=bounds.LINK_CONFLICTS_MAX)
         self.conflict_counts: dict[str, int] = {}
-        """The number of all conflicts, by the datacenter whose write arrived."""
+        """Total number of conflicts, by the datacenter of the incoming write."""
         self._told: list[KeyWrites] = []
         self._taken = 0
-        """The writes from other datacenters since the last `gc.freeze`."""
+        """Number of writes imported from other datacenters since the last `gc.freeze`."""
         self._gone: dict[bytes, None] = {}
-        """Keys that a write from another datacenter has deleted, and the store has not yet. Many at once take less
-        time."""
+        """Keys deleted by remote writes but not yet removed from the store. Deleting them in one batch is faster."""
 
     @property
     def spans(self) -> list[Span]:
-        """The ranges of the linked keys."""
+        """Returns the key range of each replicated prefix."""
         return [Span(region.prefix, region.stop) for region in self.regions.values()]
 
     def told(self) -> tuple[KeyWrites, ...]:
-        """The changes since the last call, for other datacenters."""
+        """Returns and clears the writes queued for other datacenters since the last call."""
         told, self._told = tuple(self._told), []
         return told
 
     def freeze(self) -> LinkedKeys:
-        """A copy, for any thread, that nobody changes."""
+        """Returns an immutable copy that any thread may read."""
         made = copy(self)
         made.names, made.conflict_counts = dict(self.names), dict(self.conflict_counts)
         made.conflicts = self.conflicts.copy()
@@ -116,13 +117,13 @@ class LinkedKeys:
         return {writer: self.names[writer] for writer in writers}
 
     def move_on(self) -> None:
-        """Called when the rules begin by which all nodes know `latest_ms`."""
+        """Computes `latest_ms` from the stored stamps on upgrade to the cluster version that replicates it."""
         self.latest_ms = max([region.latest_ms() for region in self.regions.values()], default=0)
 
-    # --- prefixes (the callers complete the store's deferred deletions first)
+    # --- prefixes (callers must complete the store's deferred deletions first)
 
     def choose(self, own: str, prefixes: tuple[bytes, ...], index: int) -> bool:
-        """Links the keys under these prefixes from now on. Returns whether the choice has changed."""
+        """Sets the local datacenter name and the prefixes to replicate. Returns whether either changed."""
         if (own, prefixes) == (self.own, self.prefixes):
             return False
         self.count += 1
@@ -132,7 +133,7 @@ class LinkedKeys:
             self.regions[prefix] = kept or Region(prefix, self.writer, self.count)
         self.own, self.prefixes, self.since = own, prefixes, index
         self.names[self.writer] = own
-        for region in before.values():  # when a prefix became longer or shorter, its keys keep their stamps
+        for region in before.values():  # keys keep their stamps if a prefix is lengthened or shortened
             self._hand_over(region)
         return True
 
@@ -145,7 +146,7 @@ class LinkedKeys:
         return next(region for region in self.regions.values() if key.startswith(region.prefix))
 
     def be(self, writer: int) -> None:
-        """Sets the cluster's incarnation, and renames its earlier writes."""
+        """Sets the cluster's incarnation as its writer ID, and reassigns its earlier writes to that ID."""
         self.names.pop(self.writer, None)
         for region in self.regions.values():
             region.rename(self.writer, writer)
@@ -154,8 +155,10 @@ class LinkedKeys:
             self.names[writer] = self.own
 
     def leave(self) -> None:
-        """Prepares the state for another cluster that begins with it. If this cluster has no incarnation yet, no other
-        datacenter has read its writes, and they become those of the new cluster."""
+        """Retires this cluster's writer ID so that a new cluster can start from this state.
+
+        If this cluster has no incarnation yet, no other datacenter has read its writes, so they become writes of the
+        new cluster."""
         if not self.writer:
             return
         for region in self.regions.values():
@@ -165,8 +168,10 @@ class LinkedKeys:
             self.names[0] = self.own
 
     def rewind(self, writer: int, shared_writes: int) -> None:
-        """Continues as a new writer after the log was rewound. The lost part of the log has used the numbers after
-        `shared_writes` too, so the writes here with such numbers become writes of the new writer."""
+        """Switches to a new writer ID after the log was rewound.
+
+        The lost part of the log also used the sequence numbers after `shared_writes`, so local writes with those
+        numbers are reassigned to the new writer."""
         old = self.writer
         self.leave()
         self.be(writer)
@@ -183,11 +188,11 @@ class LinkedKeys:
     def recover(
         self, frames: Sequence[Frame], rules: Rules, writer: int, shared_writes: int, now_ms: int
     ) -> list[KvChanges]:
-        """Repeats the writes from the lost part of the log, as another datacenter lists them, unless the key has a
-        later write here. Returns the events.
+        """Reissues the writes from the lost part of the log, using another datacenter's listing, unless the key has a
+        later local write. Returns the events.
 
         The other listed writes are imported as usual, because they may have replaced lost ones. Without them, this
-        cluster's listings would report such keys as deleted."""
+        cluster's listings would report those keys as deleted."""
         store, made = self._store, list[KvChanges]()
         for frame in frames:
             region = self.regions.get(frame.prefix)
@@ -214,11 +219,13 @@ class LinkedKeys:
             self._write(region, entry, self._store)
             self._say_again(region, entry, mine, entry.stamp.ms)
 
-    # --- writes made here
+    # --- local writes
 
     def written(self, changes: Iterable[Change], now_ms: int, *, is_late: bool = False) -> None:
-        """Gives stamps to the writes of a revision that was made here. `is_late`: the deletion of keys whose lease has
-        expired. It counts as old as the writes that it ends, so it wins only over these and older ones."""
+        """Assigns stamps to the local writes of one revision and queues them for other datacenters.
+
+        `is_lease_expiry` marks the deletion of keys whose lease expired. Such a deletion is treated as being as old as
+        the writes that it deletes, so it wins only over those and older writes."""
         now_ms = 0 if is_late else max(now_ms, self.now_ms)
         last = {change.key: change for change in changes if change.key.startswith(self.prefixes)}
         if last:
@@ -226,8 +233,10 @@ class LinkedKeys:
             self._told += self._stamped(last.values(), now_ms, {})
 
     def written_in_bulk(self, changes: Iterable[Change], deletion: DeferredDeletion | None, now_ms: int) -> None:
-        """Does the same for a revision with more than LINK_BULK_KEYS changes. `changes` lacks only the deletions that
-        `deletion` carries out in steps. These get their stamps then."""
+        """Assigns stamps to a local revision with more than `LINK_BULK_KEYS` changes.
+
+        `changes` contains everything except the deletions deferred by `deletion`, which get their stamps as its steps
+        run."""
         now_ms = max(now_ms, self.now_ms)
         mine = [change for change in changes if change.key.startswith(self.prefixes)]
         gone = Counter([self._region(change.key).prefix for change in mine if change.version.value is None])
@@ -251,7 +260,7 @@ class LinkedKeys:
             self._bulks[deletion.revision] = made
 
     def _bury_some(self, revision: int, changes: list[Change], is_last: bool) -> None:
-        """Called after each step of a deferred deletion."""
+        """Assigns stamps to the keys removed by one step of a deferred deletion."""
         bulk = self._bulks.get(revision)
         if bulk is not None:
             bulk.bury([change.key for change in changes])
@@ -260,7 +269,8 @@ class LinkedKeys:
                 del self._bulks[revision]
 
     def _stamp_of(self, region: Region, key: bytes, *, is_live: bool) -> Stamp | None:
-        """The stamp of a key's last write, which may be a deletion that waits for its step."""
+        """Returns the stamp of the last write to `key`, which may be a deferred deletion that has not reached the key
+        yet."""
         if not is_live and self._bulks:
             bulk = self._bulks.get(self._store.deleting(key))
             if bulk is not None:
@@ -272,8 +282,8 @@ class LinkedKeys:
         return bounds.LINK_DELETES_MAX // len(self.regions)
 
     def _stamped(self, last: Iterable[Change], now_ms: int, parts: Mapping[bytes, Part]) -> list[KeyWrites]:
-        """Gives stamps to the last change of each key in a write. If it is a large deletion, `parts` has the places for
-        the records of its deletions."""
+        """Assigns a stamp to the last change of each key in a write, and returns the writes to export. For a large
+        deletion, `parts` specifies where to store the tombstones of each prefix."""
         told: dict[bytes, list[KeyEntry]] = {prefix: [] for prefix in parts}
         for key, version, previous in last:
             region = self._region(key)
@@ -299,19 +309,19 @@ class LinkedKeys:
             region.bury(key, stamp, self._deletes_max)
 
     def _say_again(self, region: Region, entry: KeyEntry, beyond: Stamp | None, ms: int) -> None:
-        """Writes the same value again with a later stamp, and tells all datacenters. With its present stamp, another
-        write would win there that has lost here."""
+        """Reissues a write with a later stamp and queues it for all datacenters. With its current stamp, a write that
+        lost here would win elsewhere."""
         self.count += 1
         stamp = again(entry.stamp, beyond, ms + 1, self.writer, self.count)
         self._keep(region, entry.key, stamp, is_live=entry.value is not None)
         said = entry._replace(stamp=stamp)
         self._told.append(KeyWrites(self.own, region.prefix, (said,), {self.writer: self.count}))
 
-    # --- writes from other datacenters
+    # --- remote writes
 
     def take(self, frames: Sequence[Frame], store: KvStore, rules: Rules, now_ms: int) -> tuple[int, list[KvChanges]]:
-        """Takes over writes from other datacenters, as far as the rules allow. Returns the number of refused writes
-        (invalid, or too large), and the events of each frame that changed something."""
+        """Merges writes from other datacenters according to the conflict resolution rules. Returns the number of
+        rejected (invalid or oversized) writes, and the events of each frame that changed something."""
         refused = 0
         made: list[KvChanges] = []
         for frame in frames:
@@ -347,7 +357,7 @@ class LinkedKeys:
         return refused, made
 
     def _learn(self, names: Mapping[int, str]) -> bool:
-        """Remembers new writers. Returns False if there are too many."""
+        """Registers new writers and their datacenters. Returns False if that would exceed the writer limit."""
         new = {writer: name for writer, name in names.items() if writer not in self.names}
         if len(self.names) + len(new) > bounds.LINK_WRITERS_MAX:
             return False
@@ -355,7 +365,8 @@ class LinkedKeys:
         return True
 
     def _judge(self, region: Region, entry: KeyEntry, store: KvStore, now_ms: int) -> bool:
-        """Compares a write with the present one of its key. Returns whether it has won and was written here."""
+        """Resolves a remote write against the key's current write. Returns whether the remote write won and was
+        applied."""
         key, stamp, value = entry
         if key in self._gone:
             self._delete_gone(store)
@@ -365,7 +376,7 @@ class LinkedKeys:
         if mine is not None and mine.name == stamp.name:
             if value is not None or kept is None:
                 return False
-            self._write(region, entry, store)  # the same write, which the source knows to be deleted
+            self._write(region, entry, store)  # same write, but the source knows that it was deleted
             return True
         if stamp.writer == self.writer or region.seen.get(stamp.writer, 0) >= stamp.number:
             return False
@@ -390,7 +401,7 @@ class LinkedKeys:
         if beyond is not None:
             self._say_again(region, entry, beyond, beyond.ms)
         elif value is not None and kept is None and stamp.ms <= region.floor:
-            # A later deletion may have gone off the record. Writing the value again makes this write win everywhere.
+            # The tombstone of a later deletion may have been discarded. Reissuing the write makes it win everywhere.
             self._say_again(region, entry, None, region.floor)
         return True
 
@@ -417,9 +428,10 @@ class LinkedKeys:
         return Side(self.names[stamp.writer], stamp.ms, (value or b"")[: bounds.LINK_CONFLICT_VALUE_BYTES_MAX], size)
 
     def _end_unlisted(self, region: Region, frame: Frame, store: KvStore) -> None:
-        """Deletes the keys that the source knew but no longer has. Other datacenters are told of it as a change of this
-        datacenter, not of the key's writer. Otherwise a writer that reads through this datacenter as a hub would not
-        hear of it."""
+        """Deletes the keys that are missing from a listing even though its source had seen them.
+
+        The deletions are exported as changes of this datacenter, not of each key's writer. Otherwise, a writer that
+        uses this datacenter as a hub would never receive them."""
         listed = {entry.key for entry in frame.entries}
         ended: list[KeyEntry] = []
         for key in all_heads(store.keys, Span(frame.first, frame.stop), store.read_revision)[0]:
@@ -445,8 +457,8 @@ class LinkedKeys:
         self._told += [KeyWrites(self.names[writer], region.prefix, (), {writer: new[writer]}) for writer in new]
 
     def _tell(self, region: Region, done: list[KeyEntry], floor: int) -> None:
-        """Records the accepted writes under the datacenters that made them. So a datacenter that reads through this one
-        as a hub gets them in their original form."""
+        """Queues accepted remote writes for export under their originating datacenters, so that a datacenter that uses
+        this one as a hub receives them in their original form."""
         by_name: dict[str, list[KeyEntry]] = {}
         for entry in done:
             by_name.setdefault(self.names[entry.stamp.writer], []).append(entry)

@@ -1,4 +1,4 @@
-"""The writes and deletions that are remembered under one linked prefix."""
+"""Write stamps and tombstones of the keys under one replicated prefix."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ SHARDS: Final = 1024
 
 
 class Shards:
-    """A dict of bytes that can be frozen at once, however large it is. It consists of many small dicts, and copies a
-    frozen one before it changes."""
+    """Copy-on-write bytes-to-bytes dict that can be frozen in constant time. It consists of many small shards, and a
+    frozen shard is copied before it is modified."""
 
     __slots__ = ("_frozen", "_shards", "count")
 
@@ -36,7 +36,7 @@ class Shards:
         shard[key] = value
 
     def drop(self, key: bytes) -> bytes | None:
-        """Returns the value that the key had."""
+        """Removes `key` and returns its value, or None if it is missing."""
         number = crc32(key) % SHARDS
         if key not in self._shards[number]:
             return None
@@ -50,7 +50,7 @@ class Shards:
         return self._shards[number]
 
     def freeze(self) -> Shards:
-        """A copy, for any thread, that nobody changes."""
+        """Returns an immutable copy that any thread may read."""
         self._frozen = bytearray(b"\1" * SHARDS)
         made = Shards()
         made._shards, made.count = self._shards.copy(), self.count
@@ -65,26 +65,28 @@ class Shards:
 
 _LAST: Final = 0xFF
 _MS: Final = struct.Struct(">Q")
-"""A stamp begins with its time."""
+"""The leading time field of a packed stamp."""
 _SPARED: Final = 8
 
 
 class Bulk:
-    """The records of a large deletion (`BulkDeletion`)."""
+    """The tombstones of one large deletion (`BulkDeletion`), which are discarded together."""
 
     __slots__ = ("count", "dead", "latest_ms")
 
     def __init__(self, count: int, latest_ms: int) -> None:
         self.count = count
-        """The number of keys that were deleted. Some may have been written again since, and have no record here."""
+        """Number of deleted keys. Keys that have since been rewritten have no tombstone here."""
         self.latest_ms = latest_ms
-        """No stamp has a later time."""
+        """Upper bound on the time of the tombstones' stamps."""
         self.dead: dict[bytes, bytes] = {}
 
 
 class Region:
-    """Every live key has a stamp. A key without a record existed before its prefix was linked, and is older than every
-    write since."""
+    """Stamps, tombstones and per-writer progress of one replicated prefix.
+
+    Every live key has a stamp. A key with no stored stamp existed before its prefix was replicated, and is older than
+    every write since."""
 
     __slots__ = ("bulks", "dead", "floor", "live", "prefix", "seen", "since", "stop", "writer")
 
@@ -92,18 +94,18 @@ class Region:
         self.prefix = prefix
         self.stop = end_of(prefix)
         self.writer = writer
-        """The writer of all keys without a record, and `since` is the number of their write."""
+        """Writer of all keys with no stored stamp. `initial_sequence` is the sequence number of their write."""
         self.since = since
         self.floor = 0
-        """The latest time in the stamp of a deletion that went off the record."""
+        """The latest stamp time of any discarded tombstone."""
         self.seen: dict[int, int] = {}
-        """For each other writer, the number of its last write up to which all were compared with those here. A key that
-        was written up to there, and is missing here, was deleted."""
+        """For each other writer, the sequence number up to which all of its writes have been merged. A key that was
+        written up to that point and is missing locally has been deleted."""
         self.live = Shards()
         self.dead: dict[bytes, bytes] = {}
-        """The deleted keys, in the order of their deletion."""
+        """Stamps of deleted keys, in deletion order."""
         self.bulks: list[Bulk] = []
-        """The records of large deletions, the oldest first."""
+        """Tombstones of large deletions, oldest first."""
 
     def stamp_of(self, key: bytes, *, is_live: bool) -> Stamp | None:
         if is_live:
@@ -117,11 +119,11 @@ class Region:
 
     @property
     def first(self) -> Stamp:
-        """The stamp of all live keys without a record."""
+        """Returns the stamp shared by all live keys that have no stored stamp."""
         return Stamp(0, self.writer, self.since)
 
     def _holder(self, key: bytes) -> dict[bytes, bytes]:
-        """The records among which the one of a deleted key is, if there is any."""
+        """Returns the dict that holds the tombstone of `key`, defaulting to `tombstones`."""
         return next((bulk.dead for bulk in self.bulks if key in bulk.dead), self.dead)
 
     def put(self, key: bytes, stamp: Stamp) -> None:
@@ -129,8 +131,9 @@ class Region:
         self._holder(key).pop(key, None)
 
     def bury(self, key: bytes, stamp: Stamp, most: int) -> None:
-        """Records a deletion. Beyond `most` records, the oldest is dropped. A record is spared for a while if its
-        deletion has seen a write that may still arrive here."""
+        """Records a tombstone for `key`, discarding the oldest one if there are more than `tombstones_max`.
+
+        A tombstone is temporarily spared if its deletion has seen a write that may still arrive here."""
         self.live.drop(key)
         self._holder(key).pop(key, None)
         self.dead[key] = stamp.pack()
@@ -146,8 +149,8 @@ class Region:
                 self.floor = max(self.floor, gone.ms)
 
     def begin_bulk(self, count: int, latest_ms: int, most: int) -> Bulk:
-        """Makes room for the records of a large deletion. The oldest such records are dropped, however many they are,
-        once there are `most` later ones."""
+        """Creates the tombstone group for a large deletion. The oldest group is discarded, regardless of its size, once
+        the later groups total `tombstones_max` keys."""
         bulk = Bulk(count, latest_ms)
         self.bulks.append(bulk)
         while len(self.bulks) > 1 and sum([later.count for later in self.bulks[1:]]) >= most:
@@ -155,26 +158,26 @@ class Region:
         return bulk
 
     def bury_in(self, bulk: Bulk, key: bytes, stamp: Stamp) -> None:
-        """Records a deletion among those of a large one."""
+        """Records a tombstone for `key` as part of a large deletion."""
         self.live.drop(key)
         self._holder(key).pop(key, None)
         bulk.dead[key] = stamp.pack()
 
     def amend(self, key: bytes, stamp: Stamp, *, is_live: bool) -> None:
-        """Replaces the stamp of a write by one that has seen more."""
+        """Replaces the stamp of a key with one for the same write that has seen more writes."""
         if is_live:
             self.live.set(key, stamp.pack())
         else:
             self._holder(key)[key] = stamp.pack()
 
     def rename(self, old: int, new: int) -> None:
-        """Replaces the number of a writer in all stamps."""
+        """Replaces writer ID `old` with `new` in all stamps."""
         if self.writer == old:
             self.writer = new
         self.restamp(lambda stamp: renamed(stamp, old, new))
 
     def restamp(self, change: Callable[[Stamp], Stamp]) -> None:
-        """Replaces each stamp by the result of `change`."""
+        """Replaces every stamp with the result of `transform`."""
         for key, packed in self.live.freeze().items():
             stamp = unpack(packed)
             if stamp != (other := change(stamp)):
@@ -183,12 +186,12 @@ class Region:
             dead.update({key: change(unpack(packed)).pack() for key, packed in dead.items()})
 
     def latest_ms(self) -> int:
-        """The latest time in any stamp that is here."""
+        """Returns the latest time in the stamps of live keys and individual tombstones."""
         stamps = chain(self.live.items(), self.dead.items())
         return max([_MS.unpack_from(packed)[0] for _, packed in stamps], default=0)
 
     def freeze(self) -> Region:
-        """A copy, for any thread, that nobody changes."""
+        """Returns an immutable copy that any thread may read."""
         made = copy(self)
         made.seen, made.live, made.dead = dict(self.seen), self.live.freeze(), dict(self.dead)
         made.bulks = list(map(copy, self.bulks))
@@ -197,19 +200,19 @@ class Region:
         return made
 
     def has(self, first: bytes, stop: bytes) -> bool:
-        """Whether a range lies within the region."""
+        """Returns whether a key range lies entirely within this prefix."""
         is_open = self.stop == FROM_KEY
         return self.prefix <= first and (stop == self.stop or (stop != FROM_KEY and (is_open or stop <= self.stop)))
 
 
 def end_of(prefix: bytes) -> bytes:
-    """The end of the range with all keys that have this prefix, as etcd's clients compute it."""
+    """Returns the range end that covers all keys with `prefix`, computed as in etcd clients."""
     kept = prefix.rstrip(bytes((_LAST,)))
     return kept[:-1] + bytes((kept[-1] + 1,)) if kept else FROM_KEY
 
 
 class Part(NamedTuple):
-    """The part of a large deletion under one prefix."""
+    """The part of a large deletion that falls under one replicated prefix."""
 
     region: Region
     bulk: Bulk
@@ -217,26 +220,28 @@ class Part(NamedTuple):
 
 
 class BulkDeletion:
-    """A large deletion whose stamps are being made. Each stamp takes some microseconds. To make 100,000 of them at once
-    would hold up all writers for a second, so they are made in steps, after the deletion was answered.
+    """Generates the stamps of a large deletion incrementally, after the deletion has been acknowledged. Each stamp
+    takes a few microseconds, so generating 100,000 at once would block all writers for a second.
 
-    A step of the store (`state/kv/lazy_delete.py`) also makes the stamps of the keys that it deletes. The nodes of a
-    cluster carry out their steps at different moments, and still have the same state after each entry of the log:
+    Each step of the store's deferred deletion (`state/kv/lazy_delete.py`) also stamps the keys that it deletes. Nodes
+    run their steps at different times but still have the same state after each log entry, because:
 
-    - A stamp depends only on the entry that deleted the key, and on the key's stamp before.
-    - Before anything looks at the stamp of a key that waits for its step, this one stamp is made, and the step leaves
-      it out (`settle`).
-    - The records of a large deletion are kept apart from all others, and are forgotten together (`Bulk`). When that
-      happens depends on the numbers of deleted keys, which are known at the beginning.
-    - A snapshot, and everything else that needs all stamps, completes the steps first."""
+    - A stamp depends only on the entry that deleted the key and on the key's previous stamp.
+    - If the stamp of a key is needed before its step, it is generated on demand (`stamp_key`) and the step skips that
+      key.
+    - The tombstones of a large deletion are stored separately and discarded together (`BulkTombstones`). When this
+      happens depends only on the numbers of deleted keys, which are known up front.
+    - Snapshots, and anything else that needs all stamps, complete the remaining steps first.
+    """
 
     def __init__(self, name: Name, now_ms: int, parts: Mapping[bytes, Part], settled: Iterable[bytes]) -> None:
-        """`settled` are keys that the same revision has changed otherwise, too. They have their stamps."""
+        """Initializes the deletion. `settled` lists keys that the same revision also changed directly, which already
+        have their stamps."""
         self._name, self._now_ms, self._parts = name, now_ms, parts
         self._settled = set(settled)
 
     def settle(self, key: bytes) -> None:
-        """Makes the stamp of one key before its step comes."""
+        """Generates the deletion stamp of one key ahead of its step."""
         if key not in self._settled:
             self._settled.add(key)
             for prefix, part in self._parts.items():
@@ -244,7 +249,7 @@ class BulkDeletion:
                     self._bury(part, [key])
 
     def bury(self, keys: Collection[bytes]) -> None:
-        """Makes the stamps of the keys that a step has deleted."""
+        """Generates the stamps of the keys that a step has deleted."""
         for prefix, part in self._parts.items():
             self._bury(part, [key for key in keys if key.startswith(prefix) and key not in self._settled])
 
@@ -256,6 +261,6 @@ class BulkDeletion:
         told.made += made
 
     def end(self) -> None:
-        """Called after the last step."""
+        """Marks the deletion's stamps as complete after the last step."""
         for part in self._parts.values():
             part.told.is_complete = True

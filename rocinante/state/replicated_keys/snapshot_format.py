@@ -1,4 +1,5 @@
-"""The linked keys as sections of a snapshot (`state/snapshot/format.py` has their layouts)."""
+"""Encodes and decodes the snapshot sections for replicated keys. Their layouts are documented in
+`state/snapshot/format.py`."""
 
 from __future__ import annotations
 
@@ -64,8 +65,8 @@ def _encode_side(side: Side) -> bytes:
 
 
 class KeysLoader:
-    """Takes the sections in order (`sections.takers`). An invalid one raises struct.error, ValueError or
-    InvalidArgument."""
+    """Loads the replicated-key sections of a snapshot, in order (`sections.takers`). An invalid section raises
+    struct.error, ValueError or InvalidArgument."""
 
     def __init__(self, keys: LinkedKeys) -> None:
         self._keys = keys
@@ -74,7 +75,7 @@ class KeysLoader:
     def take_linked_keys(self, payload: bytes) -> None:
         keys = self._keys
         if keys.own:
-            raise ValueError("it is there twice")
+            raise ValueError("duplicate replicated keys section")
         keys.own, at = read_origin(payload, 0)
         keys.now_ms, keys.count, keys.since = _HEAD.unpack_from(payload, at)
         at += _HEAD.size
@@ -88,13 +89,13 @@ class KeysLoader:
         region.seen = dict(_PAIR.iter_unpack(payload[at + _HEAD.size :]))
         keys = self._keys
         if not keys.own or (keys.prefixes and prefix <= keys.prefixes[-1]):
-            raise ValueError("a prefix does not stand in order")
+            raise ValueError("replicated prefix is out of order")
         keys.regions[prefix] = region
         keys.prefixes = tuple(keys.regions)
 
     def _due(self) -> Region:
         if self._region is None:
-            raise ValueError("no prefix stands before it")
+            raise ValueError("section is not preceded by a replicated prefix")
         return self._region
 
     def take_stamps(self, payload: bytes) -> None:
@@ -113,7 +114,7 @@ class KeysLoader:
 
     def take_bulk_deletions(self, payload: bytes) -> None:
         if not (bulks := self._due().bulks):
-            raise ValueError("deletions stand before the large one that they belong to")
+            raise ValueError("bulk tombstones are not preceded by their bulk deletion section")
         bulks[-1].dead.update(_read_records(payload))
 
     def take_conflict(self, payload: bytes) -> None:
@@ -122,7 +123,7 @@ class KeysLoader:
         won, at = _read_side(payload, at + _NUMBER.size)
         lost, at = _read_side(payload, at)
         if at != len(payload) or len(self._keys.conflicts) == bounds.LINK_CONFLICTS_MAX:
-            raise ValueError("a conflict is cut off, or is too many")
+            raise ValueError("conflict record has an invalid length, or there are too many conflicts")
         self._keys.conflicts.append(Conflict(key, seen_ms, won, lost))
 
     def take_counts(self, payload: bytes) -> None:
@@ -143,7 +144,7 @@ def _read_records(payload: bytes) -> Iterator[tuple[bytes, bytes]]:
         end = at + 1 + payload[at]
         stamp = payload[at + 1 : end]
         if unpack(stamp).pack() != stamp:
-            raise ValueError("a stamp is cut off")
+            raise ValueError("write stamp is truncated")
         yield key, stamp
         at = end
 
@@ -153,5 +154,5 @@ def _read_side(payload: bytes, at: int) -> tuple[Side, int]:
     ms, size, length = _SIDE.unpack_from(payload, at)
     at += _SIDE.size + length
     if at > len(payload):
-        raise ValueError("a value is cut off")
+        raise ValueError("conflict value is truncated")
     return Side(name, ms, payload[at - length : at], size), at

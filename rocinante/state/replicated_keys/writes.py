@@ -1,16 +1,16 @@
-"""Writes of linked keys, as one datacenter sends them to another. Each has a stamp, which tells which of two writes of
-a key is the later one, and whether the writer of one knew of the other.
+"""Stamps and wire format for the replicated key writes that datacenters exchange. A write's stamp determines which of
+two writes to a key is later, and whether the writer of one had seen the other.
 
-A *writer* is a cluster, by its incarnation: the number that it got when it began or was restored. The *name* of a write
-is (writer, number), since each writer counts its own writes.
+A *writer* is a cluster, identified by its incarnation: the number that it was assigned when it was created or restored.
+Each writer numbers its own writes, so a *write ID* is the pair (writer, sequence number).
 
-This is the content of a change of kind KEYS (`state/links/commands.py`), big endian:
+The payload of a change of kind KEYS (`state/links/commands.py`) is one frame, big endian:
 
     u8 kind | u16 length | prefix | u16 length | first | u16 length | stop | u64 floor | u16 writers
     | (u64 writer | u64 seen | u8 length | datacenter)… | entries
     entry: u8 deleted | u16 key length | u8 stamp length | u32 value length | stamp | key | value
 
-`seen` is 0 if the frame says nothing about that writer's progress."""
+`seen` is 0 if the frame has no progress information for that writer."""
 
 from __future__ import annotations
 
@@ -25,31 +25,32 @@ from rocinante.tables.flow_commands import read_origin, read_text, write_origin,
 _STAMP: Final = struct.Struct(">QQQ?")
 _STAMP_NAME: Final = struct.Struct(">QQ")
 SAW_MAX: Final = 8
-"""The most other writers that a stamp remembers. If more of them write one key in turns, a conflict may be reported
-that was none."""
+"""Maximum number of other writers that a stamp tracks. If more writers take turns writing one key, a false conflict may
+be reported."""
 STAMP_MS_MAX: Final = 1 << 62
-"""Writes with a greater time are refused, because every later write of the key would need a still greater one."""
+"""Writes with a later time are rejected, because every subsequent write to the key would need an even later one."""
 Name = tuple[int, int]
-"""(writer, number)."""
+"""Identifies a write as (writer, sequence number)."""
 _FIXED: Final = struct.Struct(">QH")
 _WRITER: Final = struct.Struct(">QQ")
 _ENTRY: Final = struct.Struct(">BHBI")
 ENTRY_BYTES_BESIDE: Final = 64
-"""The approximate size of an entry beside its key and value."""
+"""Approximate size of an entry, excluding its key and value."""
 _NOTHING: Final[Mapping[int, int]] = {}
 
 
 class Stamp(NamedTuple):
+    """Timestamp, ID and causal history of one write to a replicated key."""
     ms: int
-    """The cluster's time at the write; at least one more than the time of the replaced write."""
+    """Cluster time of the write, at least 1 ms after the write that it replaces."""
     writer: int
     number: int
     saw: tuple[Name, ...] = ()
-    """For each other writer, its last write that this writer knew of for this key. After a deletion that was found by a
-    missing key (`ended`), it may also have a later write of this writer."""
+    """For each other writer, its last write to this key that this writer had seen. For a deletion inferred from a
+    missing key (`as_inferred_deletion`), it may also contain a later write of this writer."""
     again: Name | None = None
-    """The write that this one repeats with a later stamp. A writer that knows the original write also knows this
-    one."""
+    """The write that this one reissues with a later stamp. A writer that has seen the original also counts as having
+    seen this one."""
 
     @property
     def name(self) -> Name:
@@ -65,13 +66,15 @@ class Stamp(NamedTuple):
         return bool(self.saw) and any(writer == other and number <= up_to for other, up_to in self.saw)
 
     def beside(self, other: Stamp) -> Stamp:
-        """The same write after the other one has become known here. A later write that replaces it has seen both."""
+        """Returns this stamp with the concurrent write `other` added to its history, so that a later write that
+        replaces it has seen both."""
         return self._replace(saw=_joined(self.name, self.saw, other.saw, (other.name,)))
 
     def ended(self, seen: Mapping[int, int]) -> Stamp:
-        """The stamp of a deletion that was found because this write is missing at a datacenter that knew all writes up
-        to `seen`. One of these writes deleted the key. So a later write of the key counts as having seen all of
-        them."""
+        """Returns the stamp for a deletion inferred from this write being missing at a datacenter that had all writes
+        up to `seen`.
+
+        One of those writes deleted the key, so a later write to the key counts as having seen all of them."""
         return self._replace(saw=_joined(self.name, self.saw, seen.items()))
 
     def pack(self) -> bytes:
@@ -80,12 +83,13 @@ class Stamp(NamedTuple):
 
 
 def over(before: Stamp, now_ms: int, writer: int, number: int) -> Stamp:
-    """The stamp of a write that replaces another one."""
+    """Returns the stamp for a write that replaces the write stamped `previous`."""
     return Stamp(max(now_ms, before.ms + 1), writer, number, _joined((writer, number), before.saw, (before.name,)))
 
 
 def packed_over(before: bytes, now_ms: int, writer: int, number: int) -> bytes:
-    """Does the same with packed stamps. It is quick if one writer wrote the key alone."""
+    """Returns the packed stamp for a write that replaces the packed stamp `previous`. Has a fast path for keys with a
+    single writer."""
     if len(before) == _STAMP.size:
         ms, other, earlier, _ = _STAMP.unpack(before)
         if other == writer and earlier <= number:
@@ -94,13 +98,14 @@ def packed_over(before: bytes, now_ms: int, writer: int, number: int) -> bytes:
 
 
 def again(said: Stamp, beyond: Stamp | None, ms: int, writer: int, number: int) -> Stamp:
-    """The stamp of a write that repeats `said`, and has also seen `beyond`."""
+    """Returns the stamp for a write that reissues `original` and has also seen `superseded`."""
     more = () if beyond is None else (*beyond.saw, beyond.name)
     return Stamp(ms, writer, number, _joined((writer, number), said.saw, more, (said.name,)), said.again or said.name)
 
 
 def _joined(own: Name, *some: Iterable[Name]) -> tuple[Name, ...]:
-    """Merges names. Leaves out earlier writes of the same writer, which a write has always seen."""
+    """Merges write IDs, keeping the latest for each writer. Omits earlier writes by the writer of `own_id`, which a
+    write has always seen."""
     known: dict[int, int] = {}
     for names in some:
         for other, number in names:
@@ -111,16 +116,16 @@ def _joined(own: Name, *some: Iterable[Name]) -> tuple[Name, ...]:
 
 
 def unpack(packed: bytes | memoryview) -> Stamp:
-    """Decodes a stamp. Raises struct.error, ValueError."""
+    """Decodes a packed stamp. Raises struct.error or ValueError if it is malformed."""
     ms, writer, number, is_again = _STAMP.unpack_from(packed)
     names: tuple[Name, ...] = tuple(_STAMP_NAME.iter_unpack(packed[_STAMP.size :]))
     if len(names) > SAW_MAX + is_again or len(names) < is_again:
-        raise ValueError("a stamp has seen too many, or says nothing again")
+        raise ValueError("stamp lists too many seen writes, or lacks the ID of the write that it reissues")
     return Stamp(ms, writer, number, names[is_again:], names[0] if is_again else None)
 
 
 def renamed(stamp: Stamp, old: int, new: int) -> Stamp:
-    """Replaces the number of a writer in a stamp."""
+    """Returns `stamp` with writer ID `old` replaced by `new`."""
 
     def name(writer: int, number: int) -> Name:
         return new if writer == old else writer, number
@@ -130,44 +135,49 @@ def renamed(stamp: Stamp, old: int, new: int) -> Stamp:
 
 
 def order(stamp: Stamp, names: Mapping[int, str]) -> tuple[int, str, int, int]:
-    """The order of two writes of which neither has seen the other: the greater one wins. The later time decides, and
-    then the datacenter's name."""
+    """Returns the sort key that decides between two concurrent writes: the greater key wins. Compares the time first,
+    then the datacenter name."""
     return stamp.ms, names.get(stamp.writer, ""), stamp.writer, stamp.number
 
 
 class Told(IntEnum):
+    """The type of a frame of replicated keys."""
     WRITES = 0
     """The writes of one revision, in order."""
     LISTING = 1
-    """All keys from `first` to before `stop`. `seen` and `floor` tell which missing keys were deleted."""
+    """All keys from `first` up to, but not including, `stop`. `seen` and `floor` determine which missing keys were
+    deleted."""
     SEEN = 2
-    """After everything before this frame, all writes up to `seen` are known, and whether they still count."""
+    """Progress marker: once all earlier frames are applied, the receiver knows every write up to `seen` and whether it
+    is still current."""
 
 
 class KeyEntry(NamedTuple):
     key: bytes
     stamp: Stamp
     value: bytes | None
-    """The value; None if the write deletes the key."""
+    """The value, or None if the write deletes the key."""
 
 
 class LateDeletions:
-    """The deletions under one prefix, for other datacenters. A part of the stamps may be missing yet. For any
-    thread."""
+    """The tombstones of a deferred deletion under one prefix, for export to other datacenters. Some stamps may not have
+    been generated yet. Usable from any thread."""
 
     def __init__(self, size_bytes: int, delete_some: Callable[[], bool]) -> None:
         self.size_bytes = size_bytes
         self.is_complete = False
         self.made: list[tuple[bytes, bytes]] = []
-        """(key, stamp)."""
+        """The (key, packed stamp) pairs generated so far."""
         self._delete_some = delete_some
 
     def parts(self, most: int) -> Iterator[list[KeyEntry]]:
-        """All of them, in parts of up to `most`. It makes those that are missing. Raises OutOfRange if that is no
-        longer possible, because this node has got another state from its leader."""
+        """Yields all tombstones in batches of up to `batch_size`, generating missing stamps as needed.
+
+        Raises OutOfRange if that is no longer possible because a snapshot from the leader has replaced this node's
+        state."""
         at = 0
         while True:
-            is_complete = self.is_complete  # read first: others may come meanwhile
+            is_complete = self.is_complete  # read first: stamps may be added concurrently
             some = self.made[at : at + most]
             if len(some) == most or (some and is_complete):
                 yield [KeyEntry(key, unpack(packed), None) for key, packed in some]
@@ -175,21 +185,21 @@ class LateDeletions:
             elif is_complete:
                 return
             elif not self._delete_some() and not self.is_complete:
-                raise OutOfRange("the deletion belongs to a state that this node has no longer")
+                raise OutOfRange("cannot export the deletion: this node's state was replaced by a snapshot")
 
 
 class KeyWrites(NamedTuple):
-    """The writes of one datacenter under one prefix that an entry of the log applied, or the progress that it made
-    known."""
+    """The writes that one log entry applied for one datacenter and prefix, or the replication progress that it
+    recorded."""
 
     origin: str
     prefix: bytes
     entries: Sequence[KeyEntry] = ()
     seen: Mapping[int, int] = _NOTHING
-    """For each writer, up to which of its writes all are known."""
+    """For each writer, the sequence number up to which all of its writes are known."""
     floor: int = 0
     late: LateDeletions | None = None
-    """Further entries, whose stamps may be missing yet."""
+    """Additional deletions, whose stamps may not have been generated yet."""
 
     @property
     def size_bytes(self) -> int:
@@ -198,7 +208,7 @@ class KeyWrites(NamedTuple):
 
 
 class Frame(NamedTuple):
-    """See the module."""
+    """A message between datacenters with writes, a key listing or replication progress for one prefix."""
 
     kind: Told
     prefix: bytes
@@ -207,7 +217,7 @@ class Frame(NamedTuple):
     """The datacenter of each writer in `entries` and `seen`."""
     seen: Mapping[int, int] = _NOTHING
     floor: int = 0
-    """At the source, no deletion with a later time went off the record."""
+    """The latest stamp time of any tombstone that the source has discarded."""
     first: bytes = b""
     stop: bytes = b""
 
@@ -225,7 +235,7 @@ def encode_frame(frame: Frame) -> bytes:
 
 
 def read_frame(data: memoryview) -> Frame:
-    """Decodes a frame. Raises InvalidArgument if it is invalid in any way."""
+    """Decodes a frame of replicated keys. Raises InvalidArgument if it is malformed in any way."""
     try:
         return _read(data)
     except (struct.error, ValueError, IndexError, InvalidArgument) as error:
@@ -246,7 +256,7 @@ def _read(data: memoryview) -> Frame:
         writer, index = _WRITER.unpack_from(data, at)
         name, at = read_origin(data, at + _WRITER.size)
         if not writer or not name or writer in names:
-            raise ValueError("a writer without a name")
+            raise ValueError("writer ID is zero or duplicated, or has no datacenter name")
         names[writer] = name
         if index:
             seen[writer] = index
@@ -259,14 +269,14 @@ def _read(data: memoryview) -> Frame:
         value = _piece(data, at := at + key_bytes, value_bytes)
         at += value_bytes
         if stamp.writer not in names or stamp.ms > STAMP_MS_MAX or is_dead > bool(not value):
-            raise ValueError("a write that cannot be")
+            raise ValueError("entry has an unknown writer, an out-of-range time or an invalid deletion flag")
         entries.append(KeyEntry(key, stamp, None if is_dead else value))
     if floor > STAMP_MS_MAX:
-        raise ValueError("a floor that cannot be")
+        raise ValueError("tombstone floor is out of range")
     return Frame(kind, texts[0], entries, names, seen, floor, texts[1], texts[2])
 
 
 def _piece(data: memoryview, at: int, length: int) -> bytes:
     if at + length > len(data):
-        raise ValueError("cut off")
+        raise ValueError("frame is truncated")
     return bytes(data[at : at + length])

@@ -1,3 +1,3 @@
-"""The replicated stick tables of HAProxy."""
+"""Replicated HAProxy stick tables."""
 
 __all__: list[str] = []

@@ -1,39 +1,41 @@
-"""Limits and intervals of the replicated stick tables. The last word of each name is its unit."""
+"""Limits and intervals for replicated stick tables. Each name includes its unit."""
 
 from __future__ import annotations
 
 from typing import Final
 
 TABLES_MAX: Final = 1_000
-"""Tables of all sources together. Each source has tables of its own."""
+"""Maximum number of tables across all sources. Each source has its own tables."""
 ENTRIES_MAX: Final = 8_000_000
-"""Entries of all tables together (about 130 bytes of memory each)."""
+"""Maximum number of entries across all tables. Each uses about 130 bytes of memory."""
 OUTSIDE_BYTES_MAX: Final = 2 * 1024 * 1024 * 1024
-"""The size of all data that does not fit into the tables' rows."""
+"""Maximum total size of the entry data that does not fit in row slots."""
 SLOT_BYTES_MAX: Final = 512
-"""The widest slot of a row. Longer data is stored outside."""
+"""Maximum slot width of a row. Longer data goes to overflow storage."""
 TABLE_IDLE_MS: Final = 600_000
-"""An empty table is removed when it was not written for this long."""
+"""An empty table is removed after this long without a write."""
 CLEARED_MS: Final = 7 * 86_400_000
-"""How long a clear is remembered for entries that never expire."""
+"""How long the tombstone of a cleared entry is kept in a table whose entries never expire."""
 CLEARED_BEYOND_MS: Final = 60_000
-"""How long a clear is remembered beyond the expiry of the entry."""
+"""How long the tombstone of a cleared entry is kept beyond the entry's expiry."""
 CLEAR_AHEAD_MS: Final = 300_000
-"""How far in the future the stamp of a clear is. A write that did not know of the clear may arrive this much later."""
+"""How far in the future a clear is timestamped. A write that had not seen the clear may arrive up to this much
+later."""
 PAGE_ENTRIES: Final = 4_096
-"""The entries that a reader looks at before it releases the state's lock for a moment (about 1 ms)."""
+"""Number of entries that a reader scans before it briefly releases the state machine lock (about 1 ms)."""
 DUE_ROWS: Final = 524_288
-"""The rows that a search for expired entries looks at before it does so. It looks only at deadlines."""
+"""Number of rows that an expiry scan checks before it briefly releases the state machine lock. It reads only
+deadlines."""
 SCAN_ENTRIES_MAX: Final = 200_000
-"""The entries that one page of a list looks at."""
+"""Maximum number of entries scanned for one page of a list request."""
 CLEAR_KEYS_MAX: Final = 255
-"""The keys in one command, which has their number in one byte."""
+"""Maximum number of keys in one clear command, which encodes the count in one byte."""
 CLEARED_BATCH_BYTES: Final = 1024 * 1024
-"""The approximate size of a batch that says which entries were cleared with their table. It has fewer entries than a
-batch may have."""
+"""Approximate size of a batch that lists the entries removed by a table clear. Such a batch stays below the batch entry
+limit."""
 EXPIRE_MS_MAX: Final = 0xFFFF_FFFF
-"""The longest time that HAProxy can state."""
+"""The longest expiry that HAProxy can represent."""
 NOW_MS_MAX: Final = 1 << 50
-"""The greatest time that is accepted; no clock is that wrong. With a greater time, later stamps might not fit into
-their numbers."""
+"""The latest accepted time, far beyond any real clock error. With a later time, subsequent timestamps could
+overflow."""
 STAMP_MAX: Final = NOW_MS_MAX * 1000

@@ -1,12 +1,14 @@
-"""Encodes and decodes the bodies of the commands that change stick tables. Big endian:
+"""Encodes and decodes the bodies of the commands that modify stick tables. All integers are big endian:
 
-name  = u16 length | bytes
-put   = u64 now (unix ms) | definition | source | writer | batch      definition, source, writer: names
-        from rules 3 on `now` may have its highest bit set: then `u64 seen` follows it
-clear = u64 now | table's name | u8 only one source | source | u8 keys | (u8 key type | key)… | [u64 stamp]…
-        no keys: the whole table; with stamps (from rules 3 on): only entries that still have their stamp
-expire = u64 now | u32 first row | u32 row after the last | definition | source
-"""
+    name   = u16 length | bytes
+    put    = u64 now (Unix ms) | definition | source | writer | batch
+    clear  = u64 now | table name | u8 single source | source | u8 keys | (u8 key type | key)… | [u64 stamp]…
+    expire = u64 now | u32 first row | u32 end row (exclusive) | definition | source
+
+`definition`, `source` and `writer` are encoded as names. A clear without keys clears the whole table.
+
+From cluster version 3 on, the highest bit of a put's `now` may be set, in which case `u64 seen` follows it. A clear may
+also carry timestamps, in which case it removes only entries that still have theirs."""
 
 from __future__ import annotations
 
@@ -25,7 +27,7 @@ from rocinante.tables.flow_commands import read_text, write_text
 _NOW: Final = struct.Struct(">Q")
 _ROWS: Final = struct.Struct(">QII")
 _HAS_SEEN: Final = 1 << 63
-"""Set in the time of a put if `seen` follows it."""
+"""Flag in the time field of a put that indicates that `seen` follows."""
 
 
 class StickPut(NamedTuple):
@@ -35,19 +37,19 @@ class StickPut(NamedTuple):
     writer: str
     batch: Buffer
     seen: int = 0
-    """The greatest stamp that the writer knew in this table. The write does not replace a clear with a greater stamp.
-    0: it counts whatever was cleared."""
+    """The greatest timestamp that the writer had seen in this table. The write does not override a clear with a greater
+    timestamp. 0 means that it overrides any clear."""
 
 
 class StickClear(NamedTuple):
     now_ms: int
     name: str
     source: str | None
-    """The source whose tables are cleared; None: all sources."""
+    """The source whose tables are cleared, or None for all sources."""
     keys: Sequence[tuple[int, bytes]]
-    """The keys to clear, each with the type of the table's keys. Empty: the whole table."""
+    """The keys to clear, as (key type, key) pairs. If empty, the whole table is cleared."""
     stamps: Sequence[int] = ()
-    """The stamps of the entries as the caller saw them. Entries that were written since then stay. Empty: all of the
+    """The timestamps of the entries as the caller saw them. Entries rewritten since then are kept. If empty, all given
     keys are cleared."""
 
 
@@ -60,7 +62,8 @@ class StickExpire(NamedTuple):
 
 
 def table_of(definition: Buffer) -> StickTable:
-    """Decodes a definition. Raises InvalidArgument if `table_bytes` would encode it differently."""
+    """Decodes a stick table definition. Raises InvalidArgument if it is invalid or not in the canonical encoding
+    produced by `table_bytes`."""
     try:
         table, unknown = read_table(definition)
     except StickError as error:
@@ -77,7 +80,7 @@ def table_of(definition: Buffer) -> StickTable:
 
 
 def check_name(name: str, field: str) -> bytes:
-    """The encoded name. Raises InvalidArgument if it is not valid."""
+    """Validates a name and returns its UTF-8 encoding. Raises InvalidArgument for `field` if it is invalid."""
     try:
         data = name.encode()
     except UnicodeEncodeError:
@@ -88,7 +91,7 @@ def check_name(name: str, field: str) -> bytes:
 
 
 def encode_put(now_ms: int, definition: bytes, source: str, writer: str, batch: Buffer, seen: int = 0) -> bytes:
-    """`seen` is that of `StickPut`."""
+    """Encodes the body of a stick table put command. `StickPut` describes `seen`."""
     names = (write_text(definition), write_text(check_name(source, "source")), write_text(check_name(writer, "writer")))
     head = _NOW.pack(now_ms | _HAS_SEEN) + _NOW.pack(seen) if seen else _NOW.pack(now_ms)
     return b"".join((head, *names, batch))
@@ -109,7 +112,7 @@ def read_put(body: memoryview, *, may_have_seen: bool = True) -> StickPut:
 
 def encode_clear(asked: StickClear) -> bytes:
     if len(asked.keys) > bounds.CLEAR_KEYS_MAX:
-        raise InvalidArgument("key", f"{len(asked.keys)} at a time; at most {bounds.CLEAR_KEYS_MAX}")
+        raise InvalidArgument("key", f"has {len(asked.keys)} keys; at most {bounds.CLEAR_KEYS_MAX} can be cleared in one request")
     source = check_name(asked.source or "", "source")
     parts = [_NOW.pack(asked.now_ms), write_text(check_name(asked.name, "table")), bytes((asked.source is not None,))]
     parts += (write_text(source), bytes((len(asked.keys),)))
@@ -119,7 +122,7 @@ def encode_clear(asked: StickClear) -> bytes:
 
 
 def read_clear(body: memoryview, *, as_seen: bool = True) -> StickClear:
-    """`as_seen` says whether the body may have stamps."""
+    """Decodes the body of a stick table clear command. `allow_stamps` specifies whether it may contain timestamps."""
     now_ms = _check_now(_unpack(_NOW, body, 0)[0])
     name, at = read_name(body, _NOW.size, "table")
     is_one = _byte(body, at)
@@ -134,7 +137,8 @@ def read_clear(body: memoryview, *, as_seen: bool = True) -> StickClear:
 
 
 def _read_keys(body: bytes, at: int, count: int) -> tuple[list[tuple[int, bytes]], int]:
-    """Decodes keys. It works on bytes, because a drained server may have many."""
+    """Decodes `count` typed keys and returns them with the next offset. Takes bytes rather than a memoryview for speed,
+    because a drained server may have many keys."""
     keys: list[tuple[int, bytes]] = []
     for _ in range(count):
         key, end = read_text(body, at + 1)
@@ -186,26 +190,27 @@ def read_name(body: memoryview, at: int, field: str) -> tuple[str, int]:
 
 
 class StickChange(NamedTuple):
+    """A write to or clear of one stick table, as sent to watchers and other datacenters."""
     table: StickTable
     definition: bytes
-    """The encoded `table` (`table_bytes`)."""
+    """The encoded form of `table` (`table_bytes`)."""
     source: str
     batch: Buffer = b""
-    """The entries as they were written. It is a view into the log entry, not a copy. Empty: the whole table was
-    cleared."""
+    """The entries as written: a view into the log entry, not a copy. Empty if the whole table was cleared."""
     stamp: int = 0
-    """The stamp of all entries, if the batch has no stamps. For a cleared table: entries with a greater stamp stay."""
+    """The timestamp of all entries, if the batch has none of its own. For a table clear, entries with a greater
+    timestamp are kept."""
     writer: str = ""
-    """The name by which the writer calls itself."""
+    """The writer's self-reported name."""
     via: str = ""
-    """The datacenter from which the change came; "": it was made here."""
+    """The datacenter that the change was received from, or "" for a local change."""
     by_anybody: bool = False
-    """Whether the change came with a datacenter's whole table. Then any datacenter may have made it."""
+    """Whether the change arrived in a full sync, in which case it may have originated in any datacenter."""
     incarnation: int = 0
-    """The incarnation of the cluster from which the change came; 0: it was made here."""
+    """The incarnation of the cluster that the change was received from, or 0 for a local change."""
     gone: Sequence[bytes] | None = None
-    """If newer entries stay in a cleared table: batches with the entries that were removed. Other datacenters get the
-    stamp instead, because they may have other entries."""
+    """Batches of the removed entries, if a table clear kept newer ones. Other datacenters receive the timestamp
+    instead, because their entries may differ."""
 
     @property
     def size_bytes(self) -> int:
@@ -213,11 +218,13 @@ class StickChange(NamedTuple):
 
     @property
     def told_as(self) -> str:
-        """The datacenter under whose changes other datacenters get this one; "": under those of this datacenter, which
-        all of them request. A change that came with a whole table is among the latter: any datacenter may have made it,
-        even one whose changes the reader does not request here."""
+        """Returns the datacenter in whose change stream this change is exported, or "" for the local stream, which all
+        datacenters subscribe to.
+
+        Changes from a full sync go in the local stream. They may have originated in any datacenter, including one whose
+        stream the subscriber does not request from this cluster."""
         return "" if self.by_anybody else self.via
 
     def watched(self) -> Sequence[StickChange]:
-        """The change for watchers, who do not compare stamps."""
+        """Returns the change in the form sent to watchers, which do not compare timestamps."""
         return (self,) if self.gone is None else [self._replace(batch=batch, gone=None) for batch in self.gone]

@@ -1,11 +1,13 @@
-"""Changes of stick tables for other datacenters. This is the content of a change of kind STICKS (`state/links/commands.py`), big
-endian:
+"""Encodes and merges the stick table changes exchanged between datacenters.
 
-    u64 stamp | definition | source | writer | batch      names as in `commands.py`; no batch: the table was cleared
+The payload of a change of kind STICKS (`state/links/commands.py`) is, in big endian:
 
-The stamp decides which write of an entry is the last one. So a change may arrive twice or late, and the whole table may
-be sent again.
-"""
+    u64 stamp | definition | source | writer | batch
+
+Names are encoded as in `commands.py`. A missing batch means that the table was cleared.
+
+The timestamp determines the last write of an entry, so it is safe for a change to arrive twice or late, and for a full
+sync to be repeated."""
 
 from __future__ import annotations
 
@@ -27,11 +29,12 @@ from rocinante.tables.rows import Raw, last_of
 
 _STAMP: Final = struct.Struct(">Q")
 _FIRST_STAMP: Final = slice(5, 13)
-"""The place of the first stamp in a batch with stamps."""
+"""Location of the first timestamp in a batch that has timestamps."""
 _LATE_MS: Final = 1_000
-"""A change that is younger than this is sent as it was written."""
+"""A change younger than this is sent exactly as it was written."""
 PIECE_ROWS: Final = 8_192
-"""The rows of a table that are sent in one piece. The receiver takes some 20 ms to find that it knows all of them."""
+"""Number of table rows sent in one chunk. The receiver takes about 20 ms to determine that it already has all of
+them."""
 
 
 def encode_change(change: StickChange) -> bytes:
@@ -40,7 +43,7 @@ def encode_change(change: StickChange) -> bytes:
 
 
 def read_change(content: memoryview, origin: str) -> StickChange:
-    """Decodes a change, but not its batch. Raises InvalidArgument."""
+    """Decodes a stick table change without decoding its batch. Raises InvalidArgument if it is malformed."""
     if len(content) < _STAMP.size:
         raise InvalidArgument("stamp", "is cut off")
     definition, at = read_text(content, _STAMP.size)
@@ -53,14 +56,15 @@ def read_change(content: memoryview, origin: str) -> StickChange:
 
 
 def check_room(tables: StickTables, changes: Iterable[StickChange]) -> None:
-    """Raises ResourceExhausted if these changes might not fit."""
+    """Raises ResourceExhausted if applying `changes` could exceed the entry limit."""
     more = sum(batch_count(change.batch) for change in changes if len(change.batch) >= 5)
     if tables.count() + more > bounds.ENTRIES_MAX:
         raise ResourceExhausted(f"sticks: the stick tables hold at most {bounds.ENTRIES_MAX} entries")
 
 
 def take(tables: StickTables, changes: Iterable[StickChange], now_ms: int) -> tuple[int, list[StickChange]]:
-    """Takes over changes. Returns (number of refused ones, changes that had an effect)."""
+    """Merges stick table changes from another datacenter. Returns the number of rejected changes and the changes that
+    took effect."""
     refused, taken = 0, []
     for change in changes:
         try:
@@ -76,8 +80,10 @@ def take(tables: StickTables, changes: Iterable[StickChange], now_ms: int) -> tu
 def table_piece(
     tables: StickTables, place: tuple[bytes, str, int] | None, now_ms: int, since: int = 0, index: int = 0
 ) -> tuple[list[StickChange], tuple[bytes, str, int] | None]:
-    """The entries in the next rows, including cleared ones, and the place with which to continue (None: nothing
-    follows). With `since`, it has only entries that changed after that log index; `index` is the last applied one."""
+    """Returns the next chunk of a full sync, including cleared entries, and the position to continue from (None at the
+    end).
+
+    With `since`, includes only entries changed after that log index. `index` is the last applied log index."""
     after, row = ((b"", ""), 0) if place is None else (place[:2], place[2])
     for store in tables.named(""):
         name = (store.definition, store.source)
@@ -97,29 +103,31 @@ def table_piece(
 
 
 def is_late(change: StickChange, now_ms: int) -> bool:
-    """Whether the entries may have noticeably less time left than the change says. After a recent clear, the stamp does
-    not tell the time of a write, so the change counts as late (`rows.py`)."""
+    """Returns whether a change is old enough that its entries may have noticeably less time to live than it states.
+
+    After a recent clear, the timestamp does not reflect the time of the write (`rows.py`), so such a change also counts
+    as late."""
     stamp = change.stamp or int.from_bytes(change.batch[_FIRST_STAMP])
     return bool(change.batch) and abs(now_ms - stamp // 1000) > _LATE_MS
 
 
 class Written(NamedTuple):
-    """The keys that late changes of one table wrote, each once, with its last write."""
+    """The distinct keys written by the late changes of one table, with the last write of each."""
 
     keys: Raw
-    """In the form that rows have."""
+    """The keys, padded as in the table's rows."""
     stamps: U64
     numbers: I64
-    """The position of each key's change among the changes."""
+    """For each key, the index of the change that last wrote it."""
 
     def piece(self, first: int) -> Written:
-        """PIECE_ROWS of the keys."""
+        """Returns up to `SYNC_CHUNK_ROWS` keys, starting at index `first`."""
         some = slice(first, first + PIECE_ROWS)
         return Written(self.keys[some], self.stamps[some], self.numbers[some])
 
 
 def last_written(changes: Sequence[StickChange]) -> Written:
-    """The keys of changes of the same table, with the last write of each."""
+    """Returns the distinct keys in `changes` with the last write of each. All changes must belong to the same table."""
     parts = [read_stamped(change) for change in changes]
     entries = joined(parts)
     assert entries.stamps is not None
@@ -130,18 +138,19 @@ def last_written(changes: Sequence[StickChange]) -> Written:
 
 
 class Late(NamedTuple):
-    """The present entries for the keys of late changes."""
+    """The current entries for the keys of late changes."""
 
     same: list[StickChange]
-    """The entries that are still as a change left them. They have the name of its writer."""
+    """Entries that are unchanged since a late change wrote them. They carry the name of that change's writer."""
     since: list[StickChange]
-    """The entries that were written again since. They come after the others, which have the names of the changes'
-    writers."""
+    """Entries that have been rewritten since. They are sent after the unchanged ones, which carry the writer names."""
 
 
 def as_now(tables: StickTables, changes: Sequence[StickChange], written: Written, now_ms: int) -> Late:
-    """Leaves out entries that have expired since, because the receiver may have forgotten that they were cleared or
-    written again."""
+    """Returns the current entries for the keys of late changes.
+
+    Omits entries that have since expired, because the receiver may no longer know that they were cleared or
+    rewritten."""
     store = tables.stores.get((changes[0].definition, changes[0].source))
     if store is None:
         return Late([], [])

@@ -1,9 +1,8 @@
-"""The methods of `StateMachine` that read stick tables.
+"""The `StateMachine` methods that read stick tables.
 
-Each method holds the machine's lock for a bounded time, and entries may be written between two pieces of a list. A list
-finds an entry if it exists from the list's first page to its last. An entry that is added or removed in between may be
-found or not.
-"""
+Each method holds the state machine lock for a bounded time, so entries may be written between two chunks of a listing.
+A listing includes every entry that exists from its first page to its last. Entries added or removed in between may or
+may not be included."""
 
 from __future__ import annotations
 
@@ -32,43 +31,43 @@ _CURSOR: Final = struct.Struct(">IH")
 
 
 class StickView(NamedTuple):
-    """A table of one source."""
+    """Definition and statistics of one source's stick table."""
 
     table: StickTable
     definition: bytes
     source: str
     entries: int
-    """The number of entries. Expired ones count too, for about a second."""
+    """Number of entries. Expired entries are still counted for about a second."""
     size_bytes: int
     written_ms: int
-    """The cluster's time at the last write."""
+    """Cluster time of the last write."""
 
 
 class StickPage(NamedTuple):
-    """One page of a list. An empty `cursor` means that nothing follows. A page may be short or even empty and still
-    have a cursor; then continue with that."""
+    """One page of a stick entry listing. An empty `cursor` marks the end. A page may be short or even empty and still
+    have a cursor, in which case the caller must continue from it."""
 
     pieces: list[StickChange]
-    """Entries of one table of one source each, with stamps."""
+    """Batches of timestamped entries, each from one table of one source."""
     cursor: bytes
 
 
 class StickReads:
-    """See the module."""
+    """Mixin that provides the stick table read methods of `StateMachine`."""
 
     lock: AbstractContextManager[object]
     _state: State
 
     def sticks_count(self) -> int:
-        """The number of entries in all tables. Takes no lock."""
+        """Returns the number of entries in all stick tables. Does not acquire the lock."""
         return self._state.sticks.count()
 
     def sticks_known(self) -> bool:
-        """Whether there is any table. Takes no lock."""
+        """Returns whether any stick table exists. Does not acquire the lock."""
         return bool(self._state.sticks.stores)
 
     def sticks_tables(self, name: str = "") -> list[StickView]:
-        """The tables with this name (""; all)."""
+        """Returns a summary of each stick table named `name`, or of all tables if `name` is empty."""
         with self.lock:
             return [
                 StickView(
@@ -83,8 +82,8 @@ class StickReads:
             ]
 
     def sticks_keys(self, name: str, key: str) -> list[tuple[int, bytes]]:
-        """Decodes a key from text, for each type of key in the tables with this name. Returns (key type, key) pairs.
-        Raises InvalidArgument if the text is no key of any of them."""
+        """Parses a key from text for each key type used by the tables named `name`, and returns (key type, key) pairs.
+        Raises InvalidArgument if the text is not a valid key for any of them."""
         found: dict[tuple[int, bytes], None] = {}
         refusal: StickError | None = None
         with self.lock:
@@ -99,7 +98,7 @@ class StickReads:
         return list(found)
 
     def sticks_get(self, name: str, keys: Iterable[tuple[int, bytes]], now_ms: int) -> list[StickChange]:
-        """The entries with these keys (from `sticks_keys`) in the tables with this name, from each source."""
+        """Returns the entries for `keys` (from `parse_stick_key`) in the tables named `name`, across all sources."""
         wanted = list(keys)
         pieces: list[StickChange] = []
         with self.lock:
@@ -115,8 +114,8 @@ class StickReads:
         return pieces
 
     def sticks_cleared(self, name: str, now_ms: int) -> list[StickChange]:
-        """The tables with this name (""; all) that were cleared as a whole, for as long as anybody may still have an
-        older entry. The pieces have no batch."""
+        """Returns a change without a batch for each fully cleared table named `name` (empty for all tables). A clear is
+        listed for as long as an older entry may still exist elsewhere."""
         with self.lock:
             return [
                 store.change(stamp=store.cleared)
@@ -135,10 +134,12 @@ class StickReads:
         *,
         cleared: bool = False,
     ) -> StickPage:
-        """A page of entries from the tables with this name (""; all), of one source or of all (None). It has about
-        `limit` entries. `server` selects those that stick to it. With `cleared`, the page also has the cleared entries,
-        even if they were written again since; the new entry comes after the clear. Raises InvalidArgument for an
-        invalid cursor."""
+        """Returns a page of about `limit` entries from the tables named `name` (empty for all tables) of `source` (None
+        for all sources).
+
+        `server` selects the entries that stick to that server. With `cleared`, the page also includes cleared entries,
+        even if they have since been rewritten, in which case the new entry follows the clear. Raises InvalidArgument
+        for an invalid cursor."""
         pieces: list[StickChange] = []
         found = looked_at = 0
         while found < limit and looked_at < bounds.SCAN_ENTRIES_MAX:
@@ -167,7 +168,7 @@ class StickReads:
         return StickPage(pieces, cursor)
 
     def sticks_due(self, now_ms: int, rows_max: int) -> Sequence[StickDue]:
-        """The present work for STICK_EXPIRE, in pieces of `rows_max` rows."""
+        """Returns the pending work for `STICK_EXPIRE` commands, in ranges of `rows_max` rows."""
         found: list[StickDue] = []
         for store in list(self._state.sticks.stores.values()):
             first = 0
@@ -181,7 +182,7 @@ class StickReads:
 
 
 def _clears(store: StickStore, rows: StickRows, there: I64, now_ms: int) -> list[StickChange]:
-    """Pieces with those of these rows that were cleared lately and written again."""
+    """Returns changes with the clears of those given rows that were recently cleared and then rewritten."""
     stamps = rows.updated_ms(there).astype(np.uint64)
     again = there[(stamps > np.uint64(ahead_from(now_ms))) & (rows.states[there] != OVER)]
     if not again.size:
@@ -192,8 +193,8 @@ def _clears(store: StickStore, rows: StickRows, there: I64, now_ms: int) -> list
 
 
 def _resume(stores: Sequence[StickStore], cursor: bytes) -> tuple[StickStore, StickRows, int] | None:
-    """The next table to look at, and the row with which to begin. A table that has gone since the last page is passed
-    over."""
+    """Returns the next table to scan, its rows and the row to start from, or None at the end. Skips a table that has
+    been removed since the previous page."""
     behind, row = (b"", ""), 0
     if cursor:
         try:
@@ -201,7 +202,7 @@ def _resume(stores: Sequence[StickStore], cursor: bytes) -> tuple[StickStore, St
             definition = cursor[_CURSOR.size : _CURSOR.size + length]
             behind = (definition, cursor[_CURSOR.size + length :].decode())
         except (struct.error, UnicodeDecodeError):
-            raise InvalidArgument("cursor", "is not one that a list has given") from None
+            raise InvalidArgument("cursor", "is not a cursor returned by a previous list request") from None
     for store in stores:
         name = (store.definition, store.source)
         first = row if name == behind else 0
@@ -213,12 +214,12 @@ def _resume(stores: Sequence[StickStore], cursor: bytes) -> tuple[StickStore, St
 _Slots = NDArray[np.uint8]
 _Bools = NDArray[np.bool_]
 _LAST: Final = 0x80
-"""A number of several bytes ends with one that is smaller than this."""
+"""A multi-byte varint ends with the first byte below this value."""
 
 
 def rows_of_server(rows: StickRows, there: I64, text: str) -> I64:
-    """Those of these rows that stick to the server with this name. All of the rows must have entries. Raises StickError
-    for an impossible name."""
+    """Returns the given rows that stick to the server `server_name`. Every row must hold an entry. Raises StickError if
+    the name is invalid."""
     server, names = read_server(text), [column.type.name for column in rows.table.columns]
     if not there.size or not {"server_key", "server_id"} & set(names):
         return there[:0]
@@ -232,8 +233,8 @@ def rows_of_server(rows: StickRows, there: I64, text: str) -> I64:
             found |= _has(slots, behind, varint(len(name)) + name)
     if server.number is not None and "server_id" in names:  # always the first column
         found |= _has(slots, start, varint(server.number))
-    # A slot has only the beginning of a wide entry, and the server's number counts only if there is no name. So these
-    # are compared in full.
+    # A slot holds only the start of an oversized entry, and the server ID matters only if the entry has no server name.
+    # Both cases need a full comparison.
     unsure = np.flatnonzero((rows.states[there] == OUTSIDE) | (found & (server.number is not None)))
     if unsure.size:
         asked, data = Selection(text), rows.data_of(there[unsure])
@@ -242,7 +243,8 @@ def rows_of_server(rows: StickRows, there: I64, text: str) -> I64:
 
 
 def _behind(slots: _Slots, at: I64, numbers: int) -> I64:
-    """The place after this many numbers. Invalid data leads to a wrong place, but never beyond the slot."""
+    """Returns the offset in each slot after skipping `count` varints. Invalid data yields a wrong offset, but never one
+    outside the slot."""
     each, last = np.arange(len(slots)), slots.shape[1] - 1
     for _ in range(numbers):
         more = slots[each, at] >= ONE_BYTE
@@ -257,7 +259,7 @@ def _behind(slots: _Slots, at: I64, numbers: int) -> I64:
 
 
 def _has(slots: _Slots, at: I64, wanted: bytes) -> _Bools:
-    """Whether the slots have these bytes at these places."""
+    """Returns a mask of the slots that contain `expected` at their offset."""
     fits: _Bools = at + len(wanted) <= slots.shape[1]
     for number, byte in enumerate(wanted):
         some = np.flatnonzero(fits)

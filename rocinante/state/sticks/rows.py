@@ -1,19 +1,19 @@
-"""The rows of one stick table. It encodes entries as rows, and decodes them.
+"""Row storage for one stick table: encodes entries as rows and decodes them.
 
-A slot is `u64 deadline_ms | u64 stamp | u16 length | data`, big endian, padded with zeros. It is as wide as usual
-entries of the table need; wider ones are stored outside. Keys are padded with zeros, too: texts have no zeros, and all
-other keys of a table have the same length. A cleared entry stays as an OVER row, so that no older write brings it back.
+A slot is `u64 deadline_ms | u64 stamp | u16 length | data`, big endian and zero-padded. It is sized for the table's
+typical entries, and larger entries go to overflow storage. Keys are zero-padded too, which is unambiguous because
+string keys contain no zero bytes and all other keys of a table have the same length. A cleared entry remains as a
+tombstone (an `OVER` row), so that an older write cannot restore it.
 
-From rules 3 on, cleared entries stay cleared when an older write arrives late. A write may arrive after a clear that
-its writer did not know of. It may have waited in an agent, been sent again, or come from a datacenter that the clear
-had not reached. So a clear gets a stamp that is `CLEAR_AHEAD_MS` in the future. Then
+From cluster version 3 on, cleared entries stay cleared when an older write arrives late. A write can arrive after a
+clear that its writer had not seen, because it was queued in an agent, was retried, or came from a datacenter that the
+clear had not reached. A clear is therefore timestamped `CLEAR_AHEAD_MS` in the future, with these effects:
 
-- a write whose writer did not know of the clear counts as older, in every datacenter;
-- a write whose writer knew of the clear (`StickPut.seen`) gets the next greater stamp, and counts.
+- A write whose writer had not seen the clear is treated as older in every datacenter.
+- A write whose writer had seen the clear (`StickPut.seen`) gets the next higher timestamp and takes effect.
 
-The stamps of clears are multiples of `CLEAR_US`. So the stamp of an entry that was written after a clear tells which
-clear that was, and a later writer must know of it.
-"""
+The timestamps of clears are multiples of `CLEAR_STAMP_STEP_US`. The timestamp of an entry written after a clear
+therefore identifies that clear, which later writers must have seen."""
 
 from __future__ import annotations
 
@@ -33,10 +33,10 @@ from rocinante.tables.rows import HELD, NEVER, OUTSIDE, OVER, Raw, RowStore, las
 
 ROWS_MAX: Final = bounds.ENTRIES_MAX + stick_bounds.BATCH_ENTRIES_MAX
 HEAD_BYTES: Final = 18
-"""The bytes of a slot before its data."""
+"""Size of the slot header that precedes the entry data."""
 _WORD: Final = 8
 _NUMBER_BYTES: Final = 5
-"""The longest encoding of a 32-bit number."""
+"""Maximum encoded size of a 32-bit integer."""
 _TEXT_BYTES: Final = 21
 
 _Bytes = NDArray[np.uint8]
@@ -59,7 +59,7 @@ def _layout(slot_bytes: int) -> np.dtype[Any]:
 
 
 class StickRows(RowStore):
-    """See the module."""
+    """Stores the entries of one stick table in fixed-width rows."""
 
     __slots__ = ("table",)
 
@@ -67,11 +67,11 @@ class StickRows(RowStore):
         super().__init__(key_width(table), slot_width(table), ROWS_MAX, entry=entry)
         self.table = table
 
-    # --- change
+    # --- writes
 
     def write(self, entries: Columns, now_ms: int, stamps: U64) -> None:
-        """Writes entries that were checked before. If a key occurs more than once, the last entry counts. A cleared
-        entry becomes an OVER row."""
+        """Writes entries that have already been validated. If a key occurs more than once, the last entry wins. A
+        cleared entry becomes a tombstone (an `OVER` row)."""
         lengths, ends = entries.lengths(), deadlines(self.table, entries, now_ms)
         room = self.slot_bytes - HEAD_BYTES
         if entries.size == 1 and entries.stamps is None and lengths[0] <= room:
@@ -97,8 +97,8 @@ class StickRows(RowStore):
         self.end_over(self.find(keys[gone]), stamps[gone])
 
     def _write_each(self, last: I64, keys: Raw, lengths: I64, flat: bytes | memoryview, ends: U64, stamps: U64) -> None:
-        """Writes the entries with the numbers `last`, when some data is too long for a slot, or some keys occur more
-        than once."""
+        """Writes the entries at the indexes `last`. This is the slow path for batches with oversized data or duplicate
+        keys."""
         starts = np.cumsum(lengths) - lengths
         data, room = memoryview(flat), self.slot_bytes - HEAD_BYTES
         parts = [data[starts[n] : starts[n] + lengths[n]] for n in last.tolist()]
@@ -121,9 +121,10 @@ class StickRows(RowStore):
     # --- reads
 
     def newer(self, entries: Columns) -> I64:
-        """The numbers of the entries that are newer than their rows. All entries have stamps. If the stamps are equal,
-        the greater data counts, so that all datacenters end with the same entry. Of each key, only the last entry is
-        considered."""
+        """Returns the indexes of the entries that are newer than their stored rows. All entries must have timestamps.
+
+        On equal timestamps the greater data wins, so that all datacenters converge on the same entry. Only the last
+        entry for each key is considered."""
         assert entries.stamps is not None
         keys, stamps = padded_keys(self.table, entries), entries.stamps
         last = last_of(keys)
@@ -133,15 +134,15 @@ class StickRows(RowStore):
         wins = np.ones(len(last), np.bool_)
         wins[there] = stamps[last[there]] > known
         ties = there[stamps[last[there]] == known]
-        if ties.size:  # if a whole table comes again, most entries are known
+        if ties.size:  # in a repeated full sync, most entries are already stored
             ties = ties[~self._same(entries, last[ties], rows[ties])]
         if ties.size:
             wins[ties] = self._greater(entries, last[ties], rows[ties])
         return last[wins]
 
     def _same(self, entries: Columns, numbers: I64, rows: I64) -> NDArray[np.bool_]:
-        """Which of these entries are in these rows already. If there is long data, it recognises only cleared
-        entries."""
+        """Returns a mask of the entries that are identical to their stored rows. If the batch has oversized data, only
+        cleared entries are recognized."""
         lengths, room = entries.lengths(), self.slot_bytes - HEAD_BYTES
         states, is_gone = self.states[rows], entries.data_bytes[numbers] == GONE
         if int(lengths.max()) > room:
@@ -158,16 +159,17 @@ class StickRows(RowStore):
         return found
 
     def kept(self, first: int, stop: int, now_ms: int) -> I64:
-        """The rows from `first` to `stop` - 1 that other datacenters get."""
+        """Returns the rows from `first` to `stop` - 1 that are exported to other datacenters."""
         return self.told(np.flatnonzero(self.states[first : min(stop, self.used)]) + first, now_ms)
 
     def told(self, rows: I64, now_ms: int) -> I64:
-        """Those of these rows that are live or were cleared."""
+        """Returns the given rows that are either unexpired or tombstones."""
         kept: I64 = rows[(self.deadlines(rows) > np.uint64(now_ms)) | (self.states[rows] == OVER)]
         return kept
 
     def _greater(self, entries: Columns, numbers: I64, rows: I64) -> NDArray[np.bool_]:
-        """For entries whose stamps equal those of their rows: whether the new data is greater."""
+        """Returns a mask of the entries whose data is greater than that of their stored rows. Breaks ties between equal
+        timestamps."""
         lengths = entries.lengths()
         starts = np.cumsum(lengths) - lengths
         gone = entries.data_bytes[numbers] == GONE
@@ -176,12 +178,12 @@ class StickRows(RowStore):
         for at, (number, there) in enumerate(zip(numbers.tolist(), data_there, strict=True)):
             start = int(starts[number])
             if there is None:
-                continue  # the row was cleared at that moment
+                continue  # the row was cleared at the same timestamp
             greater[at] = gone[at] or data[start : start + int(lengths[number])] > there
         return greater
 
     def data_of(self, rows: I64) -> list[bytes | None]:
-        """The data of the entries in these rows; None: the entry was cleared."""
+        """Returns the entry data of each row, or None for a cleared entry."""
         found: list[bytes | None] = []
         for value, state in zip(self.values(rows), self.states[rows].tolist(), strict=True):
             length = int.from_bytes(value[16:HEAD_BYTES])
@@ -189,7 +191,7 @@ class StickRows(RowStore):
         return found
 
     def _keys(self, rows: I64) -> tuple[NDArray[np.uint16], bytes]:
-        """The lengths of these rows' keys, and the keys, joined."""
+        """Returns the key lengths and the concatenated keys of the given rows."""
         keys = self.keys[rows].view(np.uint8).reshape(len(rows), self.key_bytes)
         if self.table.key_type is KeyType.STRING:
             key_bytes = np.count_nonzero(keys, axis=1).astype(np.uint16)
@@ -198,13 +200,14 @@ class StickRows(RowStore):
         return key_bytes, gathered(keys, key_bytes)
 
     def cleared(self, rows: I64, stamp: int) -> Columns:
-        """Columns with the keys of these rows as cleared entries."""
+        """Returns columns that mark the keys of the given rows as cleared at `stamp`."""
         key_bytes, keys = self._keys(rows)
         stamps, left = np.full(len(rows), stamp, np.uint64), np.full(len(rows), AS_TABLE, np.uint32)
         return Columns(stamps, left, key_bytes, np.full(len(rows), GONE, np.uint16), keys, b"")
 
     def columns(self, rows: I64, now_ms: int) -> Columns:
-        """The entries of these rows as columns, with stamps. Their remaining time counts from now."""
+        """Returns the entries of the given rows as columns with timestamps. Their time to live is relative to
+        `now_ms`."""
         key_bytes, keys = self._keys(rows)
         slots = self.slots[rows]
         head = slots.view(_layout(self.slot_bytes))
@@ -222,12 +225,12 @@ class StickRows(RowStore):
 
 
 def remembered_ms(table: StickTable) -> int:
-    """How long a clear is remembered: as long as an older entry may still come from elsewhere."""
+    """Returns how long a clear is remembered, which is as long as an older entry may still arrive from elsewhere."""
     return table.expire_ms + bounds.CLEARED_BEYOND_MS if table.expire_ms else bounds.CLEARED_MS
 
 
 def check_entries(table: StickTable, entries: Columns) -> None:
-    """Raises InvalidArgument if the table cannot have these keys."""
+    """Raises InvalidArgument if any entry's key is invalid for `table`."""
     lengths = entries.key_bytes
     if table.key_type is KeyType.STRING:
         if int(lengths.max()) >= table.key_bytes:
@@ -240,7 +243,7 @@ def check_entries(table: StickTable, entries: Columns) -> None:
 
 
 def padded_keys(table: StickTable, entries: Columns) -> Raw:
-    """The keys in the form that rows have."""
+    """Returns the entries' keys, zero-padded to the key width of the table's rows."""
     width = key_width(table)
     keys = np.zeros((entries.size, width), np.uint8)
     spread(keys, entries.key_bytes.astype(np.int64), entries.keys)
@@ -248,7 +251,7 @@ def padded_keys(table: StickTable, entries: Columns) -> Raw:
 
 
 def deadlines(table: StickTable, entries: Columns, now_ms: int) -> U64:
-    """The deadlines of entries (Unix ms, or NEVER). No entry lives longer than the table's definition allows."""
+    """Returns the expiry deadline of each entry (Unix ms, or `NEVER`), capped at the table's configured expiry."""
     left = entries.left_ms.astype(np.uint64)
     if table.expire_ms:
         left = np.minimum(left, np.uint64(table.expire_ms))
@@ -257,7 +260,7 @@ def deadlines(table: StickTable, entries: Columns, now_ms: int) -> U64:
 
 
 def spread(rows: _Bytes, lengths: I64, flat: bytes | memoryview) -> None:
-    """Writes joined items into rows, which must be zeros."""
+    """Copies concatenated variable-length items into zero-filled rows, one item per row."""
     taken = np.frombuffer(flat, np.uint8)
     first = int(lengths[0])
     if (lengths == first).all():
@@ -267,7 +270,7 @@ def spread(rows: _Bytes, lengths: I64, flat: bytes | memoryview) -> None:
 
 
 def gathered(rows: _Bytes, lengths: NDArray[Any]) -> bytes:
-    """Joins the items of rows; the reverse of `spread`."""
+    """Concatenates the variable-length item at the start of each row. The inverse of `scatter_bytes`."""
     taken: bytes = rows[np.arange(rows.shape[1]) < lengths[:, None]].tobytes()
     return taken
 
@@ -285,31 +288,34 @@ def _value(ends: U64, stamps: U64, number: int, data: memoryview) -> bytes:
 US: Final = 1000
 """Microseconds in a millisecond."""
 CLEAR_US: Final = 1 << 20
-"""About a second. An entry is not written this many times before the present passes the stamp of its clear."""
+"""Granularity of clear timestamps, about one second. An entry is never written this many times before the clock passes
+the timestamp of its clear."""
 _AHEAD_US: Final = bounds.CLEAR_AHEAD_MS * US
 _FASTER_US: Final = 10_000_000
-"""The clock of another datacenter is hardly ever further ahead. If one is, its entries count as written after a
+"""Another datacenter's clock is rarely further ahead than this. If it is, its entries are treated as written after a
 clear."""
 
 
 def clear_stamp(now_ms: int, newest: int) -> int:
-    """The stamp for clearing entries whose greatest stamp is `newest`."""
+    """Returns the timestamp for a clear of entries whose greatest timestamp is `newest`."""
     return (max(now_ms * US + _AHEAD_US, newest) // CLEAR_US + 1) * CLEAR_US
 
 
 def ahead_from(now_ms: int) -> int:
-    """A greater stamp than this one belongs to a clear that still counts, or to a write after it. A clear may come from
-    another datacenter minutes after it was made, so this is near the present."""
+    """Returns the threshold above which a timestamp belongs to a clear that is still in effect, or to a write after it.
+
+    The threshold is close to the current time, because a clear may arrive from another datacenter minutes after it was
+    issued."""
     return now_ms * US + _FASTER_US
 
 
 def clears_of(stamps: U64) -> U64:
-    """For entries that were written after a clear, the stamps of these clears."""
+    """Returns the timestamp of the preceding clear for each entry that was written after a clear."""
     return stamps - stamps % np.uint64(CLEAR_US)
 
 
 def newest_of(rows: StickRows, cleared: int, entries: Columns) -> U64:
-    """For each of these entries, the greatest stamp that its key has had. `cleared` is the stamp of the last clear of
+    """Returns the greatest timestamp that each entry's key has had. `clear_stamp` is the timestamp of the last clear of
     the whole table."""
     newest = np.full(entries.size, cleared, np.uint64)
     found = rows.find(padded_keys(rows.table, entries))
@@ -319,23 +325,25 @@ def newest_of(rows: StickRows, cleared: int, entries: Columns) -> U64:
 
 
 def newest_in(rows: StickRows, cleared: int) -> int:
-    """The greatest stamp in a table."""
+    """Returns the greatest timestamp in a table, including that of its last clear."""
     there = np.flatnonzero(rows.states[: rows.used])
     return max(cleared, int(rows.updated_ms(there).astype(np.uint64).max(initial=0)))
 
 
 class Judged(NamedTuple):
-    """The entries of a write, divided by whether they count."""
+    """The entries of a write, split into those that take effect and those superseded by a clear."""
 
     stamps: U64
     known: I64
-    """The positions of the entries that count, because their writer knew of the clears. `missed` has the others."""
+    """Indexes of the entries that take effect because their writer had seen the clears. `stale` has the rest."""
     missed: I64
 
 
 def judge(newest: U64, stamp: int, seen: int) -> Judged | None:
-    """Decides which entries of a write count. `newest` comes from `newest_of`. `stamp` is for entries that were not
-    cleared lately. None: all entries get it."""
+    """Determines which entries of a write take effect, and with which timestamps.
+
+    `newest` comes from `max_stamps_per_key`. `stamp` is the timestamp for entries that were not cleared recently.
+    Returns None if it applies to all entries."""
     base = np.uint64(stamp)
     is_behind = newest >= base
     if not is_behind.any():

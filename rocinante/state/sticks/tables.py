@@ -1,8 +1,7 @@
-"""The stick tables, one for each definition and source. It applies the bodies of the STICK_* commands.
+"""The stick table state, with one table per definition and source. Applies the STICK_* commands.
 
-The last write of an entry counts. Its stamp is the time in microseconds, and greater than all earlier stamps of its
-table. So datacenters that merge their tables agree on which write is the last one.
-"""
+The last write of an entry wins. Its timestamp (`stamp`) is in microseconds and is greater than all earlier timestamps
+in its table, so datacenters that merge their tables agree on which write is last."""
 
 from __future__ import annotations
 
@@ -36,25 +35,25 @@ from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, Entry
 from rocinante.tables.rows import OVER, FrozenRows, Raw, RowStore
 
 Name = tuple[bytes, str]
-"""The definition and the source of a table."""
+"""Identifies a stick table by its definition and source."""
 
 
 class StickStore:
-    """The entries of one table of one source."""
+    """The entries and timestamps of one source's stick table."""
 
     __slots__ = ("ahead", "cleared", "definition", "rows", "source", "stamp", "table", "written_ms")
 
     def __init__(self, table: StickTable, definition: bytes, source: str, entry: Entry) -> None:
         self.table, self.definition, self.source = table, definition, source
         self.rows = StickRows(table, entry)
-        """When the last entry goes, other rows replace these, so that their memory can be given back."""
+        """Replaced with an empty store when the last entry is removed, so that its memory can be released."""
         self.stamp = 0
-        """The greatest stamp so far. Clears with a stamp in the future do not count, nor do the writes after them."""
+        """The greatest timestamp so far, excluding clears with future timestamps and the writes that follow them."""
         self.ahead = bounds.STAMP_MAX
-        """No entry has a greater stamp. While it is in the future, each write has to be compared with the stamps of its
-        keys. After a restart, it is computed anew."""
+        """Upper bound on all entry timestamps. While it lies in the future, each write must be compared with the
+        timestamps of its keys. Recomputed after a restart."""
         self.cleared = 0
-        """The stamp of the last clear of the whole table. Entries that are not newer were removed by it."""
+        """Timestamp of the last clear of the whole table, which removed all entries that were not newer."""
         self.written_ms = 0
 
     @property
@@ -66,17 +65,19 @@ class StickStore:
         return StickChange(self.table, self.definition, self.source, batch, stamp, writer)
 
     def entries(self, rows: I64, now_ms: int) -> list[StickChange]:
-        """A change with the entries of these rows; none if there are no rows."""
+        """Returns a list with one change that contains the entries of `rows`, or an empty list if there are no rows."""
         return [self.change(write_columns(self.rows.columns(rows, now_ms)))] if rows.size else []
 
     def is_idle(self, now_ms: int) -> bool:
-        """Whether the table can be removed: it is empty, and its clear need no longer be remembered."""
+        """Returns whether the table can be removed: it is empty and idle, and its last clear no longer needs to be
+        remembered."""
         cleared_ms = self.cleared // US + remembered_ms(self.table) if self.cleared else 0
         return not self.rows.live and max(self.written_ms + bounds.TABLE_IDLE_MS, cleared_ms) <= now_ms
 
 
 class StickDue(NamedTuple):
-    """Rows of which some have expired. Without rows, the table itself can be removed."""
+    """A range of stick table rows that contains expired entries. An empty range means that the table itself can be
+    removed."""
 
     definition: bytes
     source: str
@@ -85,7 +86,8 @@ class StickDue(NamedTuple):
 
 
 class StickTables:
-    """Bad input raises an error and changes nothing. `rules()` returns the rules that the cluster applies."""
+    """All replicated stick tables of the state machine. Invalid input raises an error and changes nothing.
+    `cluster_version()` returns the cluster version in effect."""
 
     def __init__(
         self,
@@ -93,30 +95,32 @@ class StickTables:
         rules: Callable[[], Rules] = lambda: NEWEST,
         ahead_ms: Callable[[], int] = lambda: 0,
     ) -> None:
-        """`ahead_ms()` returns how far stamps are ahead of the cluster's time (`Links.ahead_ms`)."""
+        """Initializes an empty set of tables. `ahead_ms()` returns how far timestamps are ahead of cluster time
+        (`Links.ahead_ms`)."""
         self.entry, self.rules, self._ahead_ms = entry, rules, ahead_ms
         self.stores: dict[Name, StickStore] = {}
         self.dropped: list[RowStore] = []
-        """Emptied rows, whose memory is not given back yet."""
+        """Emptied row stores whose memory has not been released yet."""
         self.written = 0
-        """The entries that were written since this process began. It is for metrics, and not a part of the state."""
+        """Number of entries written since the process started. Used for metrics and not part of the replicated
+        state."""
         self._entries, self._data_bytes = bounds.ENTRIES_MAX, bounds.OUTSIDE_BYTES_MAX
-        """Upper bounds of the present numbers, so that they need not be counted for each batch."""
+        """Upper bounds on the current entry count and data size, which avoid recounting for every batch."""
 
     def count(self) -> int:
-        """The number of entries. Takes no lock."""
+        """Returns the number of entries in all tables. Does not acquire the lock."""
         return sum(store.live for store in list(self.stores.values()))
 
     def size_bytes(self) -> int:
-        """The approximate size of all entries. Takes no lock."""
+        """Returns the approximate size of all entries. Does not acquire the lock."""
         return sum(store.rows.live_bytes for store in list(self.stores.values()))
 
     def all_rows(self) -> list[RowStore]:
-        """All rows. The state that replaces this one gives their memory back."""
+        """Returns all row stores, so that the state that replaces this one can release their memory."""
         return [*self.dropped, *(store.rows for store in self.stores.values())]
 
     def named(self, name: str, source: str | None = None) -> list[StickStore]:
-        """The tables with this name (""; all), in a fixed order, of one source or of all (None)."""
+        """Returns the tables named `name` (empty for all) of `source` (None for all), in a deterministic order."""
         return [
             store
             for _, store in sorted(self.stores.items())
@@ -126,8 +130,8 @@ class StickTables:
     # --- commands
 
     def put(self, body: memoryview) -> tuple[int, list[StickChange]]:
-        """Writes entries. Returns (number of written entries, changes for watchers). Raises InvalidArgument,
-        ResourceExhausted."""
+        """Applies a put command. Returns the number of entries written and the changes for watchers. Raises
+        InvalidArgument or ResourceExhausted."""
         clears_stay = self.rules().clears_stay
         asked = read_put(body, may_have_seen=clears_stay)
         store = self._known_or_new(asked.definition, asked.source)
@@ -144,8 +148,8 @@ class StickTables:
     def _put_behind(
         self, store: StickStore, entries: Columns, asked: StickPut, stamp: int
     ) -> tuple[int, list[StickChange]] | None:
-        """Writes entries of which some were cleared lately (`rows.py`). Returns None, and writes nothing, if none
-        was."""
+        """Writes a batch in which some keys were cleared recently (`rows.py`). If none were, writes nothing and returns
+        None."""
         if store.ahead == bounds.STAMP_MAX:
             store.ahead = newest_in(store.rows, store.cleared)
         judged = judge(newest_of(store.rows, store.cleared, entries), stamp, asked.seen)
@@ -164,8 +168,8 @@ class StickTables:
 
     @staticmethod
     def _as_it_is(store: StickStore, entries: Columns, now_ms: int) -> StickChange:
-        """A change with the present entries of these keys. It corrects watchers that heard of a write which does not
-        count."""
+        """Returns a change with the current entries for the given keys. It corrects watchers that have already seen a
+        write that did not take effect."""
         rows = store.rows.find(padded_keys(store.table, entries))
         found, entries = np.unique(rows[rows >= 0]), chosen(entries, np.flatnonzero(rows < 0))
         parts = [store.rows.columns(found, now_ms)] if found.size else []
@@ -174,8 +178,8 @@ class StickTables:
         return store.change(write_columns(joined(parts)))
 
     def merge(self, change: StickChange, now_ms: int) -> StickChange | None:
-        """Takes over the change of another datacenter as far as it is newer than the entries here. Returns the part
-        that was taken over (None: nothing). Raises InvalidArgument, ResourceExhausted."""
+        """Merges the parts of another datacenter's change that are newer than the local entries. Returns the part that
+        was applied, or None if there was none. Raises InvalidArgument or ResourceExhausted."""
         store = self._known_or_new(change.definition, change.source)
         if not change.batch:
             self._add(store)
@@ -202,7 +206,7 @@ class StickTables:
         return change
 
     def _note(self, store: StickStore, stamps: U64, now_ms: int) -> None:
-        """Records the stamps of entries from another datacenter."""
+        """Advances the table's timestamps to cover entries from another datacenter."""
         greatest, ahead = int(stamps.max()), ahead_from(now_ms + self._ahead_ms())
         if self.rules().clears_stay and greatest > ahead:
             store.ahead = max(store.ahead, greatest)
@@ -210,7 +214,7 @@ class StickTables:
         store.stamp = max(store.stamp, greatest)
 
     def _clear_stamp(self, store: StickStore, now_ms: int, gone: Columns | None) -> int:
-        """The stamp for a clear of these entries, or of the whole table (None). The table remembers it."""
+        """Allocates and records the timestamp for a clear of `tombstones`, or of the whole table if it is None."""
         if not self.rules().clears_stay:
             store.stamp = max(now_ms * US, store.stamp + 1)
             return store.stamp
@@ -223,7 +227,8 @@ class StickTables:
         return stamp
 
     def clear(self, body: memoryview) -> tuple[int, list[StickChange]]:
-        """Clears tables by name, or some keys of them. Returns (number of removed entries, changes)."""
+        """Applies a clear command to whole tables or to individual keys. Returns the number of removed entries and the
+        resulting changes."""
         asked = read_clear(body, as_seen=self.rules().clears_as_seen)
         count, changes = 0, []
         for store in self.named(asked.name, asked.source) if asked.name else ():
@@ -240,7 +245,7 @@ class StickTables:
             try:
                 check_entries(store.table, gone)
             except InvalidArgument:
-                continue  # the key belongs to another table with this name
+                continue  # the key belongs to another table with the same name
             if asked.stamps:
                 keys = self._unchanged(store, padded_keys(store.table, gone), keys, asked.stamps)
                 if not keys:
@@ -256,7 +261,7 @@ class StickTables:
 
     @staticmethod
     def _unchanged(store: StickStore, padded: Raw, keys: list[bytes], stamps: Sequence[int]) -> list[bytes]:
-        """The keys whose entries still have these stamps."""
+        """Returns the keys whose entries still have the given timestamps."""
         if len(keys) != len(stamps):
             return []
         found = store.rows.find(padded)
@@ -266,8 +271,8 @@ class StickTables:
         return [keys[number] for number in there[is_same].tolist()]
 
     def expire(self, body: memoryview) -> int:
-        """Removes the rows in the body's range that have expired at the body's time, and then the table if it is idle.
-        Returns the number of removed entries."""
+        """Applies an expire command: removes the rows in its range that had expired at its time, then the table if it
+        is idle. Returns the number of removed entries."""
         asked = read_expire(body)
         store = self.stores.get((asked.definition, asked.source))
         if store is None:
@@ -281,8 +286,8 @@ class StickTables:
 
     @staticmethod
     def due(store: StickStore, first: int, now_ms: int, rows_max: int) -> tuple[list[StickDue], int]:
-        """Returns the present work for `expire` in the next DUE_ROWS rows of a table, in pieces of `rows_max` rows, and
-        the row with which to continue (0: nothing follows)."""
+        """Scans the next `EXPIRY_SCAN_ROWS` rows of a table for expired entries. Returns the ranges to pass to
+        `expire`, of `rows_max` rows each, and the row to continue from (0 at the end)."""
         rows, found = store.rows, list[StickDue]()
         if not rows.live:
             return [StickDue(store.definition, store.source, 0, 0)] if store.is_idle(now_ms) else [], 0
@@ -292,10 +297,10 @@ class StickTables:
                 found.append(StickDue(store.definition, store.source, at, at + rows_max))
         return found, end if end < rows.used else 0
 
-    # --- shared parts
+    # --- helpers
 
     def _known_or_new(self, definition: bytes, source: str) -> StickStore:
-        """Finds a table, or makes one. A new one is not among the tables yet."""
+        """Returns the table with this definition and source, or creates one. A new table is not registered yet."""
         store = self.stores.get((definition, source))
         if store is not None:
             return store
@@ -307,7 +312,8 @@ class StickTables:
         self.stores[store.definition, store.source] = store
 
     def _take(self, store: StickStore, entries: Columns) -> None:
-        """Raises an error if these entries cannot be written. Otherwise counts them."""
+        """Validates entries and counts them against the entry and size limits. Raises an error if they cannot be
+        written."""
         check_entries(store.table, entries)
         more, more_bytes = entries.size, len(entries.data) + HEAD_BYTES * entries.size
         if self._entries + more > bounds.ENTRIES_MAX:
@@ -330,8 +336,8 @@ class StickTables:
         self._add(store)
 
     def _clear(self, store: StickStore, stamp: int) -> list[bytes] | None:
-        """Removes the entries that are not newer than the stamp. Returns batches with them, or None if all entries were
-        removed."""
+        """Removes all entries that are not newer than `stamp`. Returns batches of the removed entries, or None if all
+        entries were removed."""
         store.cleared = stamp
         rows = store.rows
         there = np.flatnonzero(rows.states[: rows.used])
@@ -353,7 +359,7 @@ class StickTables:
 
 
 def read_batch(batch: bytes | memoryview) -> Columns:
-    """Decodes a batch. Raises InvalidArgument."""
+    """Decodes a batch of stick table entries. Raises InvalidArgument if it is malformed."""
     try:
         return read_columns(batch)
     except StickError as error:
@@ -361,7 +367,7 @@ def read_batch(batch: bytes | memoryview) -> Columns:
 
 
 def read_stamped(change: StickChange) -> Columns:
-    """Decodes the entries of a change, each with its stamp. Raises InvalidArgument."""
+    """Decodes the entries of a change, each with its timestamp. Raises InvalidArgument if the batch is malformed."""
     entries = read_batch(change.batch)
     if entries.stamps is None:
         return entries._replace(stamps=np.full(entries.size, change.stamp, np.uint64))
@@ -369,7 +375,7 @@ def read_stamped(change: StickChange) -> Columns:
 
 
 def chosen(entries: Columns, numbers: I64) -> Columns:
-    """The entries with these numbers."""
+    """Returns the entries at the given indexes."""
     lengths, key_bytes = entries.lengths(), entries.key_bytes.astype(np.int64)
     data = _pieces(entries.data, np.cumsum(lengths) - lengths, lengths, numbers)
     keys = _pieces(entries.keys, np.cumsum(key_bytes) - key_bytes, key_bytes, numbers)
@@ -386,7 +392,7 @@ def _pieces(flat: bytes | memoryview, starts: I64, lengths: I64, numbers: I64) -
 
 
 def joined(parts: Sequence[Columns]) -> Columns:
-    """Joins entries. All of them have stamps."""
+    """Concatenates batches of entries. All of them must have timestamps."""
     if len(parts) == 1:
         return parts[0]
     stamps = np.concatenate([each.stamps for each in parts if each.stamps is not None])
@@ -397,7 +403,7 @@ def joined(parts: Sequence[Columns]) -> Columns:
 
 
 def _gone(keys: list[bytes], stamp: int) -> Columns:
-    """Columns with these keys as cleared entries."""
+    """Returns columns that mark `keys` as cleared at `stamp`."""
     count = len(keys)
     lengths = np.array(list(map(len, keys)), np.uint16)
     stamps, left = np.full(count, stamp, np.uint64), np.full(count, AS_TABLE, np.uint32)
@@ -405,7 +411,7 @@ def _gone(keys: list[bytes], stamp: int) -> Columns:
 
 
 _FIXED: Final = struct.Struct(">IQQQQQH")
-"""The beginning of a section STICK."""
+"""The fixed-size header of a STICK snapshot section."""
 
 
 class FrozenStick(NamedTuple):
@@ -414,7 +420,7 @@ class FrozenStick(NamedTuple):
 
 
 def freeze(tables: StickTables) -> list[FrozenStick]:
-    """The present tables. The caller holds the state's lock."""
+    """Returns a point-in-time copy of all stick tables for a snapshot. The caller must hold the state machine lock."""
     stores = tables.named("")
     frozen = []
     for following, store in zip(range(len(stores) - 1, -1, -1), stores, strict=True):
@@ -442,11 +448,12 @@ class Header(NamedTuple):
 
 
 def read_header(payload: bytes, entry: Entry) -> Header:
-    """Decodes the section. Raises ValueError, struct.error, InvalidArgument."""
+    """Decodes the header of a STICK snapshot section. Raises ValueError, struct.error or InvalidArgument if it is
+    invalid."""
     following, stamp, cleared, written_ms, used, live, length = _FIXED.unpack_from(payload)
     definition = payload[_FIXED.size : _FIXED.size + length]
     store = StickStore(table_of(definition), definition, payload[_FIXED.size + length :].decode(), entry)
     store.stamp, store.cleared, store.written_ms = stamp, cleared, written_ms
     if following >= bounds.TABLES_MAX or used > ROWS_MAX or not 0 <= live <= used or (used and not live):
-        raise ValueError(f"a stick table of {used} rows, {live} with an entry, {following} tables behind it")
+        raise ValueError(f"invalid stick table header: {used} rows, {live} live rows, {following} remaining tables")
     return Header(store, used, live, following)
