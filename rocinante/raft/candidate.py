@@ -1,9 +1,9 @@
-"""The roles before leadership: the pre-candidate asks whether it would be elected, the candidate runs in its new term.
+"""The pre-candidate and candidate roles. A pre-candidate checks whether it could win an election. A candidate campaigns
+in a new term.
 
-Contract: a pre-candidate changes neither its term nor its vote (dissertation, section 9.6), so a node that was cut off
-disturbs no leader when it returns. A candidate's requests, and the vote for itself, count only once the new term and
-vote are durable. Each voter's first answer counts, later ones do not.
-"""
+A pre-candidate changes neither its term nor its vote (dissertation, section 9.6), so a partitioned node does not
+disrupt the leader when it rejoins. A candidate's vote requests and its own vote take effect only after the new term and
+vote are durable. Only the first response from each voter is counted."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from .voting import answer_vote, learn_commit
 
 
 class _Running(Behaviour):
-    """The common behaviour of pre-candidates and candidates."""
+    """Base class for the pre-candidate and candidate roles, which request and count votes."""
 
     __slots__ = ("votes",)
 
@@ -36,7 +36,7 @@ class _Running(Behaviour):
             handler(self, message)
 
     def _on_leader(self, message: Message) -> None:
-        """Follows the leader of this term, which exists already."""
+        """Becomes a follower of the current term's leader and passes its message to the new role."""
         self.server.become_follower(message.term, message.sender)
         self.server.behaviour.step(message)
 
@@ -45,14 +45,15 @@ class _Running(Behaviour):
         self._yield_to_change()
 
     def _learn(self, message: Message) -> None:
-        """Learns from the voter what is committed, unless its vote has decided the election already."""
+        """Adopts the commit index from a vote response, unless that response has just won the election."""
         if self.server.behaviour is self or self.server.behaviour.role is Role.FOLLOWER:
             learn_commit(self.server, message)
             self._yield_to_change()
 
     def _yield_to_change(self) -> None:
-        """Gives up this election after a committed membership change, because other votes count now. The next election
-        asks for those."""
+        """Aborts the election if a membership change is committed but not yet applied.
+
+        The set of voters has changed, and the next election will use the new one."""
         server = self.server
         if server.behaviour is self and server.log.has_config_between(server.log.applied, server.log.commit):
             server.become_follower(server.term, NONE)
@@ -95,7 +96,7 @@ class PreCandidate(_Running):
         if message.reject or message.term == self.server.term + 1:
             self._count(message.sender, granted=not message.reject)
         else:
-            self.server.ignored += 1  # granted in an earlier term
+            self.server.ignored += 1  # stale grant from an earlier term
         self._learn(message)
 
     def _count(self, voter: int, *, granted: bool) -> None:
@@ -129,7 +130,7 @@ class Candidate(_Running):
         if outcome is Vote.WON:
             self.server.become_leader()
         elif outcome is Vote.LOST:
-            # In the same term, so the vote stays: forgetting it would allow a second one.
+            # Stay in the same term to keep the vote. Clearing it would allow voting twice.
             self.server.become_follower(self.server.term, NONE)
 
 

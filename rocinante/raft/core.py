@@ -1,12 +1,12 @@
-"""The core: one node's Raft, as the caller sees it.
+"""The public interface of the Raft core: the `Raft` class, which represents one node.
 
-Contract: one thread calls; there is no clock, thread, socket, file or global randomness in here. Input: `step`
-(messages), `tick` (time), `propose` and its relatives (requests), `persisted` and `applied_to` (duties done). Output:
-`Ready` (see `types.Ready` for the caller's duties) and `status`.
+The core is single-threaded and uses no clock, socket, file or global random generator. Its inputs are `step`
+(messages), `tick` (time), `propose` and related methods (requests), and `persisted` and `applied_to` (completed work).
+Its outputs are `status` and `Ready`, which documents the caller's obligations.
 
-A call that raises a `RaftError` other than `FatalInconsistency` has changed nothing. After a `FatalInconsistency` the
-node must stop: the content of its disk, or the claim of another node, contradicts what was promised.
-"""
+A call that raises a `RaftError` other than `FatalInconsistency` leaves the state unchanged. After a
+`FatalInconsistency` the node must stop, because its stored data or a message from another node violates a Raft
+invariant."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ _ANSWERS = frozenset(
 
 
 class Raft(Server):
-    """The Raft state of one node. It begins as not ready, with the stored state."""
+    """The Raft state machine of one node. It starts from the stored state, in the not-ready role."""
 
     __slots__ = (
         "_changes_due",
@@ -76,13 +76,13 @@ class Raft(Server):
         ready: bool = False,
         read: Read = nowhere,
     ) -> None:
-        """`applied` is the index that the state machine has already, at least `snapshot.index`.
+        """Initializes the node from its stored state.
 
-        `entries` may begin before the snapshot. `read` returns those again whose data was left on the disk. Raises
-        `FatalInconsistency` where stored things contradict each other.
-        """
+        `applied` is the last index that the state machine has applied, and is at least `snapshot.index`. `entries` may
+        start before the snapshot. `read_entries` reloads entries whose data was evicted from memory. Raises
+        `FatalInconsistency` if the stored state is inconsistent."""
         if node_id == NONE:
-            raise ValueError("node_id: expected a number other than 0")
+            raise ValueError("node_id: must not be 0")
         log = RaftLog(snapshot, entries, commit=hard_state.commit, applied=applied, read=read)
         if hard_state.term < log.last_term:
             raise FatalInconsistency(
@@ -109,13 +109,13 @@ class Raft(Server):
         return self.behaviour.role
 
     def set_ready(self) -> None:
-        """Begins, or begins again, as a follower with a new election timeout. Does nothing if the node is ready
-        already, or has halted."""
+        """Makes a not-ready node a follower with a new election timeout. Has no effect on a ready or halted node."""
         if self.role is Role.NOT_READY and not self.conflict:
             self.become_follower(self.term, NONE)
 
     def set_not_ready(self) -> None:
-        """Leaves the protocol at once. Unsent messages are dropped. A leader should `transfer` first."""
+        """Stops participating in Raft immediately and drops unsent messages. A leader should call `transfer_leadership`
+        first."""
         self.behaviour.leave()
         self.leader = NONE
         self.outbox.clear()
@@ -123,17 +123,17 @@ class Raft(Server):
         self.behaviour = NotReady(self)
 
     def halt(self, conflict: str) -> None:
-        """Leaves the protocol permanently, because the committed log conflicts with the leader's."""
+        """Stops participating in Raft permanently, because the committed log conflicts with the leader's log."""
         self.conflict = conflict
         self.set_not_ready()
 
     @property
     def term_start(self) -> int:
-        """The index of the first entry of this leader's term; 0 on other nodes."""
+        """The index of the first entry in this leader's term, or 0 if this node is not the leader."""
         return self.behaviour.replication.term_start if isinstance(self.behaviour, Leader) else 0
 
     def check_leader(self, term: int, term_start: int) -> None:
-        """Halts if the `term_start` that a peer reports for its term conflicts with the committed log."""
+        """Halts the node if a peer reports a first index for its term that conflicts with the committed log."""
         if term_start:
             check_term_start(self, term, term_start)
 
@@ -165,7 +165,8 @@ class Raft(Server):
         leader.start()
 
     def start_election(self, *, force: bool = False) -> None:
-        """Campaigns, unless this node must not: it is no voter, or it has not yet applied a committed configuration."""
+        """Starts an election, unless this node is not promotable or has a committed membership change that is not yet
+        applied."""
         log = self.log
         if not self.promotable or log.has_config_between(log.applied, log.commit):
             return
@@ -179,22 +180,23 @@ class Raft(Server):
             self.become_candidate(force=force)
 
     def campaign(self) -> None:
-        """Starts an election now, as if the timeout had passed. Nothing happens on a leader or while not ready."""
+        """Starts an election without waiting for the election timeout. Has no effect on a leader or a not-ready
+        node."""
         if self.role not in (Role.LEADER, Role.NOT_READY):
             self.start_election()
 
     def forget_leader(self) -> None:
-        """A follower drops its leader: it no longer refuses votes for that leader's sake, and does not wait for it.
+        """Clears a follower's current leader, so that it can grant votes without waiting for the leader's lease to
+        expire.
 
-        For a caller that knows that the leader's process has ended. If that is wrong, the leader's next message repairs
-        it.
-        """
+        Use it when the leader's process is known to have exited. If the leader is in fact alive, its next message
+        restores it."""
         if self.role is Role.FOLLOWER:
             self.leader = NONE
 
     def _enter_term(self, term: int) -> None:
         if term < self.term:
-            raise FatalInconsistency(f"the term would fall from {self.term} to {term}")
+            raise FatalInconsistency(f"cannot decrease the term from {self.term} to {term}")
         if term > self.term:
             self.term = term
             self.vote = NONE
@@ -202,19 +204,23 @@ class Raft(Server):
     # --- input --------------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Counts one tick. If only the commit index has moved, it is written after an election timeout."""
+        """Advances the logical clock by one tick.
+
+        If the commit index is the only part of the hard state that changed, it is persisted after one election
+        timeout."""
         if self.behaviour.listening and self.log.commit > self._handed_commit:
             self._commit_age += 1
         self.behaviour.tick()
 
     def rest(self, ticks: int) -> None:
-        """Counts several ticks at once: no more than `quiet_ticks` said."""
+        """Advances the logical clock by several ticks in one call. `ticks` must not exceed `idle_ticks`."""
         if self.behaviour.listening and self.log.commit > self._handed_commit:
             self._commit_age += ticks
         self.behaviour.rest(ticks)
 
     def step(self, message: Message) -> None:
-        """Takes a message. One that is not for this node, stale or out of place is counted in `ignored`."""
+        """Processes a message from a peer. Misaddressed, stale and unexpected messages are counted in
+        `ignored_messages`."""
         if not self.behaviour.listening or not self._addressed(message):
             self.ignored += 1
             return
@@ -235,28 +241,27 @@ class Raft(Server):
         )
 
     def _enter_higher_term(self, message: Message) -> bool:
-        """Follows into the term of `message` (paper, 5.1), unless it must not. Returns False if the message must be
-        ignored."""
+        """Handles a message with a higher term, which normally makes this node a follower in that term (paper, section
+        5.1). Returns False if the message must be ignored."""
         kind = message.type
         if kind in _ANSWERS and message.sender not in self.config.members:
             return False
         if kind is MessageType.VOTE or kind is MessageType.PRE_VOTE:
             if self.in_lease and not message.force:
-                return False  # a leader was heard: no election may disturb it (dissertation, section 4.2.3)
+                return False  # do not disrupt an active leader (dissertation, section 4.2.3)
             if kind is MessageType.PRE_VOTE:
                 return True
         elif kind is MessageType.PRE_VOTE_RESPONSE and not message.reject:
-            return True  # carries the requested term, in which no node is yet
+            return True  # it carries the proposed term, which no node has entered yet
         self.become_follower(message.term, message.sender if kind in _FROM_LEADER else NONE)
         return True
 
     def _answer_lower_term(self, message: Message) -> None:
-        """Drops a message with a lower term, or answers it. Two kinds of senders must hear of the new term, because
-        they would be stuck otherwise.
+        """Drops a message with a lower term, or responds with the current term if the sender would otherwise be stuck.
 
-        A leader of an old term would be ignored for ever by this node, which, with pre-vote or check-quorum, does not
-        force an election either. A pre-candidate would go on asking with its old term (etcd #8501).
-        """
+        This applies to two kinds of senders. A stale leader would be ignored indefinitely, because with pre-vote or
+        check-quorum this node does not force an election either. A pre-candidate would keep campaigning with its old
+        term (etcd #8501)."""
         if message.type in _FROM_LEADER and (self.options.check_quorum or self.options.pre_vote):
             self.send(Message(MessageType.APPEND_RESPONSE, message.sender, self.id, self.term))
         elif message.type is MessageType.PRE_VOTE:
@@ -271,11 +276,13 @@ class Raft(Server):
         raise leader.refusal()
 
     def adopt_options(self, options: RaftOptions) -> None:
-        """Uses other times and limits from now on. The present election timeout is drawn again, and so is a leader's
-        turn if the rotation changes. The windows of unanswered appends keep their sizes until the next leadership.
+        """Replaces the node's timeouts and limits at run time.
 
-        That is safe at any time, even if nodes have different options, because no promise of Raft depends on a time.
-        """
+        The randomized election timeout and the leader's rotation interval are chosen again if their settings changed.
+        In-flight windows keep their sizes until the next time this node becomes leader.
+
+        This is safe at any time, even if nodes have different options, because Raft's safety does not depend on
+        timing."""
         another = options.election_ticks != self.options.election_ticks
         self.options = options
         if another:
@@ -284,78 +291,81 @@ class Raft(Server):
             self.behaviour.rotation.adopt(options)
 
     def propose(self, data: bytes, kind: EntryKind = EntryKind.NORMAL) -> tuple[int, int]:
-        """Appends `data` to the log of this leader, as NORMAL or RULES. Returns (index, term): it is committed if that
-        entry is applied.
+        """Appends `data` to the leader's log as a `NORMAL` or `RULES` entry, and returns its index and term.
 
-        Raises `NotLeader`, or `ProposalDropped` while that is not possible.
-        """
+        The proposal is committed if an entry with that index and term is applied. Raises `NotLeader`, or
+        `ProposalDropped` if proposals are temporarily rejected."""
         return self._leading().propose(data, kind)
 
     def propose_change(self, change: ConfigChange) -> tuple[int, int]:
-        """Appends a membership change. Raises as `propose`, and `InvalidChange` where the rules refuse it."""
+        """Appends a membership change to the leader's log, and returns its index and term.
+
+        Raises the same errors as `propose`, and `InvalidChange` if the change is not allowed."""
         return self._leading().propose_change(change)
 
     def read_index(self, context: int, follower: int = NONE, term: int = 0) -> None:
-        """Asks for a linearizable read; `Ready.reads` or `Ready.failed_reads` answers with `context`. Raises
-        `ReadNotPossible` where none can start.
+        """Requests a linearizable read. The result appears under `context` in `Ready.reads` or `Ready.failed_reads`.
 
-        `follower`: the node that asks for it, after the read arrived there. It followed the leader of `term` then.
-        """
+        For a forwarded read, `follower` is the node that forwarded it, and `term` is the term in which that node
+        followed the leader after it received the read. Raises `ReadNotPossible` if the read cannot start."""
         leader = self.behaviour
         if not isinstance(leader, Leader):
             raise ReadNotPossible(str(leader.refusal()))
         leader.read_index(context, follower if term == self.term else NONE)
 
     def hurry(self, peer: int) -> None:
-        """Called when a client at `peer` waits for the entries that are in the log now. The leader then tells the peer
-        at once when they are committed. It matters only with `lazy_commit`."""
+        """Makes the leader notify `peer` as soon as the entries now in the log are committed.
+
+        Call it when a client of that peer is waiting for those entries. It has an effect only with `lazy_commit`."""
         if isinstance(self.behaviour, Leader):
             self.behaviour.replication.hurry(peer)
 
     def hasten(self, *, for_a_while: bool) -> None:
-        """Sends all peers the entries that they were not sent yet. `for_a_while`: for an election timeout, they get
-        each new one at once, too."""
+        """Sends every peer the entries that it has not been sent yet.
+
+        With `suspend_deferral`, all peers also receive new entries immediately for one election timeout."""
         if isinstance(self.behaviour, Leader):
             self.behaviour.replication.hasten(for_a_while=for_a_while)
 
     def attend(self, peer: int, attended: bool, counts: bool = False) -> None:
-        """Sets whether a client at `peer` watches committed entries. If so, the leader does the same as after `hurry`
-        for all future entries. `counts`: the peer finds out by itself what is committed, from what this node has
-        stored (`Follower.on_persisted`)."""
+        """Sets whether the leader notifies `peer` of every commit immediately, because a client of that peer watches
+        committed entries.
+
+        A subscription acts like `request_commit_notice` for all future entries. `infers_commit` means that the peer
+        derives the commit index from the leader's persisted index (see `FollowerState.on_persisted`)."""
         if isinstance(self.behaviour, Leader):
             self.behaviour.replication.attend(peer, attended, counts)
 
     def peer_lost_its_log(self, peer: int, last_index: int) -> None:
-        """Called when `peer` reports that it lost entries that it had acknowledged, and that its log now ends at
+        """Resets the replication progress of a peer that has lost acknowledged entries, and whose log now ends at
         `last_index`.
 
-        The leader forgets the peer's position and finds it out anew. Without this it would never look below an index
-        that was once acknowledged.
-        """
+        The leader then probes the peer again. Otherwise it would never go back below an acknowledged index."""
         if isinstance(self.behaviour, Leader):
             self.behaviour.replication.start_over(peer, last_index)
 
     def transfer(self, to: int) -> None:
-        """Hands leadership to `to`. Raises `NotLeader`, or `TransferRefused`. Given up after an election timeout."""
+        """Starts a leadership transfer to node `to`. The transfer is aborted after one election timeout.
+
+        Raises `NotLeader` or `TransferRefused`."""
         self._leading().transfer(to)
 
     def report_unreachable(self, peer: int) -> None:
-        """Called when messages to `peer` were lost, or could not be sent."""
+        """Reports that messages to `peer` were lost or could not be sent."""
         leader = self.behaviour
-        if isinstance(leader, Leader):  # only a leader sends
+        if isinstance(leader, Leader):  # only a leader tracks replication progress
             leader.report_unreachable(peer)
 
     def report_snapshot(self, peer: int, ok: bool) -> None:
-        """Called when the content of the snapshot that a SNAPSHOT message asked for has arrived at `peer`, or could not
-        be sent."""
+        """Reports whether the snapshot requested by a `SNAPSHOT` message was delivered to `peer`."""
         leader = self.behaviour
-        if isinstance(leader, Leader):  # only a leader sends
+        if isinstance(leader, Leader):  # only a leader sends snapshots
             leader.report_snapshot(peer, ok)
 
     # --- output -------------------------------------------------------------------------------------------------
 
     def has_ready(self) -> bool:
-        """Whether `ready` would return anything."""
+        """Returns whether there is pending work for `ready` to return."""
         log = self.log
         return bool(
             self.outbox
@@ -372,7 +382,7 @@ class Raft(Server):
         return self._handed_vote != (self.term, self.vote) or self._commit_age >= self.options.election_ticks
 
     def ready(self) -> Ready:
-        """Everything that the caller must do now. The next Ready continues after it."""
+        """Returns all pending work as a `Ready`. Each item of work is returned only once."""
         self.behaviour.flush()
         self._number = number = self._number + 1
         snapshot, entries = self.log.take_unhanded(number)
@@ -409,22 +419,24 @@ class Raft(Server):
 
     @property
     def awaits_disk(self) -> bool:
-        """Whether an entry is committed as soon as this node's disk has written it."""
+        """Whether an entry needs only the local disk write to be committed."""
         return self.behaviour.awaits_disk
 
     @property
     def quiet_ticks(self) -> int:
-        """The number of coming ticks that will change nothing, unless something else happens first. A caller may sleep
-        through them, and count them afterwards, before the messages that arrived meanwhile."""
+        """The number of upcoming ticks that will have no effect, unless other input arrives first.
+
+        The caller may sleep through these ticks. It must then count them before it steps the messages that arrived
+        during the sleep."""
         quiet = self.behaviour.quiet_ticks
         if self.log.commit > self._handed_commit:
             quiet = min(quiet, self.options.election_ticks - self._commit_age - 1)
         return max(0, quiet)
 
     def persisted(self, number: int) -> None:
-        """Called when everything that the Readys up to `number` asked to store is durable."""
+        """Reports that the writes of all Readys up to `number` are durable."""
         if number > self._number:
-            raise FatalInconsistency(f"Ready {number} is said to be persisted, but only {self._number} were made")
+            raise FatalInconsistency(f"Ready {number} was reported as persisted, but only {self._number} Readys were created")
         if number <= self._persisted_number:
             return
         self._persisted_number = number
@@ -435,32 +447,31 @@ class Raft(Server):
         self.behaviour.on_persisted()
 
     def report_disk_progress(self) -> None:
-        """Called when the disk has completed other work than a Ready, such as a compaction: it has not stalled."""
+        """Reports that the disk has not stalled, because it completed work other than a Ready, such as a compaction."""
         self.behaviour.on_disk_progress()
 
     def request_sync(self) -> None:
-        """Makes the next Ready write the hard state, even if it has not changed. This tests the disk."""
+        """Forces the next Ready to write the hard state even if it is unchanged, as a health check of the disk."""
         self._commit_age = self.options.election_ticks
 
     def applied_to(self, index: int) -> None:
-        """Called when the state machine has applied everything up to `index`."""
+        """Reports that the state machine has applied all entries up to `index`."""
         if self._changes_due and self._changes_due[0] <= index:
-            raise FatalInconsistency(f"applied {index}, but the change at {self._changes_due[0]} was not applied")
+            raise FatalInconsistency(f"index {index} was reported as applied, but the membership change at index {self._changes_due[0]} was not applied")
         self.log.applied_to(index)
         self.behaviour.on_applied()
 
     def apply_change(self, entry: Entry) -> Config:
-        """Makes the configuration of a CONFIG entry from `Ready.committed` effective. Call once for each, in order.
+        """Applies a `CONFIG` entry from `Ready.committed` and returns the new configuration.
 
-        Returns the configuration that holds now. Call it while the Ready is being handled, before the next `step`.
-        """
+        Call it once for each such entry, in log order, while handling the Ready and before the next `step`."""
         if not self._changes_due or self._changes_due[0] != entry.index:
-            raise FatalInconsistency(f"entry {entry.index} is not the next change to apply")
+            raise FatalInconsistency(f"entry {entry.index} is not the next membership change to apply")
         self._changes_due.popleft()
         self._use(config_after(self.config, entry))
         if self._handed_commit < entry.index:
-            # The commit index is written soon. A node that forgets that this change is committed would ask for the
-            # votes of nodes that may be gone.
+            # Persist the commit index with the next Ready. If a restart lost this commit, the node would request votes
+            # from nodes that may no longer exist.
             self._commit_age = self.options.election_ticks
         return self.config
 
@@ -469,11 +480,10 @@ class Raft(Server):
         self._use(check_config(config))
 
     def adopt_vote(self) -> None:
-        """Gives this node's vote in this term to the leader, unless the node remembers that it has voted.
+        """Records a vote for the current leader, unless this node already has a vote in this term.
 
-        It is for a node that lost its data. Its earlier vote does not matter: it will not vote for another candidate in
-        this term.
-        """
+        This is for a node that lost its data. Its earlier vote no longer matters, because it now cannot vote for
+        another candidate in this term."""
         if self.vote == NONE and self.leader != NONE:
             self.vote = self.leader
 
@@ -483,12 +493,11 @@ class Raft(Server):
             self.behaviour.on_config()
 
     def compact(self, index: int, snapshot: SnapshotMeta) -> bool:
-        """Drops the entries up to `index`. From now on, peers that are behind get `snapshot` (at or after `index`).
+        """Discards the log entries up to `index`. Peers that need those entries receive `snapshot` instead.
 
-        Requires `index <= snapshot.index <= applied`, otherwise raises `ValueError`. Entries between the first two are
-        kept for peers that are only a little behind. Returns False, and does nothing, if a newer snapshot is known or
-        being restored.
-        """
+        Raises `ValueError` unless `index <= snapshot.index <= applied`. Entries between `index` and the snapshot are
+        kept for slightly lagging peers. Returns False without compacting if a newer snapshot exists or is being
+        restored."""
         return self.log.compact(index, snapshot)
 
     def status(self) -> Status:

@@ -1,11 +1,11 @@
-"""The follower: takes entries, heartbeats and snapshots from its leader, and runs for election when there is none.
+"""The follower role: accepts entries, heartbeats and snapshots from the leader, and campaigns if there is no leader.
 
-Contract: nothing is answered before it is durable; a late or repeated append erases nothing (paper, figure 2:
-AppendEntries, InstallSnapshot). The append answers say up to where the logs are known to agree.
+Entries are acknowledged only after they are durable, and a delayed or duplicate append never truncates the log (paper,
+figure 2: AppendEntries, InstallSnapshot). An append response reports the last index at which the logs are known to
+match.
 
-The leader of the current term has every committed entry (leader completeness), unless a voter has lost data. If it
-contradicts one, the follower halts instead of acknowledging or replacing anything (`Server.halt`).
-"""
+The current leader has every committed entry (Leader Completeness) unless a voter has lost data. If the leader
+contradicts a committed entry, the follower halts without acknowledging or replacing anything (see `NodeState.halt`)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Follower(Behaviour):
     def __init__(self, server: Server) -> None:
         super().__init__(server)
         self._leader_has = 0
-        """The last index that the leader says it has stored."""
+        """The last index that the leader has reported as persisted."""
 
     def step(self, message: Message) -> None:
         if message.type is MessageType.APPEND_RESPONSE and message.sender == self.server.leader:
@@ -34,19 +34,21 @@ class Follower(Behaviour):
             return
         handler = _HANDLERS.get(message.type)
         if handler is None:
-            self.server.ignored += 1  # the answer to a request that this node made in another role
+            self.server.ignored += 1  # a response to a request that this node sent in a previous role
         else:
             handler(self.server, message)
 
     def on_persisted(self) -> None:
-        """Commits what this node and the leader have stored, if the two are a quorum. The rule is that of a leader: the
-        last entry must be of this term (paper, section 5.4.2), and then both have the same log up to it."""
+        """Commits the entries that both this node and the leader have persisted, if the two form a quorum.
+
+        The leader's commit rule applies: the last entry must be from the current term (paper, section 5.4.2). Both logs
+        are then identical up to that entry."""
         server = self.server
         log = server.log
         if self._leader_has <= log.commit:
             return
         index = joint_commit(server.config, {server.leader: self._leader_has, server.id: log.persisted})
-        # The configuration must be the one of that entry.
+        # The current configuration must be the one in effect at that entry.
         if log.commit < index and log.term(index) == server.term and not log.has_config_between(log.applied, index):
             log.commit_to(index)
 
@@ -74,7 +76,8 @@ def on_append(server: Server, message: Message) -> None:
     if message.log_index < log.commit:
         if any(_halts(server, entry.index, entry.term) for entry in entries[: log.commit - message.log_index]):
             return
-        # An old append. Its entries are known or were compacted, so answer up to where this log certainly agrees.
+        # Stale append: its entries are already in the log or compacted. The logs are known to match up to the commit
+        # index.
         _acknowledge(server, message.sender, log.commit)
         return
     if not log.matches(message.log_index, message.log_term):
@@ -84,32 +87,34 @@ def on_append(server: Server, message: Message) -> None:
     if entries:
         log.accept(entries)
         last = entries[-1].index
-    # Not `last_index`: entries after this append may still conflict (figure 2: "index of last new entry").
+    # Do not use `last_index`, because entries after this append may still conflict (figure 2: "index of last new
+    # entry").
     has_moved = log.commit_to(min(message.commit, last))
     if entries or not (has_moved and server.options.lazy_commit):
         _acknowledge(server, message.sender, last)
-    # Otherwise the message only brings the commit index. The leader knows what this node has, or finds out by its next
-    # heartbeat.
+    # An append that only advances the commit index needs no response. The leader already knows this node's match index,
+    # or learns it after the next heartbeat.
 
 
 def _halts(server: Server, index: int, term: int) -> bool:
-    """Halts the node if this entry of the leader contradicts the committed log. Returns whether it does."""
+    """Halts the node if the leader's entry at `index` with `term` contradicts the committed log. Returns whether it
+    halted."""
     if not server.log.contradicts(index, term):
         return False
-    server.halt(f"entry {index} is not of term {term} here")
+    server.halt(f"local entry {index} does not have term {term}")
     return True
 
 
 def check_term_start(server: Server, term: int, start: int) -> None:
-    """Halts the node unless the committed log is consistent with a leader whose term begins at index `start`.
+    """Halts the node if its committed log conflicts with a leader whose term starts at index `start`.
 
-    This finds conflicts that appends do not show: if the leader has compacted the entries and sends a snapshot, and if
-    a voter that lost its vote has elected a second leader for the same term."""
+    This detects two conflicts that appends do not reveal: the leader has compacted the conflicting entries and sends a
+    snapshot, or a voter that lost its vote has elected a second leader in the same term."""
     if term < server.term or server.conflict or _halts(server, start, term):
         return
     before = min(start - 1, server.log.commit)
     if server.log.term(before) >= term:
-        server.halt(f"term {term} begins before entry {start} here")
+        server.halt(f"term {term} starts before entry {start} in the local log")
 
 
 def _well_formed(message: Message, entries: tuple[Entry, ...]) -> bool:
@@ -127,8 +132,9 @@ def _acknowledge(server: Server, leader: int, index: int) -> None:
 
 
 def _reject(server: Server, message: Message) -> None:
-    """Refuses, with the last position where the logs may agree: no term there is above the leader's (paper, end of
-    5.3)."""
+    """Rejects an append, with a hint of the last index at which the logs may match.
+
+    The hinted entry's term is not higher than the term of the leader's entry (paper, end of section 5.3)."""
     hint_index, hint_term = server.log.find_conflict_by_term(message.log_index, message.log_term)
     server.outbox_after_persist.append(
         Message(
@@ -153,12 +159,12 @@ def on_heartbeat(server: Server, message: Message) -> None:
 
 
 def on_snapshot(server: Server, message: Message) -> None:
-    """Restores a snapshot that is ahead, ignores an old one, and keeps the log where it agrees (paper, section 7).
+    """Handles a snapshot from the leader. Restores it if it is ahead of the log, keeps the log if it matches, and
+    ignores a stale snapshot (paper, section 7).
 
-    A node that is not in the snapshot's configuration accepts it all the same: it may have been added after the
-    snapshot was made, and has no other way to the log after it. It does not campaign until it finds itself in a
-    configuration.
-    """
+    A node accepts the snapshot even if it is not in the snapshot's configuration. It may have been added after the
+    snapshot was taken, and has no other way to reach the later entries. It does not campaign until it appears in a
+    configuration."""
     _follow(server, message)
     log, snapshot = server.log, message.snapshot
     if snapshot is None or snapshot.index < 1 or not 1 <= snapshot.term <= message.term:
@@ -176,8 +182,8 @@ def on_snapshot(server: Server, message: Message) -> None:
 
 
 def on_timeout_now(server: Server, _message: Message) -> None:
-    """The leader hands over: campaign at once, without pre-vote, and regardless of leases (dissertation, section
-    3.10)."""
+    """Handles a leadership transfer by campaigning immediately, without pre-vote and regardless of leases
+    (dissertation, section 3.10)."""
     server.start_election(force=True)
 
 

@@ -1,14 +1,14 @@
-"""The leader: takes proposals, replicates, commits, answers reads, changes the membership, hands over.
+"""The leader role: handles proposals, replication, commits, linearizable reads, membership changes and leadership
+transfer.
 
-Contract: its first act is an empty entry, and until that is committed it answers no read and takes no membership change
-(paper, section 8; dissertation, sections 4.1 and 6.4). It sends before its own disk has written, and counts itself only
-for what has (dissertation, section 10.2.1). It leads until it hears of a higher term, loses its quorum, is removed,
-or stops, or until its disk stalls.
+A new leader first appends an empty entry. It rejects reads and membership changes until that entry is committed (paper,
+section 8; dissertation, sections 4.1 and 6.4). It sends entries in parallel with its own disk write, and counts itself
+toward a quorum only for persisted entries (dissertation, section 10.2.1). It steps down when it sees a higher term,
+loses its quorum, is removed or stops, or when its disk stalls.
 
-The disk counts as stalled if it completes nothing for an election timeout while entries wait for it that the other
-nodes have already committed. Such a leader applies nothing, and the others are known to do better. So a leader keeps
-its role if its disk is merely slow, if all disks stall together, or if no quorum exists without it.
-"""
+The disk is considered stalled if it makes no progress for an election timeout on entries that the other nodes have
+already committed. Such a leader cannot apply entries, while the other nodes are known to be healthy. A leader therefore
+stays in place if its disk is only slow, if all disks stall together, or if there is no quorum without it."""
 
 from __future__ import annotations
 
@@ -64,16 +64,16 @@ class Leader(Behaviour):
         self.heartbeat_elapsed = 0
         self.heartbeat_due = False
         self.disk_wait = 0
-        """Ticks for which committed entries have waited for this node's disk without any progress of it."""
+        """Ticks for which committed entries have waited for the local disk while it made no progress."""
         self.pending_change = server.log.last_index
-        """The index of the last entry that may be a membership change not yet applied here. Only one may be under
-        way."""
+        """The index of the last entry that may be an unapplied membership change. Only one change may be pending at a
+        time."""
         self.removal = self._inherited_removal()
-        """The index of a change that takes a vote away and is not yet applied here; 0: there is none. See
-        `_check_open`."""
+        """The index of an unapplied membership change that removes or demotes a voter, or 0. It blocks proposals (see
+        `_check_accepts_proposals`)."""
 
     def start(self) -> None:
-        """Appends the empty entry that opens the term. No size limit refuses it."""
+        """Appends the empty entry that starts the leader's term. Size limits do not apply to it."""
         self.server.log.append(self.server.term, EntryKind.NORMAL, b"")
         self.replication.due = True
 
@@ -99,7 +99,7 @@ class Leader(Behaviour):
 
     @property
     def _heartbeat_ticks(self) -> int:
-        """The ticks between two heartbeats, as things are now."""
+        """The current heartbeat interval in ticks. With `spare_heartbeats`, it doubles while the cluster is idle."""
         options = self.server.options
         rests = options.spare_heartbeats and self.is_level and self.settled and not self.replication.has_news
         return options.heartbeat_ticks * (2 if rests else 1)
@@ -109,8 +109,8 @@ class Leader(Behaviour):
         self.heartbeat_elapsed += ticks
 
     def _check_quorum(self) -> bool:
-        """Steps down, in the same term, if no majority has answered for an election timeout. Returns whether this node
-        still leads."""
+        """Steps down, keeping the term, if no quorum has responded within an election timeout. Returns whether this
+        node is still the leader."""
         server = self.server
         if self.rotation.holding:
             return True
@@ -121,8 +121,8 @@ class Leader(Behaviour):
         return True
 
     def _check_disk(self) -> bool:
-        """Counts a tick of waiting for the disk, and steps down if no voter has taken over an election timeout after
-        the disk stalled. Returns whether this node still leads."""
+        """Counts a tick spent waiting for the disk, and steps down if no voter has taken over one election timeout
+        after the disk stalled. Returns whether this node is still the leader."""
         server = self.server
         if server.log.persisted >= server.log.commit:
             return True
@@ -134,8 +134,10 @@ class Leader(Behaviour):
         return False
 
     def _yield_to(self, peer: int) -> None:
-        """Transfers leadership to a peer that has just responded, because the disk has stalled. A tick does not start
-        the transfer: after a pause of the whole process, ticks are counted before the disk can report."""
+        """Transfers leadership to a peer that has just responded, because the local disk has stalled.
+
+        A response triggers the transfer, not a tick. After a pause of the whole process, ticks are counted before the
+        disk can report progress."""
         if self.transferee == NONE and not self.rotation.closed and peer in self._up_to_date_voters():
             self.server.disk_stalled = True
             self.transfer(peer)
@@ -150,7 +152,7 @@ class Leader(Behaviour):
             self.server.reads_failed.extend(self.reads.fail_unsent())
             self.heartbeat_due = False
         elif act is Act.RESUME:
-            # The peers were silent because this leader was. They get a whole timeout to answer.
+            # The peers had nothing to respond to during the hold, so give them a full election timeout.
             self.replication.set_active(True)
             self.replication.due = self.heartbeat_due = True
             self.server.elapsed = self.heartbeat_elapsed = 0
@@ -169,7 +171,8 @@ class Leader(Behaviour):
         )
 
     def _up_to_date_voters(self) -> list[int]:
-        """The voters that answer and have all committed entries. They have the least to catch up with."""
+        """Returns the responsive voters that have all committed entries. They need the least time to catch up in a
+        leadership transfer."""
         config, commit = self.server.config, self.server.log.commit
         return [
             peer.id
@@ -186,31 +189,31 @@ class Leader(Behaviour):
         if log.last_index > log.commit:
             uncommitted = log.uncommitted_bytes
             if uncommitted + len(data) > server.options.max_uncommitted_bytes:
-                raise ProposalDropped(f"{uncommitted} bytes are uncommitted already", server.id, over_limit=True)
+                raise ProposalDropped(f"uncommitted entries exceed the size limit ({uncommitted} bytes pending)", server.id, over_limit=True)
         index = log.append(server.term, kind, data)
         self.replication.due = True
         return index, server.term
 
     def _check_open(self) -> None:
-        """Raises `ProposalDropped` while nothing may be appended."""
+        """Raises `ProposalDropped` during a leadership transfer, a leader rotation or the removal of a voter."""
         if self.transferee != NONE:
             raise ProposalDropped("leadership transfer in progress", self.transferee)
         if self.rotation.closed:
-            raise ProposalDropped("rotating")
+            raise ProposalDropped("leader rotation in progress")
         if self.removal:
-            # A voter that is being removed must not have any entry after its removal. With a longer log it would refuse
-            # its vote to nodes that do not know yet that the removal is committed; they need that vote and could never
-            # lead.
+            # A voter that is being removed must not receive entries after its removal. With a longer log, it would
+            # reject vote requests from nodes that do not yet know that the removal is committed. Those nodes need its
+            # vote and could never be elected.
             raise ProposalDropped("a voter is being removed", self.server.id)
 
     def propose_change(self, change: ConfigChange) -> tuple[int, int]:
         server = self.server
         self._check_open()
         if not self.replication.committed_in_term:
-            raise InvalidChange("nothing is committed in this term yet")
+            raise InvalidChange("the leader has not committed an entry in its term yet")
         if self.pending_change > server.log.applied:
             raise InvalidChange(
-                f"an earlier change may be pending up to {self.pending_change}, applied is {server.log.applied}"
+                f"an earlier membership change may still be pending at or before index {self.pending_change} (applied index: {server.log.applied})"
             )
         result = next_config(server.config, change)
         index, term = self.propose(encode_change(change, result), EntryKind.CONFIG)
@@ -219,14 +222,16 @@ class Leader(Behaviour):
         return index, term
 
     def read_index(self, context: int, follower: int) -> None:
-        """`follower`: a node that has confirmed this leader since the read arrived there, or NONE. In a cluster of
-        three, the two are a quorum, so the read needs no round."""
+        """Starts a linearizable read, or completes it immediately if the leader and `follower` form a quorum.
+
+        `follower` is a node that has acknowledged this leader since it received the read, or `NONE`. In a three-node
+        cluster the two form a quorum, so no heartbeat round is needed."""
         if self.rotation.closed:
-            raise ReadNotPossible("rotating")
+            raise ReadNotPossible("leader rotation in progress")
         if not self.replication.committed_in_term:
-            raise ReadNotPossible("nothing is committed in this term yet")
+            raise ReadNotPossible("the leader has not committed an entry in its term yet")
         if self.reads.count >= self.server.options.max_pending_reads:
-            raise ReadNotPossible(f"{self.reads.count} reads are pending already")
+            raise ReadNotPossible(f"too many pending reads ({self.reads.count})")
         if joint_commit(self.server.config, {self.server.id: 1, follower: 1}):
             self.server.reads_done.append(ReadState(context, self._read_point))
         else:
@@ -234,20 +239,21 @@ class Leader(Behaviour):
 
     @property
     def _read_point(self) -> int:
-        """The index that a read must see: the greatest one at which any node may have answered a write."""
+        """The index that a linearizable read must wait for: the highest index at which any node may have acknowledged a
+        write."""
         return max(self.server.log.commit, self.replication.stored_told)
 
     def transfer(self, to: int) -> None:
-        """Brings `to` up to date, then tells it to campaign (dissertation, section 3.10). Gives up after an election
-        timeout."""
+        """Brings node `to` up to date and then tells it to campaign (dissertation, section 3.10). The transfer is
+        aborted after one election timeout."""
         server = self.server
         config = server.config
         if to == server.id:
-            raise TransferRefused("to: this node leads already")
+            raise TransferRefused("to: this node is already the leader")
         if to not in config.voters and to not in config.voters_outgoing:
             raise TransferRefused(f"to: {to:016x} is not a voter")
         if self.rotation.closed:
-            raise TransferRefused("rotating")
+            raise TransferRefused("leader rotation in progress")
         if to == self.transferee:
             return
         self.transferee = to
@@ -311,13 +317,13 @@ class Leader(Behaviour):
         )
 
     def report_unreachable(self, peer: int) -> None:
-        """Messages to the peer are probably lost, so the leader finds out the peer's position before it sends more."""
+        """Returns a peer to the probe state, because messages to it were probably lost."""
         progress = self._peer(peer)
         if progress is not None and progress.state is ProgressState.REPLICATE:
             progress.become_probe()
 
     def report_snapshot(self, peer: int, ok: bool) -> None:
-        """The caller has transferred a snapshot, or failed to. Probing continues when the peer is next heard."""
+        """Records the result of a snapshot transfer to a peer. Probing resumes when the peer next responds."""
         progress = self._peer(peer)
         if progress is None or progress.state is not ProgressState.SNAPSHOT:
             return
@@ -341,7 +347,7 @@ class Leader(Behaviour):
 
     @property
     def quiet_ticks(self) -> int:
-        """The ticks until the next heartbeat, at most."""
+        """The number of upcoming ticks that will have no effect. They end at the next heartbeat at the latest."""
         server = self.server
         if self.rotation.turn_left or self.rotation.closed or self.replication.has_news:
             return 0
@@ -383,7 +389,7 @@ class Leader(Behaviour):
             self.replication.broadcast_heartbeat(reads.current, timer=self.heartbeat_due)
             self.heartbeat_due = False
             if asked:
-                self._answer_reads()  # a cluster of one has its quorum already
+                self._answer_reads()  # a single-node cluster is its own quorum
         if self.replication.due:
             self.replication.flush()
 
@@ -392,8 +398,8 @@ class Leader(Behaviour):
 
     @property
     def awaits_disk(self) -> bool:
-        """Whether only this node's disk is missing for a commit: another node has stored more, or there is no other
-        node."""
+        """Whether a commit needs only the local disk write, because a peer has persisted more entries or this node is
+        the only voter."""
         matches = self.replication.matches
         return max(matches.values()) > matches[self.server.id] or len(self.server.config.voters) == 1
 
@@ -414,12 +420,13 @@ class Leader(Behaviour):
             self._leave_joint_if_due()
 
     def _leave_joint_if_due(self) -> None:
-        """Proposes, once, to leave a joint configuration that leaves by itself (dissertation, section 4.3)."""
+        """Proposes to leave a joint configuration that has `auto_leave` set, unless a change is already pending
+        (dissertation, section 4.3)."""
         server = self.server
         if not (server.config.joint and server.config.auto_leave) or self.pending_change > server.log.applied:
             return
         if self.transferee != NONE or self.rotation.closed:
-            return  # the next leader does it, or this one if its hand-over fails
+            return  # the next leader will propose it, or this one if the transfer fails
         result = leave_joint(server.config)
         leave = encode_change(ConfigChange(transition=Transition.LEAVE), result)
         self.pending_change = server.log.append(server.term, EntryKind.CONFIG, leave)
@@ -427,8 +434,8 @@ class Leader(Behaviour):
         self.replication.due = True
 
     def _inherited_removal(self) -> int:
-        """The index of an entry from an earlier term that takes a vote away and is not applied here. There is at most
-        one; 0: none."""
+        """Returns the index of an unapplied entry from an earlier term that removes or demotes a voter, or 0. At most
+        one such entry exists."""
         log, config = self.server.log, self.server.config
         for index in reversed(log.config_indexes):
             if index <= log.applied:
@@ -443,8 +450,8 @@ class Leader(Behaviour):
         self.removal = 0
         config = server.config
         if server.id not in config.voters and server.id not in config.voters_outgoing:
-            # This node was removed or demoted, and the change is committed. The others go on without it (dissertation,
-            # section 4.2.2).
+            # A committed change has removed or demoted this node. The remaining voters continue without it
+            # (dissertation, section 4.2.2).
             server.become_follower(server.term, NONE)
             return
         self.replication.reconfigure(config)

@@ -1,21 +1,21 @@
-"""The log: every entry since the last compaction, and the cursors that run along it.
+"""The in-memory Raft log: all entries since the last compaction, with the commit, persisted and applied indexes.
 
-Contract:
-- entries are contiguous, their terms never fall; an entry at or below `commit` is never replaced (raft paper, figure 3:
-  log matching, leader completeness): the attempt raises `FatalInconsistency`.
-- `applied <= applying <= min(commit, persisted)`, `commit <= last_index`. Entries are applied only when they are on
-  this node's disk.
-- every operation is O(1) or O(log n) by index, and moves entries by reference.
-- the data of applied entries may be left on this node's disk (`leave`). A slice with them reads it again, through the
-  function `read` that the log was made with.
+Invariants:
+- Entries are contiguous and their terms never decrease. An attempt to replace an entry at or below `commit` raises
+  `FatalInconsistency` (paper, figure 3: Log Matching, Leader Completeness).
+- `applied <= applying <= min(commit, persisted)` and `commit <= last_index`. Entries are applied only after they are on
+  the local disk.
+- Every lookup by index is O(1) or O(log n), and entries are passed by reference.
+- The data of applied entries may be evicted from memory (`evict_data`). A slice that includes such entries reloads them
+  from disk through the `read_entries` callback.
 
-Sizes are kept as running totals beside the entries, so that the bytes of any range are one subtraction, and the end of
-a slice is one binary search.
+Entry sizes are stored as cumulative sums. The size of a range therefore takes one subtraction, and the end of a slice
+takes one binary search.
 
-Writes are asynchronous: `take_unhanded(number)` hands entries to the disk, `written(number)` acknowledges. A
-truncation *clips* the writes in flight, so that the acknowledgement of an old write never marks a newer entry at the
-same index as persisted, even if that entry has the old one's term again (the ABA race of asynchronous storage).
-"""
+Writes are asynchronous: `take_unsubmitted(number)` returns the entries to write, and `mark_persisted(number)`
+acknowledges them. A truncation also clips the in-flight writes. The acknowledgment of an old write thus never marks a
+newer entry at the same index as persisted, even if both have the same term (the ABA problem of asynchronous
+storage)."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ from typing import Final
 from .types import Entry, EntryKind, FatalInconsistency, LostEntries, SnapshotMeta
 
 ENTRY_OVERHEAD_BYTES: Final = 24
-"""The bytes that each entry counts in every limit beside its data: index, term, kind and framing on the wire."""
+"""The per-entry overhead in bytes that counts toward every size limit: index, term, kind and wire framing."""
 
 Read = Callable[[int, int], Sequence[Entry]]
-"""A function that reads the entries from the first to the last of these indexes from this node's disk."""
+"""A callback that reads the entries in an inclusive index range from the local disk."""
 
 _CONFIG: Final = EntryKind.CONFIG
 _term_of = attrgetter("term")
@@ -43,11 +43,12 @@ def _size(entry: Entry) -> int:
 
 
 def nowhere(first: int, last: int) -> Sequence[Entry]:
-    raise FatalInconsistency(f"the data of entries {first} to {last} was left on a disk that nobody can read")
+    raise FatalInconsistency(f"cannot reload entries {first} to {last}: their data was evicted from memory and no disk reader is configured")
 
 
 class _Write:
-    """A write that is on its way to the disk: the entries up to `last_index`, and a snapshot if that is not 0."""
+    """A disk write in progress. It covers the entries up to `last_index`, and a snapshot if `snapshot_index` is not
+    0."""
 
     __slots__ = ("last_index", "number", "snapshot_index")
 
@@ -58,7 +59,7 @@ class _Write:
 
 
 class RaftLog:
-    """The log of one node. See the module for its contract."""
+    """The Raft log of one node. Tracks which entries are persisted, committed and applied."""
 
     __slots__ = (
         "_applying_batches",
@@ -88,36 +89,38 @@ class RaftLog:
     def __init__(
         self, snapshot: SnapshotMeta, entries: Sequence[Entry], *, commit: int, applied: int, read: Read = nowhere
     ) -> None:
-        """Makes a log from the data on the disk. `entries` may begin before the snapshot. Raises
-        `FatalInconsistency`."""
+        """Builds the log from a stored snapshot and stored entries, which may start before the snapshot.
+
+        Raises `FatalInconsistency` if they are inconsistent."""
         if entries and entries[-1].index < snapshot.index:
             entries = ()  # the snapshot covers all of them
         _check_stored(snapshot, entries)
         self.snapshot = snapshot
         self._offset = entries[0].index - 1 if entries else snapshot.index
         self._offset_term = snapshot.term if self._offset == snapshot.index else 0
-        # If the entries begin before the snapshot, the term before the first one is not stored. So nothing can be
-        # matched there.
+        # If the entries start before the snapshot, the term that precedes the first entry is unknown, so no append can
+        # match at that index.
         self.low = self._offset if self._offset in (snapshot.index, 0) else self._offset + 1
         self._entries: list[Entry] = list(entries)
         self._size_base = 0
         self._sizes: list[int] = list(accumulate(map(_size, entries)))
         self._read = read
         self._left = max((entry.index for entry in entries if entry.left_bytes), default=0)
-        """The data of entries up to this index may be only on the disk."""
+        """The highest index whose entry data may have been evicted from memory."""
         self.config_indexes: deque[int] = deque(entry.index for entry in entries if entry.kind is _CONFIG)
         self.last_index = self._offset + len(self._entries)
         self.last_term = entries[-1].term if entries else snapshot.term
         if max(commit, applied) > self.last_index:
             raise FatalInconsistency(
-                f"the log ends at {self.last_index}, but {max(commit, applied)} was committed: stored entries were lost"
+                f"stored entries were lost: the log ends at index {self.last_index}, but index {max(commit, applied)} was committed"
             )
         self.applied = self.applying = max(applied, snapshot.index)
         self.commit = max(commit, self.applied)
         self.persisted = self._handed = self.last_index
         self._writes: deque[_Write] = deque()
         self.pending_snapshot = self._snapshot_unhanded = 0
-        """The index of a restored snapshot that is not durable yet, and of one that the disk was not given; or 0."""
+        """The index of a restored snapshot that is not yet durable, and of one that is not yet submitted for writing.
+        Each is 0 if there is none."""
         self.applying_bytes = 0
         self._applying_batches: deque[tuple[int, int]] = deque()
 
@@ -129,39 +132,44 @@ class RaftLog:
         return self._offset + 1
 
     def term(self, index: int) -> int:
-        """The term of the entry at `index`; 0 where it is not known (before `low`, after the end, and at index 0)."""
+        """Returns the term of the entry at `index`, or 0 if it is unknown (below `min_match_index`, past the end, or at
+        index 0)."""
         position = index - self._offset
         if position > 0:
             return self._entries[position - 1].term if position <= len(self._entries) else 0
         return self._offset_term if position == 0 else 0
 
     def matches(self, index: int, term: int) -> bool:
-        """Whether the entry at `index` is here with `term` (the consistency check of AppendEntries, paper 5.3)."""
+        """Returns whether the log has an entry with this index and term (the AppendEntries consistency check; paper,
+        section 5.3)."""
         return self.low <= index <= self.last_index and self.term(index) == term
 
     def contradicts(self, index: int, term: int) -> bool:
-        """Checks whether the committed entries rule out an entry with this index and term. Of a compacted entry it is
-        only known that its term is not above that of the first known one."""
+        """Returns whether the committed log rules out an entry with this index and term.
+
+        For a compacted entry, the only known fact is that its term is not higher than the first known term."""
         if index > self.commit:
             return False
         return term > self.term(self.low) if index < self.low else term != self.term(index)
 
     def is_up_to_date(self, index: int, term: int) -> bool:
-        """Whether a log that ends with (index, term) is at least as up-to-date as this one (paper 5.4.1)."""
+        """Returns whether a log that ends at `index` and `term` is at least as up-to-date as this one (paper, section
+        5.4.1)."""
         return term > self.last_term or (term == self.last_term and index >= self.last_index)
 
     def entry(self, index: int) -> Entry:
-        """The entry at `index`, which must be here."""
+        """Returns the entry at `index`, which must be in the log."""
         position = index - self._offset - 1
         if position < 0:
-            raise IndexError(f"entry {index} is compacted, the log begins at {self.first_index}")
+            raise IndexError(f"entry {index} was compacted; the log starts at index {self.first_index}")
         return self._entries[position]
 
     def slice(self, lo: int, hi: int, max_bytes: int) -> tuple[Entry, ...]:
-        """Entries from `lo` to `hi`, both included, as many as fit into `max_bytes`, at least one."""
+        """Returns the entries from `lo` to `hi` inclusive, limited to `max_bytes`. The first entry is returned even if
+        it exceeds the limit."""
         start, stop = lo - self._offset - 1, hi - self._offset
         if start < 0 or stop > len(self._entries):
-            raise FatalInconsistency(f"slice {lo}..{hi} of a log from {self.first_index} to {self.last_index}")
+            raise FatalInconsistency(f"slice {lo}..{hi} is outside the log range {self.first_index}..{self.last_index}")
         if start >= stop:
             return ()
         sizes = self._sizes
@@ -172,15 +180,15 @@ class RaftLog:
         return found if lo > self._left else self._whole(found)
 
     def _whole(self, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
-        """Returns the entries with their data, and reads the data that was left on the disk."""
+        """Returns `entries` with any evicted data reloaded from disk."""
         last = min(self._left, entries[-1].index)
         read = tuple(self._read(entries[0].index, last))
         if [entry[:3] for entry in read] != [entry[:3] for entry in entries[: len(read)]] or read[-1].index != last:
-            raise FatalInconsistency(f"the disk has other entries from {entries[0].index} to {last} than were written")
+            raise FatalInconsistency(f"entries {entries[0].index} to {last} on disk differ from the entries that were written")
         return read + entries[len(read) :]
 
     def size(self, after: int, upto: int) -> int:
-        """The size in bytes of the entries in (after, upto]."""
+        """Returns the size in bytes of the entries in the index range (after, upto]."""
         first, last, sizes = after - self._offset, upto - self._offset, self._sizes
         before = sizes[first - 1] if first > 0 else self._size_base
         return (sizes[last - 1] if last > 0 else self._size_base) - before
@@ -194,12 +202,11 @@ class RaftLog:
         return self._total(self.last_index) - self._total(self.commit)
 
     def find_conflict_by_term(self, index: int, term: int) -> tuple[int, int]:
-        """The greatest (index', term') here with index' <= index and term' <= term: a guess at the last position where
-        two logs agree.
+        """Returns the index and term of the last entry that is at or before `index` and has at most `term`. This is a
+        best guess at the last point where two logs match.
 
-        Both sides use it to skip a whole term for each rejection (paper 5.3, end; dissertation 3.5). term' is 0 if it
-        is not known any more.
-        """
+        The leader and the follower both use it to skip a whole term per rejection (paper, end of section 5.3;
+        dissertation, section 3.5). The returned term is 0 if it is no longer known."""
         index = min(index, self.last_index)
         position = bisect_right(self._entries, term, 0, max(0, index - self._offset), key=_term_of)
         if position:
@@ -211,14 +218,14 @@ class RaftLog:
         return max(0, self._offset - 1), 0
 
     def has_config_between(self, after: int, upto: int) -> bool:
-        """Whether a CONFIG entry lies in (after, upto]."""
+        """Returns whether there is a `CONFIG` entry in the index range (after, upto]."""
         indexes = self.config_indexes
         return bool(indexes) and indexes[-1] > after and any(after < index <= upto for index in indexes)
 
-    # --- growing ------------------------------------------------------------------------------------------------
+    # --- appending ----------------------------------------------------------------------------------------------
 
     def append(self, term: int, kind: EntryKind, data: bytes) -> int:
-        """The leader's append: one new entry at the end. Returns its index."""
+        """Appends one new entry to the leader's log and returns its index."""
         index = self.last_index + 1
         self._entries.append(Entry(index, term, kind, data))
         sizes = self._sizes
@@ -230,10 +237,10 @@ class RaftLog:
         return index
 
     def accept(self, entries: tuple[Entry, ...]) -> None:
-        """The follower's append: `entries` follow one that `matches`. Replaces a conflicting suffix, and only that.
+        """Appends entries received from the leader, replacing only a conflicting suffix of the log.
 
-        Entries that are here already stay, so that a late, shorter append erases nothing (paper, figure 2, steps 3-4).
-        """
+        The entry that precedes `entries` must have passed `matches`. Existing entries are kept, so a delayed, shorter
+        append truncates nothing (paper, figure 2, steps 3 and 4)."""
         if entries[0].index <= self.last_index:
             entries = self._without_known(entries)
             if not entries:
@@ -242,8 +249,7 @@ class RaftLog:
                 self._truncate(entries[0].index)
         if entries[0].index != self.last_index + 1 or entries[0].term < self.last_term:
             raise FatalInconsistency(
-                f"entry {entries[0].index} of term {entries[0].term} cannot follow "
-                f"{self.last_index} of term {self.last_term}"
+                f"entry {entries[0].index} of term {entries[0].term} cannot follow entry {self.last_index} of term {self.last_term}"
             )
         total = self._sizes[-1] if self._sizes else self._size_base
         for entry in entries:
@@ -262,7 +268,7 @@ class RaftLog:
         return ()
 
     def _truncate(self, index: int) -> None:
-        """Drops the entry at `index` and all after it."""
+        """Deletes the entry at `index` and all later entries."""
         if index <= self.commit:
             raise FatalInconsistency(f"entry {index} conflicts with a committed one (commit is {self.commit})")
         keep = index - self._offset - 1
@@ -282,8 +288,9 @@ class RaftLog:
     # --- memory -------------------------------------------------------------------------------------------------
 
     def leave(self, held_bytes: int) -> None:
-        """Leaves the data of applied entries on the disk, except for the last `held_bytes`. It does so in steps, when
-        there is a quarter more."""
+        """Evicts the data of applied entries from memory, keeping the most recent `retained_bytes`.
+
+        The data stays on disk. Eviction runs in batches, whenever the limit is exceeded by a quarter."""
         start = max(self._left, self._offset)
         if self.size(start, self.last_index) <= held_bytes * 5 // 4:
             return
@@ -296,21 +303,21 @@ class RaftLog:
     # --- committing and applying --------------------------------------------------------------------------------
 
     def commit_to(self, index: int) -> bool:
-        """Moves `commit` forward, never back. Returns whether it moved."""
+        """Advances the commit index to `index` if that is higher. Returns whether it advanced."""
         if index <= self.commit:
             return False
         if index > self.last_index:
-            raise LostEntries(f"the leader has committed entry {index}, but the log here ends at {self.last_index}")
+            raise LostEntries(f"the leader has committed entry {index}, but the local log ends at index {self.last_index}")
         self.commit = index
         return True
 
     @property
     def has_committed(self) -> bool:
-        """Whether there are entries for the state machine."""
+        """Whether committed entries are ready to be applied."""
         return self.applying < self.commit and self.applying < self.persisted and not self.pending_snapshot
 
     def take_committed(self, max_bytes: int, max_applying_bytes: int) -> tuple[Entry, ...]:
-        """The next committed entries that are on this node's disk; they count as *applying* from now on."""
+        """Returns the next committed and locally persisted entries, and marks them as being applied."""
         if not self.has_committed or self.applying_bytes >= max_applying_bytes:
             return ()
         entries = self.slice(self.applying + 1, min(self.commit, self.persisted), max_bytes)
@@ -322,9 +329,9 @@ class RaftLog:
         return entries
 
     def applied_to(self, index: int) -> None:
-        """Called when the state machine has applied everything up to `index`."""
+        """Records that the state machine has applied all entries up to `index`."""
         if index > self.applying:
-            raise FatalInconsistency(f"applied {index}, but only {self.applying} was handed out")
+            raise FatalInconsistency(f"index {index} was reported as applied, but entries were only released up to index {self.applying}")
         self.applied = max(self.applied, index)
         while self._applying_batches and self._applying_batches[0][0] <= index:
             self.applying_bytes -= self._applying_batches.popleft()[1]
@@ -333,15 +340,16 @@ class RaftLog:
 
     @property
     def has_unhanded(self) -> bool:
-        """Whether there are entries that were not given to the disk yet."""
+        """Whether any entries or a snapshot have not yet been submitted for writing."""
         return self._handed < self.last_index or self._snapshot_unhanded > 0
 
     def has_work(self, max_applying_bytes: int) -> bool:
-        """Whether there is something for the disk or the state machine."""
+        """Returns whether there are entries to persist or to apply."""
         return self.has_unhanded or (self.has_committed and self.applying_bytes < max_applying_bytes)
 
     def take_unhanded(self, number: int) -> tuple[SnapshotMeta | None, tuple[Entry, ...]]:
-        """The restored snapshot and the entries that write `number` must make durable."""
+        """Returns the restored snapshot and the entries that write `number` must persist, and marks them as
+        submitted."""
         if not self.has_unhanded:
             return None, ()
         snapshot = self.snapshot if self._snapshot_unhanded else None
@@ -352,7 +360,7 @@ class RaftLog:
         return snapshot, entries
 
     def written(self, number: int) -> None:
-        """Called when all writes up to `number` are durable."""
+        """Records that all writes up to `number` are durable."""
         while self._writes and self._writes[0].number <= number:
             write = self._writes.popleft()
             self.persisted = max(self.persisted, write.last_index)
@@ -365,11 +373,10 @@ class RaftLog:
     # --- snapshots ----------------------------------------------------------------------------------------------
 
     def restore(self, snapshot: SnapshotMeta) -> None:
-        """Replaces the whole log by a snapshot that is ahead of `commit` (paper, figure 13, step 7)."""
+        """Replaces the entire log with a snapshot that is ahead of the commit index (paper, figure 13, step 7)."""
         if snapshot.index <= self.commit:
-            raise FatalInconsistency(f"snapshot {snapshot.index} is behind commit {self.commit}")
-        # Writes in flight belong to entries that are no longer in this log. They acknowledge only the committed part of
-        # it.
+            raise FatalInconsistency(f"cannot restore snapshot {snapshot.index}: it is not ahead of commit index {self.commit}")
+        # In-flight writes refer to entries that are being discarded, so they may acknowledge only the committed prefix.
         self._clip(self.commit)
         self._entries.clear()
         self._sizes.clear()
@@ -381,32 +388,32 @@ class RaftLog:
         self.pending_snapshot = self._snapshot_unhanded = snapshot.index
 
     def first_within(self, index: int, size_bytes: int) -> int:
-        """The lowest index from which the entries up to `index` have at most `size_bytes`."""
+        """Returns the lowest index such that the entries from there through `index` total at most `size_bytes`."""
         floor = self._total(index) - size_bytes
         if self._size_base >= floor:
             return self._offset + 1
         return self._offset + 2 + bisect_left(self._sizes, floor)
 
     def last_within(self, size_bytes: int) -> int:
-        """The highest index up to which the entries take at most `size_bytes` of memory. If the first entry alone is
-        larger, its index."""
+        """Returns the highest index up to which the entries use at most `size_bytes` of memory. If the first entry
+        alone exceeds the limit, returns its index."""
         base = self._total(max(self._left, self._offset))
         return self._offset + max(1, bisect_right(self._sizes, base + size_bytes))
 
     def compact(self, index: int, snapshot: SnapshotMeta) -> bool:
-        """Drops the entries up to `index`; peers that are behind get `snapshot` (at or after it) from now on.
+        """Discards the entries up to `index`. Peers that need them receive `snapshot`, which must be at or after
+        `index`.
 
-        Returns False, and does nothing, if a newer snapshot is known or being restored.
-        """
+        Returns False without compacting if a newer snapshot exists or is being restored."""
         if self.pending_snapshot or snapshot.index < self.snapshot.index:
             return False
         if not index <= snapshot.index <= self.applied:
             raise ValueError(
-                f"index: {index} must not be after the snapshot {snapshot.index}, nor that after applied {self.applied}"
+                f"index: expected index ({index}) <= snapshot index ({snapshot.index}) <= applied index ({self.applied})"
             )
         if self.low <= snapshot.index and self.term(snapshot.index) != snapshot.term:
             raise FatalInconsistency(
-                f"snapshot {snapshot.index} has term {snapshot.term}, the log {self.term(snapshot.index)}"
+                f"snapshot {snapshot.index} has term {snapshot.term}, but the log has term {self.term(snapshot.index)} at that index"
             )
         self.snapshot = snapshot
         drop = index - self._offset
@@ -422,21 +429,20 @@ class RaftLog:
 
 
 def _check_stored(snapshot: SnapshotMeta, entries: Sequence[Entry]) -> None:
-    """Checks that the entries from the disk are one log: contiguous, with terms that never fall, in agreement with the
-    snapshot."""
+    """Checks that the stored entries are contiguous, have non-decreasing terms and are consistent with the snapshot."""
     if not entries:
         return
     if entries[0].index > snapshot.index + 1:
-        raise FatalInconsistency(f"entries are missing between snapshot {snapshot.index} and {entries[0].index}")
+        raise FatalInconsistency(f"entries are missing between snapshot {snapshot.index} and entry {entries[0].index}")
     index, term = entries[0].index - 1, 0
     for entry in entries:
         if entry.index != index + 1 or entry.term < term or entry.term < 1:
             raise FatalInconsistency(
-                f"entry {entry.index} of term {entry.term} follows {index} of term {term} in the stored log"
+                f"entry {entry.index} of term {entry.term} follows entry {index} of term {term} in the stored log"
             )
         if entry.index == snapshot.index and entry.term != snapshot.term:
             raise FatalInconsistency(
-                f"the stored log has term {entry.term} at {entry.index}, the snapshot {snapshot.term}"
+                f"the stored log has term {entry.term} at index {entry.index}, but the snapshot has term {snapshot.term}"
             )
         index, term = entry.index, entry.term
     if entries[0].index == snapshot.index + 1 and entries[0].term < snapshot.term:

@@ -1,17 +1,15 @@
-"""Configurations: the result of a change, the rules that a configuration must hold, and the bytes of a change in the
-log.
+"""Membership changes: computing the new configuration, validating it, and encoding a change as a log entry.
 
-Contract: `next_config` is a pure function; every replica that applies the same change to the same configuration gets
-the same result or the same `InvalidChange`. At most one voter changes in a simple change (dissertation, section 4.1);
-anything more goes through a joint configuration (section 4.3). A configuration that had voters never loses all.
+`next_config` is a pure function. Every replica that applies the same change to the same configuration gets the same
+result or the same `InvalidChange`. A simple change affects at most one voter (dissertation, section 4.1), and larger
+changes use a joint configuration (section 4.3). No change may remove the last voter.
 
-A CONFIG entry carries the change *and* the resulting configuration: the leader computes it once, and all nodes adopt
-it. So a node that joins without data, and replays a log whose first configuration was never an entry, cannot get
-another result.
+A `CONFIG` entry contains both the change and the resulting configuration, which the leader computes once and all nodes
+adopt. A node that joins without data therefore reaches the same result, even though the initial configuration is not in
+the log that it replays.
 
-A voter that becomes a learner inside a joint configuration goes on voting with the outgoing half, so it waits in
-`learners_next` until the joint configuration is left.
-"""
+A voter that is demoted in a joint configuration keeps voting in the outgoing half. It stays in `learners_next` until
+the cluster leaves the joint configuration."""
 
 from __future__ import annotations
 
@@ -32,28 +30,28 @@ from .types import (
 )
 
 CHANGES_MAX: Final = 64
-"""The most changes in one `ConfigChange`."""
+"""The maximum number of changes in one `ConfigChange`."""
 CONTEXT_BYTES_MAX: Final = 64 * 1024
-"""The largest `ConfigChange.context`."""
+"""The maximum size of `ConfigChange.context`."""
 MEMBERS_MAX: Final = 255
-"""The most members of one kind (voters, learners, …) in a configuration."""
+"""The maximum number of members of each kind (such as voters or learners) in a configuration."""
 NODE_ID_MAX: Final = (1 << 64) - 1
 
 _FORMAT: Final = 1
-_HEADER: Final = struct.Struct(">BBBI")  # format, transition, number of changes, bytes of context
-_CHANGE: Final = struct.Struct(">BQ")  # kind, node
-_CONFIG: Final = struct.Struct(">B4B")  # auto-leave, numbers of voters, outgoing voters, learners, staged learners
+_HEADER: Final = struct.Struct(">BBBI")  # format version, transition, number of changes, context length
+_CHANGE: Final = struct.Struct(">BQ")  # change kind, node ID
+_CONFIG: Final = struct.Struct(">B4B")  # auto-leave flag; counts of voters, outgoing voters, learners, staged learners
 
 
 def encode_change(change: ConfigChange, result: Config | None = None) -> bytes:
-    """The bytes of a CONFIG entry, big endian: header, changes, context, then `result` if given.
+    """Encodes a membership change as the data of a `CONFIG` entry.
 
-    Raises `InvalidChange` naming what is out of bounds.
-    """
+    The layout is big-endian: header, changes, context, and then `new_config` if provided. Raises `InvalidChange` if a
+    field exceeds its limit."""
     if len(change.changes) > CHANGES_MAX:
-        raise InvalidChange(f"changes: at most {CHANGES_MAX} at once, got {len(change.changes)}")
+        raise InvalidChange(f"changes: expected at most {CHANGES_MAX}, got {len(change.changes)}")
     if len(change.context) > CONTEXT_BYTES_MAX:
-        raise InvalidChange(f"context: at most {CONTEXT_BYTES_MAX} bytes, got {len(change.context)}")
+        raise InvalidChange(f"context: expected at most {CONTEXT_BYTES_MAX} bytes, got {len(change.context)}")
     for _, node in change.changes:
         _check_node(node)
     header = _HEADER.pack(_FORMAT, Transition(change.transition), len(change.changes), len(change.context))
@@ -62,27 +60,28 @@ def encode_change(change: ConfigChange, result: Config | None = None) -> bytes:
 
 
 def decode_change(data: bytes) -> ConfigChange:
-    """The change in a CONFIG entry. Raises `InvalidChange` naming what is wrong with the bytes."""
+    """Decodes the membership change in a `CONFIG` entry. Raises `InvalidChange` if the data is malformed."""
     change, _ = _decode(data)
     return change
 
 
 def decode_config(data: bytes) -> Config | None:
-    """The configuration that results from the change in a CONFIG entry, if the entry carries it. Raises as above."""
+    """Decodes the resulting configuration in a `CONFIG` entry, or returns None if the entry has none. Raises
+    `InvalidChange` if the data is malformed."""
     _, config = _decode(data)
     return config
 
 
 def _decode(data: bytes) -> tuple[ConfigChange, Config | None]:
     if len(data) < _HEADER.size:
-        raise InvalidChange(f"change: {len(data)} bytes are too short for a header of {_HEADER.size}")
+        raise InvalidChange(f"change: {len(data)} bytes is too short for the {_HEADER.size}-byte header")
     version, transition, count, context_bytes = _HEADER.unpack_from(data)
     if version != _FORMAT:
-        raise InvalidChange(f"change: format {version} is not known, expected {_FORMAT}")
+        raise InvalidChange(f"change: unknown format version {version}, expected {_FORMAT}")
     if count > CHANGES_MAX:
-        raise InvalidChange(f"changes: at most {CHANGES_MAX} at once, got {count}")
+        raise InvalidChange(f"changes: expected at most {CHANGES_MAX}, got {count}")
     if context_bytes > CONTEXT_BYTES_MAX:
-        raise InvalidChange(f"context: at most {CONTEXT_BYTES_MAX} bytes, got {context_bytes}")
+        raise InvalidChange(f"context: expected at most {CONTEXT_BYTES_MAX} bytes, got {context_bytes}")
     body = _HEADER.size + count * _CHANGE.size
     end = body + context_bytes
     if len(data) < end:
@@ -92,7 +91,7 @@ def _decode(data: bytes) -> tuple[ConfigChange, Config | None]:
             Change(ChangeKind(kind), _check_node(node)) for kind, node in _CHANGE.iter_unpack(data[_HEADER.size : body])
         )
         change = ConfigChange(changes, Transition(transition), data[body:end])
-    except ValueError as error:  # the number is no member of the enumeration
+    except ValueError as error:  # unknown enum value
         raise InvalidChange(f"change: {error}") from None
     return change, _decode_config(data[end:]) if len(data) > end else None
 
@@ -104,14 +103,14 @@ def _sets(config: Config) -> tuple[frozenset[int], ...]:
 def _encode_config(config: Config) -> bytes:
     sets = _sets(config)
     if max(len(nodes) for nodes in sets) > MEMBERS_MAX:
-        raise InvalidChange(f"config: at most {MEMBERS_MAX} members of a kind")
+        raise InvalidChange(f"config: expected at most {MEMBERS_MAX} members of each kind")
     header = _CONFIG.pack(config.auto_leave, *(len(nodes) for nodes in sets))
     return header + b"".join(struct.pack(f">{len(nodes)}Q", *sorted(nodes)) for nodes in sets)
 
 
 def _decode_config(data: bytes) -> Config:
     if len(data) < _CONFIG.size:
-        raise InvalidChange(f"config: {len(data)} bytes are too short for a header of {_CONFIG.size}")
+        raise InvalidChange(f"config: {len(data)} bytes is too short for the {_CONFIG.size}-byte header")
     auto_leave, *counts = _CONFIG.unpack_from(data)
     expected = _CONFIG.size + 8 * sum(counts)
     if len(data) != expected:
@@ -124,7 +123,7 @@ def _decode_config(data: bytes) -> Config:
     for count in counts:
         sets.append(frozenset(nodes[start : start + count]))
         if len(sets[-1]) != count:
-            raise InvalidChange("config: a node is named twice")
+            raise InvalidChange("config: duplicate node ID")
         start += count
     voters, outgoing, learners, staged = sets
     return check_config(Config(voters, outgoing, learners, staged, bool(auto_leave)))
@@ -132,23 +131,24 @@ def _decode_config(data: bytes) -> Config:
 
 def _check_node(node: int) -> int:
     if not NONE < node <= NODE_ID_MAX:
-        raise InvalidChange(f"node: expected an id from 1 to 2^64 - 1, got {node}")
+        raise InvalidChange(f"node: expected an ID from 1 to 2^64 - 1, got {node}")
     return node
 
 
 def next_config(config: Config, change: ConfigChange) -> Config:
-    """The configuration after `change`. Raises `InvalidChange`; `config` itself is never changed."""
+    """Returns the configuration that results from applying `change` to `config`. Raises `InvalidChange` if the change
+    is not allowed."""
     if change.transition is Transition.LEAVE:
         if change.changes:
-            raise InvalidChange("changes: leaving a joint configuration takes none")
+            raise InvalidChange("changes: must be empty when leaving a joint configuration")
         return leave_joint(config)
     if config.joint:
-        raise InvalidChange("the configuration is joint: leave it first")
+        raise InvalidChange("the cluster must leave its joint configuration before another membership change")
     if not change.changes:
         raise InvalidChange("changes: expected at least one")
     nodes = [_check_node(node) for _, node in change.changes]
     if len(set(nodes)) != len(nodes):
-        raise InvalidChange("changes: a node is named twice")
+        raise InvalidChange("changes: duplicate node ID")
     simple = _after_changes(config, change, joint=False)
     voters_changed = len(simple.voters ^ config.voters)
     if change.transition is Transition.AUTO and (voters_changed <= 1 or not config.voters):
@@ -157,16 +157,17 @@ def next_config(config: Config, change: ConfigChange) -> Config:
 
 
 def leave_joint(config: Config) -> Config:
-    """Leaves a joint configuration: C_old,new becomes C_new. Outgoing voters lose their vote, staged learners become
-    learners."""
+    """Returns the configuration after leaving a joint configuration (C_old,new becomes C_new).
+
+    Outgoing voters lose their vote, and staged learners become learners."""
     if not config.joint:
-        raise InvalidChange("the configuration is not joint: there is nothing to leave")
+        raise InvalidChange("cannot leave a joint configuration: the current configuration is not joint")
     return check_config(Config(voters=config.voters, learners=config.learners | config.learners_next))
 
 
 def _after_changes(config: Config, change: ConfigChange, *, joint: bool) -> Config:
     if joint and not config.voters:
-        raise InvalidChange("a configuration without voters cannot become joint")
+        raise InvalidChange("cannot enter a joint configuration from a configuration without voters")
     voters = set(config.voters)
     learners = set(config.learners)
     staged: set[int] = set()
@@ -179,7 +180,7 @@ def _after_changes(config: Config, change: ConfigChange, *, joint: bool) -> Conf
             voters.add(node)
         elif kind is ChangeKind.ADD_LEARNER:
             if node in learners:
-                raise InvalidChange(f"node: {node:016x} is a learner already")
+                raise InvalidChange(f"node: {node:016x} is already a learner")
             voters.discard(node)
             (staged if node in outgoing else learners).add(node)
         else:
@@ -188,7 +189,7 @@ def _after_changes(config: Config, change: ConfigChange, *, joint: bool) -> Conf
             voters.discard(node)
             learners.discard(node)
     if not voters:
-        raise InvalidChange("changes: no voter would be left")
+        raise InvalidChange("changes: cannot remove the last voter")
     return Config(
         voters=frozenset(voters),
         voters_outgoing=outgoing,
@@ -199,34 +200,35 @@ def _after_changes(config: Config, change: ConfigChange, *, joint: bool) -> Conf
 
 
 def check_config(config: Config) -> Config:
-    """Returns `config` if it is valid, or raises `InvalidChange`. The empty configuration is valid."""
+    """Validates and returns `config`, or raises `InvalidChange`. The empty configuration is valid."""
     for node in config.members:
         _check_node(node)
     if config.learners & (config.voters | config.voters_outgoing):
-        raise InvalidChange("learners: a learner is a voter too")
+        raise InvalidChange("learners: a node cannot be both a learner and a voter")
     if config.learners_next - config.voters_outgoing:
-        raise InvalidChange("learners_next: only an outgoing voter is staged to be a learner")
+        raise InvalidChange("learners_next: every staged learner must be an outgoing voter")
     if config.learners_next & config.voters:
-        raise InvalidChange("learners_next: a staged learner is an incoming voter")
+        raise InvalidChange("learners_next: a staged learner cannot be an incoming voter")
     if not config.joint and config.auto_leave:
-        raise InvalidChange("auto_leave: the configuration is not joint")
+        raise InvalidChange("auto_leave: requires a joint configuration")
     if not config.voters and config.members:
         raise InvalidChange("voters: expected at least one")
     return config
 
 
 def config_after(config: Config, entry: Entry) -> Config:
-    """The configuration after a CONFIG entry: the one that it carries. Unreadable bytes are fatal, because other nodes
-    may be able to read them."""
+    """Returns the configuration in effect after a `CONFIG` entry, which is normally the one stored in the entry.
+
+    Malformed data raises `FatalInconsistency`, because other nodes may be able to decode it."""
     if entry.kind is not EntryKind.CONFIG:
         raise FatalInconsistency(f"entry {entry.index} is not a membership change")
     try:
         change, result = decode_change(entry.data), decode_config(entry.data)
     except InvalidChange as error:
-        raise FatalInconsistency(f"entry {entry.index} is a membership change that cannot be read: {error}") from None
+        raise FatalInconsistency(f"cannot decode the membership change in entry {entry.index}: {error}") from None
     if result is not None:
         return result
     try:
         return next_config(config, change)
     except InvalidChange:
-        return config  # the proposer did not check the change; all nodes treat it as an empty entry
+        return config  # the proposer did not validate the change, so all nodes treat it as a no-op

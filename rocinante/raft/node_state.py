@@ -1,9 +1,9 @@
-"""The common part of all roles: the persistent and volatile state of figure 2, the timers, and the outgoing messages.
+"""The state shared by all Raft roles: the persistent and volatile state from figure 2 of the paper, timers and outgoing
+messages.
 
-Contract: a `Server` has exactly one `Behaviour` at a time, the role; a role's own state (votes, progress, reads,
-rotation) lives and dies with it. Roles change only through the `become_*` methods, which `core.Raft` implements. A
-message that depends on something not yet durable goes to `outbox_after_persist`.
-"""
+A `NodeState` has exactly one `RoleState` at a time. Role-specific state (votes, progress, reads, rotation) is discarded
+when the role changes. Roles change only through the `become_*` methods, which `core.Raft` implements. A message that
+depends on state that is not yet durable goes to `outbox_after_persist`."""
 
 from __future__ import annotations
 
@@ -34,120 +34,122 @@ AFTER_PERSIST: Final = frozenset(
         MessageType.APPEND_RESPONSE,
     }
 )
-"""Messages that promise something about this node's disk. They are sent once it is durable (dissertation, section
-3.8)."""
+"""Message types that may be sent only after the state that they report is durable (dissertation, section 3.8)."""
 
 
 class Behaviour(ABC):
-    """A role: its reaction to time, messages and requests. The defaults are those of a node that does not lead."""
+    """Base class for Raft roles. Defines how a role handles ticks, messages and requests. The defaults suit a
+    non-leader."""
 
     __slots__ = ("server",)
 
     role: ClassVar[Role]
     listening: ClassVar[bool] = True
-    """Whether protocol messages are taken at all."""
+    """Whether this role processes Raft messages."""
 
     def __init__(self, server: Server) -> None:
         self.server = server
 
     def tick(self) -> None:
-        """Called for each tick. By default, begins an election when the timeout has passed."""
+        """Advances the timers by one tick, and starts an election if the election timeout has expired."""
         server = self.server
         server.elapsed += 1
         server.silence += 1
         if server.elapsed >= server.timeout:
             server.reset_election_timer()
-            server.leader = NONE  # a node that may not campaign also drops its leader
+            server.leader = NONE  # cleared even if this node is not allowed to campaign
             server.start_election()
 
     def rest(self, ticks: int) -> None:
-        """See `core.Raft.rest`."""
+        """Advances the timers by several ticks that are known to have no effect (see `idle_ticks`)."""
         self.server.elapsed += ticks
         self.server.silence += ticks
 
     @abstractmethod
     def step(self, message: Message) -> None:
-        """Takes a message of this term (or a pre-vote of a higher one)."""
+        """Processes a message from the current term, or a pre-vote for a higher term."""
 
     @property
     def claims_lease(self) -> bool:
-        """Whether a leader that was heard lately is a reason to refuse votes."""
+        """Whether this role rejects vote requests after recent contact with a leader."""
         return True
 
     @property
     def followed(self) -> int:
-        """Active peers no longer need the log up to this index."""
+        """The index up to which the log can be compacted without affecting any active peer."""
         return self.server.log.last_index
 
     @property
     def quiet_ticks(self) -> int:
-        """See `core.Raft.quiet_ticks`. By default, the ticks until the election timeout."""
+        """The number of upcoming ticks that will have no effect. By default, these are the ticks before the election
+        timeout."""
         return self.server.timeout - self.server.elapsed - 1
 
     @property
     def spares_peers(self) -> bool:
-        """Whether entries wait for the answers of a few peers, and others were not sent them yet (`max_late_bytes`). If
-        the answers take long, the caller should call `core.Raft.hasten`."""
+        """Whether uncommitted entries were sent to only some peers and deferred for the others (see `max_late_bytes`).
+
+        If the acknowledgments are slow, the caller should call `core.Raft.replicate_to_all`."""
         return False
 
     @property
     def awaits_disk(self) -> bool:
-        """See `core.Raft.awaits_disk`."""
+        """Whether an entry needs only the local disk write to be committed."""
         return False
 
     @property
     def settled(self) -> int:
-        """An answer to an append that acknowledges this index changes nothing, and may wait for the next tick. 0: every
-        answer is needed at once."""
+        """An index whose acknowledgment changes nothing, so that append responses for it can wait until the next tick.
+        0 means that every response must be processed immediately."""
         return 0
 
     @property
     def is_level(self) -> bool:
-        """Whether this node leads and all others have its whole log. Then their answers to heartbeats may wait, except
-        for those to a round of reads."""
+        """Whether this node is the leader and every peer has its complete log.
+
+        Heartbeat responses can then be processed later, unless they confirm a ReadIndex round."""
         return False
 
     @property
     def has_output(self) -> bool:
-        """Whether `flush` would send something."""
+        """Whether `flush` has messages to send."""
         return False
 
     def flush(self) -> None:
-        """Sends the messages that were postponed until the next Ready."""
+        """Sends the messages that were batched for the next Ready."""
         return
 
     def on_persisted(self) -> None:
-        """Called when something became durable."""
+        """Handles the completion of a disk write."""
         return
 
     def on_disk_progress(self) -> None:
-        """See `core.Raft.report_disk_progress`."""
+        """Handles disk progress on work other than a Ready, such as a compaction."""
         return
 
     def on_applied(self) -> None:
-        """Called when `log.applied` moved."""
+        """Handles an advance of the applied index."""
         return
 
     def on_config(self) -> None:
-        """Called when `server.config` changed."""
+        """Handles a change of the cluster configuration."""
         return
 
     def leave(self) -> None:
-        """Called when another role takes over."""
+        """Cleans up before the node switches to another role."""
         return
 
     def refusal(self) -> ProposalDropped:
-        """The reason for which this role takes no request."""
+        """Returns the error with which this role rejects requests that need a leader."""
         return NotLeader("not the leader", self.server.leader)
 
 
 class NotReady(Behaviour):
-    """Rocinante's addition to Raft: the role of a node that replays its log, is switched off or was removed.
+    """The role of a node that is replaying its log, is disabled or was removed. It is an extension to Raft.
 
-    It takes no protocol message and no request, and its timers stand still. It keeps its promises: term, vote and log.
-    Writes in flight are acknowledged, and committed entries are still handed out, so that a log is replayed before the
-    node takes part. To the others a node that is not ready is a node that is cut off.
-    """
+    The node rejects all messages and requests, and its timers are stopped. It keeps its term, vote and log. In-flight
+    writes are still acknowledged and committed entries are still released, so the log is replayed before the node
+    participates. To its peers, the node appears partitioned."""
 
     __slots__ = ()
 
@@ -156,22 +158,22 @@ class NotReady(Behaviour):
 
     @property
     def quiet_ticks(self) -> int:
-        """None: while a node starts or ends, the caller has to look at each tick."""
+        """Always 0, because the caller must run on every tick while a node is starting or stopping."""
         return 0
 
     def tick(self) -> None:
-        """Does nothing: time stands still in this role."""
+        """Ignores the tick, because timers are stopped while the node is not ready."""
 
     def step(self, message: Message) -> None:
-        """Does nothing: `core.Raft.step` ignores and counts messages before they get here."""
-        raise FatalInconsistency(f"a node that is not ready was given a message of type {message.type}")
+        """Raises `FatalInconsistency`, because `core.Raft.step` must drop all messages while the node is not ready."""
+        raise FatalInconsistency(f"unexpected message of type {message.type} while the node is not ready")
 
     def refusal(self) -> ProposalDropped:
         return ProposalDropped("not ready")
 
 
 class Server(ABC):
-    """One node's consensus state, without the behaviour of any role."""
+    """The role-independent Raft state of one node."""
 
     __slots__ = (
         "abstains",
@@ -211,25 +213,27 @@ class Server(ABC):
         self.vote = hard_state.vote
         self.leader = NONE
         self.abstains = False
-        """Whether the caller keeps this node from campaigning."""
+        """Whether the caller has forbidden this node to campaign."""
         self.conflict = ""
-        """How the committed log contradicts the leader's; "" if it does not. Once set, the node stays not ready."""
+        """A description of the conflict between the committed log and the leader's log, or "". Once it is set, the node
+        stays not ready."""
         self.disk_stalled = False
-        """Whether this node gave up leadership because of its disk, which has written nothing since."""
+        """Whether this node gave up leadership because its disk stalled, and no write has completed since."""
         self.durable = hard_state
-        """The last hard state that is known to be on disk."""
+        """The latest hard state that is known to be on disk."""
         self.elapsed = 0
-        """Ticks since the election timer was reset. A leader counts the ticks to its next check of the quorum."""
+        """Ticks since the election timer was reset. On a leader, it times the next quorum check."""
         self.silence = 0
-        """Ticks since a leader was heard."""
+        """Ticks since the last message from a leader."""
         self.timeout = 0
-        """The present election timeout, in ticks."""
+        """The current randomized election timeout, in ticks."""
         self.outbox: list[Message] = []
         self.outbox_after_persist: list[Message] = []
         self.reads_done: list[ReadState] = []
         self.reads_failed: list[int] = []
         self.ignored = 0
-        """Messages dropped: for another node, from a stranger, stale, malformed, or while not ready."""
+        """The number of messages dropped because they were misaddressed, from a non-member, stale, malformed or
+        received while not ready."""
 
     # --- transitions, see core.py -------------------------------------------------------------------------------
 
@@ -251,7 +255,7 @@ class Server(ABC):
     @abstractmethod
     def apply_snapshot_config(self, config: Config) -> None: ...
 
-    # --- shared acts --------------------------------------------------------------------------------------------
+    # --- shared helpers -----------------------------------------------------------------------------------------
 
     def send(self, message: Message) -> None:
         if message.type in AFTER_PERSIST:
@@ -260,7 +264,9 @@ class Server(ABC):
             self.outbox.append(message)
 
     def reset_election_timer(self) -> None:
-        """Draws a new timeout from [election_ticks, 2 * election_ticks), so that split votes resolve (paper, 5.2)."""
+        """Restarts the election timer with a random timeout in [election_ticks, 2 * election_ticks).
+
+        Randomization resolves split votes (paper, section 5.2)."""
         ticks = self.options.election_ticks
         self.elapsed = 0
         self.timeout = ticks + self.random.randrange(ticks)
@@ -272,7 +278,8 @@ class Server(ABC):
 
     @property
     def in_lease(self) -> bool:
-        """Whether a leader was heard so recently that votes are refused (dissertation, section 4.2.3)."""
+        """Whether the last contact with a leader is recent enough that vote requests are rejected (dissertation,
+        section 4.2.3)."""
         return (
             self.options.check_quorum
             and self.leader != NONE
@@ -282,8 +289,8 @@ class Server(ABC):
 
     @property
     def promotable(self) -> bool:
-        """Whether this node may lead: it is a voter as far as it knows, its disk has not stalled, and it is not
-        restoring a snapshot."""
+        """Whether this node may become leader: it is a voter in its own configuration, campaigning is enabled, its disk
+        has not stalled, and it is not restoring a snapshot."""
         if self.abstains or self.disk_stalled:
             return False
         config = self.config

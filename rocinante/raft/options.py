@@ -1,8 +1,8 @@
-"""The options of the core, with their units. Every limit of the core is here.
+"""The settings of the Raft core, including all of its limits.
 
-Contract: a `RaftOptions` that exists is valid; a wrong value raises `ValueError` naming the field. Times are ticks (the
-caller decides how long a tick is), sizes are bytes of entry data plus `log.ENTRY_OVERHEAD_BYTES` for each entry.
-"""
+`RaftOptions` is validated on construction, and an invalid value raises a `ValueError` that names the field. Times are
+in ticks, whose length the caller chooses. Sizes are in bytes of entry data plus `log.ENTRY_OVERHEAD_BYTES` per
+entry."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from enum import StrEnum
 
 
 class RotationMode(StrEnum):
-    """How a leader rotates; see `rotation.py`."""
+    """The method that a leader uses to rotate leadership to another node (see `rotation.py`)."""
 
     OFF = "off"
     DELAY_HEARTBEATS = "delay_heartbeats"
@@ -20,63 +20,75 @@ class RotationMode(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class RaftOptions:
-    """All options of one node. Every node of a cluster should have the same tick counts."""
+    """The Raft settings of one node. All nodes in a cluster should use the same tick counts."""
 
     election_ticks: int = 10
-    """Shortest election timeout; each one is drawn from [election_ticks, 2 * election_ticks) (raft paper, 5.2)."""
+    """The minimum election timeout. Each timeout is chosen at random from [election_ticks, 2 * election_ticks) (paper,
+    section 5.2)."""
     heartbeat_ticks: int = 1
-    """Ticks between two heartbeats of a leader; well below `election_ticks`."""
+    """The leader's heartbeat interval. It should be much lower than `election_ticks`."""
     max_inflight_appends: int = 256
-    """Unanswered appends with entries to one peer before the leader pauses (dissertation, 10.2.1)."""
+    """The maximum number of unacknowledged non-empty appends per peer before the leader pauses replication to it
+    (dissertation, section 10.2.1)."""
     max_inflight_bytes: int = 64 * 1024 * 1024
-    """Bytes of entries in unanswered appends to one peer before the leader pauses."""
+    """The maximum size of unacknowledged entries per peer before the leader pauses replication to it."""
     max_append_bytes: int = 1024 * 1024
-    """Bytes of entries in one append; one entry always fits."""
+    """The maximum size of the entries in one append. A single entry may exceed it."""
     max_uncommitted_bytes: int = 64 * 1024 * 1024
-    """Bytes in the uncommitted tail of a leader's log before proposals are dropped; an empty tail takes any one."""
+    """The maximum size of the leader's uncommitted entries before proposals are dropped. If there are none, a proposal
+    of any size is accepted."""
     max_committed_bytes: int = 4 * 1024 * 1024
-    """Bytes of committed entries in one Ready; one entry always fits."""
+    """The maximum size of the committed entries in one Ready. A single entry may exceed it."""
     max_applying_bytes: int = 64 * 1024 * 1024
-    """Bytes of entries that are handed out and not yet applied, before no more are handed out."""
+    """The maximum size of entries that were released to the state machine but are not yet applied. No more are released
+    above it."""
     max_pending_reads: int = 65536
-    """ReadIndex requests that wait for their round."""
+    """The maximum number of ReadIndex requests that may wait for confirmation."""
     max_term_leap: int = 1 << 32
-    """A message whose term is further ahead than this is dropped as damaged. No cluster reaches such a term in its
-    life, and following it could exhaust the 64-bit numbers that terms have on the disk and on the wire."""
+    """Messages whose term is more than this far ahead of the local term are dropped as corrupt.
+
+    No real cluster reaches such a term, and adopting it could overflow the 64-bit term fields on disk and on the
+    wire."""
     pre_vote: bool = True
-    """Ask before the term is raised (dissertation, 9.6)."""
+    """Whether to run a pre-vote before incrementing the term (dissertation, section 9.6)."""
     check_quorum: bool = True
-    """A leader without a quorum steps down, and a node that hears a leader refuses votes (dissertation, 6.2 and
-    4.2.3)."""
+    """Whether a leader steps down when it loses its quorum, and nodes reject vote requests while they have an active
+    leader (dissertation, sections 6.2 and 4.2.3)."""
     lazy_commit: bool = False
-    """Tell followers a greater commit index with the next entries or at the next tick, not at once with an empty
-    append; except those that `Raft.hurry` named. A follower does not answer an append that only tells it one. This
-    saves half of the messages of a lone proposal."""
+    """Whether to send a new commit index with the next entries or at the next tick, instead of immediately in an empty
+    append.
+
+    Peers passed to `Raft.request_commit_notice` are still notified immediately. Followers do not respond to an append
+    that only advances the commit index. This halves the number of messages for an isolated proposal."""
     max_late_bytes: int = 1
-    """Bytes of entries that a peer may lack until the next tick, while a quorum does not need it. It then gets them in
-    one append. 1: every peer gets every entry at once. It matters only with `lazy_commit`."""
+    """The maximum size of the entries that may be deferred until the next tick for a peer that the quorum does not
+    need.
+
+    The peer then receives them in one append. A value of 1 sends every entry to every peer immediately. It has an
+    effect only with `lazy_commit`."""
     frugal_reads: bool = False
-    """Ask only as many peers as a quorum needs to confirm a round of reads, and all of them at the next heartbeat."""
+    """Whether to send a ReadIndex round to only as many peers as a quorum needs. The next regular heartbeat includes
+    all peers."""
     spare_heartbeats: bool = False
-    """Send only every second heartbeat while all peers have everything. Peers then hear of a leader after up to two
-    heartbeats."""
+    """Whether to skip every second heartbeat while all peers are caught up. Peers may then go two heartbeat intervals
+    without contact from the leader."""
     rotation: RotationMode = RotationMode.OFF
     rotation_min_ticks: int = 600
-    """A leader's shortest turn."""
+    """The minimum time that a node stays leader before it rotates leadership."""
     rotation_max_ticks: int = 1200
-    """A leader's longest turn."""
+    """The maximum time that a node stays leader before it rotates leadership."""
     rotation_margin_ticks: int = 10
-    """How much longer a leader delays its heartbeats than the longest election timeout, 2 * election_ticks."""
+    """How long a rotating leader withholds heartbeats beyond the maximum election timeout of 2 * election_ticks."""
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "rotation", _rotation_mode(self.rotation))  # accepts a plain string, too
+        object.__setattr__(self, "rotation", _rotation_mode(self.rotation))  # also accepts a string
         for field in fields(self):
             value = getattr(self, field.name)
             if field.name in _FLAGS:
                 if not isinstance(value, bool):
                     raise ValueError(f"{field.name}: expected true or false, got {value!r}")
             elif field.name != "rotation" and (type(value) is not int or value < 1):
-                raise ValueError(f"{field.name}: expected a whole number of at least 1, got {value!r}")
+                raise ValueError(f"{field.name}: expected an integer of at least 1, got {value!r}")
         if self.election_ticks <= self.heartbeat_ticks:
             raise ValueError(
                 f"election_ticks: must be greater than heartbeat_ticks ({self.heartbeat_ticks}), "

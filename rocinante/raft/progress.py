@@ -1,14 +1,14 @@
-"""The progress of one peer, as its leader knows it. It decides how much the leader may send.
+"""The leader's replication progress and flow control for one peer.
 
-Contract: `match < next`; `match` never falls while the leader leads. Three states (etcd/raft's design; dissertation,
-section 10.2.1 for the pipeline):
+`match < next` always holds, and `match` never decreases during a leader's term. There are three states, as in etcd/raft
+(for pipelining, see the dissertation, section 10.2.1):
 
-PROBE      where the logs agree is not known: one append with entries at a time, then wait for an answer.
-REPLICATE  it is known: appends follow each other optimistically (`next` runs ahead of `match`) inside a window that is
-           bounded by count and by bytes, and narrow after a refusal. When it is full the peer is *paused*. An answer to
-           a heartbeat of the timer lets one empty append through if nothing else was answered meanwhile, so that lost
-           appends are noticed.
-SNAPSHOT   the entries that the peer needs are compacted: nothing is sent until the snapshot is answered or reported.
+- `PROBE`: the last matching index is unknown. The leader sends one non-empty append and waits for the response.
+- `REPLICATE`: appends are pipelined optimistically, so `next` runs ahead of `match`. The in-flight window is limited by
+  count and by size, and shrinks after a rejection. The peer is paused while the window is full. To detect lost appends,
+  a response to a regular heartbeat allows one empty append if no append was acknowledged since that heartbeat.
+- `SNAPSHOT`: the entries that the peer needs are compacted. Nothing is sent until the peer acknowledges the snapshot or
+  the caller reports the result of the transfer.
 """
 
 from __future__ import annotations
@@ -27,12 +27,11 @@ class ProgressState(StrEnum):
 
 
 class Inflights:
-    """The window: last index and size of each unanswered append with entries.
+    """The flow control window for one peer. Stores the last index and size of each unacknowledged non-empty append.
 
-    Each refusal halves it, and each answer with news widens it by one again, as in TCP (RFC 5681). Appends from before
-    a refusal are still in flight, and their entries would be sent again with every answer. If messages overtake each
-    other, a window that stays wide would send each entry as often as it has appends.
-    """
+    Each rejection halves the window, and each new acknowledgment grows it by one, as in TCP (RFC 5681). Appends sent
+    before a rejection are still in flight, and each response to them would resend their entries. If messages are
+    reordered, a fixed window could send each entry once for every append in the window."""
 
     __slots__ = ("_appends", "_limit", "bytes", "max_appends", "max_bytes")
 
@@ -61,7 +60,7 @@ class Inflights:
         self.bytes += size
 
     def free_to(self, index: int) -> None:
-        """Removes the appends up to `index`, which were answered."""
+        """Removes the acknowledged appends up to `index` from the window."""
         appends = self._appends
         while appends and appends[0][0] <= index:
             self.bytes -= appends.popleft()[1]
@@ -72,7 +71,7 @@ class Inflights:
 
 
 class Progress:
-    """One peer, as its leader sees it. See the module for its contract."""
+    """The leader's replication state for one peer: match index, next index, flow control and activity."""
 
     __slots__ = (
         "attended",
@@ -100,28 +99,28 @@ class Progress:
         self.next = next_index
         self.inflights = inflights
         self.held = False
-        """Whether sending waits for any answer of the peer."""
+        """Whether sending is paused until the peer responds."""
         self.helped = (0, 0)
-        """The last index that the peer had before it was committed, and the negative number of that answer. The
-        greatest is that of the quickest peer."""
+        """A sort key that is highest for the fastest peer: the last index that the peer acknowledged before it was
+        committed, and the negated sequence number of that acknowledgment."""
         self.pending_snapshot = 0
         self.recent_active = recent_active
-        """Whether the peer was heard since the last check of the quorum …"""
+        """Whether the peer has responded since the last quorum check."""
         self.was_active = recent_active
-        """… and whether it was between that and the one before."""
+        """Whether the peer responded between the last two quorum checks."""
         self.sent_commit = 0
-        """The greatest commit index that was sent to the peer, or that it finds out by itself."""
+        """The highest commit index that the peer was sent or can infer."""
         self.hurry_to = 0
-        """Up to this index, a new commit index is sent at once, even with `lazy_commit`."""
+        """Commits up to this index are sent to the peer immediately, even with `lazy_commit`."""
         self.attended = False
-        """Whether a client at the peer watches committed entries. Then every commit index is sent at once."""
+        """Whether a client of the peer watches committed entries. If so, every new commit index is sent immediately."""
         self.counts = False
-        """Whether the peer finds out by itself that an entry is committed, once it knows that the leader has stored
-        it."""
+        """Whether the peer can infer that an entry is committed once it knows that the leader has persisted it."""
         self.wants_append = False
-        """Whether the next flush sends an append even if it carries nothing."""
+        """Whether the next flush must send an append, even an empty one."""
         self.nudge_match = NO_NUDGE
-        """`match` when the timer's last heartbeat was sent, until it is answered; then `NO_NUDGE`."""
+        """The value of `match` when the last regular heartbeat was sent, or `NO_PENDING_HEARTBEAT` once the peer has
+        responded."""
 
     @property
     def paused(self) -> bool:
@@ -129,16 +128,17 @@ class Progress:
 
     @property
     def is_here(self) -> bool:
-        """Whether the peer was heard since the last check of the quorum but one, so that it counts at every moment."""
+        """Whether the peer has responded during the current or the previous quorum check interval. Unlike
+        `recent_active`, this stays true across a check."""
         return self.recent_active or self.was_active
 
     @property
     def hurried(self) -> bool:
-        """Whether a client at the peer waits for entries or a commit index that the peer was not sent."""
+        """Whether a client of the peer is waiting for entries or a commit index that the peer has not been sent."""
         return self.attended or self.sent_commit < self.hurry_to
 
     def become_probe(self) -> None:
-        """Finds out the peer's position anew; after a snapshot, from its index on."""
+        """Enters the probe state, starting after the match index or after the pending snapshot."""
         after = self.match
         if self.state is ProgressState.SNAPSHOT:
             after = max(after, self.pending_snapshot)
@@ -146,7 +146,8 @@ class Progress:
         self.sent_commit = min(self.sent_commit, after)
 
     def start_over(self, last_index: int) -> None:
-        """Begins again after the peer lost its log after `last_index`. Its earlier acknowledgements no longer count."""
+        """Restarts probing after the peer lost all entries after `last_index`, and discards its earlier
+        acknowledgments."""
         self.match = 0
         self.hurry_to = self.sent_commit = 0
         self._enter(ProgressState.PROBE, last_index + 1)
@@ -167,7 +168,8 @@ class Progress:
         self.inflights.clear()
 
     def sent(self, last_index: int, size: int) -> None:
-        """Records an append up to `last_index` with `size` bytes of entries; size 0: an empty one."""
+        """Records that an append up to `last_index` with `size` bytes of entries was sent. A size of 0 means an empty
+        append."""
         if self.state is ProgressState.REPLICATE:
             inflights = self.inflights
             if size:
@@ -178,11 +180,12 @@ class Progress:
             self.held = True
 
     def can_bump_commit(self, commit: int) -> bool:
-        """Whether an empty append would tell the peer a commit index that it has not been told and can use."""
+        """Returns whether an empty append could advance the peer's commit index."""
         return commit > self.sent_commit and self.sent_commit < self.next - 1
 
     def update(self, index: int) -> bool:
-        """Records that the peer has everything up to `index`. Returns whether that is new (late answers are not)."""
+        """Records that the peer has acknowledged all entries up to `index`. Returns False for a stale
+        acknowledgment."""
         if index <= self.match:
             return False
         self.match = index
@@ -193,8 +196,10 @@ class Progress:
         return True
 
     def back_off(self, rejected: int, hint: int) -> bool:
-        """Steps back after the peer refused the append after `rejected`; the logs may agree at `hint`. Returns False if
-        there is no earlier position, or for a stale answer."""
+        """Decreases the next index after the peer rejected the append that followed index `rejected`.
+
+        `hint` is the last index at which the logs may match. Returns False if the rejection is stale or there is no
+        earlier index to try."""
         if self.state is ProgressState.REPLICATE:
             if rejected <= self.match:
                 return False
@@ -205,8 +210,8 @@ class Progress:
                 return False
             following = max(min(rejected, hint + 1), self.match + 1)
             if following == self.next:
-                # The peer refuses entries that it had acknowledged. So it lost its log, and will report that. Asking
-                # again at once would cause a storm of messages; the answer to the next heartbeat is early enough.
+                # The peer rejects entries that it had acknowledged, so it has lost its log and will report that.
+                # Retrying immediately would cause a message storm, so wait for the next heartbeat response.
                 self.held = True
                 return False
             self.next = following

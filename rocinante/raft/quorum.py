@@ -1,9 +1,7 @@
-"""Majority arithmetic, for simple and joint configurations. Pure functions.
+"""Quorum calculations for simple and joint configurations. All functions are pure.
 
-Contract: a decision of a joint configuration needs a majority of *both* halves (dissertation, section 4.3). An empty
-half agrees with everything: it wins every vote and commits every index. So a simple configuration is a joint one whose
-outgoing half is empty.
-"""
+A decision in a joint configuration needs a majority of both halves (dissertation, section 4.3). An empty half wins
+every vote and commits every index, so a simple configuration is a joint one with an empty outgoing half."""
 
 from __future__ import annotations
 
@@ -15,11 +13,12 @@ from typing import Final
 from .types import Config
 
 EVERYTHING: Final = (1 << 64) - 1
-"""The index that an empty half commits: the greatest one."""
+"""The highest possible log index. An empty set of voters is treated as having committed it."""
 
 
 class Vote(IntEnum):
-    """The state of an election. Ordered: the outcome of a joint vote is the smaller half's, but lost beats pending."""
+    """The result of an election. The values are ordered so that the result of a joint vote is the minimum over both
+    halves."""
 
     LOST = 0
     PENDING = 1
@@ -27,12 +26,12 @@ class Vote(IntEnum):
 
 
 def majority(size: int) -> int:
-    """The number of voters that are a majority of `size`."""
+    """Returns the number of votes that form a majority of `size` voters."""
     return size // 2 + 1
 
 
 def majority_vote(voters: Collection[int], votes: Mapping[int, bool]) -> Vote:
-    """Counts the votes of `voters`. A missing vote is pending, and votes of other nodes do not count."""
+    """Returns the election result among `voters`. Missing votes are pending, and votes from other nodes are ignored."""
     size = len(voters)
     if not size:
         return Vote.WON
@@ -50,7 +49,7 @@ def majority_vote(voters: Collection[int], votes: Mapping[int, bool]) -> Vote:
 
 
 def majority_commit(voters: Collection[int], matches: Mapping[int, int]) -> int:
-    """The greatest index that a majority of `voters` holds (figure 2: "a majority of matchIndex[i] >= N")."""
+    """Returns the highest index stored by a majority of `voters` (figure 2: "a majority of matchIndex[i] >= N")."""
     size = len(voters)
     if not size:
         return EVERYTHING
@@ -59,7 +58,8 @@ def majority_commit(voters: Collection[int], matches: Mapping[int, int]) -> int:
 
 
 def joint_vote(config: Config, votes: Mapping[int, bool]) -> Vote:
-    """The outcome of an election under `config`: both halves must be won, one lost half loses."""
+    """Returns the election result under `config`. Winning requires a majority in both halves, and losing either half
+    loses the election."""
     incoming = majority_vote(config.voters, votes)
     if not config.voters_outgoing:
         return incoming
@@ -67,7 +67,7 @@ def joint_vote(config: Config, votes: Mapping[int, bool]) -> Vote:
 
 
 def joint_commit(config: Config, matches: Mapping[int, int]) -> int:
-    """The greatest index that both halves of `config` hold by majority."""
+    """Returns the highest index stored by a majority in both halves of `config`."""
     incoming = majority_commit(config.voters, matches)
     if not config.voters_outgoing:
         return incoming

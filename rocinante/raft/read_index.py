@@ -1,11 +1,11 @@
 """ReadIndex: linearizable reads without a log entry (dissertation, section 6.4).
 
-Contract: a read may be answered at commit index `i` once a quorum has confirmed, *after* the read arrived, that the
-leader still leads. All reads that arrive between two Readys share one round of heartbeats; rounds are numbered and
-confirmed in order, and an answer to a round confirms all rounds before it. The caller must have checked that the
-leader has committed an entry of its own term. Rounds of different terms never meet: a leader starts its count anew,
-and messages of other terms do not reach it.
-"""
+A read may be served at the commit index once a quorum has confirmed the leader after the read arrived. All reads that
+arrive between two Readys share one round of heartbeats. Rounds are numbered and confirmed in order, so a response to
+one round also confirms all earlier rounds.
+
+The caller must check that the leader has committed an entry in its own term. Rounds from different terms cannot be
+confused, because each leader restarts the numbering and never sees messages from other terms."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from .types import Config, ReadState
 
 
 class Reads:
-    """The unanswered reads of one leader in one term."""
+    """The pending ReadIndex requests of one leader in one term."""
 
     __slots__ = ("_acks", "_id", "_last", "_rounds", "count", "unsent")
 
@@ -26,16 +26,16 @@ class Reads:
         self._acks: dict[int, int] = {}
         self._rounds: deque[tuple[int, int, list[int]]] = deque()
         self.unsent: list[int] = []
-        """Contexts that wait for the next round to start."""
+        """The contexts of reads that are waiting for the next heartbeat round."""
         self.count = 0
-        """Contexts that wait, sent or not."""
+        """The total number of pending reads, sent or unsent."""
 
     def add(self, context: int) -> None:
         self.unsent.append(context)
         self.count += 1
 
     def start_round(self, commit: int) -> None:
-        """Starts a round for all unsent reads. They will be answered at `commit`."""
+        """Starts a heartbeat round for all unsent reads, with `commit` as their read index."""
         self._last += 1
         self._acks[self._id] = self._last
         self._rounds.append((self._last, commit, self.unsent))
@@ -43,16 +43,16 @@ class Reads:
 
     @property
     def current(self) -> int:
-        """The round that a heartbeat should ask to confirm, or 0 if there is none."""
+        """The number of the round that the next heartbeat should confirm, or 0 if none is pending."""
         return self._rounds[-1][0] if self._rounds else 0
 
     def confirm(self, peer: int, number: int) -> None:
-        """Records that `peer` answered round `number`, and so all rounds before it."""
+        """Records that `peer` has acknowledged a heartbeat round, and with it all earlier rounds."""
         if self._acks.get(peer, 0) < number <= self._last:
             self._acks[peer] = number
 
     def take_confirmed(self, config: Config) -> list[ReadState]:
-        """The answers to all rounds that a quorum of `config` has confirmed."""
+        """Removes and returns the reads from all rounds that a quorum of `config` has confirmed."""
         answered: list[ReadState] = []
         if self._rounds:
             confirmed = joint_commit(config, self._acks)
@@ -63,13 +63,13 @@ class Reads:
         return answered
 
     def fail_unsent(self) -> list[int]:
-        """Returns the reads whose round has not started, and drops them."""
+        """Removes the reads whose round has not started, and returns their contexts."""
         failed, self.unsent = self.unsent, []
         self.count -= len(failed)
         return failed
 
     def fail_all(self) -> list[int]:
-        """Returns and drops all reads, because leadership is lost."""
+        """Removes all pending reads after a loss of leadership, and returns their contexts."""
         failed = [context for _, _, contexts in self._rounds for context in contexts] + self.unsent
         self._rounds.clear()
         self.unsent = []

@@ -1,15 +1,13 @@
-"""Replication: the leader's messages to each peer, the handling of the answers, and the commit index that follows from
-them.
+"""Log replication on the leader: sends appends and heartbeats, handles the responses, and advances the commit index.
 
-Contract: appends are sent when the next Ready is made, not when something happens. `flush` writes at most one append to
-each peer, with as many entries as `max_append_bytes` allows, so that all proposals between two Readys share it. `due`
-says that a flush would send something. Peers that a quorum does not need may get small entries at the next tick
+Appends are generated when the next Ready is built, not when an event occurs. `flush` sends at most one append per peer,
+limited by `max_append_bytes`, so all proposals between two Readys share it. `flush_due` indicates that a flush has
+something to send. Small entries may be deferred until the next tick for peers that the quorum does not need
 (`max_late_bytes`).
 
-`matches` is the input of the commit rule: the last index that each peer, and this node's own disk, is known to have.
-Only entries of the leader's own term are committed by counting (paper, section 5.4.2, figure 8); earlier entries are
-committed with them.
-"""
+`matches` is the input to the commit rule. It holds the last index known to be stored by each peer and by the local
+disk. Only entries from the leader's own term are committed by counting replicas, and earlier entries are committed
+along with them (paper, section 5.4.2 and figure 8)."""
 
 from __future__ import annotations
 
@@ -26,11 +24,11 @@ _APPEND = MessageType.APPEND
 _PROBE = ProgressState.PROBE
 _REPLICATE = ProgressState.REPLICATE
 _SNAPSHOT = ProgressState.SNAPSHOT
-_helped, _hurried = attrgetter("helped"), attrgetter("hurried")
+_helped, _hurried = attrgetter("ack_rank"), attrgetter("needs_commit_notice")
 
 
 class Replication:
-    """The peers of one leader in one term."""
+    """Tracks the replication progress of all peers for one leader in one term."""
 
     __slots__ = (
         "answers",
@@ -49,18 +47,20 @@ class Replication:
         self.server = server
         self.due = False
         self.bump_due = False
-        """Whether the next flush also sends a commit index without entries, and entries to peers that a quorum does not
-        need (matters with `lazy_commit`)."""
+        """Whether the next flush must also send commit-only appends and deferred entries. It has an effect only with
+        `lazy_commit`."""
         self.late = False
-        """Whether the last flush left out such peers."""
+        """Whether the last flush deferred entries for any peer that the quorum does not need."""
         self.equal_ticks = 0
-        """For so many ticks all peers get new entries at once, because the first ones were slow."""
+        """The remaining ticks for which all peers receive new entries immediately, because the preferred peers were
+        slow."""
         self.answers = 0
-        """The number of answers that came before their entries were committed."""
+        """The number of acknowledgments that arrived before their entries were committed. It ranks peers by speed."""
         self.stored_told = 0
-        """Up to this index, a peer may know that an entry is committed before this node does (`_tell_stored`)."""
+        """The highest index announced by `_announce_persisted`. A peer may know that entries up to it are committed
+        before the leader does."""
         self.term_start = server.log.last_index + 1
-        """The index of the no-op that opens this leader's term. From there on, every entry is of this term."""
+        """The index of the no-op entry that starts this leader's term. All later entries belong to this term."""
         self.matches: dict[int, int] = {server.id: server.log.persisted}
         self.peers: dict[int, Progress] = {}
         for peer in sorted(server.config.members - {server.id}):
@@ -73,7 +73,8 @@ class Replication:
         self.matches[peer] = 0
 
     def reconfigure(self, config: Config) -> None:
-        """Follows a new configuration. A new peer counts as active until the next check of the quorum."""
+        """Adds and removes peers to match a new configuration. A new peer counts as active until the next quorum
+        check."""
         members = config.members - {self.server.id}
         for peer in [peer for peer in self.peers if peer not in members]:
             del self.peers[peer], self.matches[peer]
@@ -84,7 +85,7 @@ class Replication:
     # --- sending ------------------------------------------------------------------------------------------------
 
     def flush(self) -> None:
-        """Sends one append or a snapshot to each peer that can take and use it."""
+        """Sends one append or snapshot to each peer that needs one and is not paused."""
         self.due = False
         log = self.server.log
         last, commit = log.last_index, log.commit
@@ -110,9 +111,10 @@ class Replication:
                 self._tell_stored(peer)
 
     def _tell_stored(self, peer: Progress) -> None:
-        """Tells a peer at which a client waits that this node has stored what the peer was sent, as soon as that is so.
-        If the two are a quorum, the peer knows that the entries are committed once it has stored them as well. It does
-        not have to wait until its answer has come here, and a commit index back."""
+        """Notifies a peer with a waiting client once the leader has persisted the entries sent to that peer.
+
+        If the two form a quorum, the peer can commit the entries as soon as it has persisted them too. This saves the
+        round trip of its acknowledgment and the leader's commit index."""
         server = self.server
         log, last = server.log, peer.next - 1
         if last <= log.commit or peer.state is not _REPLICATE or log.has_config_between(log.applied, last):
@@ -122,8 +124,10 @@ class Replication:
             self.stored_told = peer.sent_commit = last
 
     def _spared(self) -> Sequence[Progress]:
-        """The peers that get new entries later, since a quorum does not need them: at the next tick, or when they lack
-        more than `max_late_bytes`. The others are those at which a client waits, and then the quickest."""
+        """Returns the peers that the quorum does not need, so that new entries can be deferred for them.
+
+        They receive the entries at the next tick, or once they lag by more than `max_late_bytes`. The quorum is filled
+        first with peers that have a waiting client, and then with the fastest peers."""
         server = self.server
         config, log, bytes_max = server.config, server.log, server.options.max_late_bytes
         if self.equal_ticks or bytes_max <= ENTRY_OVERHEAD_BYTES:
@@ -155,10 +159,10 @@ class Replication:
         if previous < log.low:
             return self._send_snapshot(peer)
         entries: tuple[Entry, ...] = ()
-        # A full window lets only an empty append through, so that lost ones are noticed.
+        # A full window allows only an empty append, which detects lost appends.
         if start <= log.last_index and not (peer.state is _REPLICATE and peer.inflights.full):
             known = cut.get(start)
-            if known is None:  # peers with the same position share one slice
+            if known is None:  # peers with the same next index share one slice
                 known = cut[start] = log.slice(start, log.last_index, server.options.max_append_bytes)
             entries = known
         server.outbox.append(
@@ -170,8 +174,8 @@ class Replication:
         return True
 
     def _send_snapshot(self, peer: Progress) -> bool:
-        """Sends a snapshot to a peer that needs compacted entries (paper, section 7). A peer that is not connected gets
-        none."""
+        """Sends a snapshot to a peer that needs compacted entries (paper, section 7). Returns False without sending if
+        the peer is not recently active."""
         if not peer.recent_active:
             return False
         server = self.server
@@ -181,11 +185,10 @@ class Replication:
         return True
 
     def broadcast_heartbeat(self, context: int, *, timer: bool) -> None:
-        """Sends a heartbeat to every peer, with a commit index that the peer is known to have (`match`).
+        """Sends heartbeats to the peers, with the commit index capped at each peer's match index.
 
-        `timer`: the heartbeat was due, and is not only for a round of reads. Its answer is a reason to look for lost
-        appends.
-        """
+        `is_periodic` is true for a regular heartbeat, whose responses also trigger a check for lost appends. It is
+        false if the heartbeat only confirms a ReadIndex round."""
         server = self.server
         for peer in self.peers.values() if timer else self._enough_for_a_round(context):
             commit = min(peer.match, server.log.commit)
@@ -198,29 +201,31 @@ class Replication:
 
     @property
     def has_news(self) -> bool:
-        """Whether a peer can take the commit index or entries, and was not sent them."""
+        """Whether any unpaused peer has not yet been sent the latest entries or commit index."""
         last, commit = self.server.log.last_index, self.server.log.commit
         for peer in self.peers.values():
             if peer.sent_commit >= commit and peer.next > last:
-                continue  # as mostly, at each tick
+                continue  # the common case on each tick
             if not peer.paused and (peer.can_bump_commit(commit) or (peer.state is _REPLICATE and peer.next <= last)):
                 return True
         return False
 
     def hasten(self, *, for_a_while: bool) -> None:
-        """The first peers are slow: the others get the entries now."""
+        """Sends deferred entries now, because the preferred peers are slow. `suspend_deferral` also disables deferral
+        for one election timeout."""
         if for_a_while:
             self.equal_ticks = self.server.options.election_ticks
         self.tell_all()
 
     def tell_all(self) -> None:
-        """Once a tick: sends all peers the commit index and the entries that they were not sent."""
+        """Schedules a flush of all unsent entries and the commit index to every peer. Runs once per tick."""
         self.equal_ticks = max(0, self.equal_ticks - 1)
         if self.has_news:
             self.bump_due = self.due = True
 
     def hurry(self, peer_id: int) -> None:
-        """A client at this peer waits for the present entries: the peer hears at once when they are committed."""
+        """Notifies a peer as soon as the entries now in the log are committed, because one of its clients is waiting
+        for them."""
         peer = self.peers.get(peer_id)
         if peer is not None:
             log = self.server.log
@@ -228,15 +233,17 @@ class Replication:
             self.due = self.due or peer.next <= log.last_index or peer.can_bump_commit(log.commit)
 
     def attend(self, peer_id: int, attended: bool, counts: bool) -> None:
-        """See `core.Raft.attend`."""
+        """Sets whether a peer is notified of every commit immediately, and whether it can infer commits from the
+        leader's persisted index."""
         peer = self.peers.get(peer_id)
         if peer is not None:
             peer.attended, peer.counts = attended, counts
 
     def _enough_for_a_round(self, context: int) -> list[Progress]:
-        """As many peers as a quorum needs beside this node. They are chosen in turns among those that answered the last
-        heartbeat. Those that were not sent the newest entries yet are left out, so that they sleep on, and do not take
-        their stale reads for fresh ones."""
+        """Returns just enough peers to form a quorum with the leader for a ReadIndex round.
+
+        They are chosen round-robin from the voters that responded to the last heartbeat. Peers with deferred entries
+        are skipped, so that they are not woken up and do not mistake their stale reads for fresh ones."""
         config = self.server.config
         everybody = list(self.peers.values())
         if not self.server.options.frugal_reads or config.joint or self.server.id not in config.voters:
@@ -253,24 +260,24 @@ class Replication:
         return [*lively[first:], *lively[:first]][:needed]
 
     def want(self, peer: Progress) -> None:
-        """Makes the next flush send an append to `peer`, even an empty one."""
+        """Forces the next flush to send an append to `peer`, even an empty one."""
         peer.wants_append = True
         self.due = True
 
     def start_over(self, peer_id: int, last_index: int) -> None:
-        """Called when a peer lost entries that it had acknowledged, and its log now ends at `last_index`. Committed
-        entries stay committed."""
+        """Resets the progress of a peer that lost acknowledged entries, and whose log now ends at `last_index`.
+        Committed entries stay committed."""
         peer = self.peers.get(peer_id)
         if peer is not None and peer.match > last_index:
             peer.start_over(last_index)
             self.matches[peer_id] = 0
             self.want(peer)
 
-    # --- answers ------------------------------------------------------------------------------------------------
+    # --- responses ----------------------------------------------------------------------------------------------
 
     def on_rejected(self, peer: Progress, message: Message) -> None:
-        """Steps back after the logs differed at `message.log_index`. It skips all terms above the follower's hint at
-        once."""
+        """Backs off after a peer rejected the append at `message.log_index`. All terms above the peer's hint are
+        skipped in one step."""
         hint = message.hint_index
         if message.hint_term > 0:
             hint, _ = self.server.log.find_conflict_by_term(hint, message.hint_term)
@@ -280,7 +287,7 @@ class Replication:
             self.want(peer)
 
     def on_accepted(self, peer: Progress, index: int) -> bool:
-        """Records that the peer has stored everything up to `index`. Returns whether that commits more entries."""
+        """Records that a peer has persisted all entries up to `index`. Returns whether the commit index advanced."""
         log = self.server.log
         if not peer.update(index):
             if index == peer.match and peer.state is _PROBE:
@@ -294,8 +301,8 @@ class Replication:
         if peer.state is _REPLICATE:
             peer.inflights.free_to(index)
         elif peer.state is _PROBE or index + 1 >= log.first_index:
-            # This also ends the state SNAPSHOT, whatever became of the snapshot: the peer's log has caught up with this
-            # one.
+            # This also leaves the `SNAPSHOT` state regardless of the transfer's result, because the peer can now catch
+            # up from the log.
             peer.become_replicate()
         eager = peer.hurried or not self.server.options.lazy_commit
         if peer.next <= log.last_index or (eager and peer.can_bump_commit(log.commit)):
@@ -303,8 +310,8 @@ class Replication:
         return index > log.commit and self.maybe_commit()
 
     def on_heartbeat_answer(self, peer: Progress) -> None:
-        """Records that the peer is alive. If no append was answered since the timer's last heartbeat was sent, the last
-        appends may be lost."""
+        """Marks the peer as active, and probes for lost appends if none was acknowledged since the last regular
+        heartbeat."""
         peer.recent_active = True
         suspect = peer.nudge_match == peer.match or (peer.state is _PROBE and peer.nudge_match != NO_NUDGE)
         peer.nudge_match = NO_NUDGE
@@ -313,10 +320,11 @@ class Replication:
             if peer.match < self.server.log.last_index or peer.state is _PROBE:
                 self.want(peer)
 
-    # --- counting -----------------------------------------------------------------------------------------------
+    # --- committing ---------------------------------------------------------------------------------------------
 
     def maybe_commit(self) -> bool:
-        """Commits the entries that a quorum has, if they are of this term. Returns whether the commit index moved."""
+        """Commits the entries that a quorum has stored, if the last one is from the current term. Returns whether the
+        commit index advanced."""
         server = self.server
         index = joint_commit(server.config, self.matches)
         if index < self.term_start or not server.log.commit_to(index):
@@ -325,15 +333,15 @@ class Replication:
             self.due = True
         changes = server.log.config_indexes
         if changes and changes[-1] > server.log.applied:
-            # The peers are told at once, even with `lazy_commit`. A node that this change removes may stop as soon as
-            # it knows of the commit, and the others must know by then.
+            # Notify the peers immediately, even with `lazy_commit`. A node removed by this change may stop as soon as
+            # it learns of the commit, and the other nodes must know about it by then.
             self.bump_due = self.due = True
         return True
 
     @property
     def followed(self) -> int:
-        """The lowest index from which an active peer needs this log: after its own position, or after the snapshot that
-        it is being sent."""
+        """The index up to which no active peer needs the log. For each peer, this is its replicated index or the index
+        of the snapshot being sent to it."""
         log = self.server.log
         ends = [
             peer.match if peer.state is _REPLICATE else peer.next - 1
@@ -347,7 +355,7 @@ class Replication:
         return self.server.log.commit >= self.term_start
 
     def quorum_active(self) -> bool:
-        """Whether a quorum was heard since the last call (dissertation, section 6.2)."""
+        """Returns whether a quorum has responded since the last quorum check (dissertation, section 6.2)."""
         active = {peer.id: peer.recent_active for peer in self.peers.values()}
         active[self.server.id] = True
         return joint_vote(self.server.config, active) is Vote.WON

@@ -1,19 +1,17 @@
-"""Leader rotation: at random intervals a leader gives the others their turn. Rocinante's addition to Raft.
+"""Leader rotation: makes the leader give up leadership at random intervals. It is an extension to Raft, and is disabled
+by default.
 
-Off by default.
+A `LeaderRotation` lasts for one leadership and receives every tick. The interval is chosen from [rotation_min_ticks,
+rotation_max_ticks] with the injected random generator. There are two modes:
 
-Contract: a `Rotation` lives as long as one leadership and is told every tick. The length of the turn is drawn from
-[rotation_min_ticks, rotation_max_ticks] by the injected source of randomness.
+- `delay_heartbeats`: the leader first drains. It rejects new proposals and reads, and waits up to one election timeout
+  for its entries to commit. It then holds: it sends nothing for longer than the maximum election timeout, so that a
+  follower times out and is elected (paper, section 9.3). While holding, it claims no lease against votes or pre-votes,
+  so that a two-node cluster can rotate too. If no other node takes over, it resumes with a new interval.
+- `transfer`: the leader transfers leadership to a random up-to-date voter, with no gap in service (dissertation,
+  section 3.10).
 
-delay_heartbeats  the leader first *drains*: it takes no proposals and no reads any more, and waits until what it has is
-                  committed (at most an election timeout). Then it *holds*: it sends nothing for longer than the longest
-                  election timeout (paper, section 9.3: a new leader emerges as soon as a timeout fires), and claims no
-                  lease against (pre-)votes, so that two nodes rotate too. If nobody took over it resumes, and draws a
-                  new turn.
-transfer          the leader hands leadership to a random voter that is up to date (dissertation, section 3.10): no gap.
-
-Safety needs nothing of this: a held leader is a slow leader.
-"""
+Rotation does not affect safety, because a holding leader is equivalent to a slow one."""
 
 from __future__ import annotations
 
@@ -24,7 +22,7 @@ from .options import RaftOptions, RotationMode
 
 
 class Act(Enum):
-    """The leader's next step after a tick."""
+    """The rotation step that the leader must take after a tick."""
 
     NOTHING = auto()
     DRAIN = auto()
@@ -34,7 +32,7 @@ class Act(Enum):
 
 
 class Rotation:
-    """The turn of one leader."""
+    """The timer and state machine that decide when a leader rotates leadership."""
 
     __slots__ = ("_drain_left", "_options", "_random", "draining", "hold_left", "holding", "turn_left")
 
@@ -45,9 +43,9 @@ class Rotation:
         self.holding = False
         self._drain_left = 0
         self.hold_left = 0
-        """Ticks until a holding leader resumes."""
+        """Ticks until a holding leader resumes sending."""
         self.turn_left = 0
-        """Ticks until the turn ends; 0 with rotation off."""
+        """Ticks until the next rotation, or 0 if rotation is disabled."""
         self._draw()
 
     def _draw(self) -> None:
@@ -55,8 +53,8 @@ class Rotation:
             self.turn_left = self._random.randint(self._options.rotation_min_ticks, self._options.rotation_max_ticks)
 
     def adopt(self, options: RaftOptions) -> None:
-        """Uses other options. If the length of the turn changes, draws a new turn, unless the present one is ending
-        already."""
+        """Replaces the options, and reschedules the next rotation if its settings changed and no rotation is in
+        progress."""
         before, self._options = self._options, options
         turn = (options.rotation, options.rotation_min_ticks, options.rotation_max_ticks)
         if turn != (before.rotation, before.rotation_min_ticks, before.rotation_max_ticks) and not self.closed:
@@ -65,11 +63,12 @@ class Rotation:
 
     @property
     def closed(self) -> bool:
-        """Whether requests are refused."""
+        """Whether the leader is draining or holding, and therefore rejects requests."""
         return self.draining or self.holding
 
     def tick(self, *, settled: bool) -> Act:
-        """Counts one tick. `settled` says whether everything that the leader has is committed."""
+        """Advances the rotation by one tick and returns the action to take. `all_committed` is true if the leader's
+        entire log is committed."""
         if self.holding:
             self.hold_left -= 1
             if self.hold_left > 0:
@@ -90,10 +89,10 @@ class Rotation:
         self.turn_left -= 1
         if self.turn_left > 0:
             return Act.NOTHING
-        self._draw()  # used if no rotation is possible now
+        self._draw()  # takes effect if the leader cannot rotate now
         return Act.DRAIN if self._options.rotation is RotationMode.DELAY_HEARTBEATS else Act.TRANSFER
 
     def drain(self) -> None:
-        """Refuses requests from now on. The hold follows."""
+        """Starts the drain phase, in which requests are rejected. The hold phase follows."""
         self.draining = True
         self._drain_left = self._options.election_ticks

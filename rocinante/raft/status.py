@@ -1,4 +1,4 @@
-"""A node's status as plain data, for REST, metrics and tests. It does not change after it was made."""
+"""An immutable copy of a node's Raft status, for the REST API, metrics and tests."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from .types import Config, Role
 
 
 class PeerStatus(NamedTuple):
-    """One peer as its leader sees it."""
+    """The leader's view of one peer's replication status."""
 
     match: int
     state: ProgressState
     learner: bool
     is_here: bool
-    """Whether the peer was heard since the last check of the quorum but one."""
+    """Whether the peer has responded during the current or the previous quorum check interval."""
 
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """The status of one node."""
+    """The Raft status of one node at one point in time."""
 
     id: int
     role: Role
@@ -31,22 +31,22 @@ class Status:
     leader: int
     commit: int
     persisted: int
-    """The last index on this node's disk."""
+    """The last index that is durable on the local disk."""
     first_index: int
     last_index: int
     snapshot_index: int
     config: Config
     peers: dict[int, PeerStatus]
-    """Empty on a node that does not lead."""
+    """The replication status of each peer. Empty unless this node is the leader."""
     uncommitted_bytes: int
     leader_silent_ticks: int
-    """Ticks since a leader was heard; 0 on the leader."""
+    """Ticks since the last message from a leader, or 0 on the leader."""
     ignored: int
-    """Messages dropped since the start."""
+    """The number of messages dropped since startup."""
 
 
 def status_of(server: Server) -> Status:
-    """The status of a node now."""
+    """Returns the current Raft status of a node."""
     log, leader, learners = server.log, server.behaviour, server.config.learners
     known = leader.replication.peers.values() if isinstance(leader, Leader) else ()
     return Status(

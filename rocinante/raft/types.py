@@ -1,11 +1,10 @@
-"""The nouns of the consensus core: entries, hard state, snapshots, configurations, messages.
+"""The data types of the Raft core: entries, hard state, snapshots, configurations, messages and errors.
 
-Everything here is plain data without behaviour beyond trivial arithmetic. The core takes and returns these;
-`storage/` writes them, `peers/` carries them. Names follow Ongaro's dissertation and etcd/raft.
+These are plain data with only trivial methods. The core accepts and returns them, `storage/` persists them, and
+`peers/` transmits them. The names follow Ongaro's dissertation and etcd/raft.
 
-Units: an *index* and a *term* are integers >= 1 (0 means "none"); a *node id* is an unsigned 64-bit server id
-(0 means "none"); time is counted in ticks.
-"""
+Indexes and terms are integers from 1, and node IDs are unsigned 64-bit integers. For all three, 0 means "none". Time is
+measured in ticks."""
 
 from __future__ import annotations
 
@@ -14,11 +13,11 @@ from enum import IntEnum, StrEnum
 from typing import NamedTuple
 
 NONE = 0
-"""No node, and the index before the first one."""
+"""The null node ID, and the index that precedes the first log entry."""
 
 
 class Role(StrEnum):
-    """The role of a node. The values are the public names (REST, metrics, the page)."""
+    """The Raft role of a node. The values appear in the REST API, metrics and the web UI."""
 
     NOT_READY = "not_ready"
     FOLLOWER = "follower"
@@ -28,41 +27,43 @@ class Role(StrEnum):
 
     @property
     def public(self) -> str:
-        """The fixed public name: a pre-candidate reports `candidate`."""
+        """The stable role name used in public interfaces. A pre-candidate is reported as `candidate`."""
         return "candidate" if self is Role.PRE_CANDIDATE else self.value
 
 
 class EntryKind(IntEnum):
     NORMAL = 0
-    """Opaque bytes for the state machine; empty data is the no-op that starts a term."""
+    """Opaque data for the state machine. An empty entry is the no-op that starts a term."""
     CONFIG = 1
-    """An encoded `ConfigChange` with the resulting configuration (membership.encode_change, decode_change,
-    decode_config)."""
+    """A `ConfigChange` and the resulting configuration, as encoded by `membership.encode_change`."""
     RULES = 2
-    """Opaque bytes for the state machine that change the meaning of later entries. Software that does not know this
-    kind cannot continue after it, neither from a message nor from its disk."""
+    """A cluster version upgrade: opaque data for the state machine that changes the meaning of later entries.
+
+    A release that does not know this kind cannot proceed past such an entry, whether it arrives in a message or is read
+    from disk."""
 
 
 class Entry(NamedTuple):
-    """One log entry. Immutable; `data` is never copied or re-encoded between the proposer and the state machine."""
+    """An immutable Raft log entry. `data` is never copied or re-encoded between the proposer and the state machine."""
 
-    index: int  # type: ignore[assignment]  # hides tuple.index, on purpose
+    index: int  # type: ignore[assignment]  # intentionally shadows tuple.index
     term: int
     kind: EntryKind
     data: bytes
     left_bytes: int = 0
-    """The size of the data, if it was left on this node's disk (`RaftLog.leave`) and `data` is empty; otherwise 0."""
+    """The size of the data if `RaftLog.evict_data` has evicted it from memory and `data` is empty. Otherwise 0."""
 
     def left(self) -> Entry:
-        """The entry without its data, if that may be left on the disk. Configurations are returned whole, because they
-        are read again."""
+        """Returns a copy of the entry with its data evicted. `CONFIG` entries are returned unchanged, because they are
+        read again."""
         if not self.data or self.kind is EntryKind.CONFIG:
             return self
         return Entry(self.index, self.term, self.kind, b"", len(self.data))
 
 
 class HardState(NamedTuple):
-    """The state that must be on disk before any message of this term is answered (figure 2, persistent state)."""
+    """The Raft state that must be durable before the node responds to any message in the term (figure 2, persistent
+    state)."""
 
     term: int = 0
     vote: int = NONE
@@ -71,7 +72,8 @@ class HardState(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """A cluster configuration; joint while `voters_outgoing` is not empty (dissertation, section 4.3)."""
+    """The voters and learners of a cluster. The configuration is joint if `voters_outgoing` is not empty (dissertation,
+    section 4.3)."""
 
     voters: frozenset[int] = frozenset()
     voters_outgoing: frozenset[int] = frozenset()
@@ -85,14 +87,14 @@ class Config:
 
     @property
     def members(self) -> frozenset[int]:
-        """Every id that takes part: voters of both halves and learners."""
+        """The IDs of all members: the voters in both halves and the learners."""
         return self.voters | self.voters_outgoing | self.learners | self.learners_next
 
 
 class SnapshotMeta(NamedTuple):
-    """The content of a snapshot: all entries up to `index`, the last of them of `term`, under `config`."""
+    """The metadata of a snapshot: the index and term of its last entry, and the configuration at that index."""
 
-    index: int = 0  # type: ignore[assignment]  # hides tuple.index, on purpose
+    index: int = 0  # type: ignore[assignment]  # intentionally shadows tuple.index
     term: int = 0
     config: Config = Config()
 
@@ -104,26 +106,28 @@ class ChangeKind(IntEnum):
 
 
 class Change(NamedTuple):
+    """One membership operation: adding a voter, adding a learner or removing a node."""
     kind: ChangeKind
     node: int
 
 
 class Transition(IntEnum):
-    """How a change that needs a joint configuration leaves it."""
+    """Specifies whether a membership change uses a joint configuration, and how the cluster leaves it."""
 
     AUTO = 0
-    """Simple when one voter changes, else joint, left automatically."""
+    """Uses a simple change if at most one voter changes, and otherwise a joint configuration that is left
+    automatically."""
     JOINT_IMPLICIT = 1
     JOINT_EXPLICIT = 2
     LEAVE = 3
-    """Leave a joint configuration (no changes)."""
+    """Leaves a joint configuration. The list of changes must be empty."""
 
 
 class ConfigChange(NamedTuple):
     changes: tuple[Change, ...] = ()
     transition: Transition = Transition.AUTO
     context: bytes = b""
-    """Opaque to the core: the caller's description of the members (addresses, names)."""
+    """The caller's description of the members, such as addresses and names. It is opaque to the core."""
 
 
 class MessageType(IntEnum):
@@ -141,22 +145,20 @@ class MessageType(IntEnum):
 
 @dataclass(slots=True)
 class Message:
-    """One protocol message between two nodes. Which fields count depends on `type`; the rest stay at 0.
+    """A Raft message between two nodes. `type` determines which fields are used, and the others keep their defaults.
 
-    PRE_VOTE, VOTE                `log_index`, `log_term`: the candidate's last entry; `force`: by transfer, skips the
-                                  lease; `commit`, `hint_term`: what the sender knows to be committed, and that
-                                  entry's term.
-    *_VOTE_RESPONSE               `reject`; `commit`, `hint_term` as above.
-    APPEND                        `log_index`, `log_term`: the entry before `entries`; `entries`; `commit`.
-    APPEND_RESPONSE               `log_index`: last index now known to match, or when `reject` the index that was
-                                  refused, with `hint_index`/`hint_term` for the fast back-off (figure 7; raft paper
-                                  section 5.3). From a leader to a follower: the leader has stored everything up to
-                                  `log_index`.
-    HEARTBEAT                     `commit` (never above what the receiver is known to hold), `context`: the ReadIndex
-                                  round.
-    HEARTBEAT_RESPONSE            `context` echoed.
-    SNAPSHOT                      `snapshot`: the metadata; the caller carries the content out of band, in chunks.
-    TIMEOUT_NOW                   campaign at once (leadership transfer, dissertation section 3.10).
+    - `PRE_VOTE`, `VOTE`: `log_index` and `log_term` identify the candidate's last entry. `force` marks a leadership
+      transfer, which bypasses the lease. `commit` is the sender's commit index, and `hint_term` is the term of that
+      entry.
+    - `PRE_VOTE_RESPONSE`, `VOTE_RESPONSE`: `reject`, with `commit` and `hint_term` as in the request.
+    - `APPEND`: `entries` and `commit`. `log_index` and `log_term` identify the entry that precedes `entries`.
+    - `APPEND_RESPONSE`: `log_index` is the last index known to match. With `reject`, it is the rejected index, and
+      `hint_index` and `hint_term` allow fast backtracking (paper, figure 7 and section 5.3). From a leader to a
+      follower, it means that the leader has persisted all entries up to `log_index`.
+    - `HEARTBEAT`: `commit` never exceeds the receiver's match index. `context` is the ReadIndex round.
+    - `HEARTBEAT_RESPONSE`: echoes `context`.
+    - `SNAPSHOT`: `snapshot` is the metadata. The caller transfers the content out of band, in chunks.
+    - `TIMEOUT_NOW`: tells the receiver to campaign immediately (leadership transfer; dissertation, section 3.10).
     """
 
     type: MessageType
@@ -176,33 +178,34 @@ class Message:
 
 
 class ReadState(NamedTuple):
-    """An answered ReadIndex request: once `index` is applied, the state may be read (dissertation, section 6.4)."""
+    """A confirmed ReadIndex request. The read may be served once `index` is applied (dissertation, section 6.4)."""
 
     context: int
-    index: int  # type: ignore[assignment]  # hides tuple.index, on purpose
+    index: int  # type: ignore[assignment]  # intentionally shadows tuple.index
 
 
 @dataclass(slots=True)
 class Ready:
-    """The caller's duties, as data, so that a test can check them.
+    """A batch of work that the caller of the Raft core must perform: messages to send, state to persist and entries to
+    apply.
 
-    1. Send `messages` at once (the leader's disk write goes on in parallel).
-    2. Make `snapshot` (if any), then `entries` and `hard_state` durable, in the order of the Ready numbers, in one
-       synced write. A snapshot replaces the whole stored log. `entries` may overwrite a conflicting suffix: everything
-       from `entries[0].index` on is replaced.
-    3. Only then send `messages_after_persist`, and call `Raft.persisted(number)`. A Ready that has messages to hold
-       back but nothing to persist itself still waits for the writes of the Readys before it. `persisted(n)` covers all
-       Readys up to n, so several may be acknowledged by one call.
-    4. Hand `committed` to the state machine, in order: for each CONFIG entry first call `Raft.apply_change(entry)`;
-       report with `Raft.applied_to(index)`. A snapshot counts as applied once its Ready is persisted: load it before
-       the `committed` of later Readys.
-    5. Answer `reads` (each once its `index` is applied) and refuse `failed_reads`.
+    The work is expressed as data so that tests can verify it. The steps are:
 
-    Several Readys may be in flight; each is persisted in the order of `number`. A commit index that moves is not by
-    itself a reason to write (figure 2: commitIndex is volatile): it rides along with the next `hard_state`. If nothing
-    else is written, it gets a write of its own, at most once in an election timeout, so that a restart can replay most
-    entries at once.
-    """
+    - Step 1: Send `messages` immediately, in parallel with the leader's disk write.
+    - Step 2: Persist `snapshot` (if any), then `entries` and `hard_state`, in one synced write and in order of
+      `number`. A snapshot replaces the entire stored log. `entries` replaces everything from `entries[0].index` onward,
+      which may overwrite a conflicting suffix.
+    - Step 3: Only then send `messages_after_persist` and call `Raft.persisted(number)`. A Ready that has such messages
+      but nothing to persist must still wait for the writes of earlier Readys. `persisted(n)` covers all Readys up to n,
+      so one call may acknowledge several.
+    - Step 4: Pass `committed` to the state machine in order. Call `Raft.apply_change(entry)` first for each `CONFIG`
+      entry, and report progress with `Raft.applied_to(index)`. A snapshot counts as applied once its Ready is
+      persisted, so load it before the `committed` entries of later Readys.
+    - Step 5: Serve each of `reads` once its `index` is applied, and reject `failed_reads`.
+
+    Several Readys may be in flight. A new commit index alone does not trigger a write (figure 2: commitIndex is
+    volatile), and is included in the next `hard_state`. If nothing else is written, it is persisted separately at most
+    once per election timeout, so that a restart can replay most entries immediately."""
 
     number: int
     hard_state: HardState | None = None
@@ -213,7 +216,7 @@ class Ready:
     committed: tuple[Entry, ...] = ()
     reads: tuple[ReadState, ...] = ()
     failed_reads: tuple[int, ...] = ()
-    """Contexts of `read_index` calls that will never be answered: leadership was lost meanwhile."""
+    """The contexts of `read_index` calls that failed because leadership was lost before they were confirmed."""
 
     @property
     def must_persist(self) -> bool:
@@ -221,14 +224,15 @@ class Ready:
 
 
 class RaftError(Exception):
-    """The base class of the core's errors."""
+    """Base class for all errors raised by the Raft core."""
 
 
-class ProposalDropped(RaftError):  # the name says what happened, better than one that ends in Error
-    """The proposal was not appended: it is certain that it will not be committed."""
+class ProposalDropped(RaftError):  # more descriptive without an Error suffix
+    """The proposal was not appended to the log, so it is guaranteed not to be committed."""
 
     def __init__(self, reason: str, leader: int = NONE, *, over_limit: bool = False) -> None:
-        """`reason` is for people. `over_limit`: the cause is `max_uncommitted_bytes`, not the leader's state."""
+        """Creates the error with a human-readable `reason`. `over_limit` is true if the cause is
+        `max_uncommitted_bytes` and not the leader's state."""
         super().__init__(reason)
         self.over_limit = over_limit
         self.reason = reason
@@ -236,24 +240,27 @@ class ProposalDropped(RaftError):  # the name says what happened, better than on
 
 
 class NotLeader(ProposalDropped):
-    """Only the leader can do this. `leader` is its id, or 0 if it is unknown."""
+    """The request was made on a node that is not the leader. `leader` is the leader's ID, or 0 if it is unknown."""
 
 
-class ReadNotPossible(RaftError):  # the name says what happened, better than one that ends in Error
-    """A linearizable read cannot start here and now (no leader, or no commit in this term yet)."""
+class ReadNotPossible(RaftError):  # more descriptive without an Error suffix
+    """A linearizable read cannot start, for example because this node is not the leader or has not committed an entry
+    in its term."""
 
 
-class InvalidChange(RaftError):  # the name says what happened, better than one that ends in Error
-    """A membership change that the rules refuse (one at a time, never zero voters, ...)."""
+class InvalidChange(RaftError):  # more descriptive without an Error suffix
+    """A membership change is not allowed, for example because another one is pending or it would remove the last
+    voter."""
 
 
-class TransferRefused(RaftError):  # the name says what happened, better than one that ends in Error
-    """Leadership cannot be handed to that node (a learner, a stranger, the leader itself)."""
+class TransferRefused(RaftError):  # more descriptive without an Error suffix
+    """Leadership cannot be transferred to the requested node, for example a learner, a non-member or the leader
+    itself."""
 
 
-class FatalInconsistency(RaftError):  # the name says what happened, better than one that ends in Error
-    """An invariant of the log is broken (a committed entry would be overwritten, ...). The node must stop."""
+class FatalInconsistency(RaftError):  # more descriptive without an Error suffix
+    """A Raft invariant is violated, for example because a committed entry would be overwritten. The node must stop."""
 
 
 class LostEntries(FatalInconsistency):
-    """The leader relies on entries that this node has acknowledged and no longer has."""
+    """This node has lost entries that it acknowledged and that the leader relies on."""

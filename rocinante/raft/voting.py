@@ -1,18 +1,18 @@
-"""Answers to PRE_VOTE and VOTE, the same in every role (paper, figure 2; dissertation, sections 3.6 and 9.6).
+"""Handles `PRE_VOTE` and `VOTE` requests for all roles (paper, figure 2; dissertation, sections 3.6 and 9.6).
 
-Contract: a node gives at most one vote a term, to a candidate whose log is at least as up-to-date as its own. The vote
-is in the hard state before the answer leaves (the answer waits for the disk). A pre-vote changes nothing, not even a
-timer. `core.Raft.step` has decided before whether the request is heard at all (lease, term).
+A node grants at most one vote per term, and only to a candidate whose log is at least as up-to-date as its own. The
+response is sent only after the vote is durable. A pre-vote changes no state, not even a timer. `core.Raft.step` has
+already filtered requests by lease and term.
 
-A learner answers, too: it may be a voter already in a configuration that it has not received yet (etcd/raft's
-campaign_learner_must_vote). Its refusal could leave the cluster without a leader for ever.
+Learners vote too, because a learner may already be a voter in a configuration that it has not received yet (see
+campaign_learner_must_vote in etcd/raft). Rejecting the request could leave the cluster without a leader indefinitely.
 
-Requests and answers name the last entry that their sender knows to be committed. A receiver with the same entry then
-knows it, too (raft-rs, `maybe_commit_by_vote`). This is needed because a configuration counts only once it is applied.
-A candidate that does not know that a change is committed, or forgot it in a crash, asks for votes by the old
-configuration. It may need the vote of a node that is gone, or of one that lost its vote by that very change and whose
-longer log refuses the candidate. Without this rule, neither could ever be elected.
-"""
+Requests and responses include the index and term of the sender's last committed entry. A receiver with the same entry
+can then commit it too (`maybe_commit_by_vote` in raft-rs). This is necessary because a configuration takes effect only
+when it is applied. A candidate that does not know that a change is committed, or lost that knowledge in a crash,
+requests votes under the old configuration. It may then need the vote of a node that no longer exists, or of a node that
+was demoted by that change and rejects the candidate because its own log is longer. Without this rule, neither node
+could be elected."""
 
 from __future__ import annotations
 
@@ -23,11 +23,12 @@ _RESPONSE = {MessageType.PRE_VOTE: MessageType.PRE_VOTE_RESPONSE, MessageType.VO
 
 
 def answer_vote(server: Server, message: Message) -> None:
-    """Grants or refuses a vote. A granted answer carries the requested term, a refusal this node's own term."""
+    """Grants or rejects a vote or pre-vote request. A grant carries the requested term, and a rejection carries this
+    node's term."""
     learn_commit(server, message)
     pre_vote = message.type is MessageType.PRE_VOTE
     may_vote = (
-        server.vote == message.sender  # a repeated request gets the same answer
+        server.vote == message.sender  # a duplicate request gets the same response
         or (server.vote == NONE and server.leader == NONE)
         or (pre_vote and message.term > server.term)
     )
@@ -49,17 +50,16 @@ def answer_vote(server: Server, message: Message) -> None:
 
 
 def learn_commit(server: Server, message: Message) -> None:
-    """Commits entries that the sender knows to be committed. If this log has the same entry, all entries before it are
-    the same too (log matching).
+    """Adopts the sender's commit index if the local log has the same entry at that index.
 
-    A leader does not do so, because its commit index must not run ahead of its own count.
-    """
+    By the Log Matching property, all earlier entries are then identical too. A leader skips this, because its commit
+    index must not run ahead of its own quorum calculation."""
     log, commit = server.log, message.commit
     if commit > log.commit and log.matches(commit, message.hint_term) and server.leader != server.id:
         log.commit_to(commit)
 
 
 def refuse_stale_pre_vote(server: Server, message: Message) -> None:
-    """Tells a pre-candidate with a lower term the present one. Otherwise it would go on asking for ever (etcd
-    #8501)."""
+    """Rejects a pre-vote with a lower term, so that the sender learns the current term. Otherwise it would retry
+    indefinitely (etcd #8501)."""
     server.send(Message(MessageType.PRE_VOTE_RESPONSE, message.sender, server.id, server.term, reject=True))

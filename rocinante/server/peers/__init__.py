@@ -1,4 +1,4 @@
-"""Node-to-node gRPC: append, heartbeat and snapshot channels."""
+"""The gRPC transport between the nodes of a cluster, with append, heartbeat and snapshot channels."""
 
 from rocinante.server.peers.codec import MalformedMessage, decode_message, encode_message
 from rocinante.server.peers.transport import Transport

@@ -1,9 +1,8 @@
-"""One of the two streams to a peer: the task `append-<peer>` or `heartbeat-<peer>` on the driver's event loop.
+"""An outgoing stream to a peer, run as the task `append-<peer>` or `heartbeat-<peer>` on the driver's event loop.
 
-It dials, says Hello, and keeps the stream until it breaks; then it dials again after a short, jittered wait. Each
-channel is a connection of its own, so that a large append under flow control never holds up a heartbeat. A batch
-carries all waiting messages.
-"""
+The channel connects, sends a `Hello`, and keeps the stream open until it fails. It then reconnects after a short,
+jittered delay. Each channel has its own connection, so a large append blocked by flow control never delays a heartbeat.
+All queued messages are sent in one batch."""
 
 from __future__ import annotations
 
@@ -32,14 +31,15 @@ logger = logging.getLogger(__name__)
 
 EXCHANGE: Final = "/rocinante.v1.Peer/Exchange"
 METADATA_STRANGER: Final = "rocinante-not-a-member-at"
-"""Metadata for a sender that is refused as no member: the log index up to which the refusing node knows that."""
+"""The gRPC metadata key on the rejection of a non-member. Its value is the log index at which the rejecting node knows
+that the sender is not a member."""
 
 KEEPALIVE: Final = Keepalive(bounds.PEER_KEEPALIVE_S, bounds.PEER_KEEPALIVE_TIMEOUT_S)
 _REFUSALS: Final = (Status.FAILED_PRECONDITION, Status.UNAUTHENTICATED, Status.PERMISSION_DENIED)
 
 
 class Channel:
-    """See the module. `kind` is `append` or `heartbeat`."""
+    """A gRPC stream to one peer that reconnects automatically. `kind` is `append` or `heartbeat`."""
 
     def __init__(
         self,
@@ -53,14 +53,17 @@ class Channel:
         keyring: Keyring | None = None,
         dial: Dial = dial,
     ) -> None:
-        """`on_stranger` is called when the peer refuses this node as no member, with the log index up to which the peer
-        knows that."""
+        """Creates a channel without connecting it.
+
+        `on_not_member` is called when the peer rejects this node as a non-member, with the log index on which the peer
+        bases the rejection."""
         self.kind = kind
         self.peer = peer
         self.outbox = outbox
         self._batches = self._bytes = 0
         self._others_batches = self._others_bytes = 0
-        """Messages that another thread has sent (`prepare`). Two threads may not add to one number."""
+        """Counters for the messages that another thread sends through `prepare_send`. They are separate because two
+        threads must not increment the same counter."""
         self.connects = 0
         self.hello = hello
         self._keyring = keyring or Keyring()
@@ -71,19 +74,20 @@ class Channel:
         self._on_stranger = on_stranger
         self._refused = False
         self._call: OutgoingCall | None = None
-        """The open stream, on which small messages may bypass the outbox."""
+        """The open stream, or None. Small messages are written to it directly and bypass the outbox."""
         self._soon: Callable[[Callable[[], None]], None]
-        """Calls a function still in this turn of the loop."""
+        """Schedules a callback within the current iteration of the event loop."""
         self._is_due = False
-        """Whether `_pass_on` will be called."""
+        """Whether a call to `_flush_outbox` is scheduled."""
         self._settling: asyncio.TimerHandle | None = None
         self._last_problem = ""
         self.problem = ""
-        """Why the peer cannot be connected to, if more is known than that it does not answer."""
+        """The reason that the last connection attempt failed, or "" if it succeeded or the peer simply did not
+        respond."""
         self._reached = ""
-        """The IP address to which the last connection led."""
+        """The remote IP address of the last connection."""
         self._was_gone = False
-        """The peer's process has ended since the channel was last connected for a while."""
+        """Whether the exit of the peer's process has been reported since the last stable connection."""
         self._connection: ClientCarrier | None = None
         self._looking: asyncio.Future[None] | None = None
         self._said: set[str] = set()
@@ -91,22 +95,22 @@ class Channel:
 
     @property
     def batches(self) -> int:
-        """The batches that were sent."""
+        """The number of batches sent."""
         return self._batches + self._others_batches
 
     @property
     def sent_bytes(self) -> int:
-        """Their bytes."""
+        """The total size of all batches sent."""
         return self._bytes + self._others_bytes
 
     def start(self) -> None:
-        """Must be called on the loop's thread."""
+        """Starts the connection task. Must be called on the event loop's thread."""
         loop = asyncio.get_running_loop()
         self._soon = turn_of(loop).soon
         self._task = loop.create_task(self._run(), name=f"{self.kind}-{self.peer.name}")
 
     def stop(self) -> asyncio.Task[None] | None:
-        """Must be called on the loop's thread. Returns the task, which ends soon."""
+        """Closes the outbox, cancels the connection task and returns it. Must be called on the event loop's thread."""
         self.outbox.close()
         if self._task is not None:
             self._task.cancel()
@@ -116,9 +120,9 @@ class Channel:
         while True:
             try:
                 problem = await self._connect_once()
-            except Exception as error:  # top of the task: without it the peer would be cut off for ever
+            except Exception as error:  # top of the task: an uncaught error would disconnect the peer permanently
                 logger.exception("%s channel to %s failed", self.kind, self.peer.name)
-                problem = f"failed: {error!r}"
+                problem = f"unexpected error: {error!r}"
             if self._settling is not None:
                 self._settling.cancel()
             self._call = None
@@ -132,19 +136,20 @@ class Channel:
             await asyncio.sleep(random.uniform(0.5, 1.0) * longest_s)
 
     def _say_once(self, problem: str) -> None:
-        """Log each reason once until the peer is back. Redials go on several times a second, and their reasons take
-        turns."""
+        """Logs each distinct connection error only once until the peer reconnects.
+
+        The channel retries several times per second, and the errors often alternate."""
         if problem not in self._said and len(self._said) < bounds.PEER_PROBLEMS_SAID_MAX:
             self._said.add(problem)
             logger.info("%s channel to %s (%s): %s", self.kind, self.peer.name, self.peer.endpoint, problem)
 
     async def _connect_once(self) -> str:
-        """Keep one stream open until it ends. Returns why it ended, for people."""
+        """Connects to the peer and runs one stream until it closes. Returns a human-readable reason for the closure."""
         self._refused = False
         try:
             async with asyncio.timeout(self.dial_timeout_s()):
                 channel = await self._dial(self.peer.endpoint, keepalive=KEEPALIVE)
-        except OSError as error:  # TimeoutError too
+        except OSError as error:  # includes TimeoutError
             said = why(error, self.peer.endpoint)
             self.problem = "" if said == SILENT else of_it(error, said)
             return said
@@ -159,8 +164,11 @@ class Channel:
             channel.close()
 
     def look_again(self) -> None:
-        """The peer has just connected to this node. Perhaps it restarted at another address, and its old host fell
-        silent without closing this connection: then a new one is made at once, and not after the keepalive."""
+        """Resolves the peer's hostname again after the peer has connected to this node, and reconnects if its address
+        has changed.
+
+        The peer may have restarted at a new address while its old host stopped responding without closing the
+        connection. This avoids waiting for the keepalive timeout."""
         if self._connection is not None and self._reached and not is_ip(self.peer.address):
             self._looking = asyncio.ensure_future(self._leave_if_moved(self._connection, self._reached))
 
@@ -170,9 +178,9 @@ class Channel:
         except OSError:
             return
         if reached not in found and self._connection is connection:
-            logger.info("%s has moved from %s to %s", self.peer.name, reached, " and ".join(found))
+            logger.info("peer %s changed its address from %s to %s", self.peer.name, reached, " and ".join(found))
             connection.close()
-            connection.abort()  # a silent host never takes what is still on its way
+            connection.abort()  # an unresponsive host would never accept the buffered data
 
     async def _exchange(self, call: OutgoingCall) -> str:
         await call.write(pb.PeerBatch(hello=self.hello).SerializeToString())
@@ -184,17 +192,19 @@ class Channel:
     def _failed(self, failure: CallFailed) -> str:
         self._refused = failure.status in _REFUSALS
         if self._refused:
-            self._reached = ""  # the name may lead to another node's address: its end is not this peer's
+            self._reached = ""  # the hostname may resolve to another node, whose exit says nothing about this peer
         for key, value in failure.metadata:
             if key == METADATA_STRANGER and self._on_stranger is not None and value.isdigit():
                 self._on_stranger(int(value))
         return str(failure)
 
     async def _look_whether_gone(self) -> None:
-        """Find out whether the node has ended while its host lives. Such a host refuses connections, so nobody has to
-        wait for a timeout. The address is the one that the node had. If it has a host name, it may be elsewhere soon,
-        so the old address is looked at only once. A new process that still starts needs no look, which would only delay
-        the next dial."""
+        """Probes whether the peer's process has exited while its host is still up, and calls `on_peer_exit` if so.
+
+        Such a host refuses connections, so the failure is detected without waiting for a timeout. The probe uses the
+        peer's last address. A peer with a hostname may soon move, so its old address is probed only after the first
+        failure. A new process that is still starting is not probed, because that would only delay the next connection
+        attempt."""
         reached, self._reached = self._reached, ""
         if is_ip(self.peer.address):
             reached = self.peer.address
@@ -212,13 +222,14 @@ class Channel:
             except TimeoutError:
                 return
             except OSError:
-                continue  # reset: the node ended while it accepted the connection
+                continue  # connection reset: the process exited while accepting it
             writer.close()
 
     def _opened(self) -> None:
         self.outbox.open()
         self.connects += 1
-        # Otherwise a peer that is not ready, or refuses this node, would fill the log with connects and disconnects.
+        # Delay the log message. Otherwise a peer that is not ready or rejects this node would flood the log with
+        # connects and disconnects.
         self._settling = asyncio.get_running_loop().call_later(bounds.PEER_SETTLED_S, self._settled)
         self._on_change()
 
@@ -229,8 +240,10 @@ class Channel:
         logger.info("%s channel to %s (%s): connected", self.kind, self.peer.name, self.peer.endpoint)
 
     def send(self, message: Encoded) -> bool:
-        """Send a message at once if it is small and none waits before it. Otherwise put it into the outbox, from which
-        `_pass_on` takes all that come in this turn. Returns False if it was dropped."""
+        """Sends or queues a message, and returns False if it was dropped.
+
+        A small message is sent immediately if the outbox is empty. Other messages are queued, and `_flush_outbox` sends
+        all those from the current loop iteration together."""
         call = self._call
         if call is not None and len(message.parts) == 1 and not self.outbox.items and call.push_small(message.parts[0]):
             self._batches += 1
@@ -243,8 +256,9 @@ class Channel:
         return is_kept
 
     def prepare(self, message: Encoded) -> Callable[[], bool] | None:
-        """A function that sends the message from another thread, always the same one, and returns whether it did. None:
-        only `send` can send it."""
+        """Returns a callback that sends `message` from another thread, or None if the message must go through `send`.
+
+        All such callbacks must be called from the same thread. Each returns whether it sent its message."""
         if self._call is None or len(message.parts) > 1:
             return None
         send = self._call.prepare_small(message.parts[0])
@@ -258,7 +272,7 @@ class Channel:
         return True
 
     def _pass_on(self, _has_room: object = None) -> None:
-        """Send all waiting messages, as soon as the peer has room for them."""
+        """Sends all queued messages as soon as flow control allows."""
         self._is_due = False
         while self._call is not None and self.outbox.items:
             if not self._call.has_room:
@@ -272,17 +286,16 @@ class Channel:
 
 
 class Outbox:
-    """A bounded queue of messages for one channel. Sizes are in bytes on the wire.
+    """A bounded queue of outgoing messages for one peer channel. Sizes are in encoded bytes.
 
-    Only the event loop uses it, so there is no lock. While the channel is not connected, no message is kept: a late one
-    is worth nothing to Raft, which sends again.
-    """
+    Only the event loop uses it, so it needs no lock. Messages are dropped while the channel is disconnected, because
+    Raft retransmits and has no use for late messages."""
 
     def __init__(self, *, messages_max: int, bytes_max: int) -> None:
         self._messages_max = messages_max
         self._bytes_max = bytes_max
         self.items: deque[Encoded] = deque()
-        """The waiting messages."""
+        """The queued messages, oldest first."""
         self._bytes = 0
         self.is_open = False
         self.dropped = 0
@@ -292,13 +305,14 @@ class Outbox:
         self.is_open = True
 
     def close(self) -> None:
-        """Drop the waiting messages, and take no more."""
+        """Drops all queued messages and rejects new ones until the outbox is reopened."""
         self.is_open = False
         self.items.clear()
         self._bytes = 0
 
     def put(self, message: Encoded) -> bool:
-        """Queue a message. Returns False if it was dropped: the channel is not connected, or the queue is full."""
+        """Queues a message. Returns False if it was dropped because the channel is disconnected or the queue is
+        full."""
         full = len(self.items) >= self._messages_max or self._bytes + message.size > self._bytes_max
         if not self.is_open or (full and self.items):
             self.dropped += 1
@@ -308,7 +322,8 @@ class Outbox:
         return True
 
     def take(self, bytes_max: int) -> list[Encoded]:
-        """Take up to `bytes_max` of the messages, and at least one."""
+        """Removes and returns the oldest messages, up to `bytes_max` in total. The first message is returned even if it
+        exceeds the limit."""
         taken: list[Encoded] = []
         size = 0
         while self.items and (not taken or size + self.items[0].size <= bytes_max):

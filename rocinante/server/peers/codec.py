@@ -1,13 +1,12 @@
-"""Raft's messages as bytes, and back (`proto/rocinante/v1/peer.proto`).
+"""Encodes and decodes Raft messages in the wire format of `proto/rocinante/v1/peer.proto`.
 
-A node encodes an entry once, when it is proposed; its data travels as it is. The usual messages are encoded and decoded
-in C (`native/messages.c`), where that is compiled. All others go through protobuf, and so does every message that
-breaks a rule: `decode_message` raises `MalformedMessage` with the field at fault. So the core only sees well-formed
-messages.
+Entry data is encoded once, when it is proposed, and is transmitted unchanged. The C extension (`native/messages.c`)
+handles the common messages if it is available. All other messages go through protobuf, including invalid ones, for
+which `decode_message` raises `MalformedPeerMessage` and names the invalid field. The core therefore sees only
+well-formed messages.
 
-Entries may have megabytes. Their data never becomes part of a protobuf object, which would copy it three times for each
-peer: `encode_message` and `batch_of` give the bytes in pieces.
-"""
+Entries can be several megabytes in size. Their data is never stored in a protobuf object, which would copy it three
+times per peer. Instead, `encode_message` and `encode_batch` return the bytes in chunks."""
 
 from __future__ import annotations
 
@@ -33,16 +32,17 @@ _CLASSES: Final = (
     tuple({kind.value: kind for kind in MessageType if kind is not MessageType.SNAPSHOT}.get(n) for n in range(16)),
     (EntryKind.NORMAL, None, EntryKind.RULES),
 )
-"""The classes that `native.compiled.decode_batch` builds messages from. Snapshots and membership changes are None here:
-protobuf reads them, since their content is checked, too."""
+"""The types from which `native.compiled.decode_batch` builds messages. Snapshots and membership changes map to None, so
+that they go through protobuf and their content is validated."""
 
 
 class MalformedMessage(ValueError):
-    """A peer sent something that no Rocinante sends. The error's text names the field."""
+    """A peer sent a message that violates the peer protocol. The error text names the invalid field."""
 
 
 class Encoded(NamedTuple):
-    """One message as a field of a PeerBatch, in pieces, so that the data of large entries is not copied."""
+    """A message encoded as a field of a `PeerBatch`. It is split into parts to avoid copying the data of large
+    entries."""
 
     parts: tuple[bytes, ...]
     size: int
@@ -97,14 +97,14 @@ def _encode_in_pieces(message: Message) -> Encoded:
 
 
 def encode_frame(frame: pb.PeerMessage) -> Encoded:
-    """Encodes a message that does not come from the Raft core: a read point, node information."""
+    """Encodes a peer message that does not come from the Raft core, such as a read index or node information."""
     encoded = frame.SerializeToString()
     encoded = _MESSAGES_TAG + varint(len(encoded)) + encoded
     return Encoded((encoded,), len(encoded))
 
 
 def encode_forward(commands: Iterable[bytes | memoryview], number: int) -> Encoded:
-    """Encodes a message with a `Forward`, and copies the commands only once."""
+    """Encodes commands as a `Forward` message, copying them only once."""
     parts: list[bytes | memoryview] = []
     for command in commands:
         parts += (_COMMANDS_TAG, varint(len(command)), command)
@@ -116,7 +116,7 @@ def encode_forward(commands: Iterable[bytes | memoryview], number: int) -> Encod
 
 
 def batch_of(messages: Iterable[Encoded]) -> list[bytes]:
-    """A PeerBatch of these messages, in pieces. Only small parts are copied."""
+    """Encodes messages as a `PeerBatch` and returns it as a list of chunks. Only small parts are copied."""
     pieces: list[bytes] = []
     small: list[bytes] = []
     for message in messages:
@@ -130,20 +130,21 @@ def batch_of(messages: Iterable[Encoded]) -> list[bytes]:
 
 
 def decode_batch(batch: bytes) -> list[Message] | None:
-    """The messages of a PeerBatch that has only messages of the Raft core, in their usual form. None for any other
-    batch, and if a message breaks a rule: then `parse_batch` and `decode_message` read it, or say what is wrong with
-    it."""
+    """Decodes a `PeerBatch` on the fast path, if it contains only common Raft messages.
+
+    Returns None for any other batch, or if a message is invalid. The caller must then parse the batch with protobuf and
+    use `decode_message`, which reports the error."""
     return native.compiled.decode_batch(batch, _CLASSES)
 
 
 def decode_message(frame: pb.RaftMessage) -> Message:
-    """Check and decode a message of the Raft core. Raises MalformedMessage."""
+    """Validates and decodes a Raft message. Raises `MalformedPeerMessage` if it is invalid."""
     try:
         kind = MessageType(frame.type)
     except ValueError:
-        raise MalformedMessage(f"type: {frame.type} is not a message type") from None
+        raise MalformedMessage(f"type: unknown message type {frame.type}") from None
     if kind is MessageType.SNAPSHOT:
-        raise MalformedMessage("type: a snapshot comes by InstallSnapshot, not by Exchange")
+        raise MalformedMessage("type: snapshots must be sent with InstallSnapshot, not Exchange")
     if frame.sender == 0 or frame.to == 0:
         raise MalformedMessage("sender, to: must not be 0")
     return Message(
@@ -168,11 +169,11 @@ def _decode_entries(frame: pb.RaftMessage) -> tuple[Entry, ...]:
     expected, term = frame.log_index + 1, frame.log_term
     for item in frame.entries:
         if item.index != expected:
-            raise MalformedMessage(f"entries: index {item.index} where {expected} was expected")
+            raise MalformedMessage(f"entries: expected index {expected}, got {item.index}")
         if item.term < term or item.term > frame.term:
-            raise MalformedMessage(f"entries: term {item.term} of entry {item.index} is not in {term}..{frame.term}")
+            raise MalformedMessage(f"entries: term {item.term} of entry {item.index} is outside the range {term}..{frame.term}")
         if item.kind not in _ENTRY_KINDS:
-            raise MalformedMessage(f"entries: {item.kind} is not a kind of entry")
+            raise MalformedMessage(f"entries: unknown entry kind {item.kind}")
         if item.kind == EntryKind.CONFIG:
             _check_change(item.index, item.data)
         entries.append(Entry(item.index, item.term, EntryKind(item.kind), item.data))
@@ -181,11 +182,11 @@ def _decode_entries(frame: pb.RaftMessage) -> tuple[Entry, ...]:
 
 
 def _check_change(index: int, data: bytes) -> None:
-    """Refuses a membership change that cannot be read: in the log it would end every node that has it."""
+    """Rejects a membership change that cannot be decoded. In the log, it would crash every node that applies it."""
     try:
         decode_change(data)
     except InvalidChange as error:
-        raise MalformedMessage(f"entries: the change at {index} cannot be read: {error}") from None
+        raise MalformedMessage(f"entries: cannot decode the membership change at index {index}: {error}") from None
 
 
 def encode_config(config: Config) -> pb.ConfigFrame:
@@ -199,7 +200,7 @@ def encode_config(config: Config) -> pb.ConfigFrame:
 
 
 def decode_config(frame: pb.ConfigFrame) -> Config:
-    """Decodes a configuration. Raises MalformedMessage if it breaks the rules of configurations."""
+    """Decodes a cluster configuration. Raises `MalformedPeerMessage` if it is invalid."""
     config = Config(
         voters=frozenset(frame.voters),
         voters_outgoing=frozenset(frame.voters_outgoing),
@@ -208,7 +209,7 @@ def decode_config(frame: pb.ConfigFrame) -> Config:
         auto_leave=frame.auto_leave,
     )
     if len(config.members) > MEMBERS_MAX:
-        raise MalformedMessage(f"config: {len(config.members)} members; at most {MEMBERS_MAX}")
+        raise MalformedMessage(f"config: {len(config.members)} members exceed the limit of {MEMBERS_MAX}")
     try:
         return check_config(config)
     except InvalidChange as error:

@@ -1,9 +1,8 @@
-"""All links of this node. Each peer has two channels and at most one snapshot transfer.
+"""The outgoing connections from this node to its peers. Each peer has two channels and at most one snapshot transfer.
 
-`send` never blocks: it puts the message into the outbox of the right channel, or returns that it was dropped. Appends,
-forwarded requests and their answers use the append channel. Heartbeats, votes and other small, urgent messages use the
-heartbeat channel.
-"""
+`send` never blocks. It queues the message on the appropriate channel, or reports that it was dropped. Appends,
+forwarded requests and their responses use the append channel. Heartbeats, votes and other small, urgent messages use
+the heartbeat channel."""
 
 from __future__ import annotations
 
@@ -37,11 +36,11 @@ _APPEND_CHANNEL: Final = frozenset({MessageType.APPEND, MessageType.APPEND_RESPO
 
 
 class ReportTimer:
-    """Decides whether a peer's last report is too old to be trusted.
+    """Tracks whether a peer's last status report is too old to be trusted.
 
-    Peers send one every second. With packet loss or a stalled thread, other messages may arrive while reports do not.
-    The reports that end such a gap may have waited in the connection, so only a later one counts.
-    """
+    Peers send a report every second. With packet loss or a stalled thread, other messages may arrive while reports do
+    not. The first reports after such a gap may have been buffered in the connection, so only a later one counts as
+    fresh."""
 
     def __init__(self) -> None:
         self._arrived_at: float | None = None
@@ -67,7 +66,8 @@ class _Link:
     heartbeat: Channel
     heard_at: float = 0.0
     report_timer: ReportTimer = field(default_factory=ReportTimer)
-    """self._monotonic() of the last batch from the peer; 0: never."""
+    """Detects stale status reports. `last_contact_at` is the monotonic time of the last batch from the peer, or 0 if
+    there was none."""
     info: pb.NodeInfo | None = None
     lag: int = 0
     transfer: SnapshotTransfer | None = None
@@ -75,8 +75,10 @@ class _Link:
 
 
 class Transport:
-    """See the module. Methods that change something run on the driver's event loop, where the callbacks are called.
-    `rules`: the newest apply rules that this node knows."""
+    """Manages the channels and snapshot transfers to all peers, and tracks each peer's last contact and status report.
+
+    Mutating methods and callbacks run on the driver's event loop. `max_cluster_version` is the newest cluster version
+    that this node supports."""
 
     def __init__(
         self,
@@ -92,13 +94,14 @@ class Transport:
         self._own, self._rules = own, rules
         self._node_id = own.id
         self.on_change: Callable[[], None] = lambda: None
-        """Called when a channel connects or breaks."""
+        """A callback for when a channel connects or disconnects."""
         self.on_gone: Callable[[int], None] = lambda _peer: None
-        """Called with the id of a peer whose host refuses connections."""
+        """A callback that receives the ID of a peer whose process has exited, so that its host refuses connections."""
         self.on_stranger: Callable[[int, int], None] = lambda _peer, _index: None
-        """Called with the id of a peer and the log index up to which it knows that this node is no member."""
+        """A callback for when a peer rejects this node as a non-member. It receives the peer's ID and the log index on
+        which the rejection is based."""
         self.election_ms: Callable[[], int] = lambda: 0
-        """Returns the configured election timeout, which operators scale with the round trip between nodes."""
+        """Returns the configured election timeout, which operators scale to the round-trip time between nodes."""
         self._keyring = keyring or Keyring()
         self._dial = dial
         self._monotonic = around.monotonic
@@ -109,7 +112,7 @@ class Transport:
         self.unsent = 0
 
     def add(self, member: Member) -> None:
-        """Start the link to a peer. A known peer whose address did not change is left alone."""
+        """Opens the channels to a peer. Has no effect if the peer is already known at the same address."""
         with self._lock:
             known = self._links.get(member.id)
             if member.id == self._node_id or (known and known.member.endpoint == member.endpoint):
@@ -156,7 +159,7 @@ class Transport:
         )
 
     def speak(self, protocol_version: int) -> None:
-        """Announce this protocol version at the beginning of every stream from now on."""
+        """Sets the protocol version that is announced at the start of every new stream."""
         if protocol_version == self._protocol_version:
             return
         with self._lock:
@@ -173,8 +176,8 @@ class Transport:
             link.transfer.stop()
 
     def send(self, message: Message) -> bool:
-        """Send a message. Returns False if it was dropped: the peer is unknown or disconnected, or its queue is
-        full."""
+        """Sends a Raft message. Returns False if it was dropped because the peer is unknown or disconnected, or its
+        queue is full."""
         link = self._links.get(message.to)
         if link is not None:
             channel = link.append if message.type in _APPEND_CHANNEL else link.heartbeat
@@ -184,13 +187,16 @@ class Transport:
         return False
 
     def prepare(self, message: Message) -> Callable[[], bool] | None:
-        """A function that sends an answer to an append from any thread, and returns whether it did. None: only `send`
-        can send it."""
+        """Returns a callback that sends an append response from another thread, or None if the message must go through
+        `send`.
+
+        The callback returns whether it sent the message."""
         link = self._links.get(message.to)
         return None if link is None else link.append.prepare(encode_message(message))
 
     def send_frame(self, to: int, frame: pb.PeerMessage | Encoded, *, urgent: bool = False) -> bool:
-        """Send a message that does not come from the Raft core: a forwarded request, a read point, node information."""
+        """Sends a peer message that does not come from the Raft core, such as a forwarded request, a read index or node
+        information. Returns False if it was dropped."""
         link = self._links.get(to)
         encoded = frame if isinstance(frame, Encoded) else encode_frame(frame)
         if link is not None and (link.heartbeat if urgent else link.append).send(encoded):
@@ -201,8 +207,8 @@ class Transport:
     def send_snapshot(
         self, to: int, term: int, snapshot: SnapshotFile, store: SnapshotReader, on_done: Callable[[bool], None]
     ) -> bool:
-        """Start a transfer. Returns False if one to that peer is in progress, the peer is not known, or no thread can
-        be started."""
+        """Starts sending a snapshot to a peer. Returns False if the peer is unknown, a transfer to it is in progress,
+        or no thread can be started."""
 
         def done(ok: bool) -> None:
             with self._lock:
@@ -220,14 +226,14 @@ class Transport:
             link.transfer = transfer
         try:
             transfer.start()
-        except RuntimeError:  # at the thread limit: the leader tries again later
+        except RuntimeError:  # thread limit reached; the leader retries later
             with self._lock:
                 link.transfer = None
             return False
         return True
 
     def greeted(self, sender: int) -> None:
-        """A peer has connected to this node."""
+        """Rechecks the address of a peer that has just connected to this node, in case it has moved."""
         if link := self._links.get(sender):
             for channel in link.channels:
                 channel.look_again()
@@ -237,34 +243,36 @@ class Transport:
             link.heard_at = self._monotonic()
 
     def keep_info(self, sender: int, info: pb.NodeInfo, commit: int) -> None:
-        """Keep a peer's report. `commit` is this node's own commit index now: the lag is computed at once, because the
-        report may be a second old when somebody reads it."""
+        """Stores a peer's status report and computes its lag relative to the local commit index `commit`.
+
+        The lag is computed on arrival, because the report may be a second old by the time it is read."""
         if link := self._links.get(sender):
             link.info = info
             link.report_timer.arrived(self._monotonic())
             link.lag = max(0, commit - info.applied)
 
     def lag(self, identifier: int) -> int:
-        """Entries by which the peer was behind this node at its last report."""
+        """Returns the number of entries by which a peer lagged behind this node at its last report."""
         link = self._links.get(identifier)
         return link.lag if link else 0
 
     def heard_ms(self, identifier: int) -> int:
-        """Milliseconds since the last batch from that peer; -1: none has come."""
+        """Returns the milliseconds since the last batch from a peer, or -1 if none has arrived."""
         link = self._links.get(identifier)
         if link is None or not link.heard_at:
             return -1
         return int((self._monotonic() - link.heard_at) * 1000)
 
     def connected(self, identifier: int) -> bool:
-        """Whether the peer takes our messages and was heard lately."""
+        """Returns whether both channels to a peer are open and a message from it has arrived recently."""
         link = self._links.get(identifier)
         if link is None or not all(channel.outbox.is_open for channel in link.channels):
             return False
         return 0 <= self.heard_ms(identifier) <= bounds.PEER_FRESH_MS
 
     def problem(self, identifier: int) -> str:
-        """Why this node cannot connect to the peer, for people; "" if it can, or nothing is known."""
+        """Returns a human-readable reason why this node cannot connect to a peer, or "" if it is connected or the
+        reason is unknown."""
         link = self._links.get(identifier)
         return link.heartbeat.problem if link else ""
 
@@ -280,11 +288,11 @@ class Transport:
         return list(self._links)
 
     def links(self) -> list[tuple[Member, tuple[Channel, ...]]]:
-        """The peers with their channels, for metrics."""
+        """Returns each peer with its channels, for metrics."""
         return [(link.member, link.channels) for link in list(self._links.values())]
 
     def pause(self) -> None:
-        """Close every channel (gRPC is switched off); `resume` opens them again."""
+        """Closes all channels while gRPC is disabled. `resume` reopens them."""
         with self._lock:
             if self._paused:
                 return
@@ -309,16 +317,15 @@ class Transport:
 
 
 class _GivenUpError(Exception):
-    """This node gives the transfer up."""
+    """The sending node aborted a snapshot transfer."""
 
 
 class SnapshotTransfer:
-    """Sends a snapshot to one peer, as a stream of chunks under gRPC's flow control. `on_done(ok)` is called once, from
-    its thread.
+    """Streams a snapshot to one peer in chunks, under gRPC flow control.
 
-    Each transfer has a thread `snapshot-<peer>` with an event loop of its own, on which it may also wait for the disk.
-    Appends and heartbeats go on over their own channels meanwhile.
-    """
+    Each transfer runs on a thread named `snapshot-<peer>` with its own event loop, so it may block on disk reads.
+    Appends and heartbeats continue on their own channels. `on_done(ok)` is called exactly once, on the transfer's
+    thread."""
 
     dial_timeout_s: float = bounds.PEER_DIAL_TIMEOUT_S
 
@@ -333,7 +340,7 @@ class SnapshotTransfer:
         token: str = "",
         dial: Dial = dial,
     ) -> None:
-        """`token`: the access token that this node presents."""
+        """Creates a transfer without starting it. `token` is the access token that this node presents to the peer."""
         self.peer = peer
         self.sent_bytes = 0
         self._hello = hello
@@ -353,7 +360,7 @@ class SnapshotTransfer:
         self._stopped.set()
 
     def _run(self) -> None:
-        ok, problem = False, "the transfer failed"
+        ok, problem = False, "unexpected error"
         index = self._snapshot.meta.index
         try:
             self._snapshot = self._store.digested(self._snapshot)
@@ -361,21 +368,22 @@ class SnapshotTransfer:
             answer = asyncio.run(self._send())
             ok, problem = answer.accepted, answer.reason
         except TimeoutError:
-            problem = "it takes too long"
+            problem = "timed out"
         except StorageError as error:
             problem = self._unreadable(error)
         except (OSError, CallFailed, _GivenUpError) as error:
             problem = str(error)
         finally:
-            # The end is always reported: a transfer that never ends would block all later ones to this peer.
+            # Always report completion. An unfinished transfer would block all later transfers to this peer.
             if ok:
-                logger.info("snapshot %d is at %s", index, self.peer.name)
+                logger.info("sent snapshot %d to %s", index, self.peer.name)
             else:
-                logger.warning("snapshot %d did not get to %s: %s", index, self.peer.name, problem)
+                logger.warning("failed to send snapshot %d to %s: %s", index, self.peer.name, problem)
             self._on_done(ok)
 
     async def _send(self) -> pb.SnapshotInstalled:
-        """The transfer lasts as long as the peer takes parts of it: each has the time limit, not the whole."""
+        """Streams the snapshot and returns the peer's response. The timeout applies to each chunk, not to the whole
+        transfer."""
         async with asyncio.timeout(self.dial_timeout_s):
             channel = await self._dial(self.peer.endpoint, keepalive=KEEPALIVE)
         try:
@@ -391,8 +399,10 @@ class SnapshotTransfer:
             channel.close()
 
     def _chunks(self) -> Iterator[pb.SnapshotChunk]:
-        """The snapshot in chunks. Raises _GivenUpError, because an early end would look like that of a shorter
-        snapshot."""
+        """Yields the snapshot's header and then its data in chunks.
+
+        Raises `_TransferAbortedError` on a stop or a read error, because ending the stream early would look like a
+        shorter snapshot."""
         meta = self._snapshot.meta
         yield pb.SnapshotChunk(
             hello=self._hello,
@@ -406,11 +416,11 @@ class SnapshotTransfer:
         try:
             for data in self._store.read(self._snapshot, limits.SNAPSHOT_CHUNK_BYTES):
                 if self._stopped.is_set():
-                    raise _GivenUpError("this node stops")
+                    raise _GivenUpError("this node is stopping")
                 yield pb.SnapshotChunk(offset=self.sent_bytes, data=data)
         except StorageError as error:
             raise _GivenUpError(self._unreadable(error)) from None
 
     def _unreadable(self, error: StorageError) -> str:
-        logger.error("snapshot %d cannot be read for %s: %s", self._snapshot.meta.index, self.peer.name, error)
-        return "it cannot be read"
+        logger.error("cannot read snapshot %d to send it to %s: %s", self._snapshot.meta.index, self.peer.name, error)
+        return "cannot read the snapshot"

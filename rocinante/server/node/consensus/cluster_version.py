@@ -1,8 +1,7 @@
-"""Moves the cluster to newer apply rules (state/versions.py) as soon as every member has said that it knows them.
+"""Upgrades the cluster version (state/versions.py) as soon as every member reports that it supports a newer one.
 
-After that, older software is kept out in three places: the first message of every stream tells it so, it cannot read
-the log entry that brought the rules, and its data directory has a newer format.
-"""
+After an upgrade, older releases are locked out in three ways: the handshake of every peer stream rejects them, they
+cannot read the upgrade's log entry, and the data directory has a newer format."""
 
 from __future__ import annotations
 
@@ -19,18 +18,20 @@ logger = logging.getLogger(__name__)
 
 
 class RulesUpgrade:
-    """See the module. Only the driver's thread calls it."""
+    """Proposes a cluster version upgrade once all members support the new version. Used only on the driver's thread."""
 
     def __init__(self, state: StateMachine, transport: Transport) -> None:
         self._state = state
         self._transport = transport
         self._proposed = (0, 0)
-        """(index, term) of the proposed entry that is not applied yet."""
+        """The index and term of the last proposed upgrade entry, which may not be applied yet."""
 
     def look(self, core: Raft) -> None:
-        """Called about once a second, and whenever a peer connects or disconnects."""
+        """Updates the announced protocol version and, on the leader, proposes an upgrade if all members support one.
+
+        Runs about once per second, and whenever a peer connects or disconnects."""
         number = self._state.rules.number
-        # A node understands the protocol after its own, and each release brings at most one set of rules.
+        # A node also understands the next protocol version, and each release adds at most one cluster version.
         self._transport.speak(max(PROTOCOL_VERSION, number + 1))
         if core.role is not Role.LEADER or number >= NEWEST.number:
             return
@@ -43,10 +44,10 @@ class RulesUpgrade:
         try:
             self._proposed = core.propose(encode_rules(known), EntryKind.RULES)
         except ProposalDropped as error:
-            logger.debug("rules %d wait: %s", known, error)
+            logger.debug("upgrade to cluster version %d postponed: %s", known, error)
 
     def _known_by_all(self, core: Raft) -> int:
-        """The newest rules that every member knows; 0 while a member is not connected."""
+        """Returns the newest cluster version that all members support, or 0 if any member is disconnected."""
         known = NEWEST.number
         config = core.config
         members = config.voters | config.voters_outgoing | config.learners | config.learners_next

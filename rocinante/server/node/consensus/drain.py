@@ -1,14 +1,13 @@
-"""The gRPC switch: an operator takes a node out of the cluster's traffic, and puts it back. A node that was removed
-from the cluster, or that stops, leaves by the same way.
+"""Drains a node and returns it to service when an operator disables or enables gRPC. A node that is removed or is
+stopping drains in the same way.
 
-A node that is switched off is *not ready*: it takes no Raft message and no client request by gRPC, while REST goes on.
-If it leads, it hands leadership over first.
+A disabled node is not ready: it accepts no Raft messages and no gRPC client requests, but still serves REST. A leader
+transfers leadership first.
 
-Clients of etcd use all nodes in turn, and do not repeat a write that a node has refused. So they can connect to a node
-only while it can serve them. When it starts or is switched on, they wait until it has answered a linearizable read of
-its own (`look`). Before it leaves, it sends them to other nodes, and still serves the requests that they have sent by
-then (`see_off`).
-"""
+etcd clients use all nodes round-robin and do not retry a rejected write, so they may connect only while the node can
+serve them. After the node starts or is enabled, they wait until it has completed a linearizable read of its own
+(`update_accept_policy`). Before the node leaves, it redirects clients to other nodes and finishes the requests that
+they have already sent (`redirect_clients`)."""
 
 from __future__ import annotations
 
@@ -40,7 +39,9 @@ logger = logging.getLogger(__name__)
 
 
 class Switch:
-    """See the module. `set` may be called from any thread."""
+    """Takes a node out of service and returns it, when gRPC is disabled or enabled, the node is removed, or it stops.
+
+    `set_grpc_enabled` may be called from any thread."""
 
     def __init__(
         self,
@@ -61,29 +62,34 @@ class Switch:
         self._monotonic = monotonic
         self._lock = threading.Lock()
         self._carrying = threading.Lock()
-        """Held while a change takes effect. A change that is no longer wanted by then is skipped."""
+        """Held while a change of the gRPC setting is applied. A change that has been superseded by then is skipped."""
         self.gone = False
-        """Removed, and the other members know it, so that they no longer need this node's vote."""
+        """Whether this node was removed and the other members know it, so that they no longer need its vote."""
         self.server: GrpcServer | None = None
         self._is_open = False
-        """All clients may connect."""
+        """Whether all clients may connect."""
         self._is_halted = False
-        """The clients were sent away because of a log conflict. Peers stay connected, so that they show the alarm."""
+        """Whether clients were disconnected because of a log conflict. Peers stay connected so that they can show the
+        alarm."""
         self._reading: Future[ReadPoint] | None = None
         self._leaderless_at: float | None = None
         self._membership.on_removed, self._membership.on_member = self.remove, self.take_back
 
     @property
     def open(self) -> bool:
-        """Whether the node takes part once it is ready. A removed node does so until the others know of its removal,
-        also after a restart: until then they may need its vote."""
+        """Whether the node participates in Raft once it is ready.
+
+        A removed node participates until the other members know of its removal, even after a restart, because they may
+        need its vote until then."""
         return self._admission.enabled and not self.gone
 
     def look(self, leader: int, now: float) -> None:
-        """Lets all clients connect if the node can serve them now. Called on the driver's thread at each beat.
+        """Starts accepting client connections once the node can serve them. Runs on the driver's thread whenever the
+        status is published.
 
-        A node that finds no leader for a while lets them in, too. They can read from it what it has. Some may be nodes:
-        those of version 0.1.0, or behind a proxy, look like any other client. There may be no leader without them."""
+        A node that has had no leader for a while also accepts clients, which can then read its local data. Some of them
+        may be peers, because nodes that run version 0.1.0 or are behind a proxy look like ordinary clients. The
+        election may depend on them."""
         server, conflict = self.server, self._admission.log_conflict
         if conflict and not self._is_halted and server is not None and server.is_serving:
             self._is_halted = True
@@ -105,18 +111,18 @@ class Switch:
             server.set_door(Door.OPEN)
 
     def see_off(self) -> None:
-        """Hands leadership over and sends clients to other nodes, while the node still serves what they ask. Call it on
-        a thread that may wait."""
+        """Transfers leadership and redirects clients to other nodes, while still serving their pending requests. Blocks
+        the calling thread."""
         try:
             self._leadership.hand_over(bounds.SWITCH_TIMEOUT_S)
             if self.server is not None:
                 self.server.send_away(self._admission.leaves)
         finally:
             self._admission.leaves = ""
-            self._is_open = False  # if the node is wanted again by now, `look` lets clients in again
+            self._is_open = False  # `update_accept_policy` accepts clients again if the node has been re-enabled
 
     def set(self, enabled: bool) -> None:
-        """Switches gRPC on or off in the background; the status shows the new setting at once."""
+        """Enables or disables gRPC in the background. The status shows the new setting immediately."""
         with self._lock:
             if enabled == self._admission.enabled:
                 return
@@ -138,13 +144,13 @@ class Switch:
             if self.gone:
                 return
             self._ingress.put_act(self._transport.resume)
-            if self._admission.replayed.is_set():  # a node that is still starting looks at `enabled` when it is ready
+            if self._admission.replayed.is_set():  # a node that is still starting checks `enabled` when it becomes ready
                 if self.server is not None:
                     self.server.set_serving(True)
                 self._ingress.put_act(self._driver.core.set_ready)
 
     def _leave(self, reason: str) -> None:
-        """Makes the node not ready. Requests in flight fail, so that clients may go to another node."""
+        """Makes the node not ready and fails its in-flight requests, so that clients can retry on another node."""
 
         def leave() -> None:
             self._driver.core.set_not_ready()
@@ -156,15 +162,17 @@ class Switch:
             self.server.set_serving(False, reason)
 
     def abandon(self, why: str) -> None:
-        """Ends all requests in flight with an error: this node will not answer them. Call it on the driver's thread,
-        once the core is not ready."""
+        """Fails all in-flight proposals and reads. Must be called on the driver's thread, after the core has become not
+        ready."""
         self._proposer.abandon(why)
         self._reader.sweep(inf)
 
     def drain(self, timeout_s: float) -> None:
-        """Hands leadership over, sends clients to other nodes, and takes no new request. Waits until none is in flight,
-        or until the time is up. Reads get less time: a refused read loses nothing, and another node answers it. Call it
-        on a thread that may sleep."""
+        """Drains the node for shutdown: transfers leadership, redirects clients, rejects new requests and waits for
+        in-flight ones.
+
+        Blocks the calling thread until no requests remain or the timeout expires. Reads get a shorter timeout, because
+        another node can serve a rejected read without any loss."""
         self._admission.leaves = "the node is stopping"
         self._admission.stopping.set()
         self.see_off()
@@ -180,22 +188,21 @@ class Switch:
             time.sleep(bounds.DRAIN_POLL_S)
 
     def remove(self) -> None:
-        """This node is no longer a member. Called on the driver's thread.
+        """Handles this node's removal from the cluster. Runs on the driver's thread.
 
-        The node takes no more requests, but goes on voting until the others know that its removal is committed: this
-        very node may still be sending them that news, and until they have it they may need its vote. A node that was
-        removed and added again also meets the old removal while it catches up with the log, before the addition.
-        """
+        The node rejects new requests but keeps voting until the other members know that the removal is committed. It
+        may be the node that still has to notify them, and they may need its vote until then. A node that was removed
+        and added again also sees its old removal while it catches up with the log, before it reaches the addition."""
         if not self._admission.removed:
             if self.server is not None and self._admission.replayed.is_set():
                 self._admission.leaves = f"the node was {protocol_texts.REMOVED}"
                 threading.Thread(target=self.see_off, name="grpc-switch", daemon=True).start()
             self._admission.removed = True
-            logger.warning("this node was removed from the cluster; it takes no more part")
+            logger.warning("this node was removed from the cluster and no longer serves requests")
             self._driver.later(bounds.REMOVED_LINGER_S, self._leave_for_good)
 
     def take_back(self) -> None:
-        """A configuration has this node again. Called on the driver's thread."""
+        """Cancels a pending removal because this node is in the configuration again. Runs on the driver's thread."""
         if self._admission.removed and not self.gone:
             self._admission.removed = False
             logger.warning("this node was added to the cluster again")
@@ -206,8 +213,8 @@ class Switch:
         status = self._driver.core.status()
         timers = self._admission.config.timers
         if status.leader not in (NONE, status.id) and status.leader_silent_ticks * timers.tick_ms < timers.election_ms:
-            # A leader sends to this node, so it is a member. Either its own configuration has it, and only the peer
-            # that refused it was behind; or the addition has not arrived here yet.
+            # A leader is replicating to this node, so it is a member. Either the local configuration includes it and
+            # the peer that rejected it was lagging, or the entry that adds it has not arrived yet.
             if self._membership.is_known(status.id):
                 self.take_back()
             else:

@@ -1,9 +1,8 @@
-"""The driver owns the Raft core. It runs on the event loop of the thread `driver`, and nothing else may use the core.
+"""The event loop driver that owns the Raft core. It runs on the `driver` thread, and no other thread may use the core.
 
-In each turn, it takes everything from the ingress, steps the messages, counts the ticks, places proposals and reads,
-and carries out the Readys. Messages go to the transport, entries to the disk thread, and committed entries to the apply
-thread. The driver itself never waits for a disk, a peer or the state machine.
-"""
+Each iteration drains the ingress queue, steps the messages, counts ticks, submits proposals and reads, and processes
+the Readys. Messages go to the transport, entries to the WAL writer, and committed entries to the apply thread. The
+driver never blocks on the disk, a peer or the state machine."""
 
 from __future__ import annotations
 
@@ -46,22 +45,26 @@ logger = logging.getLogger(__name__)
 
 
 _POSTPONED: Final = 4
-"""A follower applies so many groups of committed entries together, as soon as the disk thread has answered the leader.
-That thread would otherwise wait for the interpreter, and the leader for the answer."""
+"""The number of committed batches that a follower accumulates before it applies them together.
+
+It applies them once the WAL writer has sent its acknowledgment. Otherwise that thread would wait for the GIL, which
+would delay the leader."""
 _Do = Callable[[Callable[[], object]], object]
-"""A function that runs another one at a certain point of the loop's turn (net/scheduler.py)."""
+"""A function that schedules a callback at a specific point of the event loop iteration (see net/scheduler.py)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Beat:
-    """The state of the core as the driver publishes it: at every change of role, term or leader, and at every tick."""
+    """The Raft status that the driver publishes to other threads on every tick and on every change of role, term or
+    leader."""
 
     status: Status
     at: float
-    """The time of the monotonic clock, in seconds."""
+    """The monotonic time of publication, in seconds."""
 
     def age_ms(self, now: float, tick_ms: int) -> int:
-        """The time since this node last heard from a leader: 0 on the leader, -1 if it never did."""
+        """Returns the milliseconds since the last message from a leader: 0 on the leader, or -1 if there has been
+        none."""
         status = self.status
         if status.role is Role.LEADER:
             return 0
@@ -71,11 +74,11 @@ class Beat:
 
 
 def _never(_act: Callable[[], object]) -> None:
-    """Does nothing. It stands in until the driver starts."""
+    """Discards a callback. This is the placeholder scheduler until the driver starts."""
 
 
 class Driver:
-    """See the module."""
+    """Runs the Raft core on an event loop and connects it to the transport, the WAL writer and the apply thread."""
 
     def __init__(
         self,
@@ -124,10 +127,10 @@ class Driver:
         self._at_once: _Do = _never
         self._after: _Do = _never
         self._restores: dict[int, SnapshotMeta] = {}
-        """Snapshots from the leader, by the number of the Ready that makes each a part of the log."""
+        """Snapshots received from the leader, keyed by the number of the Ready that installs each one in the log."""
         self._answers = Answers()
         self._postponed: list[Committed] = []
-        """Committed entries that a follower applies together a little later, because no client waits for them."""
+        """Committed entries that a follower applies later in one batch, because no client is waiting for them."""
         self.beat = Beat(core.status(), self._clock())
         self.tail = Tail()
         self.on_peer_time: Callable[[int], None] = lambda _cluster_ms: None
@@ -139,7 +142,7 @@ class Driver:
         return self.ticker.skipped
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Starts the driver on this loop, which runs in another thread."""
+        """Starts the driver on `loop`, which runs in another thread."""
         self._loop = loop
         loop.call_soon_threadsafe(self._begin, loop)
 
@@ -152,7 +155,8 @@ class Driver:
         self.ticker.start(loop, self._turn)
 
     def run_on_loop(self, act: Callable[[], None], timeout_s: float) -> None:
-        """Runs something on the driver's thread and waits for it, for a limited time. Called from another thread."""
+        """Runs `callback` on the driver's thread and waits up to `timeout_s` for it. Must be called from another
+        thread."""
         done = Event()
 
         def run() -> None:
@@ -164,40 +168,42 @@ class Driver:
             done.wait(timeout_s)
 
     def stop(self) -> None:
-        """Stops the turns. Called on the driver's thread."""
+        """Stops the driver loop. Must be called on the driver's thread."""
         self._running = False
         self._ingress.on_work = lambda: None
         self.ticker.stop()
 
     def peer_gone(self, peer: int) -> None:
-        """Called when the peer's host refuses connections, so that its process must have ended. If it was the leader,
-        this node campaigns without waiting for the election timeout."""
+        """Starts a fast failover if the peer whose process has exited was the leader.
+
+        The exit is detected when the peer's host refuses connections. This node then campaigns without waiting for the
+        election timeout."""
         core = self.core
         if core.role is not Role.FOLLOWER or core.leader != peer or self._recovery.active or self._loop is None:
             return
-        logger.info("the leader, %s, has ended; electing another", self._membership.name_of(peer))
+        logger.info("leader %s has exited; starting an election", self._membership.name_of(peer))
         self._succession.begin(peer)
 
     def _campaign(self) -> None:
-        self.ticker.count_quiet(self._clock())  # they passed before the election
+        self.ticker.count_quiet(self._clock())  # these ticks elapsed before the election
         self.core.campaign()
         self._turn()
 
     def later(self, delay_s: float, act: Callable[[], None]) -> None:
-        """Calls `act` on this thread after a delay, unless the driver has stopped by then. Called on the driver's
+        """Runs `callback` after a delay, unless the driver has stopped by then. Must be called on the driver's
         thread."""
         if self._loop is not None:
             self._loop.call_later(delay_s, self._safe(act))
 
     def _schedule(self) -> None:
-        """Schedules a turn. Everything that arrives before it is part of it."""
+        """Schedules an iteration of the driver loop, which handles all input that arrives before it runs."""
         if get_ident() == self._thread_id:
             self._soon(self._turn)
         else:
             self._call_soon(self._turn)
 
     def _call_soon(self, callback: Callable[..., None], *arguments: object) -> None:
-        """Runs a callback on the driver's thread. Called from another thread. Does nothing after the loop has ended."""
+        """Schedules a callback on the driver's thread from another thread. Has no effect after the loop has closed."""
         if self._loop is None:
             return
         try:
@@ -207,8 +213,9 @@ class Driver:
                 raise
 
     def _safe(self, act: Callable[[], None]) -> Callable[[], None]:
-        """A callback for the loop. It does nothing once the driver has stopped, and ends the process if `act` fails:
-        otherwise the loop would log the exception and go on after half a turn."""
+        """Wraps `callback` so that it is skipped after the driver has stopped, and an exception terminates the process.
+
+        Otherwise the event loop would log the exception and continue after a partial iteration."""
         return or_die(lambda: act() if self._running else None, "the driver", self._die)
 
     def _one_turn(self) -> None:
@@ -224,7 +231,7 @@ class Driver:
             core.applied_to(self._told_applied)
         self._take(work)
         is_tick = self.ticker.count(now)
-        if is_tick or now >= self._next_sweep:  # messages may come so often that no tick is ever due
+        if is_tick or now >= self._next_sweep:  # with frequent messages, no tick may ever be due here
             self._look_around(now)
         if core.behaviour.role is not Role.NOT_READY:
             self._proposer.run()
@@ -241,14 +248,14 @@ class Driver:
         if leads:
             self._patience.look(now)
         self._ingress.settled = core.behaviour.settled if leads else 0
-        # A client may wait for entries of which only this node's disk is missing.
+        # A client may be waiting for entries that lack only the local disk write.
         is_late = (core.awaits_disk or core.log.persisted < core.log.commit) and (leads or self._apply.is_awaited)
         if self._answers.rest(needs_unsent=not leads, needs_all=is_held_back or are_enough or is_late):
             self._soon(self._turn)
         is_idle = self._is_idle
         self._ingress.is_level = is_idle and core.behaviour.is_level
-        # Only a leader may look less often: a follower also notes then how long ago it heard the leader. Others have to
-        # know of the last commit before.
+        # Only a leader may publish less often, because a follower's status also records its last leader contact. The
+        # latest commit index must have been published first.
         rests = is_idle and leads and self.beat.status.commit == core.log.commit
         self._rest_s = bounds.DRIVER_REST_S if rests else 0.0
         self.ticker.sleep(is_idle=is_idle)
@@ -290,7 +297,8 @@ class Driver:
             self._on_transfer(frame.transfer.to)
 
     def _look_around(self, now: float) -> None:
-        """Does the work that is due now and then, in whatever state the node is."""
+        """Runs the periodic work that is needed in every role: evicts log data from memory, reports disk progress and
+        calls `on_periodic_work`."""
         if (held_bytes := self._disk.held_bytes) is not None:
             self.core.log.leave(held_bytes)
         if self._disk.tasks != self._told_disk_tasks:
@@ -300,16 +308,16 @@ class Driver:
 
     @property
     def _is_idle(self) -> bool:
-        """Whether only the core waits for the next tick."""
+        """Whether the driver has no pending work apart from the core's next tick."""
         log = self.core.log
         if self._answers.awaited or self._postponed or self._recovery.active:
             return False
         if self._apply.waiting or log.applied < log.applying:
-            return False  # the core has to hear of it soon
+            return False  # the applied index must be reported to the core soon
         return not self._proposer.open and self._reader.is_idle
 
     def _carry_out(self) -> bool:
-        """Returns whether something waits for room in the disk's queue."""
+        """Processes all pending Readys. Returns True if it stopped early because the WAL writer's queue is full."""
         core = self.core
         while core.has_ready():
             if self._disk.full:
@@ -328,7 +336,7 @@ class Driver:
             self._disk.put(ready)
             if ready.messages_after_persist and ready.snapshot is None:
                 self._answers.prepare(ready, self._prepare)
-        elif ready.messages_after_persist:  # everything that these messages promise is on the disk already
+        elif ready.messages_after_persist:  # everything that these messages acknowledge is already durable
             self._tell_written(ready)
             self._persisted(ready.number)
         if ready.entries:
@@ -348,13 +356,13 @@ class Driver:
             self.core.report_unreachable(message.to)
 
     def _send_snapshot(self, message: Message) -> None:
-        """Sends the newest snapshot. It may be newer than the one that the core asked for."""
+        """Sends the latest snapshot to a peer. It may be newer than the one that the core requested."""
         try:
             files = self._snapshots.list()
         except StorageError as error:
             if not is_passing(error):
                 raise
-            files = ()  # the core asks again
+            files = ()  # the core will retry
         if not files:
             self.core.report_snapshot(message.to, ok=False)
             return
@@ -373,16 +381,16 @@ class Driver:
             self.core.report_snapshot(to, ok=False)
 
     def written(self, readys: list[Ready]) -> None:
-        """Called on the disk thread when it has made these Readys durable."""
+        """Reports that `readys` are durable, and wakes the driver if necessary. Runs on the WAL writer's thread."""
         if self._answers.written(readys):
             self._call_soon(self._written)
 
     def _written(self) -> None:
-        if self._answers.has_written:  # otherwise a turn came first
+        if self._answers.has_written:  # otherwise an earlier iteration has handled the writes
             self._at_once(self._turn)
 
     def _take_written(self) -> None:
-        """Sends the messages that had to wait for the disk."""
+        """Sends the messages that were waiting for completed writes, and reports those writes to the core."""
         number = 0
         for ready in self._answers.take():
             self._tell_written(ready)
@@ -399,7 +407,7 @@ class Driver:
         due = [at for at in sorted(self._restores) if at <= number] if self._restores else ()
         durable = [self._restores.pop(at) for at in due] if due else ()
         if durable and core.log.pending_snapshot <= durable[-1].index:
-            # Otherwise a newer snapshot has come meanwhile, and the core has gone past this one.
+            # Skipped if the core has received a newer snapshot during the write.
             core.apply_snapshot_config(durable[-1].config)
             self._apply_postponed()
             self._apply.put(self._membership.restore(durable[-1]))
@@ -417,9 +425,9 @@ class Driver:
             self._apply_postponed()
 
     def notice_wait(self) -> None:
-        """Called on any thread when a client begins to wait for applied entries. They may be among the postponed
-        ones."""
-        if get_ident() != self._thread_id or not self._is_turning:  # otherwise the present turn will notice it
+        """Schedules an iteration when a client starts waiting for entries to be applied, because those entries may be
+        deferred. May be called from any thread."""
+        if get_ident() != self._thread_id or not self._is_turning:  # otherwise the current iteration handles it
             self._schedule()
 
     def _apply_postponed(self) -> None:
@@ -427,7 +435,7 @@ class Driver:
             self._apply.submit(self._postponed.pop(0))
 
     def _notice(self, place: tuple[Role, int, int], now: float) -> None:
-        """Publishes the state of the core, and logs changes of role, term or leader."""
+        """Publishes the core's status, expires pending requests, and logs changes of role, term or leader."""
         core = self.core
         self.beat = beat = Beat(core.status(), now)
         if now >= self._next_sweep:
@@ -447,16 +455,16 @@ class Driver:
             self.leader_changes += 1
         if role is Role.LEADER and status.role is Role.FOLLOWER and self.core.disk_stalled:
             logger.warning(
-                "stepped down as leader: a sync of the log has been pending for %.1f s", self._disk.pending_s
+                "stepped down as leader: a WAL sync has been pending for %.1f s", self._disk.pending_s
             )
         elif (role, term) == (Role.LEADER, status.term) and status.role is Role.FOLLOWER and not status.leader:
-            reason = "heard from no majority of the voters for an election timeout"
-            logger.warning("leads no more: %s", reason if status.id in status.config.voters else "no longer a voter")
+            reason = "no response from a majority of voters within the election timeout"
+            logger.warning("stepped down as leader: %s", reason if status.id in status.config.voters else "no longer a voter")
         logger.info(
             "%s in term %d, leader %s (was %s in term %d)",
             status.role.value,
             status.term,
-            self._membership.name_of(status.leader) if status.leader else "not known",
+            self._membership.name_of(status.leader) if status.leader else "unknown",
             role.value,
             term,
         )

@@ -1,4 +1,4 @@
-"""Changes of the leader: it hands leadership over, or its process has ended."""
+"""Leader changes: graceful leadership transfer, and fast failover after the leader's process exits."""
 
 from __future__ import annotations
 
@@ -23,18 +23,20 @@ logger = logging.getLogger(__name__)
 
 
 class _Transfer(NamedTuple):
-    """A request that waits until leadership has moved."""
+    """A leadership transfer request that is waiting for a new leader."""
 
     future: Future[int]
     before: int
-    """The leader when the request came."""
+    """The leader at the time of the request."""
     to: int
     deadline: float
 
 
 class Leadership:
-    """Hands leadership over: to the most up-to-date voter, or to a named one. Any thread may call `transfer_leader`,
-    any thread that may wait `hand_over`, and only the driver's thread the rest."""
+    """Transfers leadership to a specified voter or to the most up-to-date one.
+
+    `transfer_leader` may be called from any thread, and `transfer_and_wait` from any thread that may block. All other
+    methods run on the driver's thread."""
 
     def __init__(
         self,
@@ -50,20 +52,22 @@ class Leadership:
         self._transport, self._membership = transport, membership
         self._monotonic = monotonic
         self.note: Callable[[str], None] = lambda _text: None
-        """Records an event. The node sets it."""
+        """A callback that records an event. The node sets it."""
         self._transfers: list[_Transfer] = []
         self._asked = NONE
-        """The node that was asked to lead. Written on the driver's thread."""
+        """The target of the latest transfer. Written on the driver's thread."""
         self._passed_over: set[int] = set()
-        """Nodes that were asked during this hand-over and did not take over."""
+        """The targets that failed to take over during the current `transfer_and_wait` call."""
 
     @property
     def _leads(self) -> bool:
-        """Whether this node led at the driver's last beat. For any thread, unlike the core."""
+        """Whether this node was the leader in the last published status. Unlike the core, this is safe to read from any
+        thread."""
         return self._admission.leader == self._core.id
 
     def transfer_leader(self, to: int = NONE) -> Future[int]:
-        """As `NodePort.transfer_leader`."""
+        """Starts a leadership transfer and returns a future for the new leader's ID. If `to` is 0, the most up-to-date
+        voter is chosen."""
         result: Future[int] = Promise()
         if to != NONE and to not in {member.id for member in self._membership.published[0]}:
             raise NotFound(f"to: {to:016x} is not a member")
@@ -84,33 +88,34 @@ class Leadership:
         return result
 
     def transfer_for_peer(self, to: int) -> None:
-        """Transfers leadership for a client of a follower. The follower sees by itself whether it worked."""
+        """Starts a leadership transfer that a follower forwarded for a client. The follower observes the result
+        itself."""
         try:
             self._move(to)
         except RocinanteError as error:
-            logger.warning("a peer asked to move leadership: %s", error)
+            logger.warning("leadership transfer requested by a peer failed: %s", error)
 
     def look(self, leader: int, now: float) -> None:
-        """Completes the requests whose transfer is done or whose time is up."""
+        """Resolves the pending transfer requests that have completed or timed out."""
         waiting = []
         for item in self._transfers:
             if leader not in (NONE, item.before):
                 if not item.future.done():
                     item.future.set_result(leader)
             elif now >= item.deadline:
-                whom = self._membership.name_of(item.to) if item.to else "anybody"
-                within = f"in {bounds.TRANSFER_TIMEOUT_S:g} s"
-                fail(item.future, OutcomeUnknown(f"leadership did not move to {whom} {within}"))
+                whom = self._membership.name_of(item.to) if item.to else "another node"
+                within = f"within {bounds.TRANSFER_TIMEOUT_S:g} s"
+                fail(item.future, OutcomeUnknown(f"leadership was not transferred to {whom} {within}"))
             else:
                 waiting.append(item)
         self._transfers = waiting
 
     def hand_over(self, timeout_s: float) -> None:
-        """If this node leads and another voter can take over, lets it. Call it on a thread that may wait.
+        """Transfers leadership to another voter if this node is the leader, and blocks until that succeeds, fails or
+        times out.
 
-        Each voter gets one election timeout, after which the core gives up the transfer. So a host that stands still,
-        or a lost message, does not use up all of the time.
-        """
+        Each voter gets one election timeout, after which the core aborts the transfer. A stalled host or a lost message
+        therefore does not consume the whole timeout."""
         if not self._leads:
             return
         try:
@@ -125,21 +130,22 @@ class Leadership:
             try:
                 leader = moved.result(try_s)
             except RocinanteError as error:
-                logger.warning("leadership could not be handed over: %s", error)
+                logger.warning("leadership transfer failed: %s", error)
                 return
             except TimeoutError:
                 if self._monotonic() >= end:
-                    logger.warning("leadership could not be handed over: time is up")
+                    logger.warning("leadership transfer failed: timed out")
                     return
                 if self._leads:
                     self._passed_over.add(self._asked)
                     moved = self.transfer_leader()
                 continue
-            logger.info("handed leadership over to %s", self._membership.name_of(leader))
+            logger.info("transferred leadership to %s", self._membership.name_of(leader))
             return
 
     def _move(self, to: int) -> None:
-        """Begins a transfer, on this node or by asking the leader. Raises RocinanteError."""
+        """Starts a leadership transfer locally, or forwards the request to the leader. Raises `RocinanteError` on
+        failure."""
         core = self._core
         if core.role is Role.LEADER:
             target = to or self._best_voter()
@@ -149,17 +155,18 @@ class Leadership:
                 raise FailedPrecondition(f"to: {error}") from error
             self._asked = target
             own, other = map(self._membership.name_of, (core.id, target))
-            logger.info("handing leadership over to %s", other)
-            self.note(f"{own} hands leadership over to {other}")
+            logger.info("transferring leadership to %s", other)
+            self.note(f"{own} is transferring leadership to {other}")
             return
         if core.leader == NONE:
-            raise Unavailable(f"{protocol_texts.NO_LEADER} is known, so there is nothing to move")
+            raise Unavailable(f"{protocol_texts.NO_LEADER} is known, so leadership cannot be transferred")
         frame = pb.PeerMessage(transfer=pb.TransferRequest(to=to))
         if not self._transport.send_frame(core.leader, frame, urgent=True):
-            raise Unavailable("the leader cannot be reached from this node", leader=core.leader)
+            raise Unavailable("the leader is unreachable from this node", leader=core.leader)
 
     def _best_voter(self) -> int:
-        """The most up-to-date of the other connected voters. Those that were asked already come last."""
+        """Returns the most up-to-date connected voter other than this node. Voters that already failed to take over are
+        chosen last."""
         status = self._core.status()
         others = [
             (identifier not in self._passed_over, peer.match, identifier)
@@ -167,17 +174,17 @@ class Leadership:
             if not peer.learner and identifier != status.id and self._transport.connected(identifier)
         ]
         if not others:
-            raise Unavailable("no other voter is connected, so nobody can take over")
+            raise Unavailable("cannot transfer leadership: no other voter is connected")
         return max(others)[-1]
 
 
 class Succession:
-    """Replaces a leader whose process has ended, without waiting for the election timeout. Only the driver uses it.
+    """Elects a new leader after the leader's process exits, without waiting for the election timeout. Used only on the
+    driver's thread.
 
-    The followers notice the end at about the same moment. So they campaign one after the other, in the order of their
-    ids, and do not split the votes. The first one is elected before the next one campaigns, unless its log is behind:
-    then the one whose log is ahead, which refuses its vote, campaigns at once.
-    """
+    All followers detect the exit at about the same time, so they campaign in order of their IDs to avoid a split vote.
+    The first one is elected before the next one campaigns, unless its log is behind. In that case, the follower that
+    rejects the vote because its log is ahead campaigns immediately."""
 
     def __init__(
         self,
@@ -186,22 +193,24 @@ class Succession:
         later: Callable[[float, Callable[[], None]], None],
         campaign: Callable[[], None],
     ) -> None:
-        """`later` calls a function after some seconds."""
+        """Stores the callbacks. `call_later` schedules a function after a delay in seconds, and `campaign` starts an
+        election."""
         self._core, self._chance, self._later, self._campaign = core, chance, later, campaign
         self._awaits_turn = False
-        """Whether the leader has ended, and this node has not campaigned since."""
+        """Whether the leader has exited and this node has not campaigned since."""
 
     def begin(self, leader: int) -> None:
-        """Called when the leader's process has ended."""
+        """Forgets the exited leader and schedules a campaign according to this node's rank among the voters."""
         core = self._core
         core.forget_leader()
         self._awaits_turn = True
         self._campaign_later(sum(voter < core.id for voter in core.config.voters - {leader}), 1)
 
     def heard(self, message: Message) -> None:
-        """Called for each message. Campaigns soon if it asks for a vote that this node refuses because its own log is
-        ahead. That includes a leader that is silent for an election timeout: the followers to which it sent its last
-        entries first are the only ones that can follow it."""
+        """Schedules an early campaign if `message` is a pre-vote from a node whose log is behind the local log.
+
+        This also applies when the leader has been unresponsive for an election timeout, because only the followers that
+        received its last entries first can win the election."""
         core = self._core
         if message.type is not MessageType.PRE_VOTE:
             return
@@ -212,14 +221,16 @@ class Succession:
             self._campaign_later(0, bounds.GONE_CAMPAIGNS_MAX)
 
     def _campaign_later(self, place: int, campaign: int) -> None:
-        """Campaigns after the followers that come before this one."""
+        """Schedules a campaign with a random delay, plus one step for each of the `rank` followers that go first."""
         delay_ms = self._chance.uniform(bounds.GONE_CAMPAIGN_MS_MIN, bounds.GONE_CAMPAIGN_MS_MAX)
         delay_ms += place * bounds.GONE_CAMPAIGN_STEP_MS
         self._later(delay_ms / 1000, partial(self._campaign_if_leaderless, place, campaign, self._core.term))
 
     def _campaign_if_leaderless(self, place: int, campaign: int, term: int) -> None:
-        """Campaigns, unless an election has begun meanwhile. It checks again later whether there is a leader. The peers
-        may not have known yet that the old one has ended, or two followers may have campaigned at once after all."""
+        """Campaigns unless there is a leader or an election has already started, and schedules a retry.
+
+        The retry is needed because the peers may not have detected the leader's exit yet, or two followers may have
+        campaigned simultaneously."""
         core = self._core
         if core.leader != NONE or core.role in (Role.LEADER, Role.NOT_READY):
             self._awaits_turn = False

@@ -1,10 +1,11 @@
-"""Takes a node out of service whose committed log conflicts with the leader's.
+"""Takes a node out of service if its committed log conflicts with the leader's log.
 
-That happens when another member has lost acknowledged entries, for example by the rollback of a virtual machine, and
-has then helped to elect a leader without them. This node may have the only copy of those entries. So it keeps its data,
-stays up to report an alarm, and neither serves, votes nor accepts entries. A marker file keeps it so after a restart,
-when the leader may have compacted the evidence, and its snapshot would replace the data.
-"""
+A conflict occurs when another member loses acknowledged entries, for example through the rollback of a virtual machine,
+and then helps to elect a leader that lacks them. This node may hold the only copy of those entries. It therefore keeps
+its data and stays up to report an alarm, but does not serve requests, vote or accept entries.
+
+A marker file preserves this state across restarts. By then the leader may have compacted the conflicting entries, and
+its snapshot would overwrite the data."""
 
 from __future__ import annotations
 
@@ -24,10 +25,11 @@ _MARKER_BYTES_MAX: Final = 256
 
 
 class LogConflict:
-    """Reports and persists `Raft.conflict`. Only the driver's thread uses it."""
+    """Raises an alarm and writes a marker file when the Raft core detects a log conflict. Used only on the driver's
+    thread."""
 
     def __init__(self, core: Raft, admission: Admission, directory: Path | None) -> None:
-        """`directory` is None for a node that keeps its data in memory."""
+        """Halts the core if `directory` contains a conflict marker. `directory` is None for an in-memory node."""
         self._core, self._admission = core, admission
         self._marker = None if directory is None else directory / MARKER
         if self._marker is not None and self._marker.exists():
@@ -36,7 +38,8 @@ class LogConflict:
             self._raise_alarm()
 
     def check(self) -> bool:
-        """Raises the alarm if the core has found a conflict since the last call. Returns whether it has."""
+        """Raises the alarm and writes the marker if the core has detected a new log conflict. Returns whether it
+        has."""
         if not self._core.conflict or self._admission.log_conflict:
             return False
         self._raise_alarm()
@@ -44,12 +47,11 @@ class LogConflict:
             try:
                 write_whole(self._marker, f"{self._core.conflict}\n".encode())
             except OSError as error:
-                logger.warning("could not write %s: %s; do not restart this node on its data", self._marker, error)
+                logger.warning("cannot write %s: %s; do not restart this node with its current data directory", self._marker, error)
         return True
 
     def _raise_alarm(self) -> None:
         self._admission.log_conflict = (
-            f"{Alarm.LOG_CONFLICT} with the leader's ({self._core.conflict}), so this node may have writes that "
-            "the cluster has lost: stop it, move its data directory away and keep it, then start the node again"
+            f"{Alarm.LOG_CONFLICT} with the leader's log ({self._core.conflict}), so this node may have writes that the cluster has lost: stop the node, move its data directory to a safe place, then start it again"
         )
         logger.error("ALARM: %s", self._admission.log_conflict)

@@ -1,4 +1,4 @@
-"""The last log entries as lines for people: `/v1/log`, `rocinante log`, the page."""
+"""Formats recent Raft log entries as human-readable lines for `/v1/log`, `rocinante log` and the web UI."""
 
 from __future__ import annotations
 
@@ -36,19 +36,19 @@ _TEXT_MAX: Final = 80
 
 
 def last_lines(entries: list[Entry], last: int, commit: int, *, committed: bool) -> list[LogLine]:
-    """The last entries as lines, oldest first. `committed` leaves out entries that are not committed."""
+    """Describes the last `limit` log entries, oldest first. With `committed`, uncommitted entries are omitted."""
     if committed:
         entries = [entry for entry in entries if entry.index <= commit]
     return [describe(entry, committed=entry.index <= commit) for entry in entries[-last:]] if last > 0 else []
 
 
 def describe(entry: Entry, *, committed: bool) -> LogLine:
-    """Describes one entry. If it is large, only its first commands are named."""
+    """Describes one log entry as a `LogLine`. Only the first few commands of a large entry are listed."""
     lines: tuple[str, ...]
     if entry.kind is EntryKind.CONFIG:
         kind, lines = "config", (_change(entry.data),)
     elif entry.kind is EntryKind.RULES:
-        kind, lines = "rules", (f"apply by rules {int.from_bytes(entry.data)}",)
+        kind, lines = "rules", (f"upgrade to cluster version {int.from_bytes(entry.data)}",)
     elif not entry.data:
         kind, lines = "noop", ()
     else:
@@ -60,7 +60,7 @@ def _change(data: bytes) -> str:
     try:
         change = decode_change(data)
     except InvalidChange as error:
-        return f"unreadable: {error}"
+        return f"malformed: {error}"
     parts = [f"{item.kind.name.lower().replace('_', ' ')} {format_id(item.node)}" for item in change.changes]
     return ", ".join(parts) or "leave the joint configuration"
 
@@ -74,7 +74,7 @@ def _commands(data: bytes) -> tuple[str, ...]:
             if total <= _COMMANDS_SHOWN_MAX:
                 lines.append(_command(item))
     except command.CommandError as error:
-        lines.append(f"unreadable: {error}")
+        lines.append(f"malformed: {error}")
     if total > _COMMANDS_SHOWN_MAX:
         lines.append(f"… and {total - _COMMANDS_SHOWN_MAX} more")
     return tuple(lines)
@@ -88,7 +88,7 @@ def _command(item: Command) -> str:
     try:
         return _DESCRIBE[kind](bytes(item.body)) if kind in _DESCRIBE else _name(kind)
     except (DecodeError, ValueError, IndexError, InvalidArgument):
-        return f"{_name(kind)} (unreadable)"
+        return f"{_name(kind)} (malformed)"
 
 
 def _name(kind: Kind) -> str:
@@ -113,7 +113,7 @@ def _delete(body: bytes) -> str:
 
 def _txn(body: bytes) -> str:
     request = rpc_pb2.TxnRequest.FromString(body)
-    return f"txn: {len(request.compare)} compares, {len(request.success)} or {len(request.failure)} operations"
+    return f"txn: {len(request.compare)} compares, {len(request.success)} success and {len(request.failure)} failure operations"
 
 
 def _flow_put(body: bytes) -> str:
@@ -123,7 +123,7 @@ def _flow_put(body: bytes) -> str:
 
 def _flow_delete(body: bytes) -> str:
     origin, keys = read_delete(body)
-    whose = f"origin {_text(origin.encode())}" if origin else "every origin"
+    whose = f"origin {_text(origin.encode())}" if origin else "all origins"
     return f"flow delete: {len(keys)} flow{'s' * (len(keys) != 1)}, {whose}"
 
 
@@ -133,12 +133,12 @@ def _rows(rows: Rows) -> str:
 
 def _link_import(body: bytes) -> str:
     asked = read_import(memoryview(body))
-    via = "" if asked.source == asked.origin else f" by {_text(asked.source.encode())}"
+    via = "" if asked.source == asked.origin else f" via {_text(asked.source.encode())}"
     _, index, part = asked.following
-    to = f"to {index}"
+    to = f"up to index {index}"
     if part:
-        to = f"part {part} of a whole table" if asked.following.is_in_table else f"a part of what changed since {index}"
-    return f"link import: {len(asked.changes)} bytes of {_text(asked.origin.encode())}{via}, {to}"
+        to = f"part {part} of a full sync" if asked.following.is_in_table else f"part of the changes since index {index}"
+    return f"link import: {len(asked.changes)} bytes from {_text(asked.origin.encode())}{via}, {to}"
 
 
 def _link_set(body: bytes) -> str:
@@ -165,12 +165,12 @@ def _leases(kind: Kind, body: bytes) -> str:
 
 def _uptime(body: bytes) -> str:
     said, over = read_uptime(memoryview(body))
-    ends = f"; {len(over)} lease{'s' * (len(over) != 1)} may end" if over else ""
-    return f"uptime: {said.uptime_ms} ms in term {said.term}, behind entry {said.applied}{ends}"
+    ends = f"; {len(over)} lease{'s' * (len(over) != 1)} may expire" if over else ""
+    return f"uptime: {said.uptime_ms} ms in term {said.term}, after entry {said.applied}{ends}"
 
 
 def _auth(body: bytes) -> str:
-    """Names the user or role. Never shows what is stored of a password."""
+    """Describes an auth command by its operation and its user or role. Never includes password data."""
     request = read_change(body)
     names = ("name", "user", "role")
     what = [getattr(request, name) for name in names if name in request.DESCRIPTOR.fields_by_name]
@@ -235,7 +235,7 @@ _DESCRIBE: Final[dict[Kind, Callable[[bytes], str]]] = {
     Kind.LINK_SET: _link_set,
     Kind.LINK_TAKE: _link_take,
     Kind.LINK_KEYS: lambda body: f"link keys: {', '.join(map(_text, read_link_keys(memoryview(body))[1])) or 'none'}",
-    Kind.LINK_TIME: lambda body: f"link time: {int.from_bytes(body)} ms, of what follows",
+    Kind.LINK_TIME: lambda body: f"link time: {int.from_bytes(body)} ms for the following commands",
     Kind.STICK_PUT: _stick_put,
     Kind.STICK_CLEAR: _stick_clear,
     Kind.STICK_EXPIRE: _stick_expire,
@@ -251,14 +251,15 @@ _DESCRIBE: Final[dict[Kind, Callable[[bytes], str]]] = {
 
 
 class Tail:
-    """The last entries, bounded in number and in bytes. Written by the driver, read by any thread."""
+    """A buffer of the most recent log entries, limited by count and size. The driver writes it, and any thread may read
+    it."""
 
     def __init__(self) -> None:
         self._entries: deque[Entry] = deque()
         self._bytes = 0
 
     def add(self, entries: Sequence[Entry]) -> None:
-        """Adds entries, which may replace some at the end, as in the log."""
+        """Appends entries to the buffer, replacing any existing entries at or after the first new index."""
         held = self._entries
         while held and held[-1].index >= entries[0].index:
             self._bytes -= len(held.pop().data)
@@ -273,9 +274,9 @@ class Tail:
         self._bytes = 0
 
     def entries(self) -> list[Entry]:
-        """The oldest first."""
+        """Returns a copy of the buffered entries, oldest first."""
         while True:
             try:
                 return list(self._entries)
-            except RuntimeError:  # the driver has added some meanwhile
+            except RuntimeError:  # the driver modified the deque during the copy
                 continue

@@ -1,4 +1,5 @@
-"""Follows the cluster's configuration and tells the transport which nodes to connect to. The driver owns it."""
+"""Tracks the cluster configuration, keeps the transport connected to its members, and proposes membership changes. The
+driver owns this state."""
 
 from __future__ import annotations
 
@@ -32,12 +33,14 @@ from rocinante.storage.engine import SnapshotStore
 logger = logging.getLogger(__name__)
 
 NAMES_RULES: Final = 3
-"""The first rules whose versions all understand host names as addresses. An older node takes no log entry that has
-one."""
+"""The first cluster version at which all nodes support hostnames as member addresses. Older nodes reject log entries
+that contain one."""
 
 
 class Membership:
-    """See the module. Only the driver's thread may change it; any thread may read `published`."""
+    """Tracks the members of the cluster and their addresses, and validates and proposes membership changes.
+
+    Only the driver's thread may modify it. Any thread may read `published`."""
 
     def __init__(
         self,
@@ -49,24 +52,25 @@ class Membership:
         snapshots: SnapshotStore,
         rules: Callable[[], int] = lambda: NAMES_RULES,
     ) -> None:
-        """`rules`: the number of the rules by which the cluster applies."""
+        """Initializes the member list. `get_cluster_version` returns the current cluster version."""
         self._node_id = node_id
         self._transport = transport
         self._snapshots = snapshots
         self.on_removed: Callable[[], None] = lambda: None
-        """Called when a configuration or a peer says that this node is no member, …"""
+        """A callback for when a configuration or a peer reports that this node is not a member. Runs during a driver
+        iteration."""
         self.on_member: Callable[[], None] = lambda: None
-        """… and when a configuration has it. Both on the driver's thread, in the middle of its turn."""
+        """A callback for when a new configuration includes this node. Runs during a driver iteration."""
         self._rules = rules
         self.described = dict(members)
-        """All nodes that were ever described: by the YAML, a snapshot or a change."""
+        """The name and address of every node ever seen in the YAML file, a snapshot or a membership change."""
         self._config = config
         self.changed_at = 0
-        """Index of the last change that this process has applied."""
+        """The index of the last membership change that this process has applied."""
         self._knowing: set[int] = set()
-        """Peers that have told this node that it is no longer a member."""
+        """The peers that have reported that this node is no longer a member."""
         self._unknown: set[int] = set()
-        """Peers outside the configuration that this node answers all the same (peer_service.py)."""
+        """Peers outside the configuration to which this node still responds (see peer_service.py)."""
         self.published: tuple[tuple[Member, ...], bool] = ((), False)
         self._publish()
 
@@ -75,14 +79,14 @@ class Membership:
         return member.name if member else format_id(identifier)
 
     def is_known(self, identifier: int) -> bool:
-        """Whether it is a member, or a node of the YAML, which may become one."""
-        if identifier in self._config.voters:  # the usual case, tested first because every message asks
+        """Returns whether a node is a member. While the configuration is empty, nodes from the YAML file also count."""
+        if identifier in self._config.voters:  # fast path, because this runs for every message
             return True
         members = self._config.members
         return identifier in members or (not members and identifier in self.described)
 
     def connect(self) -> None:
-        """Connects to every member. A node that waits to be added has none, and only listens."""
+        """Connects to every member. A node that is waiting to be added has no members and only listens."""
         for identifier in self._config.members or self.described:
             if identifier in self.described:
                 self._transport.add(self.described[identifier])
@@ -111,20 +115,21 @@ class Membership:
             self.on_member()
 
     def meet(self, guest: Member) -> None:
-        """Connects to a peer that is ahead of this node and may lead it, though no configuration known here has it."""
+        """Connects to a peer that is not in the local configuration, but is ahead of this node and may be its
+        leader."""
         if guest.id not in self._unknown and guest.id not in self._transport.peers():
             self._unknown.add(guest.id)
             self._transport.add(guest)
-            logger.info("%s (%s) is not known as a member here, but is ahead: answering it", guest.name, guest.endpoint)
+            logger.info("%s (%s) is not in the local configuration, but its log is ahead; accepting its messages", guest.name, guest.endpoint)
 
     def part(self, identifier: int) -> None:
-        """The peer turned out to be no member: disconnects."""
+        """Disconnects from a provisional peer that turned out not to be a member."""
         if identifier in self._unknown:
             self._unknown.discard(identifier)
             self._transport.remove(identifier)
 
     def changed(self, entry: Entry, config: Config) -> dict[int, Member]:
-        """Applies a committed CONFIG entry. Returns the members for snapshots."""
+        """Applies a committed `CONFIG` entry. Returns all known nodes, for inclusion in snapshots."""
         change = decode_change(entry.data)
         before = self._config
         self.changed_at = entry.index
@@ -138,13 +143,12 @@ class Membership:
         return dict(self.described)
 
     def stranger_at(self, peer: int, index: int, commit: int) -> None:
-        """A peer that has applied everything up to `index` says that this node is no member. This node knows the log up
-        to `commit`.
+        """Handles a peer's report that this node is not a member as of log index `index`. `commit` is the local commit
+        index.
 
-        The log gives configurations one order. So if the peer is at least as far, this node was a member and is no
-        longer one; a peer that is behind may not know of this node yet. The leader does not tell a node that it was
-        removed.
-        """
+        The log orders all configurations. If the peer is at least as far along as this node, this node has been
+        removed. A lagging peer may simply not know about this node yet. This check is needed because the leader does
+        not notify a removed node."""
         if index < commit:
             return
         self._knowing.add(peer)
@@ -152,9 +156,10 @@ class Membership:
             self.on_removed()
 
     def others_know(self) -> bool:
-        """Whether a majority of the remaining voters refuse this node, and would do so after a restart. Only then they
-        no longer need its vote. If they restarted before, they could count it in again, and never elect a leader
-        without it."""
+        """Returns whether a majority of the remaining voters have durably recorded this node's removal.
+
+        Only then is its vote no longer needed. A voter that restarted before that point could count this node again,
+        and never elect a leader without it."""
         voters = self._config.voters - {self._node_id}
         return 2 * len(self._knowing & voters) > len(voters) or not voters
 
@@ -164,11 +169,13 @@ class Membership:
         return rows + [f"{self.name_of(i)} (leaving)" for i in sorted(config.voters_outgoing - config.voters)]
 
     def restore(self, meta: SnapshotMeta) -> Restore:
-        """The leader's snapshot is part of the log now: uses its members, and returns what replaces the state. Raises
-        StorageError."""
+        """Adopts the members from a snapshot that the leader sent, and returns the task that restores the state machine
+        from it.
+
+        The snapshot must already be installed in the log. Raises `StorageError` if it cannot be read."""
         file = file_at(self._snapshots, meta.index)
         if file is None:
-            raise StorageError(f"the snapshot of index {meta.index}, which the leader sent, is missing or damaged")
+            raise StorageError(f"the snapshot at index {meta.index} received from the leader is missing or corrupt")
         members, _ = split_snapshot(self._snapshots.read(file, limits.SNAPSHOT_CHUNK_BYTES))
         self.described.update(members)
         self.changed_at = meta.index
@@ -176,29 +183,30 @@ class Membership:
         content = self._snapshots.read(file, limits.SNAPSHOT_CHUNK_BYTES)
         return Restore(meta, content, dict(self.described))
 
-    # --- changes that clients ask for, on the driver's thread
+    # --- membership changes requested by clients (driver's thread)
 
     def propose_add(self, core: Raft, member: Member, *, voter: bool) -> tuple[int, int]:
-        """(index, term) of the entry. Raises RocinanteError."""
-        if core.role is Role.LEADER:  # another node may not have heard yet that a member was removed
+        """Proposes adding a member, and returns the index and term of the entry. Raises `RocinanteError` if the change
+        is rejected."""
+        if core.role is Role.LEADER:  # a follower may not know yet that a member was removed
             if member.id in self._config.members:
-                raise AlreadyExists(f"{member.endpoint} is a member already")
+                raise AlreadyExists(f"{member.endpoint} is already a member")
             if any(known.name == member.name for known in self.published[0]):
-                raise AlreadyExists(f"name: {member.name!r} is taken by another member")
+                raise AlreadyExists(f"name: {member.name!r} is already used by another member")
         if not is_ip(member.address) and self._rules() < NAMES_RULES:
-            raise FailedPrecondition(f"address: {member.address} is a host name, and {self._why_no_names()}")
+            raise FailedPrecondition(f"address: cannot use the hostname {member.address}, because {self._why_no_names()}")
         kind = ChangeKind.ADD_VOTER if voter else ChangeKind.ADD_LEARNER
         return self._propose(core, ConfigChange((Change(kind, member.id),), context=encode_members([member])))
 
     def _why_no_names(self) -> str:
-        """Why the cluster cannot take a member with a host name yet, and what to do."""
+        """Returns why the cluster cannot yet accept a member with a hostname, and what the operator should do."""
         for identifier in sorted(self._config.members - {self._node_id}):
             info, name = self._transport.info(identifier), self.name_of(identifier)
             if info is None or not self._transport.connected(identifier):
-                return f"{name} is not connected, so it may be too old for that: start it, or remove it"
+                return f"{name} is not connected and may not support hostnames: start it or remove it"
             if info.rules < NAMES_RULES:
-                return f"{name} runs {info.version}, which takes only IP addresses: upgrade all nodes first"
-        return "the upgrade of the cluster is just ending: try again in a moment"
+                return f"{name} runs version {info.version}, which supports only IP addresses: upgrade all nodes first"
+        return "the cluster upgrade has not finished yet: try again shortly"
 
     def propose_promote(self, core: Raft, identifier: int) -> tuple[int, int]:
         if identifier not in self._config.members:
@@ -213,14 +221,15 @@ class Membership:
             )
         info = self._transport.info(identifier)
         if info is None:
-            # While the log is short, a node is never far behind. This is the only sign of one that was never started.
+            # While the log is short, even a node that was never started passes the lag check. Only the missing report
+            # reveals it.
             raise FailedPrecondition(
-                f"{self.name_of(identifier)} has not been heard from; promote it once it runs and has caught up"
+                f"{self.name_of(identifier)} has not reported its status yet; promote it once it is running and has caught up"
             )
         if info.recovering:
-            # A new node gives no vote before it has caught up (recovery.py): as a voter it would only make the quorum
-            # larger.
-            raise FailedPrecondition(f"{self.name_of(identifier)} is still catching up; promote it in a moment")
+            # A new node does not vote until it has caught up (see recovery.py), so promoting it now would only increase
+            # the quorum size.
+            raise FailedPrecondition(f"{self.name_of(identifier)} is still catching up; try again shortly")
         return self._propose(core, ConfigChange((Change(ChangeKind.ADD_VOTER, identifier),)))
 
     @staticmethod
@@ -237,11 +246,11 @@ class Membership:
             return core.propose_change(change)
         except ProposalDropped as error:
             if core.role is Role.LEADER:
-                raise Unavailable(f"not now: {error.reason}", leader=core.leader) from error
-            where = f"ask {self.name_of(core.leader)}" if core.leader else "no leader is known"
-            raise Unavailable(f"only the leader changes the membership; {where}", leader=core.leader) from error
+                raise Unavailable(f"cannot change the membership right now: {error.reason}", leader=core.leader) from error
+            where = f"send the request to {self.name_of(core.leader)}" if core.leader else "no leader is known"
+            raise Unavailable(f"only the leader can change the membership; {where}", leader=core.leader) from error
         except InvalidChange as error:
-            # A new leader takes changes once it has applied an entry of its own term.
+            # A new leader accepts changes only after it has applied an entry from its own term.
             if core.log.term(core.log.applied) != core.term:
-                raise Unavailable(f"not now: {error}", leader=core.leader) from error
+                raise Unavailable(f"cannot change the membership right now: {error}", leader=core.leader) from error
             raise FailedPrecondition(str(error)) from error

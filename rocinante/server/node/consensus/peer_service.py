@@ -1,12 +1,12 @@
-"""The methods of `rocinante.v1.Peer`, which the other nodes call. They run on the driver's event loop, and never block.
+"""The server side of the `rocinante.v1.Peer` gRPC service, which other nodes call. Its handlers run on the driver's
+event loop and never block.
 
-The first batch of a stream names its sender and its receiver. A stream from another cluster, for another node id or of
-an incompatible protocol is refused with FAILED_PRECONDITION and counted.
+The first batch of a stream identifies the sender and the receiver. A stream from another cluster, for another node ID
+or with an incompatible protocol version is counted and rejected with FAILED_PRECONDITION.
 
-The messages must keep the limits that this software keeps itself. So a defect of one node, or another version, does not
-spread to every node. A check that fails raises MalformedMessage, which names the field. Then the stream ends with
-INVALID_ARGUMENT, and nothing of the message is used.
-"""
+Incoming messages must respect the same limits as outgoing ones, so that a bug in one node or a different release cannot
+affect the whole cluster. A failed check raises `MalformedPeerMessage`, which names the field. The stream then ends with
+INVALID_ARGUMENT, and the entire message is discarded."""
 
 from __future__ import annotations
 
@@ -53,12 +53,14 @@ logger = logging.getLogger(__name__)
 
 _ROLES: Final = frozenset(role.public for role in Role)
 _UNSAID_RULES_MAX: Final = 3
-"""Nodes up to version 0.3.0 do not say which rules they know. They know rules up to their protocol's number plus one,
-and none after these."""
+"""The highest cluster version assumed for a peer that does not report one.
+
+Releases up to 0.3.0 do not report it. They support cluster versions up to their protocol version plus one, but none
+above this value."""
 
 
 class Receiver:
-    """See the module."""
+    """Receives message streams and snapshots from peers, validates them, and passes them to the driver."""
 
     def __init__(
         self,
@@ -82,52 +84,52 @@ class Receiver:
         self.malformed = 0
 
     def methods(self) -> dict[str, Callable[[AsyncIterator[bytes]], Awaitable[Answer]]]:
-        """The methods by path. Each takes the bytes of many requests, returns one answer, and raises CallFailed."""
+        """Returns the gRPC handlers by method path. Each consumes a stream of serialized requests, and returns one
+        response or raises `CallFailed`."""
         return {EXCHANGE: self._exchange, INSTALL: self._install}
 
     def close(self) -> None:
         self._disk.shutdown(wait=False, cancel_futures=True)
 
-    # --- the sender of a stream
+    # --- peer validation
 
     def greet(self, hello: pb.Hello) -> str:
-        """Returns why this peer is refused, or "" when it is welcome."""
+        """Validates a peer's `Hello` and records the connection. Returns the reason for rejecting the peer, or "" if it
+        is accepted."""
         own, rules = self._identity, self._state.rules.number
         if hello.cluster_id != own.cluster_id:
             return (
-                f"cluster_id: {format_id(hello.cluster_id)} is another cluster, this is {format_id(own.cluster_id)}"
+                f"cluster_id: {format_id(hello.cluster_id)} does not match the local cluster ID {format_id(own.cluster_id)}"
                 f"{f', restored as {own.lineage!r}' if own.lineage else ''}; compare name, datacenter and lineage "
-                "(rocinante status -o json). A node from before a restore is stopped, its data directory is moved "
-                "away, and it starts again"
+                "(rocinante status -o json). If the node predates a restore, stop it, move its data directory "
+                "away, and start it again"
             )
         if hello.to != own.node_id:
-            return f"to: {format_id(hello.to)} is not this node, which is {format_id(own.node_id)}"
+            return f"to: {format_id(hello.to)} does not match the local node ID {format_id(own.node_id)}"
         if not PROTOCOL_VERSION_OLDEST <= hello.protocol_version <= PROTOCOL_VERSION_NEWEST:
             return (
-                f"protocol_version: {hello.protocol_version} is not spoken here, {PROTOCOL_VERSION_OLDEST} to "
-                f"{PROTOCOL_VERSION_NEWEST} are: go from version to version, leaving out none"
+                f"protocol_version: {hello.protocol_version} is outside the supported range {PROTOCOL_VERSION_OLDEST} to {PROTOCOL_VERSION_NEWEST}: upgrade one release at a time, without skipping any"
             )
         if (hello.rules or min(hello.protocol_version + 1, _UNSAID_RULES_MAX)) < rules:
             return (
-                f"protocol_version: {hello.protocol_version} cannot follow this cluster any more, which applies by "
-                f"rules {rules}: install the version of the others"
+                f"protocol_version: {hello.protocol_version} is too old for cluster version {rules}: install the same release as on the other nodes"
             )
         if hello.sender == own.node_id:
-            return "sender: is this node's own id"
+            return "sender: must differ from the receiving node's ID"
         if not self._membership.is_known(hello.sender):
             self._unknown.greet(hello)
         self._transport.greeted(hello.sender)
         return ""
 
     def stranger_at(self, sender: int) -> int:
-        """0: the sender is a member. Otherwise the log index up to which this node has applied the log, by which the
-        sender is no member."""
+        """Returns the local applied index if the sender is known not to be a member as of that index, and otherwise
+        0."""
         if self._membership.is_known(sender) or not self._unknown.is_stranger(sender, self._applied.value):
             return 0
         if self._core.durable.commit < self._membership.changed_at:
-            return 0  # a restart would forget the removal: the removed node would stop, and its vote be needed again
+            return 0  # the removal is not durable yet: after a restart, the removed node's vote would be needed again
         self._membership.part(sender)
-        return max(1, self._applied.value)  # 1, the index with which the cluster began, if nothing was applied yet
+        return max(1, self._applied.value)  # 1 is the bootstrap index, used if nothing has been applied yet
 
     def _check_greeting(self, hello: pb.Hello) -> None:
         if refusal := self.greet(hello):
@@ -136,21 +138,23 @@ class Receiver:
         self._check_member(hello.sender)
 
     def _check_member(self, sender: int) -> None:
-        """Refuse a sender that is not a member. This is checked for each batch: a removed node learns of its removal
-        from the refusal, because nobody sends it the log entry."""
+        """Rejects a sender that is not a member of the cluster.
+
+        The check runs for each batch. A removed node is not sent the entry that removes it, so it learns of its removal
+        from this rejection."""
         if known := self.stranger_at(sender):
             refusal = f"sender: {format_id(sender)} is not a member of this cluster"
             self._note_refusal(sender, refusal)
             raise CallFailed(Status.FAILED_PRECONDITION, refusal, ((METADATA_STRANGER, str(known)),))
 
     def _note_refusal(self, sender: int, refusal: str) -> None:
-        """Count a refusal. A peer that comes again and again with the same fault gets one line in the log."""
+        """Counts and logs the rejection of a peer. Repeated rejections for the same reason are logged only once."""
         self.refused += 1
         if self._refusals.get(sender) != refusal:
             if len(self._refusals) >= peers_bounds.PEER_PROBLEMS_SAID_MAX:
                 self._refusals.clear()
             self._refusals[sender] = refusal
-            logger.warning("refused a peer (id %s): %s", format_id(sender), refusal)
+            logger.warning("rejected peer %s: %s", format_id(sender), refusal)
 
     # --- messages
 
@@ -159,7 +163,7 @@ class Receiver:
             await self._read_batches(requests)
         except (DecodeError, MalformedMessage) as error:
             self.malformed += 1
-            logger.warning("a peer sent what is no message: %s", error)
+            logger.warning("received a malformed message from a peer: %s", error)
             raise CallFailed(Status.INVALID_ARGUMENT, f"PeerBatch: {error}") from None
         return pb.PeerGoodbye()
 
@@ -188,7 +192,8 @@ class Receiver:
             take(raw)
 
     def receive(self, sender: int, messages: Sequence[pb.PeerMessage]) -> None:
-        """Takes messages of a peer. Raises MalformedMessage, which ends the stream."""
+        """Validates a peer's messages and queues them for the driver. Raises `MalformedPeerMessage`, which closes the
+        stream."""
         self._transport.heard(sender)
         if not messages:
             return
@@ -210,8 +215,10 @@ class Receiver:
         self._ingress.put_messages(core, frames)
 
     def receive_decoded(self, sender: int, messages: list[Message]) -> bool:
-        """Takes messages that are decoded already. Returns False for a peer in no known configuration, whose messages
-        must go through `receive`."""
+        """Queues already decoded Raft messages for the driver.
+
+        Returns False if the sender is not in the local configuration. Its messages must then go through
+        `receive_messages`."""
         if not self._membership.is_known(sender):
             return False
         self._transport.heard(sender)
@@ -227,7 +234,7 @@ class Receiver:
             return await self._read_snapshot(requests)
         except (DecodeError, ValueError) as error:
             self.malformed += 1
-            logger.warning("a snapshot from a peer cannot be used: %s", error)
+            logger.warning("received an invalid snapshot from a peer: %s", error)
             raise CallFailed(Status.INVALID_ARGUMENT, f"SnapshotChunk: {error}") from None
 
     async def _read_snapshot(self, requests: AsyncIterator[bytes]) -> pb.SnapshotInstalled:
@@ -240,19 +247,19 @@ class Receiver:
                 if receiver is None:
                     receiver, total = self._begin_snapshot(chunk), chunk.total_bytes
                     if receiver is None:
-                        return pb.SnapshotInstalled(accepted=False, reason="not wanted now")
+                        return pb.SnapshotInstalled(accepted=False, reason="the peer is not accepting this snapshot right now")
                 if chunk.offset != offset:
-                    raise ValueError(f"offset: {chunk.offset} where {offset} was expected")
+                    raise ValueError(f"offset: expected {offset}, got {chunk.offset}")
                 offset += len(chunk.data)
                 if offset > total:
-                    raise ValueError(f"data: more than the {total} bytes announced")
+                    raise ValueError(f"data: exceeds the announced size of {total} bytes")
                 await loop.run_in_executor(self._disk, receiver.write, chunk.data)
             if receiver is None:
-                raise ValueError("empty")
+                raise ValueError("the stream contains no chunks")
             if offset != total:
-                raise ValueError(f"total_bytes: {total} announced, {offset} came")
+                raise ValueError(f"total_bytes: expected {total} bytes, received {offset}")
             finished, receiver = receiver, None
-            # This goes on even if the stream breaks now. A snapshot that is neither finished nor aborted would block
+            # Complete this even if the stream breaks now. A snapshot that is neither finished nor aborted would block
             # all later ones.
             await asyncio.shield(loop.run_in_executor(self._disk, finished.finish))
             return pb.SnapshotInstalled(accepted=True)
@@ -274,12 +281,12 @@ class Receiver:
     def receive_snapshot(
         self, sender: int, term: int, meta: SnapshotMeta, total_bytes: int, digest: bytes
     ) -> IncomingSnapshot | None:
-        """Begins to receive a snapshot. None: it is not wanted now, because another one is on its way or this one is
-        old."""
+        """Starts receiving a snapshot. Returns None if the snapshot is stale, another one is being received, or this
+        node has a log conflict."""
         message = Message(MessageType.SNAPSHOT, self._identity.node_id, sender, term, snapshot=meta)
         if meta.index <= self._applied.value:
-            # The leader does not know how far this node is, and the core will tell it. Without an answer, it would send
-            # the same snapshot again.
+            # The leader does not know this node's progress, so let the core respond. Without a response, the leader
+            # would resend the same snapshot.
             self._ingress.put_messages([message], [])
             return None
         with self._lock:
@@ -299,15 +306,16 @@ class Receiver:
 
 
 def _check_sender(message: Message, sender: int) -> None:
-    """Raises MalformedMessage if a peer sends a message in the name of another node."""
+    """Raises `MalformedPeerMessage` if a message's sender differs from the peer that opened the stream."""
     if message.sender != sender:
-        raise MalformedMessage(f"sender: {format_id(message.sender)} on the stream of {format_id(sender)}")
+        raise MalformedMessage(f"sender: {format_id(message.sender)} does not match the stream's sender {format_id(sender)}")
 
 
 class IncomingSnapshot:
-    """Writes the chunks of a snapshot to a file, and tells the core once that is durable. One worker thread calls the
-    methods, in order. If the disk fails, the node ends. If there is only no room or no file descriptor, `write` and
-    `finish` raise StorageError, and the leader sends the snapshot again."""
+    """Writes the chunks of an incoming snapshot to a file, and notifies the Raft core once the file is durable.
+
+    A single worker thread calls the methods in order. A disk failure terminates the node. If the node is only out of
+    disk space or file descriptors, `write` and `finish` raise `StorageError`, and the leader resends the snapshot."""
 
     def __init__(
         self, receiver: Receiver, store: SnapshotStore, meta: SnapshotMeta, digest: bytes, message: Message
@@ -332,7 +340,7 @@ class IncomingSnapshot:
     def finish(self) -> None:
         if self._sink is None:
             self._receiver.snapshot_ended(None)
-            raise ValueError("data: a snapshot without content")
+            raise ValueError("data: the snapshot is empty")
         try:
             self._check.end()
             self._sink.finish(self._digest)
@@ -346,10 +354,10 @@ class IncomingSnapshot:
         self._receiver.snapshot_ended(self._message)
 
     def _refuse(self, error: StorageError) -> NoReturn:
-        """Ends the node if the disk has failed. Otherwise raises the error."""
+        """Re-raises a transient storage error, and terminates the node on any other."""
         if not is_passing(error):
             die(error)
-        logger.error("the leader's snapshot %d cannot be stored now: %s", self._meta.index, error)
+        logger.error("cannot store snapshot %d from the leader right now: %s", self._meta.index, error)
         raise error
 
     def abort(self) -> None:
@@ -359,13 +367,14 @@ class IncomingSnapshot:
 
 
 def check_frame(frame: pb.PeerMessage) -> None:
-    """Checks forwarded requests, refusals, and node information. All other messages have no limits, and pass."""
+    """Validates forwarded requests, rejections and node information against their limits. Other message types have no
+    limits."""
     kind = frame.WhichOneof("message")
     if kind == "forward":
         _check_forward(frame.forward)
     elif kind == "info":
         if frame.info.role not in _ROLES:
-            raise MalformedMessage(f"info.role: {frame.info.role[:40]!r} is not a role")
+            raise MalformedMessage(f"info.role: unknown role {frame.info.role[:40]!r}")
         _check_text("info.version", frame.info.version)
     elif kind == "dropped":
         _check_text("dropped.reason", frame.dropped.reason)
@@ -374,58 +383,59 @@ def check_frame(frame: pb.PeerMessage) -> None:
 
 
 def check_changes(message: Message) -> None:
-    """Checks the members that membership changes describe. `decode_message` has checked already that each change can be
-    read."""
+    """Validates the member descriptions in a message's membership changes. `decode_message` has already checked that
+    each change can be decoded."""
     for entry in message.entries:
         if entry.kind is not EntryKind.CONFIG or not (context := decode_change(entry.data).context):
             continue
         try:
             decode_members(context)
         except ValueError as error:
-            raise MalformedMessage(f"entries: the members in the change at {entry.index}: {error}") from None
+            raise MalformedMessage(f"entries: invalid members in the membership change at index {entry.index}: {error}") from None
 
 
 def _check_forward(forward: pb.Forward) -> None:
-    """Checks a forwarded request. It becomes one log entry, which must fit a message to a peer. A larger entry would
-    stop the cluster for good."""
+    """Validates the number and size of the commands in a forwarded request.
+
+    The request becomes one log entry, which must fit in a peer message. A larger entry would block the cluster
+    permanently."""
     commands = forward.commands
     if not 1 <= len(commands) <= bounds.ENTRY_COMMANDS_MAX:
-        raise MalformedMessage(f"forward.commands: {len(commands)}; expected 1 to {bounds.ENTRY_COMMANDS_MAX}")
+        raise MalformedMessage(f"forward.commands: got {len(commands)} commands, expected 1 to {bounds.ENTRY_COMMANDS_MAX}")
     sizes = [len(each) for each in commands]
     if min(sizes) < command.HEADER_BYTES:
-        raise MalformedMessage(f"forward.commands: {min(sizes)} bytes are no command")
+        raise MalformedMessage(f"forward.commands: {min(sizes)} bytes is too short for a command")
     most = bounds.COMMAND_BYTES_MAX if len(sizes) == 1 else bounds.ENTRY_BYTES_MAX
     if sum(sizes) > most:
-        raise MalformedMessage(f"forward.commands: {sum(sizes)} bytes; at most {most}")
+        raise MalformedMessage(f"forward.commands: {sum(sizes)} bytes exceed the limit of {most}")
 
 
 def _check_text(field: str, text: str) -> None:
     if len(text) > bounds.PEER_TEXT_CHARACTERS_MAX:
-        raise MalformedMessage(f"{field}: {len(text)} characters; at most {bounds.PEER_TEXT_CHARACTERS_MAX}")
+        raise MalformedMessage(f"{field}: {len(text)} characters exceed the limit of {bounds.PEER_TEXT_CHARACTERS_MAX}")
 
 
 class UnknownPeers:
-    """Peers that are in no configuration that this node knows. Either this node has not applied their addition yet, or
+    """Tracks peers that are not in the local configuration, either because their addition is not yet applied or because
     they were removed.
 
-    Raft needs the former: a node takes entries from a leader, and gives votes to candidates, that are not in its own
-    latest configuration (dissertation, section 4.1). Otherwise a voter that was away while another one was added could
-    never follow that one. So an unknown peer is served as long as its log may be ahead of this node's. Once this node
-    has applied as much, the peer is told that it was removed: the log gives configurations one order.
+    Raft requires a node to accept entries from leaders and grant votes to candidates outside its latest configuration
+    (dissertation, section 4.1). Otherwise a voter that was offline while another voter was added could never follow the
+    new one. An unknown peer is therefore served as long as its log may be ahead of the local log. Once this node has
+    applied up to the peer's commit index, the peer is told that it was removed. This is safe because the log orders all
+    configurations.
 
-    For the driver's thread only.
-    """
+    Used only on the driver's thread."""
 
     def __init__(self) -> None:
         self._members: dict[int, Member] = {}
         self._commits: dict[int, int] = {}
-        """The highest commit index that each sender has reported on its present stream."""
+        """The highest commit index that each sender has reported on its current stream."""
 
     def greet(self, hello: pb.Hello) -> None:
-        """Remembers a peer's address, if it fits the peer's id.
+        """Records an unknown peer's address if it matches the peer's ID.
 
-        An older commit index of the peer is forgotten: it connects again to report a new one.
-        """
+        The peer's previous commit index is discarded, because it reports a new one after reconnecting."""
         self._commits.pop(hello.sender, None)
         try:
             fits = bool(hello.address) and server_id(hello.address, hello.port) == hello.sender
@@ -439,21 +449,23 @@ class UnknownPeers:
                 self._commits.pop(gone, None)
 
     def heard(self, sender: int, frames: Iterable[pb.PeerMessage]) -> None:
-        """Takes the peer's commit index from its messages."""
+        """Updates an unknown peer's commit index from its messages."""
         if sender not in self._members:
             return
         for frame in frames:
             kind = frame.WhichOneof("message")
             if kind == "raft" and frame.raft.type != MessageType.APPEND:
-                continue  # the leader's heartbeats name no higher commit index than this node has
+                continue  # a heartbeat's commit index is capped at this node's match index
             commit = frame.info.commit if kind == "info" else frame.raft.commit if kind == "raft" else 0
             if commit > self._commits.get(sender, 0):
                 self._commits[sender] = commit
 
     def ahead(self, sender: int, applied: int) -> Member | None:
-        """The peer's address if its log is ahead of this node's: it may be a member that this node will hear of."""
+        """Returns an unknown peer's address if its commit index is ahead of `applied`, and otherwise None. Such a peer
+        may be a newly added member."""
         return self._members.get(sender) if self._commits.get(sender, 0) > applied else None
 
     def is_stranger(self, sender: int, applied: int) -> bool:
-        """Whether the peer is in no configuration up to `applied`, and knows of no later entry."""
+        """Returns whether an unknown peer is certainly not a member: it has no valid address, or its commit index is
+        not ahead of `applied`."""
         return sender not in self._members or 0 < self._commits.get(sender, 0) <= applied

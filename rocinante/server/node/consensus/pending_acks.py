@@ -1,12 +1,11 @@
-"""Decides when an answer may go out: only once everything that it promises is on this node's disk.
+"""Holds back Raft responses until the state that they acknowledge is durable on the local disk.
 
-The disk thread writes the Readys of the core in order, and reports each (`written`). Answers to a leader are prepared
-while the disk writes, and the disk thread sends them itself, because waking the driver would take longer. The driver
-sends all other messages that had to wait, in its next turn.
+The WAL writer persists Readys in order and reports them through `on_written`. Acknowledgments to the leader are
+prepared during the write, and the WAL writer sends them itself because waking the driver would take longer. The driver
+sends all other held messages in its next iteration.
 
-PURE: no thread, disk or connection. The driver and the disk thread both use it, without a lock: each field is changed
-by one of them only, or by an operation that the interpreter does not divide.
-"""
+This module performs no I/O and starts no threads. The driver and the WAL writer share its state without a lock, because
+each field is either written by only one of them or updated by an operation that is atomic under the GIL."""
 
 from __future__ import annotations
 
@@ -16,33 +15,34 @@ from collections.abc import Callable, Iterator
 from rocinante.raft.types import Message, Ready
 
 Send = Callable[[], bool]
-"""Sends a message that was prepared. Returns False if the connection does not take it now."""
+"""A callback that sends a prepared message. It returns False if the connection cannot accept the message right now."""
 
 
 class Answers:
-    """See the module."""
+    """Tracks the Readys that are being written to the WAL, and the acknowledgments to send once they are durable."""
 
     def __init__(self) -> None:
         self.awaited = 0
-        """The Readys on their way to the disk, as far as the driver knows."""
+        """The number of Readys submitted to the WAL writer whose completion the driver has not yet processed."""
         self._written: deque[list[Ready]] = deque()
-        """Readys that the disk thread has reported since the driver's last turn."""
+        """The Readys that the WAL writer has completed since the driver's last iteration."""
         self._prepared: dict[int, list[Send]] = {}
-        """Answers that the disk thread sends, by the number of the Ready that must be durable first."""
+        """Acknowledgments for the WAL writer to send, keyed by the number of the Ready that must be durable first."""
         self._has_unsent = False
-        """Whether the reported Readys have messages that the disk thread has not sent."""
+        """Whether the completed Readys contain messages that the WAL writer has not sent."""
         self._wakes_for_unsent = True
         self._wakes_for_all = False
 
     # --- on the driver's thread
 
     def await_disk(self) -> None:
-        """A Ready is on its way to the disk."""
+        """Records that a Ready was submitted to the WAL writer."""
         self.awaited += 1
 
     def prepare(self, ready: Ready, prepare: Callable[[Message], Send | None]) -> None:
-        """Prepares the messages of a Ready for the disk thread, if that can send all of them. If it has written the
-        Ready already, the driver sends them."""
+        """Prepares a Ready's held messages for sending by the WAL writer, provided that all of them can be prepared.
+
+        If the write has already completed, the driver sends the messages instead."""
         sends: list[Send] = []
         for message in ready.messages_after_persist:
             if (send := prepare(message)) is None:
@@ -53,35 +53,37 @@ class Answers:
 
     @property
     def has_written(self) -> bool:
-        """Whether the disk thread has reported something since the last `take`."""
+        """Whether the WAL writer has completed any writes since the last `take_completed`."""
         return bool(self._written)
 
     def take(self) -> Iterator[Ready]:
-        """The Readys that are durable now, in order. `messages_after_persist` has only messages that the driver still
-        has to send."""
+        """Yields the Readys that have become durable, in order. Their `messages_after_persist` contain only the
+        messages that the driver still has to send."""
         self._has_unsent = False
         while self._written:
             for ready in self._written.popleft():
                 self.awaited -= 1
-                self._prepared.pop(ready.number, None)  # they were prepared too late
+                self._prepared.pop(ready.number, None)  # discard acknowledgments that were prepared too late
                 yield ready
 
     def rest(self, *, needs_unsent: bool, needs_all: bool) -> bool:
-        """Called at the end of a turn. The driver needs another one as soon as the disk has written something with
-        messages to send (`needs_unsent`), or anything (`needs_all`). Otherwise the next turn is early enough, which the
-        peers' answers or a tick will bring. Returns whether it needs one now."""
+        """Sets which completed writes must wake the driver, and returns whether it needs another iteration right away.
+
+        The driver calls this at the end of an iteration. `on_unsent` wakes it for writes that leave messages to send,
+        and `on_any_write` wakes it for every write. Other writes can wait for the next peer response or tick."""
         self._wakes_for_unsent = needs_unsent and self.awaited > 0
         self._wakes_for_all = needs_all and self.awaited > 0
         return bool(self._written) and self._must_wake
 
-    # --- on the disk thread
+    # --- on the WAL writer's thread
 
     def written(self, readys: list[Ready]) -> bool:
-        """These Readys are durable. Sends the prepared answers, and returns whether the driver has to take a turn."""
+        """Sends the prepared acknowledgments for Readys that are now durable. Returns whether the driver must be
+        woken."""
         were_sent = [self._send(ready) for ready in readys]
         self._written.append(readys)
         if not all(were_sent):
-            self._has_unsent = True  # after the append, because the driver clears it first
+            self._has_unsent = True  # must follow the append, because the driver clears the flag before it reads the queue
         return self._must_wake
 
     def _send(self, ready: Ready) -> bool:

@@ -1,18 +1,17 @@
-"""Keeps a node that lost its data from voting too early.
+"""Prevents a node that lost its data from voting until it is safe.
 
-A voter that lost its data directory has forgotten its votes and the entries that it acknowledged. If it voted at once,
-an entry that it once helped to commit could be lost. The node itself cannot tell this case from its very first start.
-So every node that starts without data gives no vote, and does not campaign, until one of these holds:
+A voter that lost its data directory has forgotten its votes and the entries that it acknowledged. If it voted
+immediately, an entry that it helped to commit could be lost. A node cannot distinguish this case from its first start,
+so every node that starts without data neither votes nor campaigns until one of these conditions holds:
 
-- *new cluster*: a majority of the configured voters, with this node, is new. A new voter has only the data with which
-  the cluster began: nothing, or the snapshot from which it was restored;
-- *caught up*: it has heard from n // 2 + 1 other nodes, so that one of them was in every quorum in which it may have
-  voted. Its own term is at least the highest of theirs. It has applied everything that was committed, and everything
-  that the leader had in its log when it asked, because an earlier acknowledgement may still reach the leader and commit
-  an entry. Then it has everything again that it ever acknowledged, and it does not vote twice in any term.
+- New cluster: a majority of the configured voters, including this node, are new. A new voter has only the cluster's
+  initial data, which is either empty or the snapshot from which the cluster was restored.
+- Caught up: the node has reports from n // 2 + 1 other nodes, which intersect every quorum in which it may have voted.
+  Its term is at least the highest of their terms. It has applied all committed entries, and all entries that the leader
+  reported in its log, because an earlier acknowledgment may still reach the leader and commit one of them. The node
+  then has every entry that it ever acknowledged, and cannot vote twice in any term.
 
-Until then it takes entries and acknowledges them like any other node. The state survives a restart as a marker file.
-"""
+Until then, the node accepts and acknowledges entries as usual. A marker file preserves this state across restarts."""
 
 from __future__ import annotations
 
@@ -34,15 +33,14 @@ logger = logging.getLogger(__name__)
 _ASKS_FOR_A_VOTE = frozenset({MessageType.VOTE, MessageType.PRE_VOTE, MessageType.TIMEOUT_NOW})
 
 BOOTSTRAP_INDEX = 1
-"""Every new cluster starts from the same snapshot, at this index and term. It has only the members."""
+"""The index and term of the initial snapshot of every new cluster. That snapshot contains only the members."""
 CATCHING_UP: Final = "CATCHING-UP"
 """The name of the marker file in a data directory."""
 _BASE: Final = re.compile(r"^begun from (\d+) of term (\d+)$", re.MULTILINE)
 
 
 class Marker:
-    """A file that says that the node of this directory has not caught up yet. So the node knows it even after a
-    restart."""
+    """A marker file that records that the node has not caught up yet, so that this state survives a restart."""
 
     def __init__(self, path: Path | None) -> None:
         self._path = path
@@ -51,20 +49,21 @@ class Marker:
         return self._path is not None and self._path.exists()
 
     def set(self, base: tuple[int, int] = (BOOTSTRAP_INDEX, BOOTSTRAP_INDEX)) -> None:
-        """Writes the marker. `base` is the index and term of the snapshot with which the cluster began."""
+        """Writes the marker file. `base` is the index and term of the cluster's initial snapshot."""
         if self._path is not None:
             why = "this node started without data and has not caught up with its cluster yet"
             write_whole(self._path, f"{why}\nbegun from {base[0]} of term {base[1]}\n".encode())
 
     def base(self) -> tuple[int, int]:
-        """The `base` that the marker has."""
+        """Returns the index and term of the initial snapshot recorded in the marker, or the bootstrap values if there
+        are none."""
         if self._path is None or not self._path.exists():
             return BOOTSTRAP_INDEX, BOOTSTRAP_INDEX
         found = _BASE.search(self._path.read_text(errors="replace"))
         return (int(found[1]), int(found[2])) if found else (BOOTSTRAP_INDEX, BOOTSTRAP_INDEX)
 
     def clear(self) -> None:
-        """Raises StorageError."""
+        """Durably deletes the marker file if it exists. Raises `StorageError` on failure."""
         if self._path is None:
             return
         try:
@@ -76,7 +75,8 @@ class Marker:
 
 
 class Recovery:
-    """See the module. Only the driver uses it."""
+    """Withholds the votes of a node that started without data until it has caught up. Used only on the driver's
+    thread."""
 
     def __init__(
         self,
@@ -95,18 +95,17 @@ class Recovery:
         self.active = active
         self._target = 0
         self._adopted_term = 0
-        """The term whose vote was adopted but may not be durable yet; 0 otherwise."""
+        """The term in which a vote for the leader was recorded but may not be durable yet, or 0."""
         self.withheld = 0
         core.abstains = active
         if active:
             self._check()
 
     def admits(self, message: Message) -> bool:
-        """Returns False for a request for a vote, which this node must not give yet.
+        """Returns whether a message may be passed to the core. Election messages are dropped during recovery.
 
-        It also limits the commit index of a heartbeat to the end of this node's log. A leader that has not heard of the
-        loss may send an index that this node acknowledged before, and the core would stop the node because of it.
-        """
+        It also caps a heartbeat's commit index at the end of the local log. A leader that is unaware of the data loss
+        may send an index that this node acknowledged earlier, and the core would treat that as fatal."""
         if not self.active:
             return True
         if message.type in _ASKS_FOR_A_VOTE:
@@ -117,7 +116,7 @@ class Recovery:
         return True
 
     def heard(self, sender: int, info: pb.NodeInfo) -> None:
-        """Takes the node information of a peer."""
+        """Records a peer's status report and checks whether recovery is complete."""
         if not self.active:
             return
         known = self._infos.setdefault(sender, info)
@@ -126,12 +125,13 @@ class Recovery:
         self._check()
 
     def check(self) -> None:
-        """Called now and then, and when the core has made progress."""
+        """Checks whether recovery is complete and the marker can be removed. Runs periodically and whenever the core
+        makes progress."""
         if self.active:
             self._check()
         elif self._adopted_term:
-            # The marker is removed only once the adopted vote is on the disk. A restart before that must not believe
-            # that this node remembers its votes.
+            # Remove the marker only after the vote for the leader is durable. A node that restarts before then must not
+            # assume that it remembers its votes.
             durable = self._core.durable
             if durable.term > self._adopted_term or (durable.term == self._adopted_term and durable.vote):
                 self._adopted_term = 0
@@ -147,7 +147,7 @@ class Recovery:
         majority = len(voters) // 2 + 1
         if is_voter and len(fresh) == len(others) and len(fresh) + 1 >= majority:
             if self._core.log.last_index <= self._base_index:
-                self._done("a majority of the voters is new: this is a new cluster")
+                self._done("a majority of the voters are new, so this is a new cluster")
             return
         core = self._core
         enough = bool(voters) and len(others) >= min(majority, len(voters - {core.id}))
@@ -165,10 +165,10 @@ class Recovery:
         self.active = self._core.abstains = False
         if not self._adopted_term:
             self._marker.clear()
-        logger.info("this node started without data; it votes from now on: %s", why)
+        logger.info("this node started without data and can now vote: %s", why)
         self._on_done()
 
     @property
     def reason(self) -> str:
-        """The reason for withholding votes, for people; "" if the node votes."""
-        return f"{Alarm.CATCHING_UP}: takes entries, gives no vote before it has caught up" if self.active else ""
+        """A human-readable reason why votes are withheld, or "" if the node votes."""
+        return f"{Alarm.CATCHING_UP}: the node accepts entries but does not vote until it has caught up" if self.active else ""

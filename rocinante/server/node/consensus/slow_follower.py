@@ -1,14 +1,15 @@
-"""Notices that the peers that got new entries first are slow.
+"""Detects when the followers that receive new entries first are slow to acknowledge them.
 
-A leader sends small entries to as many peers as a quorum needs (`RaftOptions.max_late_bytes`). One of these may have a
-slow disk at that moment, share its processor, or have stopped. So the driver waits for a few times as long as such
-entries usually take. Then everybody gets them. If that happens often, everybody also gets each new one at once, for a
-second. A few slow answers are no reason for that, because other work on the host may cause them for a moment. The
-followers would write at the same time as the leader, and all of them would take longer.
+A leader sends small entries to only as many peers as a quorum needs (`RaftOptions.max_late_bytes`). One of these
+preferred peers may have a slow disk, be short of CPU, or have stopped. The driver therefore waits a small multiple of
+the average commit latency, and then sends the entries to all peers.
 
-Waits that ended only because everybody got the entry do not count as usual. Otherwise a follower with a slow disk, at
-which clients wait, would little by little make all writes as slow as its disk.
-"""
+If this happens often, all peers receive every new entry immediately for one second. A few slow responses do not trigger
+this, because other load on the host can cause them briefly. The followers would then write at the same time as the
+leader, which would slow down all of them.
+
+Commits that completed only after the fallback are excluded from the average. Otherwise a follower with a slow disk and
+waiting clients would gradually make all writes as slow as its disk."""
 
 from __future__ import annotations
 
@@ -21,17 +22,18 @@ from rocinante.server.node import bounds
 
 _LEAST_S: Final = 0.002
 _TIMES: Final = 3
-"""How many times as long as usual the driver waits, but never longer than a tick."""
+"""The timeout for the preferred peers, as a multiple of the average commit latency. It is capped at one tick."""
 _SELDOM: Final = 16
-"""So many answers in time make up for a late one."""
+"""The number of timely responses that cancel out one late response."""
 _LATE_MAX: Final = 5
-"""The first peers are slow if so many answers were late, and nothing has made up for them."""
+"""The number of late responses, not canceled out by timely ones, at which the preferred peers are considered slow."""
 _SHARE: Final = 8
-"""Each time counts for one part in this many of the usual time."""
+"""The divisor for the moving average of the commit latency. Each new sample has a weight of one over this value."""
 
 
 class Patience:
-    """Only the driver uses it, on its thread."""
+    """Sends deferred entries to all peers when the preferred followers are slow to acknowledge them. Used only on the
+    driver's thread."""
 
     def __init__(
         self,
@@ -41,24 +43,28 @@ class Patience:
         later: Callable[[float, Callable[[], None]], None],
         turn: Callable[[], None],
     ) -> None:
-        """`later` calls a function after some seconds, and `turn` takes a turn of the driver."""
+        """Stores the callbacks. `call_later` schedules a function after a delay in seconds, and `run_iteration` runs
+        one iteration of the driver."""
         self._core, self._tick_s, self._clock = core, tick_s, clock
         self._later, self._turn = later, turn
         self._index = 0
-        """The entry that is waited for; 0: none."""
+        """The index of the entry whose commit is being timed, or 0."""
         self._began_s = 0.0
         self._term = 0
-        """The term in which the wait began."""
+        """The term in which the measurement started."""
         self._is_sparing = False
-        """Whether peers were not sent the entry, and may be sent it earlier than at the next tick."""
+        """Whether the awaited entry was deferred for some peers, and may have to be sent to them before the next
+        tick."""
         self._was_hastened = False
         self._late = 0
-        """The late answers of the first peers, each as _SELDOM, less the answers that came in time since."""
+        """A score that rises by `_LATE_PENALTY` for each late response from the preferred peers, and falls by one for
+        each timely response."""
         self._usual_s = 0.0
         self._has_timer = False
 
     def look(self, now: float) -> None:
-        """Called at the end of each turn of a leader."""
+        """Updates the average commit latency and starts timing the next uncommitted entry. Runs at the end of each
+        driver iteration on the leader."""
         core, log = self._core, self._core.log
         if self._index and (log.commit >= self._index or core.term != self._term):
             if core.term == self._term and not self._was_hastened:
@@ -69,7 +75,7 @@ class Patience:
         if self._index or log.commit >= log.last_index:
             return
         self._is_sparing = core.behaviour.spares_peers
-        if self._is_sparing or log.uncommitted_bytes <= bounds.LATE_BYTES_MAX:  # larger ones take longer
+        if self._is_sparing or log.uncommitted_bytes <= bounds.LATE_BYTES_MAX:  # larger entries would skew the average
             self._index, self._term, self._began_s, self._was_hastened = log.last_index, core.term, now, False
             if self._is_sparing and not self._has_timer:
                 self._set_timer(self._limit_s)
@@ -83,7 +89,10 @@ class Patience:
         self._later(delay_s, self._on_timer)
 
     def _on_timer(self) -> None:
-        """The timer is not cancelled when an entry is committed, because the next entry mostly follows soon."""
+        """Sends the deferred entries to all peers if the awaited entry is overdue, and otherwise restarts the timer as
+        needed.
+
+        The timer is not canceled on commit, because the next entry usually follows soon."""
         self._has_timer = False
         if self._core.role is not Role.LEADER:
             self._index = 0

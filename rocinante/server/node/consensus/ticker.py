@@ -1,9 +1,8 @@
-"""Raft's clock. It counts the core's ticks, and wakes the driver only for ticks that matter.
+"""The tick source for the Raft core. It wakes the driver only for ticks that have an effect.
 
-The core says how many of its next ticks are *quiet*, which means that they change nothing. The driver sleeps through
-them. Its next turn counts them *before* it takes the messages that arrived meanwhile, because a leader that is heard
-now was not heard some ticks ago.
-"""
+The core reports how many of its upcoming ticks are idle, and the driver sleeps through them. The next iteration counts
+these ticks before it processes the messages that arrived during the sleep. Otherwise the ticks would be counted as time
+since the latest leader contact."""
 
 from __future__ import annotations
 
@@ -18,28 +17,28 @@ from rocinante.raft.options import RaftOptions, RotationMode
 from rocinante.server.node import bounds
 
 _QUIET_S_MAX: Final = 0.5
-"""The driver takes a turn at least this often, because others check whether it still does."""
+"""The maximum time between driver iterations. Liveness checks rely on the driver running at least this often."""
 
 
 class Ticker:
-    """The ticks of one driver. Only the driver uses it, on its thread."""
+    """Converts elapsed time into Raft ticks and schedules the driver's wakeups. Used only on the driver's thread."""
 
     def __init__(self, core: Raft, tick_s: float, clock: Callable[[], float]) -> None:
         self._core = core
         self._tick_s = tick_s
         self.clock = clock
-        """Returns seconds."""
+        """Returns the current time in seconds."""
         self.next_tick = clock() + tick_s
         self.skipped = 0
         self._quiet = 0
-        """The number of quiet ticks from `next_tick` on."""
+        """The number of idle ticks, starting at `next_tick_at`."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._turn: Callable[[], None]
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = 0.0
 
     def start(self, loop: asyncio.AbstractEventLoop, turn: Callable[[], None]) -> None:
-        """Begins to call `turn` whenever a tick is due."""
+        """Starts calling `run_iteration` whenever a tick is due."""
         self._loop, self._turn = loop, turn
         self.next_tick = self.clock() + self._tick_s
         self._set_timer()
@@ -50,7 +49,7 @@ class Ticker:
             self._timer.cancel()
 
     def count_quiet(self, now: float) -> None:
-        """Counts the quiet ticks that have passed."""
+        """Advances the core by the idle ticks that have elapsed."""
         if not self._quiet:
             return
         passed = min(self._quiet, self._passed(now))
@@ -59,8 +58,9 @@ class Ticker:
         self._core.rest(passed)
 
     def count(self, now: float) -> bool:
-        """Counts all ticks that are due, but only a limited number after the process stood still (SIGSTOP, a suspended
-        host). Returns whether there were any."""
+        """Runs all ticks that are due, and returns whether there were any.
+
+        The number of ticks is capped after a pause of the process, such as SIGSTOP or a host suspend."""
         if now < self.next_tick:
             return False
         due = self._passed(now)
@@ -78,9 +78,10 @@ class Ticker:
         return int((now - self.next_tick) / self._tick_s) + 1 if now >= self.next_tick else 0
 
     def sleep(self, *, is_idle: bool) -> None:
-        """Called at the end of a turn. `is_idle` says whether only the core waits for a tick."""
+        """Schedules the driver's next wakeup at the end of an iteration. If `is_idle` is true, the driver has no other
+        pending work and sleeps through idle ticks."""
         self._quiet = min(self._core.quiet_ticks, int(_QUIET_S_MAX / self._tick_s)) if is_idle else 0
-        if self._timer is None or self._timer_due > self.next_tick:  # otherwise the timer comes early enough
+        if self._timer is None or self._timer_due > self.next_tick:  # otherwise the existing timer fires early enough
             self._set_timer()
 
     @property
@@ -90,24 +91,24 @@ class Ticker:
     def _set_timer(self) -> None:
         due = self._due
         if self._loop is None or (self._timer is not None and self._timer_due <= due):
-            return  # the timer will check again
+            return  # the existing timer fires first and reschedules itself
         if self._timer is not None:
             self._timer.cancel()
         self._timer_due = due
-        # The loop counts whole milliseconds, and would wake the driver too early without one more.
+        # The event loop has millisecond resolution, so add one millisecond to avoid waking the driver too early.
         delay_s = max(0, ceil((due - self.clock()) * 1000)) / 1000 + 0.001
         self._timer = self._loop.call_later(delay_s, self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None
-        if self.clock() < self._due:  # messages have postponed the tick
+        if self.clock() < self._due:  # incoming messages have postponed the wakeup
             self._set_timer()
         else:
             self._turn()
 
 
 def core_options(config: ClusterConfig) -> RaftOptions:
-    """The core's options."""
+    """Builds the options of the Raft core from the cluster configuration."""
     timers, rotation = config.timers, config.rotation
 
     def ticks(milliseconds: int) -> int:
