@@ -1,13 +1,12 @@
-"""What a process has to know before it is a node: which controller of the YAML it is, and to which cluster it belongs.
+"""Startup discovery: determines which configured node this process is, and which cluster it belongs to.
 
-It waits for the first if need be: a host name may give no address of this host yet, because the network, the resolver
-or the name's own record is late. Later the name may lead to another address.
+Identifying the node may require waiting, because its hostname may not resolve to a local address until the network, the
+resolver or the DNS record is ready. The name may also resolve to a different address later.
 
-A restored cluster has an id of its own. It is made of the YAML's name and datacenter, and of a word that the operator
-gave (`lineage`, identity.py); the restore wrote it into the data directories. A node without data, new or wiped, asks
-the other nodes of its YAML for it before it makes its directory. It then waits for the leader's snapshot, because a
-restored cluster began with data.
-"""
+A restored cluster has its own ID, derived from the cluster name and datacenter in the YAML and from a label chosen by
+the operator (`lineage`, see identity.py). The restore writes it to the data directories. A node without data, whether
+new or wiped, queries the other configured nodes for the lineage before it creates its directory. It then waits for the
+leader's snapshot, because a restored cluster does not start empty."""
 
 from __future__ import annotations
 
@@ -45,10 +44,11 @@ logger = logging.getLogger(__name__)
 def claim_patiently(
     config: ClusterConfig, name: str | None, listen: tuple[str, ...] = (), tls: Tls | None = None
 ) -> Claim:
-    """As `claim`. Raises ClaimError only for reasons that do not pass. SIGTERM and SIGINT end the process.
+    """Claims a configured node for this process like `claim`, retrying on transient errors. Raises `ClaimError` only
+    for permanent ones. SIGTERM and SIGINT exit the process.
 
-    Meanwhile probes get an answer, where it is known which controller this is: at the addresses of `listen`, otherwise
-    at the host's main address."""
+    While it waits, health probes are served if it is known which node this is: on the `listen` addresses, or else on
+    the host's primary address."""
     notifier = Notifier()
     own = config.controller(name) if name else config.controllers[0] if len(config.controllers) == 1 else None
     hosts = listen or (own.listen if own else ())
@@ -62,7 +62,7 @@ def claim_patiently(
                     raise
                 if str(error) != early.why:
                     early.why = str(error)
-                    logger.warning("not ready, and waiting: %s", error)
+                    logger.warning("not ready, retrying: %s", error)
                 if own is not None:
                     early.open(_others_at(config, own))
                 notifier.status(f"not ready: {error}")
@@ -73,35 +73,37 @@ def claim_patiently(
 
 
 def _others_at(config: ClusterConfig, own: Controller) -> set[str]:
-    """The addresses at which other nodes have the same REST port. They may run on this host."""
+    """Returns the addresses of the other nodes that use the same REST port and may run on this host."""
     others = [each for each in config.controllers if each is not own and each.rest == own.rest]
-    # A later answer serves the next look.
+    # A lookup that completes after the timeout is used by the next attempt.
     looked = RESOLVER.resolve_all((each.address for each in others if not is_ip(each.address)), bounds.ADDRESS_WAIT_S)
     known = [gives for gives in looked.values() if not isinstance(gives, OSError)]
     return {each.address for each in others}.union(*known, *(each.listen for each in others))
 
 
 def _tell_where(config: ClusterConfig, claimed: Claim) -> None:
-    """Logs on which addresses the node listens, where its own address does not say it."""
+    """Logs the listen addresses if they differ from the node's configured address, and warns if they are only loopback
+    addresses."""
     own, listen = claimed.controller.address, claimed.listen
     if listen == (own,):
         return
-    logger.info("%s listens on %s", claimed.controller.name, ", ".join(listen))
+    logger.info("%s is listening on %s", claimed.controller.name, ", ".join(listen))
     is_alone = len(config.controllers) == 1 or is_loopback(own)
     if not is_ip(own) and not is_alone and all(ipaddress.ip_address(each).is_loopback for each in listen):
         logger.warning(
-            "%s is %s on this host, where other hosts cannot reach it: correct /etc/hosts, or set `listen`",
+            "%s resolves to %s on this host, which other hosts cannot reach: fix /etc/hosts or set `listen`",
             own,
             " and ".join(listen),
         )
 
 
 class OwnName:
-    """Makes a node that listens where its own host name leads follow a new address. It stays at those from before,
-    which may come back. The main thread calls `look` all the time."""
+    """Adds listeners when the node's own hostname starts resolving to a new address. Existing listeners stay open,
+    because their addresses may return. The main thread calls `poll` continually."""
 
     def __init__(self, claimed: Claim, *also: Callable[[str], None]) -> None:
-        """`also`: each opens one of the node's ports at a further address. They raise OSError."""
+        """Creates the watcher. Each of `openers` opens one of the node's ports on an additional address, and may raise
+        `OSError`."""
         self._name = claimed.controller.address if claimed.follows_name else ""
         self._open = {(open_at, address) for open_at in also for address in claimed.listen}
         self._also, self._looked_s, self._said = also, time.monotonic(), ""
@@ -112,7 +114,7 @@ class OwnName:
             return
         self._looked_s = now_s
         try:
-            found = RESOLVER.resolve_now(self._name, bounds.ADDRESS_WAIT_S)  # a later answer serves the next look
+            found = RESOLVER.resolve_now(self._name, bounds.ADDRESS_WAIT_S)  # a result that arrives late is used by the next poll
         except OSError:
             return
         for address in found:
@@ -125,9 +127,9 @@ class OwnName:
             for open_at in missing:
                 open_at(address)
                 self._open.add((open_at, address))
-            said = f"{self._name} is {address} now: the node listens there, too"
+            said = f"{self._name} now resolves to {address}; listening on that address as well"
         except OSError as error:
-            said = f"{self._name} is {address} now, and the node is not reached there: {error.strerror or error}"
+            said = f"{self._name} now resolves to {address}, but the node cannot listen there: {error.strerror or error}"
         if said != self._said:
             self._said = said
             logger.warning("%s", said)
@@ -135,7 +137,8 @@ class OwnName:
 
 @contextmanager
 def _ending_by_signals() -> Iterator[None]:
-    """The first process of a container gets no signal that it does not handle."""
+    """Exits the process on SIGTERM or SIGINT within the `with` block. Explicit handlers are needed because PID 1 of a
+    container does not receive unhandled signals."""
 
     def end(_number: int, _frame: FrameType | None) -> NoReturn:
         raise SystemExit(EXIT_OK)
@@ -149,20 +152,19 @@ def _ending_by_signals() -> Iterator[None]:
 
 
 class Told(NamedTuple):
-    """The answer of one other node about its cluster."""
+    """The cluster lineage reported by one peer."""
 
     name: str
     lineage: str
 
 
 def lineage_of_the_others(config: ClusterConfig, own: Controller, token: str, tls: Tls | None = None) -> str:
-    """The lineage of the running cluster; "" where none runs, or where it began empty. `token` is what this node
-    presents.
+    """Queries the other nodes for the lineage of the running cluster. Returns "" if no cluster is running or it was not
+    restored from a backup. This node authenticates with `token`.
 
-    Raises DirectoryUnavailableError when the answers differ, because nodes from before a restore run beside those from
-    after it. It also raises it when a node refuses the token: this node would not know the lineage, and a directory
-    with a wrong one is of no use later.
-    """
+    Raises `DirectoryUnavailableError` if the responses differ, which means that nodes from before and after a restore
+    are both running. Also raises it if a node rejects the token, because the lineage would be unknown and a directory
+    created with the wrong one is unusable."""
     others = [controller for controller in config.controllers if controller.id != own.id]
     told = _ask_all(config, others, token, tls)
     lineages = {answer.lineage for answer in told}
@@ -170,12 +172,13 @@ def lineage_of_the_others(config: ClusterConfig, own: Controller, token: str, tl
         raise DirectoryUnavailableError(_disagreement(told))
     lineage = lineages.pop() if lineages else ""
     if lineage:
-        logger.info("%s runs, restored as %r: this node, which has no data, joins it", config.name, lineage)
+        logger.info("cluster %s was restored with lineage %r; this node has no data and will join it", config.name, lineage)
     return lineage
 
 
 def _ask_all(config: ClusterConfig, others: Sequence[Controller], token: str, tls: Tls | None) -> list[Told]:
-    """The answers that come in time. A thread whose resolver does not answer is left alone."""
+    """Queries all peers concurrently and returns the responses that arrive before the timeout. A thread that is blocked
+    in the resolver is abandoned."""
     answers: SimpleQueue[Told | DirectoryUnavailableError | None] = SimpleQueue()
     until_s = monotonic() + bounds.LINEAGE_WAIT_S
 
@@ -203,7 +206,7 @@ def _ask_all(config: ClusterConfig, others: Sequence[Controller], token: str, tl
 
 
 def _is_known(address: str) -> bool | None:
-    """Whether a node's address leads anywhere; None while the resolver cannot say."""
+    """Returns whether a node's address resolves, or None if the resolver is temporarily unavailable."""
     if is_ip(address):
         return True
     try:
@@ -214,8 +217,8 @@ def _is_known(address: str) -> bool | None:
 
 
 def _ask(config: ClusterConfig, other: Controller, token: str, tls: Tls | None) -> Told | None:
-    """Returns None where no node answers, or a node of another cluster does: consensus refuses that one later, with a
-    reason."""
+    """Queries one peer for its lineage. Returns None if it does not respond or belongs to another cluster. In the
+    latter case, the consensus layer rejects the peer later and reports the reason."""
     connection = _connection(other, tls)
     try:
         try:
@@ -223,13 +226,12 @@ def _ask(config: ClusterConfig, other: Controller, token: str, tls: Tls | None) 
         except OSError:
             if tls is None or not tls.plain:
                 raise
-            connection = _connection(other, None)  # a node that does not speak TLS yet
+            connection = _connection(other, None)  # the peer may not have TLS enabled yet
             connection.request("GET", "/v1/status", headers=bearer(token))
         answer = connection.getresponse()
         if answer.status == HTTPStatus.UNAUTHORIZED:
             raise DirectoryUnavailableError(
-                f"this node has no data, and {other.name} ({endpoint(other.address, other.rest)}) does not accept its"
-                " access token, so that it cannot learn which cluster runs: compare the files of auth.tokenFile"
+                f"this node has no data and cannot identify the running cluster, because {other.name} ({endpoint(other.address, other.rest)}) rejected its access token: compare the auth.tokenFile files of both nodes"
             )
         status = json.loads(answer.read(bounds.LINEAGE_ANSWER_BYTES_MAX))
         lineage = status.get("lineage", "")
@@ -256,6 +258,5 @@ def _disagreement(told: Sequence[Told]) -> str:
         for answer in told
     )
     return (
-        f"this node has no data, and the others are of different clusters ({said}): stop those from before the restore "
-        "and move their data directories away"
+        f"this node has no data, and its peers belong to different clusters ({said}): stop the nodes that predate the restore and move their data directories away"
     )

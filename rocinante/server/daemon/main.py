@@ -1,9 +1,9 @@
-"""The process of one node: `rocinante node` calls `run`.
+"""The node process. `rocinante node` calls `run`.
 
-It claims a controller, opens its storage, starts the servers and threads, and tells systemd. Then it waits for a
-signal. SIGTERM and SIGINT stop it gracefully: it hands leadership over, finishes the requests in flight, closes, and
-exits with status 0. A second one ends the process at once. SIGHUP reads the configuration again.
-"""
+The process claims a configured node, opens its storage, starts the servers and threads, notifies systemd, and waits for
+a signal. SIGTERM and SIGINT trigger a graceful shutdown: the node transfers leadership, finishes in-flight requests,
+closes, and exits with status 0. A second such signal terminates the process immediately. SIGHUP reloads the
+configuration."""
 
 from __future__ import annotations
 
@@ -72,24 +72,24 @@ logger = logging.getLogger(__name__)
 
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
-"""malloc.h; glibc only."""
+"""`mallopt` parameter numbers from glibc's malloc.h."""
 
 
 def _tls(options: TlsOptions) -> Tls | None:
-    """Raises ConfigError."""
+    """Loads the TLS certificates, or returns None if TLS is not configured. Raises `ConfigError`."""
     return None if options.files is None else Tls(options.files, plain=options.plain)
 
 
 def setup_logging(level: str) -> JournalHandler | None:
-    """Logs one line for each event: into the journal, with fields, where standard error is the journal's; otherwise to
-    stderr, with the time."""
+    """Configures logging and returns the journal handler, if any. If stderr is connected to the systemd journal,
+    records go there with structured fields. Otherwise they go to stderr with a timestamp."""
     handler = journal_handler()
     if handler is not None:
         logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
     else:
         form = "%(asctime)s %(levelname)-7s %(name)s: %(message)s"
         logging.basicConfig(level=level.upper(), format=form, stream=sys.stderr, force=True)
-    logging.getLogger("waitress").setLevel(logging.WARNING)  # it logs every client that disconnects from a stream
+    logging.getLogger("waitress").setLevel(logging.WARNING)  # waitress logs every client that disconnects from a stream
     return handler
 
 
@@ -102,8 +102,8 @@ def run(
     join: bool = False,
     listen: tuple[str, ...] = (),
 ) -> int:
-    """Runs one node until it is told to stop, and returns the exit status. Errors are plain lines on stderr. `listen`
-    stands instead of the addresses that the file says."""
+    """Runs a node until it is asked to stop, and returns the exit status. Errors are printed to stderr as plain lines.
+    `listen` overrides the listen addresses in the configuration file."""
     try:
         config, warnings = load_config(config_path)
         keyring = AccessKeyring(*read_access(config.auth))
@@ -122,7 +122,7 @@ def run(
     try:
         with (
             claim_patiently(config, name, listen, tls) as claimed,
-            EarlyRest(claimed.controller.rest, tls, "the node starts", claimed.listen) as early,
+            EarlyRest(claimed.controller.rest, tls, "the node is starting", claimed.listen) as early,
         ):
             early.open()
             daemon = Daemon(config_path, config, claimed, early, data_dir, keyring, join=join, journal=journal, tls=tls)
@@ -134,7 +134,7 @@ def run(
 
 @dataclass(eq=False)
 class Daemon:
-    """One run of one node."""
+    """Manages a node process from startup through signal handling to shutdown."""
 
     config_path: Path
     config: ClusterConfig
@@ -154,12 +154,12 @@ class Daemon:
         self._notifier = Notifier()
         self._name_lines()
         self._woken, self._wake = socket.socketpair()
-        """The kernel's signal handler writes a byte to it. A handler in Python could deadlock while the main thread
-        waits on an Event."""
+        """Socket pair to which the low-level signal handler writes a byte to wake the main thread. A Python handler
+        could deadlock while the main thread waits on an `Event`."""
         self._stop_signalled = self._reload_signalled = False
         self._extended_at = 0.0
         self._directory: Path | None = None
-        """The directory with the node's data; None if it keeps none."""
+        """The node's data directory, or None with in-memory storage."""
 
     def run(self) -> int:
         keep_large_buffers()
@@ -168,7 +168,7 @@ class Daemon:
         signal.set_wakeup_fd(self._wake.fileno(), warn_on_full_buffer=False)
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             signal.signal(number, self._on_signal)
-        # The signal may be blocked since the process began, by rocinante/cli or by its parent.
+        # SIGHUP may have been blocked since process start, by rocinante/cli or by the parent process.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})
         controller = self._controller
         logger.info(
@@ -182,9 +182,9 @@ class Daemon:
             controller.rest_endpoint,
         )
         if not native.in_use:
-            logger.info("without the compiled module, so flows take longer: %s", native.why_not)
+            logger.info("C extension not in use, so flow processing will be slower: %s", native.why_not)
         if self.config.storage.engine is StorageEngine.MEMORY:
-            logger.warning("storage is memory: nothing is kept on disk, a restarted node has lost all it knew")
+            logger.warning("using in-memory storage: nothing is written to disk, and the node loses all its data on restart")
         try:
             node = self._make()
         except DirectoryUnavailableError as error:
@@ -201,18 +201,19 @@ class Daemon:
         return self._serve(node)
 
     def _make(self) -> Node:
-        """Makes the node from its data. Raises DataDirectoryError, and StorageError when the disk fails."""
+        """Creates the node from its stored data. Raises `DataDirectoryError`, or `StorageError` if the disk fails."""
         opened = self._open()
         try:
             node = Node(self.config, self._controller, opened, keyring=self.keyring, tls=self.tls)
         except (OSError, StorageError) as error:
             opened.engine.abandon()
             raise unusable(self._directory or Path(), error) from error
-        opened.loaded.entries.clear()  # the node has them, and frees them when it can
+        opened.loaded.entries.clear()  # the node holds its own references and frees the entries when it can
         return node
 
     def _open(self) -> Opened:
-        """Raises DataDirectoryError, and StorageError when the disk fails."""
+        """Locates the data directory and loads the node's startup state. Raises `DataDirectoryError`, or `StorageError`
+        if the disk fails."""
         config, controller = self.config, self._controller
         if config.storage.engine is StorageEngine.MEMORY:
             return open_node(config, controller, Path(), join=self.join, progress=self._progress, lineage="")
@@ -222,17 +223,17 @@ class Daemon:
         lineage = found.lineage if found else ""
         if found is None:
             lineage = lineage_of_the_others(config, controller, self.keyring.tokens.presented, self.tls)
-        join = self.join or bool(lineage)  # a restored cluster began with data
+        join = self.join or bool(lineage)  # a restored cluster does not start empty
         opened = open_node(config, controller, place.path, join=join, progress=self._progress, lineage=lineage)
         try:
             place.remember()
         except OSError as error:
-            logger.warning("%s: cannot be written: %s", place.path, error.strerror)
+            logger.warning("cannot write to %s: %s", place.path, error.strerror)
         self._directory = place.path
         return opened
 
     def _name_lines(self, node: Node | None = None) -> None:
-        """Sets the fields of this node's lines in the journal."""
+        """Sets the structured fields that are attached to this node's journal records."""
         if self.journal is None:
             return
         own = {"NODE": self._controller.name, "CLUSTER": self.config.name, "DATACENTER": self.config.datacenter}
@@ -248,7 +249,7 @@ class Daemon:
         self.journal.fields = fields
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
-        """Only takes a note, and the main thread acts. A second request to stop ends the process at once."""
+        """Records a signal for the main thread to act on. A second stop signal terminates the process immediately."""
         if number == signal.SIGHUP:
             self._reload_signalled = True
         elif self._stop_signalled:
@@ -316,7 +317,7 @@ class Daemon:
         return EXIT_OK
 
     def _watch_health(self, node: Node, rest: RestServer) -> None:
-        """Starts the health checks, and the watchdog that depends on them."""
+        """Starts the health monitor and the systemd watchdog that depends on it."""
         of_rest = (
             Activity(thread_alarm("the REST event loop"), Scope.PROCESS, rest.loop_checks),
             Activity(thread_alarm("the REST workers"), Scope.CLIENTS, rest.requests_finished, rest.is_saturated),
@@ -368,7 +369,7 @@ class Daemon:
         server.set_serving(False, "the node is stopping")
         node.replica.snapshotter.take_last(bounds.COMPACT_LAST_S)
         node.leave()
-        rest.stop()  # some of its connections came through gRPC's port
+        rest.stop()  # stop REST first, because some of its connections arrived through the gRPC port
         server.stop(bounds.GRPC_STOP_GRACE_S)
         node.monitor.end()
         node.close()
@@ -384,26 +385,24 @@ class Daemon:
 
 
 def switch_interval_s(threads: int) -> float:
-    """Returns the interpreter's switch interval for a process with this many threads.
+    """Returns the interpreter's switch interval for a process with the given number of threads.
 
-    A thread that waits for the interpreter lock wakes up once per interval. With hundreds of REST streams and a short
-    interval, those wake-ups take all CPU time, more threads begin to wait, and the node never recovers.
-    """
+    A thread that waits for the GIL wakes up once per interval. With hundreds of REST streams and a short interval,
+    those wakeups consume all CPU time, more threads start waiting, and the node never recovers."""
     return bounds.SWITCH_S + max(0, threads - bounds.SWITCH_THREADS) * bounds.SWITCH_PER_THREAD_S
 
 
 def keep_large_buffers() -> bool:
-    """Tells glibc's allocator to keep large freed buffers: up to HEAP_KEPT_BYTES at the end of the heap. Returns False
-    where the C library has no such setting (musl): the node is only slower then.
+    """Configures glibc's allocator to retain large freed buffers, up to `MALLOC_TRIM_THRESHOLD_BYTES` at the top of the
+    heap. Returns False if the C library has no such setting (musl), which only makes the node slower.
 
-    By default a freed buffer of a megabyte goes back to the kernel at once, and the next one is mapped and zeroed page
-    by page. With batches of flows this took 15 % of a node's processor time.
-    """
+    By default, a freed buffer of one megabyte is returned to the kernel immediately, and the next one is mapped and
+    zeroed page by page. With flow batches, this costs 15% of a node's CPU time."""
     try:
         mallopt = ctypes.CDLL(None).mallopt
     except (OSError, AttributeError):
         return False
     mallopt.argtypes, mallopt.restype = (ctypes.c_int, ctypes.c_int), ctypes.c_int
-    # Either call also ends glibc's automatic adjustment of both numbers.
+    # Either call also disables glibc's dynamic adjustment of both thresholds.
     kept = mallopt(_M_TRIM_THRESHOLD, bounds.HEAP_KEPT_BYTES) and mallopt(_M_MMAP_THRESHOLD, bounds.HEAP_BUFFER_BYTES)
     return bool(kept)

@@ -1,11 +1,11 @@
-"""Reloads files while the node runs: the cluster's YAML, the access tokens, the callers' rights, the certificates.
+"""Reloads files while the node is running: the cluster YAML, the access tokens, the callers' permissions and the
+certificates.
 
-Each file is tried before it is used. If it is wrong, the node keeps what it had, and an alarm says why. The other files
-are used all the same: a stolen token must stop working whatever is wrong with the YAML.
+Each file is validated before it is used. If it is invalid, the node keeps the previous version and raises an alarm with
+the reason. The other files are still applied, because revoking a stolen token must work even if the YAML is invalid.
 
-Some options of the YAML change at run time (SIGHUP), and others need a restart (`plan`). Every reload names the latter
-again until the restart comes, because the comparison is with the running configuration.
-"""
+Some YAML options take effect at runtime (SIGHUP), and others require a restart (see `plan_reload`). Every reload lists
+the latter again until the node restarts, because the file is compared with the running configuration."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ NEEDS_RESTART: Final = frozenset(
         "name",
         "datacenter",
         "controllers",
-        "cleanupOnFailure",  # it is about a first start
+        "cleanupOnFailure",  # applies only to the first start
         "timers.tickMs",
         "storage.engine",
         "storage.dataDir",
@@ -59,19 +59,19 @@ _SHOWN_CHARACTERS_MAX: Final = 100
 
 
 class Reloading:
-    """See the module. For the process's main thread."""
+    """Reloads the configuration, access files and certificates of a running node. Use it only from the main thread."""
 
     def __init__(self, path: Path, config: ClusterConfig, node: Node, server: GrpcServer, rest: RestServer) -> None:
-        """`config` is the configuration that the node was started with."""
+        """Creates the reloader. `config` is the configuration that the node was started with."""
         self._path = path
         self._config = config
         self._node, self._server, self._rest = node, server, rest
         self._told: tuple[str, ...] = ()
-        """Alarms of the certificates that were logged already."""
+        """Certificate alarms that have already been logged."""
         self._tell_alarms()
 
     def reload(self) -> None:
-        """Handles SIGHUP: uses the options that can change at run time, and names those that need a restart."""
+        """Handles SIGHUP: applies the options that can change at runtime, and logs those that require a restart."""
         changed: list[str] = []
         late: Sequence[str] = ()
         try:
@@ -96,7 +96,7 @@ class Reloading:
             logger.info("configuration reloaded: %s", "; ".join(changed) or "nothing changed")
             self._node.monitor.note("reload", f"the configuration was reloaded: {'; '.join(changed) or 'no change'}")
         if late:
-            logger.warning("these changes need a restart: %s", "; ".join(late))
+            logger.warning("these changes require a restart: %s", "; ".join(late))
 
     def _adopt(self, planned: Plan) -> None:
         config = planned.running
@@ -105,7 +105,7 @@ class Reloading:
         self._rest.allow_hosts(config.rest.allowed_hosts)
 
     def _tried(self, what: str, take: Callable[[], list[str]]) -> list[str]:
-        """Reloads one kind of file. Returns the changes."""
+        """Reloads one kind of file and returns descriptions of the changes. Raises an alarm if the file is invalid."""
         try:
             changed = take()
         except ConfigError as error:
@@ -117,14 +117,14 @@ class Reloading:
     def _refuse(self, what: str, error: ConfigError) -> None:
         more = f" (and {len(error.problems) - 1} more)" if len(error.problems) > 1 else ""
         logger.error("%s was not reloaded:\n%s", _CONFIGURATION, error)
-        alarm = f"{_ALARMS[what]} cannot be used, so the node goes on with what it had: {error.problems[0]}{more}"
-        self._node.file_alarms = {**self._node.file_alarms, what: f"{alarm}. Mend it and reload again"}
+        alarm = f"{_ALARMS[what]} cannot be used, so the node keeps its previous settings: {error.problems[0]}{more}"
+        self._node.file_alarms = {**self._node.file_alarms, what: f"{alarm}. Fix the problem and reload again"}
         logger.error("ALARM: %s", self._node.file_alarms[what])
 
     def _accept(self, what: str) -> None:
         if what in self._node.file_alarms:
             self._node.file_alarms = {known: why for known, why in self._node.file_alarms.items() if known != what}
-            logger.warning("alarm over: %s can be used again", what)
+            logger.warning("alarm cleared: %s can be used again", what)
 
     def _adopt_audit(self) -> list[str]:
         auth = self._config.auth
@@ -132,8 +132,8 @@ class Reloading:
         return []
 
     def _adopt_access(self) -> list[str]:
-        """Uses new access files. If any caller has fewer rights now, ends all streams; clients begin them again where
-        they may."""
+        """Applies the new access files. If any caller has lost permissions, closes all streams; clients that are still
+        authorized reopen them."""
         keyring = self._node.keyring
         before = keyring.policy
         keyring.adopt(*read_access(self._config.auth))
@@ -143,43 +143,46 @@ class Reloading:
         return [f"the access tokens ({keyring.policy.described})"] if keyring.policy != before else []
 
     def renew(self) -> bool:
-        """Uses replaced certificates if they work, for new connections. Returns whether there are any."""
+        """Loads replaced certificates for new connections if they are valid. Returns whether new certificates were
+        loaded."""
         tls = self._node.tls
         if tls is None:
             return False
         try:
             is_new = tls.renew()
         except ConfigError:
-            is_new = False  # `tls.alarms` says why
+            is_new = False  # `tls.alarms` has the reason
         if is_new:
-            logger.info("new certificates are read, from %s", tls.files.certificate)
+            logger.info("loaded new certificates from %s", tls.files.certificate)
         self._tell_alarms()
         return is_new
 
     def _tell_alarms(self) -> None:
-        """Logs each alarm when it first appears."""
+        """Logs each certificate alarm when it first appears, and a message when all have cleared."""
         alarms = self._node.tls.alarms if self._node.tls is not None else ()
         for alarm in alarms:
             if Alarm.of(alarm) not in map(Alarm.of, self._told):
                 logger.error("ALARM: %s", alarm)
         if self._told and not alarms:
-            logger.warning("alarm over: the certificates are right again")
+            logger.warning("alarm cleared: the certificates are valid again")
         self._told = alarms
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The effect of a reload. Each line names an option, and where that is short, its old and its new value."""
+    """The effect of a configuration reload. Each listed change names an option, with its old and new values if they are
+    short."""
 
     running: ClusterConfig
-    """The configuration after the reload."""
+    """The configuration in effect after the reload."""
     core: RaftOptions
     changed: tuple[str, ...]
     needs_restart: tuple[str, ...]
 
 
 def plan(running: ClusterConfig, wanted: ClusterConfig) -> Plan:
-    """Compares two configurations. Changes nothing."""
+    """Compares the running and the requested configuration and returns the resulting `ReloadPlan`. Has no side
+    effects."""
     result = running
     differences: dict[str, str] = {}
     for field in fields(ClusterConfig):
@@ -206,8 +209,8 @@ def plan(running: ClusterConfig, wanted: ClusterConfig) -> Plan:
 
 
 def _core(running: ClusterConfig, wanted: ClusterConfig) -> tuple[RaftOptions, bool]:
-    """The core's options, and whether the new times were refused. They are where they are no whole number of ticks: the
-    length of a tick does not change at run time."""
+    """Returns the Raft options and whether the new timer values were rejected. They are rejected if they are not a
+    whole number of ticks, because the tick length cannot change at runtime."""
     try:
         return core_options(wanted), False
     except ValueError:
@@ -215,7 +218,7 @@ def _core(running: ClusterConfig, wanted: ClusterConfig) -> tuple[RaftOptions, b
 
 
 def _section(name: str, old: Any, new: Any) -> tuple[Any, dict[str, str]]:
-    """The options of one section after the reload, and its differences by key."""
+    """Returns one configuration section as it will be after the reload, and its differences by key."""
     result = old
     differences: dict[str, str] = {}
     for field in fields(old):

@@ -1,8 +1,8 @@
-"""Answers at REST's port before REST can: while the node waits for its own name, or reads its data.
+"""Serves health probes on the REST port before the REST server starts, while the node waits for its hostname to resolve
+or loads its data.
 
-`/livez` answers 200, so that a supervisor does not kill a node that only waits. Everything else answers 503 with the
-reason, so that load balancers send no clients.
-"""
+`/livez` returns 200, so that a supervisor does not kill a node that is only waiting. All other paths return 503 with
+the reason, so that load balancers send no clients to it."""
 
 from __future__ import annotations
 
@@ -31,22 +31,25 @@ logger = logging.getLogger(__name__)
 
 
 def main_addresses() -> list[str]:
-    """The host's main address of IPv4, and that of IPv6: the first one of the interface with the default route, where
-    host names mostly lead. Further addresses are left free: other programs may have the same port there."""
+    """Returns the host's primary IPv4 and IPv6 addresses: the first of each on the interface with the default route,
+    which is where hostnames usually point. Other addresses are left unbound, because other processes may use the same
+    port on them."""
     found, main, interfaces = dict[int, str](), default_interface(), psutil.net_if_addrs()
     for name in sorted(interfaces, key=lambda name: (name != main, name == "lo")):
         for each in interfaces[name]:
-            is_local = "%" in each.address  # an IPv6 address that is valid on one link only
+            is_local = "%" in each.address  # a link-local IPv6 address
             if each.family in (socket.AF_INET, socket.AF_INET6) and not (is_local or is_loopback(each.address)):
                 found.setdefault(each.family, each.address)
     return list(found.values())
 
 
 class EarlyRest:
-    """`open` listens, `close` or `give` ends it. Any thread may set `why`, the reason that clients get."""
+    """A temporary HTTP server that responds to health probes during startup. `open` starts it, and `close` or
+    `detach_sockets` stops it. Any thread may set `reason`, which is returned to clients."""
 
     def __init__(self, port: int, tls: Tls | None, why: str = "", hosts: Sequence[str] = ()) -> None:
-        """`hosts`: IP addresses; empty: `main_addresses`. With `tls` it answers both TLS and plain text."""
+        """Creates the probe server for the IP addresses in `hosts`, or for `primary_addresses` if it is empty. With
+        `tls`, it accepts both TLS and plaintext connections."""
         self.why = why
         self._port, self._tls, self._hosts = port, tls, hosts
         self._open_at: Sequence[str] = ()
@@ -58,8 +61,8 @@ class EarlyRest:
         self._thread: threading.Thread | None = None
 
     def open(self, others: Collection[str] = ()) -> None:
-        """Listens, or listens elsewhere if the host's main addresses have changed. Those of `others` are left to them.
-        Where the port cannot be had, it does nothing: REST reports that when it begins."""
+        """Starts listening, or rebinds if the host's primary addresses have changed. Addresses in `excluded` are
+        skipped. A port that cannot be bound is ignored, because the REST server reports that when it starts."""
         hosts = self._hosts or [each for each in main_addresses() if each not in others]
         if self._thread is not None:
             if hosts == self._open_at:
@@ -70,7 +73,7 @@ class EarlyRest:
             try:
                 self._sockets.append(bound_socket(host, self._port))
             except OSError as error:
-                logger.debug("no early answers: %s", error.strerror)
+                logger.debug("cannot listen for startup probes: %s", error.strerror)
         if self._sockets:
             started: Future[None] = Future()
             self._thread = threading.Thread(
@@ -80,15 +83,15 @@ class EarlyRest:
             started.result()
 
     def give(self) -> list[socket.socket]:
-        """Ends it, but not the listening: returns a socket for each of `hosts`, where the clients wait that come from
-        now on. Empty if it could not listen at all of them."""
+        """Stops the probe server and returns a listening socket for each of `hosts`, on which new connections queue up.
+        Returns an empty list if it could not listen on all of them."""
         given = [each.dup() for each in self._sockets] if len(self._sockets) == len(self._hosts) else []
         self.close()
         return given
 
     def close(self) -> None:
-        """Frees the port. May be repeated. Clients that have come before get their answer from the thread, which then
-        ends."""
+        """Releases the port. Idempotent. The server thread responds to clients that are already connected and then
+        exits."""
         thread, self._thread, self._sockets = self._thread, None, []
         if thread is not None:
             asyncio.run_coroutine_threadsafe(self._refuse(), self._loop).result()

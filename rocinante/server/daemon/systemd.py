@@ -1,4 +1,4 @@
-"""Reports to systemd (sd_notify(3)), and log lines in its journal."""
+"""systemd integration: service notifications (sd_notify(3)) and structured logging to the journal."""
 
 from __future__ import annotations
 
@@ -24,12 +24,11 @@ Fields = Mapping[str, str | int]
 
 
 class Notifier:
-    """Sends READY, STOPPING, STATUS, WATCHDOG, RELOADING and EXTEND_TIMEOUT_USEC through the `sdnotify` package.
-    Without `NOTIFY_SOCKET` it does nothing. Thread-safe.
+    """Sends READY, STOPPING, STATUS, WATCHDOG, RELOADING and EXTEND_TIMEOUT_USEC notifications to systemd through the
+    `sdnotify` package. Does nothing if `NOTIFY_SOCKET` is not set. Thread-safe.
 
-    The thread `notify` feeds the watchdog only while the driver turns and the node is live (`server/node/health.py`), so systemd
-    kills and restarts a node with a lasting local stall.
-    """
+    The `notify` thread pings the watchdog only while the driver is making progress and the node is live
+    (`server/node/health.py`), so systemd kills and restarts a node with a persistent local stall."""
 
     def __init__(self) -> None:
         self._send = sdnotify.SystemdNotifier().notify
@@ -43,7 +42,8 @@ class Notifier:
     def start(
         self, turn: Callable[[], int], describe: Callable[[], str], is_live: Callable[[], bool] = lambda: True
     ) -> None:
-        """`turn` returns the number of the driver's turns, `describe` the STATUS line."""
+        """Starts the thread that sends watchdog pings and status updates. `iteration_count` returns the number of
+        driver iterations, and `describe` returns the STATUS line."""
         if os.environ.get("NOTIFY_SOCKET"):
             threading.Thread(target=self._run, args=(turn, describe, is_live), name="notify", daemon=True).start()
 
@@ -55,7 +55,8 @@ class Notifier:
         self._send("STOPPING=1")
 
     def reloading(self) -> None:
-        """Type=notify-reload needs the time. READY=1 follows when the reload is done."""
+        """Notifies systemd that a reload has started, with the timestamp that Type=notify-reload requires. READY=1 must
+        follow when the reload is complete."""
         self._send(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
 
     def status(self, text: str) -> None:
@@ -64,7 +65,7 @@ class Notifier:
             self._send(f"STATUS={text}")
 
     def extend_timeout(self, seconds: float) -> None:
-        """Asks for so much more time from now on, during a long start or stop."""
+        """Asks systemd to extend the startup or shutdown timeout to `seconds` from now."""
         self._send(f"EXTEND_TIMEOUT_USEC={int(seconds * 1_000_000)}")
 
     def _run(self, turn: Callable[[], int], describe: Callable[[], str], is_live: Callable[[], bool]) -> None:
@@ -78,26 +79,26 @@ class Notifier:
 
 
 class JournalHandler(logging.Handler):
-    """Log lines in the journal with fields: `journalctl NODE=node1 ROLE=leader -o json`.
+    """A logging handler that writes to the systemd journal with structured fields, for queries such as `journalctl
+    NODE=node1 ROLE=leader -o json`.
 
-    Where standard error is the journal's (systemd.exec(5), JOURNAL_STREAM), each line goes there in the journal's
-    native protocol instead of as text, through the package logging-journald. So the line has a priority (for colours
-    and `journalctl -p warning`), its place in the code, and these fields:
+    If stderr is connected to the journal (JOURNAL_STREAM in systemd.exec(5)), each record is sent in the journal's
+    native protocol through the logging-journald package instead of as text. The record then has a priority (for colors
+    and `journalctl -p warning`), its source location, and these fields:
 
-        NODE, CLUSTER, DATACENTER      the node that logs
-        ROLE, TERM, LEADER, COMMIT     its state, once it runs
+        NODE, CLUSTER, DATACENTER      the node that logged the record
+        ROLE, TERM, LEADER, COMMIT     its Raft state, once it is running
         LOGGER, THREAD_NAME, TRACEBACK
 
-    A line goes to standard error when the journal does not accept it (during the journal's restart), or when it has
-    bytes that are no UTF-8 (from a file's name). So logging never fails. A journal that does not read blocks only
-    the thread `log` (`log_queue.py`).
+    A record falls back to stderr if the journal does not accept it (while journald restarts) or if it contains invalid
+    UTF-8 (from a file name), so logging never fails. An unresponsive journal blocks only the `log` thread
+    (`log_queue.py`).
 
-    `fields` may be set at any time. The handler calls it for each line, on the thread that logs.
-    """
+    `fields` may be set at any time. The handler calls it for each record, on the thread that logs."""
 
     def __init__(self) -> None:
         super().__init__()
-        # Not connected: after a restart the journal has another socket.
+        # Use an unconnected socket, because journald creates a new socket when it restarts.
         self._transport = JournaldTransport(connected=False)
         self.fields: Callable[[], Fields] = dict
 
@@ -129,7 +130,7 @@ class JournalHandler(logging.Handler):
 
 
 def journal_handler() -> JournalHandler | None:
-    """Returns a handler where standard error is the journal's."""
+    """Returns a `JournalHandler` if stderr is connected to the journal, and otherwise None."""
     try:
         return JournalHandler() if check_journal_stream() else None
     except (OSError, ValueError):

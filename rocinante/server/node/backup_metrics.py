@@ -1,4 +1,5 @@
-"""Metrics of this host's scheduled backups, from the files of rocinante-backup.timer and rocinante-backup.service."""
+"""Metrics for this host's scheduled backups, read from the files of rocinante-backup.timer and
+rocinante-backup.service."""
 
 from __future__ import annotations
 
@@ -10,12 +11,13 @@ from rocinante.errors import FailedPrecondition
 from rocinante.formats.backup_history import BackupHistory, read_history
 
 TIMER_LINK: Final = Path("/etc/systemd/system/timers.target.wants/rocinante-backup.timer")
-"""Exists while the timer is enabled, so it also shows a schedule whose service never ran."""
+"""Symlink that exists while the backup timer is enabled. It reveals a schedule even if the service has never run."""
 HISTORY: Final = Path("/var/lib/rocinante-backup/history.json")
 
 
 def backup_metrics(cluster: str, datacenter: str, timer: Path = TIMER_LINK, file: Path = HISTORY) -> dict[str, float]:
-    """Return the metrics in the form of `NodePort.metrics`. An unreadable history counts as no backup."""
+    """Returns the backup metrics in the format of `NodePort.metrics`. An unreadable history file counts as no
+    backup."""
     try:
         history = read_history(file)
     except (FailedPrecondition, OSError):

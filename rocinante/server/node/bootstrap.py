@@ -1,9 +1,8 @@
-"""Loads everything that a node starts from, out of its data directory: the log, the state and the members.
+"""Loads a node's startup state from its data directory: the log, the state machine and the member list.
 
-All nodes of a new cluster start from the same snapshot. It stands for entry 1 of term 1, and contains the list of
-members and an empty state. So the data has the members from the beginning, whatever happens to the YAML, and a node
-that joins later always gets a snapshot first.
-"""
+All nodes of a new cluster start from the same bootstrap snapshot. It represents entry 1 of term 1 and contains the
+member list and an empty state. The membership is therefore stored with the data from the start, regardless of later
+changes to the YAML, and a node that joins later always receives a snapshot first."""
 
 from __future__ import annotations
 
@@ -53,8 +52,8 @@ from rocinante.storage.types import KeysError, SnapshotFile
 
 logger = logging.getLogger(__name__)
 KEYS_RULES: Final = 2
-"""While a cluster applies these rules or older ones, its nodes may go back to a version that needs the keys in the
-snapshots."""
+"""Highest cluster version at which snapshots must contain the keys, because nodes may still be downgraded to a release
+that expects them there."""
 
 
 class OpenStorage(Protocol):
@@ -63,8 +62,8 @@ class OpenStorage(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Parts:
-    """The parts of a node that touch its machine: clocks, threads, disks and connections. A simulation replaces
-    them."""
+    """The injectable dependencies through which a node accesses its host: clocks, threads, disks and connections.
+    Simulations replace them."""
 
     around: Surroundings = REAL
     options: Callable[[ClusterConfig], RaftOptions] = core_options
@@ -78,7 +77,7 @@ class Parts:
     snapshotter: type[Snapshotter] = Snapshotter
     housekeeping: type[Housekeeping] = Housekeeping
     dial: Dial = dial
-    """Connects to other nodes, of this datacenter and of others."""
+    """Opens connections to nodes in this and other datacenters."""
     die: Callable[[Exception], None] = die
 
 
@@ -87,7 +86,7 @@ REAL_PARTS: Final = Parts()
 
 @dataclass(slots=True)
 class Opened:
-    """Everything that a node starts from."""
+    """The storage engine, log, state machine and member list that a node starts from."""
 
     engine: Engine
     identity: Identity
@@ -96,13 +95,13 @@ class Opened:
     members: dict[int, Member]
     marker: Marker
     recovering: bool
-    """Whether the node starts without data, or has not caught up since it did: see consensus/recovery.py."""
+    """Whether the node starts without data, or did so earlier and has not caught up yet. See consensus/recovery.py."""
     key_source: DiskSource | None = None
-    """The source of the key stores; None if the keys are only in memory."""
+    """Provider of the on-disk key stores, or None if keys are kept only in memory."""
     base: tuple[int, int] = (BOOTSTRAP_INDEX, BOOTSTRAP_INDEX)
-    """The index and term with which this cluster began."""
+    """Log index and term at which this cluster was bootstrapped."""
     directory: Path | None = None
-    """The data directory; None if the data is only in memory."""
+    """The data directory, or None with in-memory storage."""
 
 
 def described_members(config: ClusterConfig) -> dict[int, Member]:
@@ -110,7 +109,7 @@ def described_members(config: ClusterConfig) -> dict[int, Member]:
 
 
 def own_member(controller: Controller) -> Member:
-    """The description of this node that the other members have."""
+    """Converts a node's configuration into the `Member` record by which the other members know it."""
     return Member(controller.id, controller.name, controller.address, controller.port, controller.rest)
 
 
@@ -128,11 +127,12 @@ def open_node(
     lineage: str | None = None,
     parts: Parts = REAL_PARTS,
 ) -> Opened:
-    """Opens, checks and loads the storage, and makes the state. Raises DataDirectoryError, and StorageError if the disk
-    fails.
+    """Opens, validates and loads the node's storage, and builds the state machine from it.
 
-    `lineage` is that of the cluster, if it is known already (server/daemon/discovery.py). None: the directory has it.
-    """
+    `lineage` is the cluster's lineage if it is already known (see server/daemon/discovery.py). If it is None, it is
+    read from the directory.
+
+    Raises `DataDirectoryError`, or `StorageError` if the disk fails."""
     in_memory = config.storage.engine is StorageEngine.MEMORY
     if lineage is None:
         found = None if in_memory else found_identity(directory)
@@ -181,16 +181,16 @@ def _load(
         engine.move_keys()
     source = _key_source(engine, config)
     if moves and source is not None:
-        logger.info("the keys move out of the snapshots, into stores of their own")
+        logger.info("migrating keys from snapshots to separate key stores")
     state = parts.state(source or IN_MEMORY)
     if loaded.snapshot.index:
         members = _as_named(config, members | _restore(engine, loaded.snapshot, state, progress))
     if source is not None:
         source.clear_up(state.stored_keys)
     logger.info(
-        "%s: %s, snapshot %d, entries to %d, term %d, loaded in %.1f s",
+        "loaded %s storage (%s): snapshot index %d, last index %d, term %d, took %.1f s",
         engine.name,
-        "new" if fresh else "found",
+        "new" if fresh else "existing",
         loaded.snapshot.index,
         loaded.snapshot.index + len(loaded.entries),
         loaded.hard_state.term,
@@ -217,8 +217,8 @@ def _key_source(engine: Engine, config: ClusterConfig) -> DiskSource | None:
 
 
 def _as_named(config: ClusterConfig, members: dict[int, Member]) -> dict[int, Member]:
-    """Gives members the REST ports and names that the YAML has for them now. A member keeps its name if another member,
-    which is not in the YAML, has the new one."""
+    """Returns the members with the names and REST ports from the current configuration. A member keeps its old name if
+    the new one belongs to a member that is not in the configuration."""
     ports = {controller.id: controller.rest for controller in config.controllers}
     members = {key: replace(member, rest=ports.get(key, member.rest)) for key, member in members.items()}
     names = {controller.id: controller.name for controller in config.controllers}
@@ -232,7 +232,7 @@ def _as_named(config: ClusterConfig, members: dict[int, Member]) -> dict[int, Me
 
 
 def begin(engine: Engine, members: dict[int, Member], state: StateMachine) -> None:
-    """Makes the first snapshot of a cluster that begins with this state. It is the same on every node."""
+    """Writes the bootstrap snapshot of a cluster that starts with `state`. The snapshot is identical on every node."""
     config, (index, term) = Config(voters=frozenset(members)), state.position
     meta = SnapshotMeta(index, term, config)
     sink = engine.snapshots.create(meta)
@@ -246,7 +246,8 @@ def begin(engine: Engine, members: dict[int, Member], state: StateMachine) -> No
 
 @contextmanager
 def _reading(engine: Engine, meta: SnapshotMeta) -> Iterator[SnapshotFile]:
-    """The file of this snapshot. Raises DataDirectoryError if it is missing, or if the block finds it damaged."""
+    """Yields the file of the given snapshot. Raises `DataDirectoryError` if the file is missing or the `with` block
+    finds it corrupt."""
     file = file_at(engine.snapshots, meta.index)
     if file is None:
         raise DataDirectoryError(f"snapshot {meta.index} is missing; {ADVICE}")
@@ -254,12 +255,12 @@ def _reading(engine: Engine, meta: SnapshotMeta) -> Iterator[SnapshotFile]:
         yield file
     except (StorageError, ValueError) as error:
         if isinstance(error, KeysError) or isinstance(error.__cause__, OSError):
-            raise  # the file could not be read, which says nothing about its content
-        raise DataDirectoryError(f"snapshot {meta.index} is damaged ({error}); {ADVICE}") from error
+            raise  # an I/O error does not mean that the content is corrupt
+        raise DataDirectoryError(f"snapshot {meta.index} is corrupt ({error}); {ADVICE}") from error
 
 
 def _rules_of(engine: Engine, meta: SnapshotMeta) -> int:
-    """The rules of the state in a snapshot, of which only the beginning is read."""
+    """Returns the cluster version of the state in a snapshot. Reads only the start of the file."""
     with _reading(engine, meta) as file:
         _, content = split_snapshot(engine.snapshots.read(file, limits.SNAPSHOT_CHUNK_BYTES))
         return rules_in(content)

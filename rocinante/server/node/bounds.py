@@ -1,4 +1,5 @@
-"""Limits and intervals of this package, each with its unit; rocinante/limits.py has those that several parts share."""
+"""Limits and intervals of the node package. Each name includes its unit. Limits shared by several packages are in
+rocinante/limits.py."""
 
 from __future__ import annotations
 
@@ -9,85 +10,92 @@ from rocinante.limits import FLOW_BATCH_BYTES_MAX, KIB, MIB
 # --- ingress (client side of the driver)
 INGRESS_READS_MAX: Final = 16384
 INGRESS_MESSAGES_MAX: Final = 8192
-"""Raft messages from peers that wait for the driver. Beyond it the newest are dropped and counted: Raft repairs a lost
-message."""
+"""Maximum number of peer messages queued for the driver. Further messages are dropped and counted; Raft recovers from
+message loss."""
 ENTRY_COMMANDS_MAX: Final = 4096
-"""Commands that the driver packs into one log entry."""
+"""Maximum number of commands that the driver packs into one log entry."""
 ENTRY_BYTES_MAX: Final = 4 * MIB
 
 # --- peers
 PEER_TEXT_CHARACTERS_MAX: Final = 1024
-"""A reason or a version that a peer sends: it goes into logs, answers and status pages."""
+"""Maximum length of a reason or version string from a peer. These strings appear in logs, responses and status
+pages."""
 PEER_WORD_MS: Final = 10_000
-"""The report of a silent peer about its links counts for this long. A new leader is elected sooner."""
+"""How long an unresponsive peer's last report about its links stays valid. Electing a new leader takes less time."""
 GONE_CAMPAIGN_MS_MIN: Final = 20
-"""A follower that learns that the leader's process has ended waits at least this long before it campaigns. Earlier, the
-other nodes may not know it yet, and would not vote …"""
+"""Minimum delay before a follower campaigns after it detects that the leader's process has exited. Any sooner, the
+other nodes may not have noticed yet and would not grant their votes."""
 GONE_CAMPAIGN_MS_MAX: Final = 40
-"""… and at most this long, drawn at random, in case the followers disagree about their order …"""
+"""Upper bound of the random delay before a failover campaign. The jitter helps if the followers disagree about their
+order."""
 GONE_CAMPAIGN_STEP_MS: Final = 150
-"""… plus this much for each follower before it in the order of ids. An election takes less, so no two followers split
-the votes."""
+"""Additional campaign delay for each follower that comes earlier in ID order. It is longer than an election, which
+prevents split votes."""
 GONE_CAMPAIGNS_MAX: Final = 4
-"""Campaigns after which the follower leaves the election to the usual timeout."""
+"""Number of failover campaigns after which a follower falls back to the normal election timeout."""
 UNKNOWN_PEERS_MAX: Final = 16
-"""Peers in no known configuration whose address is remembered."""
+"""Maximum number of cached addresses of peers that are not in any known configuration."""
 
 # --- memory
 SWITCH_S: Final = 0.0005
-"""A thread that computes, for example the digest of a large table, lets others run this often. A write passes through
-several threads, and with Python's default of 5 ms it waited that long for each of them."""
+"""Base value of the interpreter's thread switch interval. It limits how long a CPU-bound thread, such as one that
+hashes a large table, blocks the others. A write passes through several threads and could wait Python's default of 5 ms
+for each."""
 SWITCH_THREADS: Final = 100
-"""The number of threads up to which SWITCH_S applies. A node without REST streams has about 65."""
+"""Thread count up to which `GIL_SWITCH_INTERVAL_S` applies unchanged. A node without REST streams has about 65
+threads."""
 SWITCH_PER_THREAD_S: Final = 0.00002
-"""Each further thread lengthens the switch interval by this much."""
+"""Amount added to the switch interval for each thread above `GIL_SWITCH_THREAD_THRESHOLD`."""
 
 # --- log and snapshots
 HEAP_BUFFER_BYTES: Final = 32 * MIB
-"""Buffers up to this size come from the heap (glibc's largest M_MMAP_THRESHOLD) …"""
+"""Buffers up to this size are allocated from the heap. This is the largest M_MMAP_THRESHOLD that glibc accepts."""
 HEAP_KEPT_BYTES: Final = 128 * MIB
-"""… and the heap keeps so much free memory at its end."""
+"""Amount of free memory that glibc retains at the top of the heap (M_TRIM_THRESHOLD)."""
 DISK_QUEUE_READYS_MAX: Final = 1024
 COMPACT_KEEP_BYTES: Final = 64 * MIB
-"""… but no more bytes of them than this."""
+"""Maximum total size of the entries that log compaction retains for slow followers."""
 COMPACT_WAIT_BYTES_MIN: Final = 16 * MIB
-"""A follower on its way keeps as much of the log from being dropped as another snapshot would have bytes, and at least
-this much. A small state that changes much fills more than that while its snapshot is sent, and the follower would need
-one snapshot after the other."""
+"""Minimum amount of log that compaction may retain for a follower that is catching up. The allowance otherwise equals
+the size of a snapshot. A small but busy state produces more log than that during a snapshot transfer, so without this
+minimum the follower would need one snapshot after another."""
 COMPACT_STEP_BYTES: Final = 16 * MIB
-"""Bytes of the log in memory that one turn of the driver drops (1 ms, or 4 ms where the kernel takes the memory
-back)."""
+"""Bytes of in-memory log that the driver frees per iteration. This takes 1 ms, or 4 ms if the memory is returned to the
+kernel."""
 COMPACT_CHEAP_BYTES: Final = 64 * MIB
-"""A state up to this size gets a snapshot whenever `compactEntries` or `compactBytes` say so (it costs about 0.1 s)
-…"""
+"""A state up to this size is snapshotted whenever `compactEntries` or `compactBytes` is reached. Such a snapshot takes
+about 0.1 s."""
 COMPACT_SHARE: Final = 2.0
-"""… a larger state only when the log since the last snapshot is this many times as large as the snapshot and the flow
-tables. Otherwise snapshots of a large state would cost more than the log that they replace …"""
+"""A large state is snapshotted only when the log since the last snapshot is this many times the size of the snapshot
+and the flow tables. Otherwise the snapshots would cost more than the log that they replace."""
 COMPACT_SHARE_NARROW: Final = 0.5
-"""… or this many times where the whole log is held in memory, or the disk has no room for another snapshot …"""
+"""Replaces `SNAPSHOT_LOG_RATIO` if the entire log is held in memory or the disk has no space for another snapshot."""
 COMPACT_ENTRY_BYTES: Final = 8 * KIB
-"""… where each entry counts this much beside its bytes, for the time that it takes to apply it again at a start."""
+"""Overhead added to each entry's size when the log is compared with the state. It accounts for the time needed to
+replay the entry at startup."""
 COMPACT_KEYS_BYTES: Final = 64 * MIB
-"""A node whose keys are on the disk takes a snapshot once this much of them was written, if COMPACT_SHARE allows it.
-Such a snapshot is small, and to apply 256 MiB of single keys again would take ten seconds at a start."""
+"""A node that stores its keys on disk takes a snapshot after this many bytes of key writes, if `SNAPSHOT_LOG_RATIO`
+allows it. Such a snapshot is small, whereas replaying 256 MiB of single-key writes would add ten seconds to startup."""
 COMPACT_KEY_BYTES: Final = 256
-"""Each change of a table that is larger than the memory counts this much more. To apply it again takes 0.1 to 0.2 ms,
-because its key has to be looked up on the disk. But a snapshot may hold writers up for some tens of milliseconds, while
-LevelDB syncs its tables."""
+"""Overhead added for each change to a key table that does not fit in memory. Replaying such a change takes 0.1 to 0.2
+ms because the key must be looked up on disk. On the other hand, a snapshot can delay writers by tens of milliseconds
+while LevelDB syncs its tables."""
 COMPACT_LAST_KEYS_BYTES: Final = 1 * MIB
-"""If this much of such a table was written since the last snapshot, the node takes another one before it stops, …"""
+"""The node takes a final snapshot at shutdown if this many bytes were written since the last snapshot to a key table
+that does not fit in memory."""
 COMPACT_LAST_ENTRIES: Final = 1_000
-"""… as after this many entries, which take a quarter of a second to apply again, …"""
+"""The node takes a final snapshot at shutdown if this many entries were applied since the last snapshot. Replaying them
+takes about 0.25 s."""
 COMPACT_LAST_S: Final = 10.0
-"""… for which the end of the process waits this long."""
+"""How long shutdown waits for the final snapshot."""
 SNAPSHOTS_KEPT: Final = 2
 SNAPSHOT_AGAIN_S: Final = 10.0
-"""The pause before another try if a snapshot could not be written for want of room or file descriptors."""
+"""Delay before retrying a snapshot that failed for lack of disk space or file descriptors."""
 SNAPSHOT_WORK_S: Final = 0.002
-"""The thread that writes a snapshot rests after this much work, for as long as the work took …"""
+"""The snapshot thread pauses after working for this long. The pause lasts as long as the work did."""
 SNAPSHOT_REST_MAX_S: Final = 0.01
-"""… but no longer than this: on a slow disk, the work is mostly waiting. Writes beside a snapshot wait half as long
-with these rests."""
+"""Maximum length of a pause of the snapshot thread. It is capped because on a slow disk the work is mostly I/O wait.
+The pauses halve the latency of writes during a snapshot."""
 
 # --- watches
 WATCH_HISTORY_ENTRIES_MAX: Final = 8192
@@ -96,160 +104,172 @@ WATCHERS_MAX: Final = 1024
 
 # --- agents
 AGENTS_MAX: Final = 10_000
-"""Agents that a node remembers; beyond it the one that has been silent for longest is forgotten."""
+"""Maximum number of agents that a node tracks. Above it, the agent with the oldest report is evicted."""
 AGENT_FORGOTTEN_S: Final = 86_400.0
-"""An agent that has been silent for this long is forgotten."""
+"""An agent is evicted if it has not reported for this long."""
 
 # --- flows
 COMMAND_BYTES_MAX: Final = FLOW_BATCH_BYTES_MAX + 1 * KIB
-"""The largest command that a request becomes: a flow batch with its header and origin."""
+"""Maximum size of the command for one request: a flow batch plus its header and origin."""
 
 # --- driver
 GROUP_ENTRIES: Final = 2
-"""With this many entries on their way to the quorum, further proposals wait and share the next entry (group commit)
-…"""
+"""Once this many entries are in flight to the quorum, further proposals wait and share the next entry (group
+commit)."""
 GROUP_BYTES: Final = 256 * KIB
-"""… until they have this many bytes."""
+"""Proposals stop waiting for a group commit when their total size reaches this value."""
 GROUP_FORWARDS: Final = 2
-"""The number of forwarded frames on their way to the leader from which a follower lets further commands wait in the
-same way."""
+"""Once this many forwarded frames are in flight to the leader, a follower holds further commands back and batches
+them."""
 SPARING_HEARTBEATS: Final = 8
-"""With so many heartbeats in an election timeout, a leader that has nothing to tell sends only every second one."""
+"""An idle leader skips every second heartbeat if the election timeout spans at least this many heartbeat intervals."""
 LATE_BYTES_MAX: Final = 15 * KIB
-"""The leader sends new entries first to as many followers as a quorum needs. The others get them at the next tick, in
-one message, unless they lack more than this: it is a direct frame then, for every version (net/direct_frames.py)."""
+"""Maximum backlog for which replication to a follower may be deferred. The leader sends new entries immediately only to
+enough followers for a quorum. The others receive them in one message at the next tick. Up to this size, that message is
+a direct frame for every version (net/direct_frames.py)."""
 APPLY_INLINE_BYTES: Final = 16 * KIB
-"""The driver applies up to this much itself when the apply thread is idle, which saves two thread switches. …"""
+"""The driver applies batches up to this size itself when the apply thread is idle, which saves two thread switches."""
 APPLY_INLINE_VALUES_BYTES: Final = 128 * KIB
-"""… If there are only a few puts of keys, it may be this much, because copying values takes next to no time."""
+"""Replaces `APPLY_INLINE_BYTES` for a batch of only a few key puts, because copying values takes negligible time."""
 DRIVER_SWEEP_MS: Final = 50
-"""How often the driver looks for requests past their deadline."""
+"""Interval at which the driver checks for requests past their deadline."""
 DRIVER_REST_S: Final = 0.4
-"""While a leader is idle, its driver waits this much longer before it looks again."""
+"""Additional time that the driver of an idle leader sleeps between polls."""
 DRIVER_TICKS_MAX: Final = 50
-"""Ticks that are made up for after the process stood still; a longer pause counts as this many."""
+"""Maximum number of missed ticks to catch up on after the process was paused. A longer pause counts as this many
+ticks."""
 TRANSFER_TIMEOUT_S: Final = 5.0
 LOG_TAIL_ENTRIES_MAX: Final = 1_000
-"""Entries that `/v1/log` can show …"""
+"""Maximum number of entries that `/v1/log` can return."""
 LOG_TAIL_BYTES_MAX: Final = 16 * MIB
-"""… and their bytes; the last entry is kept whatever its size."""
+"""Maximum total size of the entries kept for `/v1/log`. The last entry is kept regardless of its size."""
 CLOCK_INTERVAL_MS: Final = 10_000
 LEASE_CLOCK_INTERVAL_MS: Final = 1_000
-"""How often the leader proposes the cluster's time (server/node/maintenance/cluster_clock.py)."""
+"""Intervals at which the leader proposes the cluster time. The shorter one applies while leases expire by cluster time.
+See server/node/maintenance/cluster_clock.py."""
 UPTIME_INTERVAL_MS: Final = 1_000
-"""How often the leader proposes the uptime while there are leases (server/node/maintenance/expiry.py) …"""
+"""Interval at which the leader proposes the uptime while leases exist. See server/node/maintenance/expiry.py."""
 UPTIME_LOOK_MS: Final = 250
-"""… and how soon after a renewal, or after the end of a lease."""
+"""Interval at which the leader checks for renewed or expired leases, either of which triggers an uptime proposal."""
 UPTIME_STEP_MAX_MS: Final = 1_250
-"""The most that counts of the time between two such looks. A longer time means that the process stood still, and no
-client could renew a lease. The shortest lease lives for 2 s, and its client renews it every 0.7 s."""
+"""Maximum time between two checks that counts toward the uptime. A longer gap means that the process was paused, so no
+client could renew a lease. The shortest lease TTL is 2 s, and its client renews it every 0.7 s."""
 CLOCK_STEP_MS: Final = 1_000
-"""The cluster's time approaches a wall clock that is off by no more than this …"""
+"""The cluster time is slewed toward a wall clock whose offset is at most this value."""
 CLOCK_SLEW_PERCENT: Final = 5
-"""… by this share of the time that passes; …"""
+"""Slew rate of the cluster time, as a percentage of the elapsed time."""
 CLOCK_NEAR_MS: Final = 60_000
-"""… and runs at double or half speed where the clock is off by no more than this. The last CLOCK that a node finds
-while it catches up is as old as CLOCK_INTERVAL_MS and a time without a leader. A wall clock that is further off has
-jumped."""
+"""Largest wall clock offset that is not treated as a jump. Within it, the cluster time runs at double or half speed to
+converge. It allows for the age of the last CLOCK command that a node sees while catching up: `CLOCK_INTERVAL_MS` plus a
+period without a leader."""
 CLOCK_DRIFT_PER_MILLE: Final = 1
-"""How much one host's monotonic clock may gain on another's (crystals: 0.1)."""
+"""Maximum assumed drift of one host's monotonic clock relative to another's. Crystal oscillators drift by about 0.1 per
+mille."""
 CLOCK_PLAUSIBLE_MS: Final = 30 * 86_400_000
-"""The cluster's time follows no clock that is further off than this, not even after a downtime, until an operator sets
-it."""
+"""The cluster time never follows a wall clock with a larger offset, even after downtime, unless an operator sets the
+time."""
 CLOCK_EARLIEST_MS: Final = 1_577_836_800_000
-"""2020-01-01. A time before this is that of a host whose clock was never set."""
+"""2020-01-01 in Unix milliseconds. An earlier time indicates a host whose clock was never set."""
 CLOCK_HOLD_MS: Final = 300_000
-"""How long a wall clock that jumped must be stable before the cluster's time follows it."""
+"""How long a wall clock must remain stable after a jump before the cluster time follows it."""
 EXPIRE_INTERVAL_MS: Final = 1_000
 EXPIRE_SCAN_ROWS: Final = 16_000_000
-"""Rows that one round of the leader's search for expired flows looks at (about 1 ns each)."""
+"""Maximum number of rows that the leader scans for expired flows per round (about 1 ns per row)."""
 EXPIRE_REST_MAX_S: Final = 0.05
-"""The rest between two commands that expire flows is as long as the last one took, up to this. So a mass expiry takes
-about half of the nodes' time, and leaves the other half to writes."""
+"""Maximum pause between two flow expiry commands. The pause lasts as long as the previous command took, so a mass
+expiry uses about half of the nodes' time and leaves the rest for writes."""
 FLOW_RELEASE_PAUSE_S: Final = 0.002
-"""Pause between two steps that give memory back, so that other threads run."""
+"""Pause between two steps of releasing flow table memory, which lets other threads run."""
 
-# --- bounds of the state
+# --- state quotas
 INODES_RESERVED: Final = 1_000
-"""With fewer free inodes than this on the data directory's file system, writes are refused. LevelDB and snapshots make
-new files all the time. On a small file system it is a tenth of all inodes."""
+"""Writes are rejected if the data directory's file system has fewer free inodes than this, because LevelDB and
+snapshots create files continually. On a small file system the reserve is a tenth of all inodes."""
 QUOTA_ALARM_RATIO: Final = 0.9
 KEEP_REVISIONS_SLACK: Final = 0.25
-"""History is compacted when it is longer than `keepRevisions` by this share, not at every write."""
+"""Key history is compacted only when it exceeds `keepRevisions` by this fraction, which avoids a compaction on every
+write."""
 LINEAGE_TIMEOUT_S: Final = 2.0
-"""How long a node without data waits for the other nodes to name their cluster (server/daemon/discovery.py)."""
+"""How long a node without data waits for another node to report its cluster lineage. See server/daemon/discovery.py."""
 LINEAGE_WAIT_S: Final = 8.0
-"""… and for all that comes before their answers: a resolver that is not ready yet, a node that speaks no TLS yet."""
+"""Overall timeout for lineage discovery, including delays such as a resolver that is not ready or a node that does not
+support TLS yet."""
 LINEAGE_ANSWER_BYTES_MAX: Final = 4 * MIB
 REMOVED_LINGER_S: Final = 2.0
-"""How long a removed node still answers its peers, so that they hear of the removal."""
+"""How long a removed node keeps responding to its peers, so that they learn of the removal."""
 
 # --- health
 HEALTH_INTERVAL_S: Final = 1.0
-"""How often the progress of each activity is sampled."""
+"""Interval at which the health monitor samples the progress of each activity."""
 FIRST_READ_POLL_S: Final = 0.02
-"""How often a node that has not served a read yet checks whether it can."""
+"""Interval at which a node that has not served a read yet checks whether it can."""
 HEALTH_STEP_MAX_S: Final = 1.5
-"""The most that one sample adds to a wait. A longer interval means that the whole process was paused."""
+"""Maximum time that one health sample adds to an activity's wait. A longer interval means that the entire process was
+paused."""
 STALL_S_MIN: Final = 5.0
-"""An activity has stalled after a request timeout without progress, but no sooner than this."""
+"""Lower bound of the stall timeout, which otherwise equals the request timeout."""
 STALL_LIVENESS_FACTOR: Final = 2
-"""A node is not live once a local stall has lasted this many times as long."""
+"""A node fails its liveness check once a local stall has lasted this many stall timeouts."""
 CANARY_READ_INTERVAL_S: Final = 1.9
-"""The node makes a linearizable read at every second sample."""
+"""Interval between canary reads, chosen so that the node issues a linearizable read at every second health sample."""
 CANARY_WRITE_AFTER_S: Final = 2.0
-"""The node makes a write of its own when writes have been pending without progress for this long."""
+"""The node issues a canary write when writes have been pending without progress for this long."""
 CANARY_REFUSAL_S: Final = 2.0
-"""A refusal for lack of space within this time shows that the write path responds."""
+"""A canary that is rejected for lack of space within this time still proves that the write path is responsive."""
 CANARY_SYNC_AFTER_S: Final = 12.0
-"""The node syncs its log if it has not for this long. It exceeds CLOCK_INTERVAL_MS, which usually causes a sync."""
+"""The node syncs its log if no sync has occurred for this long. The value exceeds `CLOCK_INTERVAL_MS`, because a clock
+proposal usually causes a sync."""
 
-# --- stop
+# --- shutdown
 LAST_WORDS_S: Final = 1.0
-"""For this long at most, a node whose disk has failed tries to tell its peers why it ends. It takes milliseconds,
+"""Maximum time that a node with a failed disk spends notifying its peers before it exits. This takes milliseconds
 unless the host is busy."""
 DRAIN_TIMEOUT_S: Final = 5.0
 DRAIN_READS_S: Final = 1.0
 GRPC_STOP_GRACE_S: Final = 1.0
 FORWARD_RETRY_S: Final = 1.0
-"""A forwarded command without an outcome is sent again after one election timeout, but no sooner than this. It is sent
-again at once when the leader changes."""
+"""Minimum delay before an unresolved forwarded command is resent. The delay otherwise equals the election timeout. A
+leader change triggers an immediate resend."""
 FORWARDS_REMEMBERED_MAX: Final = 1024
-"""Forwarded commands whose refusal can still be told from a loss."""
+"""Maximum number of tracked forwards. Only for these can a rejection be distinguished from a lost message."""
 REFUSED_PAUSE_S: Final = 0.01
-"""Pause before commands that the leader refused are offered again."""
+"""Delay before retrying commands that the leader rejected."""
 READ_ROUNDS_MAX: Final = 4096
-"""ReadIndex rounds of one node in flight; beyond it reads wait for the next round."""
+"""Maximum number of ReadIndex rounds in flight per node. Further reads wait for the next round."""
 APPLIED_WAITS_MAX: Final = 4096
-"""Requests that wait until this node has applied an index. Each applied entry looks at all of them."""
+"""Maximum number of requests that wait for this node to apply an index. All of them are scanned for each applied
+entry."""
 READ_RETRY_S: Final = 0.5
-"""A ReadIndex request without a response is sent again after half an election timeout, but no sooner than this."""
+"""Minimum delay before an unanswered ReadIndex request is resent. The delay otherwise equals half the election
+timeout."""
 PROMOTE_LAG_ENTRIES_MAX: Final = 1_000
-"""A learner that is further behind is not made a voter: it would only burden the quorum."""
+"""A learner that lags by more entries than this is not promoted, because it would only slow down the quorum."""
 
-# --- the state machine
+# --- systemd
 NOTIFY_INTERVAL_S: Final = 1.0
 START_EXTEND_S: Final = 30.0
-"""Additional time that a node asks systemd for, again and again, while it replays a long log."""
+"""Startup timeout extension that a node repeatedly requests from systemd while it replays a long log."""
 
-# --- stop (the benchmarks have theirs in rocinante/tools/bench/bounds.py)
+# --- startup and shutdown (benchmark limits are in rocinante/tools/bench/bounds.py)
 DRAIN_POLL_S: Final = 0.01
 SWITCH_TIMEOUT_S: Final = 5.0
-"""A node that stops or is switched off tries to hand leadership over for this time."""
+"""How long a node tries to transfer leadership when it stops or is disabled."""
 LEADERLESS_OPEN_S: Final = 2.0
-"""A node that starts and finds no leader for this time lets all clients connect. It must be less than the time that a
+"""A starting node that finds no leader for this long accepts all client connections. Must be less than the time that a
 request waits for a leader (`timers.requestTimeoutMs`)."""
 CLAIM_AGAIN_S: Final = 0.5
-"""Pause before a node looks again whether its own host name gives an address of this host."""
+"""Delay before a node checks again whether its hostname resolves to a local address."""
 EARLY_REQUEST_S: Final = 5.0
-"""The time limit for a request that comes before REST has begun."""
+"""Timeout for a request that arrives before the REST server has started."""
 EARLY_LOOK_S: Final = 0.01
-"""How often it is looked whether all such requests are answered, when REST begins."""
+"""Interval at which the startup probe server checks whether its remaining requests have completed, once the REST server
+starts."""
 ADDRESS_LOOK_S: Final = 2.0
-"""How often a node that listens on its own name looks whether the name has another address now."""
+"""Interval at which a node that listens on its own hostname checks whether the name resolves to a new address."""
 ADDRESS_WAIT_S: Final = 0.05
-"""How long the main thread waits for that answer: signals must not wait for a resolver."""
+"""How long the main thread waits for a hostname lookup. It is short because a slow resolver must not delay signal
+handling."""
 READY_POLL_S: Final = 0.2
 SIGNAL_POLL_S: Final = 0.5
 TLS_LOOK_S: Final = 10.0
-"""How often the node looks whether certificates were replaced."""
+"""Interval at which the node checks whether its certificate files were replaced."""

@@ -1,5 +1,5 @@
-"""The end of a node that cannot go on: its disk has failed, or a thread without which it is none. Its last words tell
-the peers why, so that their pages can say so."""
+"""Terminates a node after a fatal error, such as a disk failure or the crash of an essential thread. The node first
+sends the reason to its peers, so that their web UIs can display it."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ _speakers: Final[list[Callable[[Exception], None]]] = []
 
 
 def at_failure(speak: Callable[[Exception], None]) -> None:
-    """Calls `speak` with the error when the disk has failed, before the process ends."""
+    """Registers a callback that receives the error after a disk failure, before the process exits."""
     _speakers.append(speak)
 
 
 def say(error: Exception) -> None:
-    """Returns after LAST_WORDS_S at most. The thread that failed may hold a lock that is needed for this, and the disk
-    may hang, so another thread does it."""
+    """Runs the registered failure callbacks and waits at most `FAILURE_NOTIFY_TIMEOUT_S` for them. They run on a
+    separate thread, because the failing thread may hold a lock that they need and the disk may hang."""
 
     def speak() -> None:
         for each in _speakers:
@@ -41,56 +41,51 @@ def say(error: Exception) -> None:
 
 
 def die(error: Exception) -> None:
-    """Ends the process after a failure of the disk. It logs the error and tells the peers of it. Nothing that the disk
-    should have kept is promised to anybody.
+    """Logs a disk failure, notifies the peers and exits the process. No write that failed to persist is acknowledged.
 
-    The status asks for a new start where that may help: a new process has free descriptors, and LevelDB takes writes
-    again once it was opened anew.
-    """
+    The exit status requests a restart if that may help: a new process has free file descriptors, and LevelDB accepts
+    writes again after it is reopened."""
     is_worth_a_start = is_scarce(error) or (isinstance(error, KeysError) and is_passing(error))
     if isinstance(error, LostEntries):
         logger.critical(
-            "FATAL: this node has lost entries that it had acknowledged (%s): its data directory is an old copy, or "
-            "its disk lost synced writes. Move the directory away and start the node again.",
+            "FATAL: this node has lost entries that it had acknowledged (%s): its data directory is an outdated copy, or its disk lost synced writes. Move the directory away and restart the node.",
             error,
         )
     elif is_worth_a_start:
         logger.critical(
-            "FATAL: the data directory cannot be used now: %s. The node stops, and can be started again at once; "
-            "nothing that it acknowledged is lost.",
+            "FATAL: the data directory is temporarily unusable: %s. The node is stopping and can be restarted immediately; no acknowledged writes were lost.",
             error,
         )
     else:
         logger.critical(
-            "FATAL: the data directory can no longer be written or trusted: %s. The node stops and must not be "
-            "restarted before %s",
+            "FATAL: the data directory can no longer be written or trusted: %s. The node is stopping. Do not restart it until %s",
             error,
             _remedy(error),
         )
     try:
         say(error)
         logging.shutdown()
-    finally:  # the system may give no more threads, for example
+    finally:  # exit even if notification fails, for example at the thread limit
         log_queue.drain()
         os._exit(EXIT_TEMPORARY if is_worth_a_start else EXIT_STORAGE)
 
 
 def _remedy(error: Exception) -> str:
     if is_passing(error):
-        return f"{'there is room' if is_full(error) else 'that is mended'}; nothing that it acknowledged is lost."
-    return "the disk is repaired; if data was lost, wipe the directory and let the node join again."
+        return f"{'space is freed' if is_full(error) else 'the cause is fixed'}; no acknowledged writes were lost."
+    return "the disk is repaired; if data was lost, wipe the directory and let the node rejoin the cluster."
 
 
 def or_die(work: Callable[[], None], what: str, end: Callable[[Exception], None] = die) -> Callable[[], None]:
-    """The top of a thread whose failure nobody else would notice. An error that `work` does not handle ends the
-    node."""
+    """Wraps a thread's target so that an unhandled exception terminates the node. Use it for threads whose failure
+    would otherwise go unnoticed."""
 
     def run() -> None:
         try:
             work()
         except (StorageError, LostEntries) as error:
             end(error)
-        except Exception as error:  # others would wait for this thread for ever, or the replicas would differ
+        except Exception as error:  # otherwise other threads would block on this one indefinitely, or the replicas would diverge
             logger.exception("%s failed", what)
             end(error)
 

@@ -1,15 +1,14 @@
-"""The thread `health`, which derives a node's readiness and liveness from its progress.
+"""The `health` thread, which derives a node's readiness and liveness from its progress.
 
-Everything is judged by one rule (`StallDetector`): an *activity* has stalled if it has pending work and completes none
-for a request timeout. A slow activity that completes work has not stalled, and neither has an idle one.
+`StallDetector` applies one rule to everything: an *activity* is stalled if it has pending work and completes none of it
+within the request timeout. Neither a slow activity that makes progress nor an idle one is stalled.
 
-Two activities are end to end, so they detect a stall whatever its cause: linearizable reads and writes. The node makes
-its own requests for them (`Canary`): a read every few seconds, and an empty write only while writes seem to be stuck.
-They depend on other nodes, so they decide readiness only. The other activities are local, such as the disk and the
-event loop. They name the cause, and if they stay stalled the node is not live.
+Two activities are end-to-end and detect a stall regardless of its cause: linearizable reads and writes. The node probes
+them with its own requests (`CanaryRequest`): a read every few seconds, and an empty write only while writes appear to
+be stuck. They depend on other nodes, so they affect only readiness. The other activities, such as the disk and the
+event loop, are local. They identify the cause, and if they stay stalled the node fails its liveness check.
 
-The thread only reads counters that the activities keep anyway, so requests pay nothing for it.
-"""
+The thread only reads counters that the activities maintain anyway, so it adds no overhead to requests."""
 
 from __future__ import annotations
 
@@ -37,35 +36,35 @@ logger = logging.getLogger(__name__)
 
 
 class Scope(Enum):
-    """What an activity depends on."""
+    """The parties on which an activity's progress depends."""
 
     PROCESS = auto()
-    """Only this process and its host. A restart may end its stall."""
+    """Depends only on this process and its host, so a restart may clear a stall."""
     CLIENTS = auto()
-    """Also clients, which must not be able to cause a restart."""
+    """Also depends on clients, which must not be able to trigger a restart."""
     CLUSTER = auto()
-    """Also a leader and a quorum."""
+    """Also depends on a leader and a quorum."""
 
 
 @dataclass(frozen=True, slots=True)
 class Activity:
-    """Work that requests depend on. Its functions must not block."""
+    """A kind of work that requests depend on and that is monitored for stalls. Its callbacks must not block."""
 
     alarm: str
-    """The alarm for its stall, without the duration."""
+    """Alarm text for a stall of this activity, without the duration."""
     scope: Scope
     completed: Callable[[], int]
-    """Returns a number that changes whenever work is completed."""
+    """Returns a counter that changes whenever work completes."""
     is_pending: Callable[[], bool] = lambda: True
 
 
 def thread_alarm(name: str) -> str:
-    """Returns the alarm for a stalled part of the process."""
+    """Returns the alarm text for a stalled thread or event loop."""
     return f"{Alarm.STALLED}: {name} made no progress"
 
 
 class StallDetector:
-    """Measures for how long an activity has had pending work without completing any."""
+    """Measures how long an activity has had pending work without completing any."""
 
     def __init__(self, activity: Activity) -> None:
         self.activity = activity
@@ -75,11 +74,10 @@ class StallDetector:
         self._was_pending = self._is_recovering = False
 
     def sample(self, passed_s: float, limit_s: float) -> None:
-        """Samples the activity, `passed_s` after the last sample.
+        """Samples the activity and updates its stall state. `elapsed_s` is the time since the previous sample.
 
-        A stall ends when nothing is pending, or at the second completion within the limit. A single completion does not
-        end it, so an activity that is always too slow does not flap.
-        """
+        A stall ends when nothing is pending, or at the second completion within the timeout. A single completion is not
+        enough, so that an activity that is consistently too slow does not flap."""
         completed, is_pending = self.activity.completed(), self.activity.is_pending()
         if not is_pending:
             self.reset()
@@ -100,31 +98,32 @@ class StallDetector:
 
 
 class Canary:
-    """A request that the node makes to itself, one at a time."""
+    """A probe request that the node sends to itself, with at most one in flight."""
 
     def __init__(self, request: Callable[[], Future[Any]], monotonic: Callable[[], float]) -> None:
         self._request, self._monotonic = request, monotonic
         self.succeeded = 0
         self.is_pending = False
-        """Whether a success is awaited. It stays set after a failure."""
+        """Whether the canary is still waiting for a successful response. Stays set after a failure."""
         self.sent_at = -inf
         self.is_in_flight = False
 
     def send(self) -> None:
-        """Sends the request, unless one is in flight."""
+        """Sends the canary request unless one is already in flight."""
         if self.is_in_flight:
             return
         self.is_pending, self.sent_at = True, self._monotonic()
         try:
             future = self._request()
         except RocinanteError:
-            return  # the caller sends it again
+            return  # the caller retries
         self.is_in_flight = True
         future.add_done_callback(self._done)
 
     def _done(self, future: Future[Any]) -> None:
         error = future.exception()
-        # A leader with a full disk refuses writes at once. That has its own alarm, and reads must continue.
+        # A leader with a full disk rejects writes immediately. That condition has its own alarm, and reads must
+        # continue.
         is_refused = isinstance(error, ResourceExhausted) and self._monotonic() - self.sent_at < bounds.CANARY_REFUSAL_S
         if error is None or is_refused:
             self.succeeded += 1
@@ -134,22 +133,23 @@ class Canary:
 
 class Verdict(NamedTuple):
     stall: str = ""
-    """Why the node is not ready; "": it makes progress."""
+    """Reason why the node is not ready, or "" if it is making progress."""
     local_stall: str = ""
-    """Why the node is not live; "": it is."""
+    """Reason why the node fails its liveness check, or "" if it passes."""
 
 
 class HealthMonitor:
-    """See the module. Any thread may read `verdict`."""
+    """Detects stalled activities and derives the node's readiness and liveness from them. `verdict` may be read from
+    any thread."""
 
     def __init__(self, replica: Replica, housekeeping: Housekeeping, on_change: Callable[[], None]) -> None:
-        """`on_change` is called when a stall begins or ends."""
+        """Creates the health monitor. `on_change` is called when a stall begins or ends."""
         self._replica, self._housekeeping, self._on_change = replica, housekeeping, on_change
         self._admission, self._monotonic = replica.admission, replica.around.monotonic
         self._verdict = self._leaderless_verdict = self._reported = Verdict()
         self._read = Canary(lambda: replica.reader.read(self._admission.deadline(self._limit_s)), self._monotonic)
         self._write = Canary(partial(replica.proposer.propose_own, Kind.KV_TXN, b""), self._monotonic)
-        """An empty transaction, which changes nothing."""
+        """Canary that proposes an empty transaction, which changes nothing."""
         self._writes = StallDetector(
             Activity(
                 f"{Alarm.NOT_SERVING}: no write has completed",
@@ -167,13 +167,13 @@ class HealthMonitor:
             )
         )
         self._detectors: list[StallDetector] = []
-        """Causes come before their effects, because only the first stall is reported."""
+        """Stall detectors, with causes ordered before their effects because only the first stall is reported."""
         self._has_joined = False
-        """Whether the node has known a leader since it began to accept requests."""
+        """Whether the node has seen a leader since it started accepting requests."""
         self._reads_before_start = 0
-        """The successful reads before the node last began to accept requests."""
+        """Number of canary reads that succeeded before the node last started accepting requests."""
         self._first_read_state = (False, False)
-        """Whether the first read is due, and whether it is late."""
+        """The pair (first read is due, first read is late)."""
         self._resolved = self._unknown = self._syncs = 0
         self._checked_at = self._synced_at = self._monotonic()
         self._stopped = threading.Event()
@@ -181,22 +181,25 @@ class HealthMonitor:
 
     @property
     def verdict(self) -> Verdict:
-        """Reads and writes that stall while there is no leader raise no alarm: the lack of a leader is reported
-        instead. They count as soon as there is one, so a node that keeps losing its leader is not ready in between."""
+        """The node's current readiness and liveness.
+
+        Read and write stalls raise no alarm while there is no leader, because the missing leader is reported instead.
+        They count again as soon as a leader exists, so a node that keeps losing its leader does not become ready in
+        between."""
         if self._admission.leader == NONE:
             return self._leaderless_verdict
-        if self._has_joined and self._was_paused(self._monotonic()):  # and this thread has not run since
+        if self._has_joined and self._was_paused(self._monotonic()):  # the health thread has not run since the pause
             return self._verdict._replace(stall=self._verdict.stall or self._alarm(self._reads, self._limit_s))
         return self._verdict
 
     @property
     def awaits_first_read(self) -> bool:
-        """Whether the node has served no read since it began to accept requests. It may know a leader long before it
-        has caught up."""
+        """Whether the node has yet to serve a read since it started accepting requests. A node may know the leader long
+        before it has caught up."""
         return bool(self._detectors) and self._read.succeeded == self._reads_before_start
 
     def _was_paused(self, now: float) -> bool:
-        """Whether the process has not run for so long that its earlier reads prove nothing."""
+        """Returns whether the process was paused for so long that its earlier canary reads are no longer meaningful."""
         return now - self._checked_at > self._limit_s
 
     @property
@@ -204,7 +207,8 @@ class HealthMonitor:
         return max(bounds.STALL_S_MIN, self._admission.config.timers.request_timeout_ms / 1000)
 
     def track(self, directory: str, servers: Iterable[Activity] = ()) -> None:
-        """Sets up the activities. `directory` has the log; `servers` are the activities outside the replica."""
+        """Registers the activities to monitor. `directory` is the location of the log, and `servers` are the activities
+        outside the replica."""
         driver, disk, apply = self._replica.driver, self._replica.disk, self._replica.apply
         local = [
             Activity(
@@ -214,7 +218,7 @@ class HealthMonitor:
                 lambda: disk.pending_s > 0 or disk.waiting > 0,
             ),
             Activity(thread_alarm("the event loop"), Scope.PROCESS, lambda: driver.turn),
-            # Loading a large snapshot is one long step under the state's lock. A restart would only repeat it.
+            # Loading a large snapshot is one long step under the state lock, and a restart would only repeat it.
             Activity(
                 thread_alarm("the apply thread"),
                 Scope.PROCESS,
@@ -245,16 +249,17 @@ class HealthMonitor:
                 if self._monotonic() - self._checked_at >= bounds.HEALTH_INTERVAL_S:
                     self.check()
             except RocinanteError as error:
-                logger.debug("health check: %s", error)  # the ingress is full, so the event loop has stalled
-            except Exception:  # top of the thread: the next check may succeed
-                logger.exception("the health check failed")
+                logger.debug("health check: %s", error)  # the ingress queue is full, so the event loop has stalled
+            except Exception:  # keep the thread alive; the next check may succeed
+                logger.exception("health check failed")
 
     def _pause_s(self) -> float:
         is_starting = (self.awaits_first_read and self._admission.enabled) or any(self._first_read_state)
         return bounds.FIRST_READ_POLL_S if is_starting else bounds.HEALTH_INTERVAL_S
 
     def _try_first_read(self) -> None:
-        """Reads as soon as there is a leader. Tells the peers if that takes more than one poll, and when it is done."""
+        """Sends the first canary read as soon as there is a leader. Notifies the peers if the read takes more than one
+        poll interval, and again when it completes."""
         is_due = self.awaits_first_read and not self._admission.refusal and self._admission.leader != NONE
         before, self._first_read_state = self._first_read_state, (is_due, is_due and self._read.is_in_flight)
         if is_due:
@@ -265,7 +270,7 @@ class HealthMonitor:
     def check(self) -> None:
         """Samples all activities, publishes the verdict, and sends the canaries that are due."""
         now = self._monotonic()
-        # While the whole process was paused, no activity had a chance to make progress.
+        # Cap the elapsed time: no activity could make progress while the entire process was paused.
         passed_s, was_paused = min(now - self._checked_at, bounds.HEALTH_STEP_MAX_S), self._was_paused(now)
         is_admitted = not self._admission.refusal
         has_leader = is_admitted and self._admission.leader != NONE
@@ -273,7 +278,7 @@ class HealthMonitor:
         if not is_admitted:
             self._reads_before_start = self._read.succeeded
         if not has_leader:
-            self._read.is_pending = True  # it would fail
+            self._read.is_pending = True  # a read would fail without a leader
         elif self._read.is_pending or now - self._read.sent_at >= bounds.CANARY_READ_INTERVAL_S:
             self._read.send()
         self._has_joined = is_admitted and (self._has_joined or has_leader)
@@ -283,7 +288,7 @@ class HealthMonitor:
             else:
                 detector.reset()
         if was_paused and self._has_joined:
-            self._reads.set_stalled()  # the node may be far behind, or cut off
+            self._reads.set_stalled()  # the node may be far behind or partitioned
         stalled = [detector for detector in self._detectors if detector.is_stalled]
         self._verdict, self._checked_at = self._judge(stalled), now
         alarms = (self._reads.activity.alarm, self._writes.activity.alarm)
@@ -292,11 +297,11 @@ class HealthMonitor:
         self._leaderless_verdict = self._judge(stalled)
         self._report(self._leaderless_verdict)
         if has_leader and self._writes.waited_s >= bounds.CANARY_WRITE_AFTER_S:
-            self._replica.ingress.put_act(self._write.send)  # the proposer's lock may be what has stalled
+            self._replica.ingress.put_act(self._write.send)  # run on the driver, because the proposer's lock may be the cause of the stall
         self._test_idle_disk(now)
 
     def _notice_failed_writes(self) -> None:
-        """Keeps writes pending after their clients have given up, until any write succeeds."""
+        """Keeps the write activity pending after client writes have timed out, until any write succeeds."""
         proposer = self._replica.proposer
         resolved, unknown = proposer.resolved, proposer.unknown
         if resolved != self._resolved:
@@ -306,7 +311,7 @@ class HealthMonitor:
         self._resolved, self._unknown = resolved, unknown
 
     def _test_idle_disk(self, now: float) -> None:
-        """Requests a sync if there was none for a while, so that an idle node also notices a stalled disk."""
+        """Requests a log sync if none has occurred recently, so that an idle node also detects a stalled disk."""
         replica = self._replica
         if replica.disk.writes != self._syncs or replica.disk.pending_s or self._admission.refusal:
             self._syncs, self._synced_at = replica.disk.writes, now
@@ -328,14 +333,14 @@ class HealthMonitor:
         return f"{detector.activity.alarm} for {duration_s:g} s or more"
 
     def _report(self, verdict: Verdict) -> None:
-        """Logs a change of the verdict, and reports it to the peers."""
+        """Logs a change of the health verdict and reports it to the peers."""
         before, self._reported = self._reported, verdict
         if verdict.local_stall and not before.local_stall:
-            logger.error("liveness check failed, so a supervisor may restart this node: %s", verdict.local_stall)
+            logger.error("liveness check failed; a supervisor may restart this node: %s", verdict.local_stall)
         if verdict.stall == before.stall:
             return
         if verdict.stall:
             logger.warning("ALARM: %s", verdict.stall)
         else:
-            logger.warning("alarm over: %s", before.stall.partition(":")[0])
+            logger.warning("alarm cleared: %s", before.stall.partition(":")[0])
         self._on_change()

@@ -1,8 +1,8 @@
-"""One node: a replica of the log and everything around it, as the services see it (`rocinante.server.interfaces.NodePort`).
+"""A cluster node: a log replica and its supporting components, exposed to the API services as
+`rocinante.server.interfaces.NodePort`.
 
-`Node(...)` builds it from what `open_node` found. `start` brings up the threads, `drain`, `leave` and `close` end them,
-in this order.
-"""
+`Node` is constructed from the result of `open_node`. `start` starts its threads. To shut it down, call `drain`, `leave`
+and `close`, in that order."""
 
 from __future__ import annotations
 
@@ -49,7 +49,8 @@ from rocinante.state.time_correction import TimeCorrection
 
 
 class Node:
-    """See the module. Implements `NodePort`."""
+    """A cluster node, consisting of the replica, datacenter links, monitoring and housekeeping. Implements
+    `NodePort`."""
 
     def __init__(
         self,
@@ -69,9 +70,9 @@ class Node:
         self.keyring = keyring or AccessKeyring()
         self.tls = tls
         self.file_alarms: dict[str, str] = {}
-        """Alarms of the files that were wrong at the last reload, by the kind of file (`server/daemon/reload.py`)."""
+        """Alarms for files that were invalid at the last reload, keyed by file kind. See `server/daemon/reload.py`."""
         self.stop_asked = threading.Event()
-        """Set when a client asks for a graceful stop; the daemon carries it out."""
+        """Set when a client requests a graceful shutdown, which the daemon then performs."""
         self._state = opened.state
         self._monotonic = around.monotonic
         self._started_at = around.monotonic()
@@ -115,18 +116,18 @@ class Node:
         self.health = HealthMonitor(self.replica, self._housekeeping, self._report_health)
 
     def _report_health(self) -> None:
-        """Tells the peers at once that a stall has begun or ended."""
+        """Notifies the peers immediately that a stall has begun or ended."""
         self.monitor.refresh_report()
         self.replica.tell_peers()
 
     def _look_around(self) -> None:
-        """Called on the thread `housekeeping`, about once a second."""
+        """Checks the quotas and updates the monitor. Runs on the `housekeeping` thread about once per second."""
         self._quotas.look()
         self.monitor.look_if_due(self._signs())
 
     def _signs(self) -> object:
-        """Everything that the monitor has to look at soon when it changes. A peer's report gets longer when it tells of
-        an event or a problem."""
+        """Returns the values whose change should trigger an early monitor check. The length of each peer's report is
+        included because it grows when the peer reports an event or a problem."""
         status, transport = self.replica.driver.beat.status, self.replica.transport
         peers = [
             (peer, transport.connected(peer), len(info.report) if (info := transport.info(peer)) else 0)
@@ -135,10 +136,10 @@ class Node:
         alarms, is_starting = list(self._alarms()), self.health.awaits_first_read
         return status.role, status.term, status.leader, self.admission.enabled, is_starting, peers, alarms
 
-    # --- life
+    # --- lifecycle
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Starts the threads. Raft, the links and gRPC share `loop`."""
+        """Starts the node's threads. Raft, the links and gRPC share `loop`."""
         self.replica.start(loop)
         self.links.start(loop)
         self._housekeeping.start()
@@ -148,31 +149,33 @@ class Node:
         return self.admission.config
 
     def adopt(self, config: ClusterConfig, core: RaftOptions) -> None:
-        """Uses these options from now on (SIGHUP)."""
+        """Applies a reloaded configuration to the running node (SIGHUP)."""
         self.admission.config = config
         self._timeouts = flow_timeouts(config.flows)
         self.links.adopt(config)
         self.replica.ingress.put_act(lambda: self.replica.driver.core.adopt_options(core))
 
     def fail(self, error: Exception) -> None:
-        """Tells the peers that this node ends because its disk has failed, and writes it down if the disk still can."""
+        """Notifies the peers that this node is exiting because of a disk failure, and records the failure on disk if
+        that is still possible."""
         self.monitor.fail(str(error))
         self.replica.tell_peers_now(bounds.LAST_WORDS_S)
         self.monitor.save()
 
     def drain(self, timeout_s: float) -> None:
-        """Hands leadership over, sends clients to other nodes, and lets the requests in flight finish."""
+        """Transfers leadership, redirects clients to other nodes, and waits for in-flight requests to finish."""
         self.replica.switch.drain(timeout_s)
 
     def leave(self) -> None:
-        """Leaves the cluster's traffic, while the loop still runs. After `drain`."""
+        """Stops background work and communication with the cluster. Call it after `drain`, while the event loop is
+        still running."""
         self.admission.stopping.set()
         self.health.stop(limits.THREAD_JOIN_TIMEOUT_S)
         self._housekeeping.stop(limits.THREAD_JOIN_TIMEOUT_S)
         self.replica.leave()
 
     def close(self) -> None:
-        """Stops the threads and closes the storage. After `leave`."""
+        """Stops the remaining threads and closes the storage. Call it after `leave`."""
         self.replica.close()
         self.engine.close()
 
@@ -274,7 +277,8 @@ class Node:
         return replica.apply.digest(at_index, self.admission.deadline())
 
     def status(self) -> NodeStatus:
-        """Takes no lock and does not wait, so that it answers in every state."""
+        """Returns the node's current status. Takes no lock and never blocks, so it works even when the node is
+        stalled."""
         replica, controller, state = self.replica, self.controller, self._state
         status, applied = replica.driver.beat.status, replica.apply.applied
         return NodeStatus(
@@ -286,7 +290,7 @@ class Node:
             role=status.role.public,
             term=status.term,
             leader=status.leader,
-            commit=max(status.commit, applied),  # the driver publishes its commit index a little later
+            commit=max(status.commit, applied),  # the driver publishes its commit index with a slight delay
             applied=applied,
             last_index=max(status.last_index, applied),
             first_index=status.first_index,

@@ -1,10 +1,9 @@
-"""One replica of the cluster's log: the Raft core with its driver, the disk, the connections to the other members, and
-the state machine that applies the log.
+"""One replica of the cluster's log: the Raft core and its driver, the WAL writer, the peer connections, and the state
+machine that applies the log.
 
-`Replica(...)` makes the parts from what `open_node` found, each after those that it needs. A part that reports to a
-later one has an attribute `on_…` for that. The replica is *not ready* until it has applied all entries that were
-committed before the start.
-"""
+`Replica` builds these components from the result of `open_node`, in dependency order. A component that reports to one
+created later does so through an `on_*` callback attribute. The replica is *not ready* until it has applied all entries
+that were committed before it started."""
 
 from __future__ import annotations
 
@@ -49,11 +48,11 @@ from rocinante.version import PROTOCOL_VERSION, __version__
 
 
 class Replica:
-    """See the module."""
+    """Creates and connects the Raft core, driver, WAL writer, peer transport and apply thread of one node."""
 
     links: Links
     monitor: Monitor
-    """The node sets both before `start`."""
+    """`Node` sets `links` and `monitor` before it calls `start`."""
 
     def __init__(
         self,
@@ -74,7 +73,7 @@ class Replica:
         self.admission = admission
         clock.peer_offsets = self._clock_offsets
         self.on_time_chosen: Callable[[], None] = lambda: None
-        """Called when this node, as the first leader after a start, has chosen the cluster's time."""
+        """Callback invoked when this node, as the first leader after a start, has initialized the cluster time."""
         self._log_conflict = LogConflict(core, admission, opened.directory)
         self.ingress = Ingress()
         self.hub = WatchHub()
@@ -122,7 +121,7 @@ class Replica:
             core,
             opened.marker,
             active=opened.recovering,
-            on_done=self.tell_peers,  # the leader makes no voter of a node that is still catching up
+            on_done=self.tell_peers,  # the leader does not promote a node that is still catching up
             base=opened.base,
         )
         self.leadership = Leadership(
@@ -174,7 +173,7 @@ class Replica:
         quotas.make_room = self.snapshotter.take_soon
 
     def _make_peers(self, opened: Opened) -> None:
-        """Makes the service that answers the other members, and the switch that takes this node out of their
+        """Creates the service that handles requests from peers, and the switch that takes this node out of cluster
         traffic."""
         self._rules_upgrade = RulesUpgrade(self._state, self.transport)
         self.receiver = Receiver(
@@ -197,10 +196,10 @@ class Replica:
             monotonic=self.around.monotonic,
         )
 
-    # --- life
+    # --- lifecycle
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Starts the threads. The driver turns on `loop`, which is gRPC's."""
+        """Starts the replica's threads. The driver runs on `loop`, which it shares with gRPC."""
         self.disk.start()
         self.apply.start()
         self.key_writer.start()
@@ -208,12 +207,12 @@ class Replica:
         self.driver.start(loop)
 
     def leave(self) -> None:
-        """Leaves the cluster's traffic and stops the driver, while its loop still runs."""
+        """Stops communication with the cluster and stops the driver. The driver's event loop must still be running."""
 
         def end() -> None:
             self.links.stop()
             self.driver.core.set_not_ready()
-            self.switch.abandon("the node stops")
+            self.switch.abandon("the node is stopping")
             self.driver.stop()
             self.transport.stop()
 
@@ -222,15 +221,16 @@ class Replica:
         self.hub.end()
 
     def close(self) -> None:
-        """Stops the threads. After `leave`."""
+        """Stops the replica's threads. Call it after `leave`."""
         for part in (self.snapshotter, self.apply, self.key_writer, self.disk):
             part.stop(limits.THREAD_JOIN_TIMEOUT_S)
         self.receiver.close()
 
-    # --- called by the parts
+    # --- component callbacks
 
     def _on_tick(self, _now: float) -> None:
-        """On the driver's thread."""
+        """Marks the replica as ready once log replay has finished, and checks recovery progress. Runs on the driver
+        thread."""
         if not self.admission.replayed.is_set() and self.apply.applied >= self._replay_to:
             self.apply.is_starting = False
             self.admission.replayed.set()
@@ -238,16 +238,17 @@ class Replica:
             if self.switch.open:
                 self.driver.core.set_ready()
                 if self.driver.core.config.voters == {self.id} and not self.recovery.active:
-                    self.driver.core.campaign()  # a cluster of one has nobody to wait for
+                    self.driver.core.campaign()  # a single-node cluster need not wait for an election timeout
         self.recovery.check()
 
     def _on_beat(self, beat: Beat) -> None:
-        """On the driver's thread, whenever the role, the term or the leader changed, and at every tick."""
+        """Propagates the Raft status to the other components. Runs on the driver thread at every tick and whenever the
+        role, term or leader changes."""
         status = beat.status
         if self._log_conflict.check():
             self.switch.abandon(f"{protocol_texts.NOT_READY}: {self.admission.log_conflict}")
         if status.role is Role.LEADER and not self._clock.began_ms:
-            # After the whole cluster was down, writes must not be stamped with the time at which it stopped.
+            # After a full cluster outage, writes must not be stamped with the time at which the cluster stopped.
             self._clock.lead()
             self._state.links.began_ms = self._clock.began_ms
             self.on_time_chosen()
@@ -257,7 +258,8 @@ class Replica:
         self.links.beat(leads=status.role is Role.LEADER)
 
     def _on_applied(self, index: int, clock_term: int) -> None:
-        """On the apply thread. The driver is woken only while the node starts; later it looks by itself."""
+        """Updates the cluster clock after entries were applied. Runs on the apply thread. Wakes the driver only during
+        startup, because afterward the driver polls the applied index."""
         replayed = self.admission.replayed.is_set()
         said = replayed and clock_term == self.driver.core.term
         self._clock.observe(self._state.now_ms, said=said, corrections=self._state.time_corrections)
@@ -265,25 +267,26 @@ class Replica:
             self.ingress.wake()
 
     def _on_stranger(self, peer: int, index: int) -> None:
-        """A peer that knows the log up to `index` says that this node is no member."""
+        """Handles a report that this node is not a member, from a peer whose log reaches `index`."""
         self.membership.stranger_at(peer, index, self.driver.core.log.commit)
 
     def _time_of_keys(self) -> bytes:
-        """The command that stands before those of each entry where keys are linked to other datacenters: its time
-        decides which datacenter wrote a key later. On the driver's thread."""
+        """Returns the timestamp command that precedes the commands of each entry, or b"" if no keys are replicated to
+        other datacenters. The timestamp decides which datacenter wrote a key last. Runs on the driver thread."""
         if not self._state.linked_prefixes:
             return b""
         return framed(Kind.LINK_TIME, 0, 0, 0, encode_link_time(self._clock.now_ms() + self._state.links.ahead_ms))
 
-    # --- the other members
+    # --- peers
 
     def tell_peers(self) -> None:
-        """Tells them how far this node is, and what its links are. For any thread."""
+        """Schedules sending this node's progress and link state to all peers. Thread-safe."""
         self.ingress.put_act(self._tell_peers)
 
     def tell_peers_now(self, timeout_s: float) -> None:
-        """The same, and waits until the messages are on their way. Only for a node that ends."""
-        for act in (self._tell_peers, lambda: None):  # the loop writes at the end of its turn, so before the next one
+        """Sends this node's progress and link state to all peers and waits until the messages are written. Use it only
+        when the node is about to exit."""
+        for act in (self._tell_peers, lambda: None):  # the loop flushes at the end of an iteration, so the no-op runs after the flush
             self.driver.run_on_loop(act, timeout_s)
 
     def _tell_peers(self) -> None:
@@ -312,8 +315,8 @@ class Replica:
         self._rules_upgrade.look(core)
 
     def links_of_peers(self) -> dict[int, bytes]:
-        """The state of the links as each peer last reported it, that of the leader first. The report of a peer that has
-        been silent for a while is left out."""
+        """Returns the link state that each peer last reported, the leader's first. The state is empty for a peer that
+        has been unresponsive for `PEER_REPORT_TTL_MS`."""
         leader = self.driver.beat.status.leader
         peers = sorted(self.transport.peers(), key=lambda peer: peer != leader)
         return {
@@ -324,23 +327,24 @@ class Replica:
         }
 
     def _clock_offsets(self) -> list[int]:
-        """Returns how far the clock of each connected peer is ahead of the cluster's time."""
+        """Returns how far each connected peer's wall clock is ahead of the cluster time, in milliseconds."""
         infos = [self.transport.info(peer) for peer in self.transport.peers() if self.transport.connected(peer)]
         return [info.clock_offset_ms for info in infos if info and info.cluster_ms]
 
     def leads(self) -> bool:
-        """Whether this node led at the driver's last beat. For any thread."""
+        """Returns whether this node was the leader when the driver last published its status. Thread-safe."""
         return self.driver.beat.status.role is Role.LEADER
 
-    # --- requests, from any thread
+    # --- requests (thread-safe)
 
     def read_stale(self) -> ReadPoint:
-        """The present state, which may be behind the leader's."""
+        """Returns a read point for the local state, which may lag behind the leader's."""
         beat, tick_ms = self.driver.beat, self.admission.config.timers.tick_ms
         return ReadPoint(self.applied.value, beat.age_ms(self.around.monotonic(), tick_ms))
 
     def change_members(self, propose: Callable[[Raft], tuple[int, int]]) -> Future[int]:
-        """Proposes a change of the members on the driver's thread. The future is done when this node has applied it."""
+        """Proposes a membership change on the driver thread. The returned future resolves when this node has applied
+        the change."""
         self.admission.admit()
         result: Future[int] = Promise()
 
@@ -349,9 +353,9 @@ class Replica:
             if found == term:
                 result.set_result(index)
             elif found:
-                fail(result, Unavailable("another leader's entry took the place of this change: it did not happen"))
+                fail(result, Unavailable("the membership change was not applied: another leader's entry replaced it"))
             else:
-                fail(result, OutcomeUnknown("ask for the members to see whether the change happened"))
+                fail(result, OutcomeUnknown("the outcome of the membership change is unknown; list the members to check whether it was applied"))
 
         def run() -> None:
             try:

@@ -1,11 +1,10 @@
-"""Makes the data directories of a cluster that begins with the state of another one. The state comes from a saved
-snapshot, or from the disk of a stopped node. No node may run on any of these directories meanwhile.
+"""Creates the data directories for a cluster that starts from the state of another cluster. The state comes from a
+saved snapshot or from the disk of a stopped node. No node may run on any of these directories during the restore.
 
-A restored cluster must never use a number for two things. The old cluster went on after the snapshot, and its clients
-have seen later numbers. So the new cluster leaves out revisions and log indexes (`StateMachine.skip`), and has an id of
-its own (`lineage`). Its nodes withhold their votes like those of any new cluster (consensus/recovery.py). So it does no harm to
-restore one of them again after the others have gone on.
-"""
+A restored cluster must never reuse a revision or log index. The old cluster continued after the snapshot, and its
+clients have seen later values. The new cluster therefore skips a range of revisions and log indexes
+(`StateMachine.skip`) and gets its own ID (`lineage`). Its nodes withhold their votes like those of any new cluster
+(consensus/recovery.py), so it is safe to restore one of them again after the others have made progress."""
 
 from __future__ import annotations
 
@@ -47,26 +46,27 @@ Progress = Callable[[int, int], None]
 
 
 def state_of(chunks: Iterable[bytes], where: str, keys: KeySource | None = None) -> StateMachine:
-    """The state in a snapshot's content, which proves that it can be used. `keys`: where its keys go; None: into
-    memory. Raises FailedPrecondition."""
+    """Loads a state machine from a snapshot's content, which also validates the snapshot. Keys are stored in `keys`, or
+    in memory if it is None. Raises `FailedPrecondition` if the content is invalid."""
     state = StateMachine(keys)
     try:
         _, content = split_snapshot(chunks)
         state.restore(content)
     except KeysError:
-        raise  # it is not the content
+        raise  # a key store failure, not invalid content
     except (StorageError, ValueError) as error:
-        raise FailedPrecondition(f"{where}: the content cannot be used: {error}; use another copy") from error
+        raise FailedPrecondition(f"{where}: invalid snapshot content: {error}; use another copy") from error
     return state
 
 
 @contextmanager
 def keys_beside(directory: Path) -> Iterator[KeySource]:
-    """Keys go to the disk on which this directory is to be, until the end of the `with`."""
+    """Yields a temporary key source on the file system that will hold `directory`. Its files are deleted when the
+    `with` block exits."""
     place = next(path for path in directory.parents if path.exists()) / f".{directory.name}{RESTORE_KEYS}"
     if directory.is_dir():  # it may be a mount point
         place = directory / RESTORE_KEYS
-    shutil.rmtree(place, ignore_errors=True)  # of a restore that was killed: nobody else makes this name
+    shutil.rmtree(place, ignore_errors=True)  # left over from a killed restore; nothing else uses this name
     stores = OrderedStores(place)
     try:
         yield _PassedOn(stores, stores.cache_bytes)
@@ -76,39 +76,40 @@ def keys_beside(directory: Path) -> Iterator[KeySource]:
 
 
 class _PassedOn(DiskSource):
-    """Takes only keys that are in the snapshot itself."""
+    """A key source that accepts only keys contained in the snapshot itself, not references to an existing store."""
 
     def found(self, stored: Recoverable, revision: int, compacted: int) -> Keys:
         return IN_MEMORY.found(stored, revision, compacted)
 
 
 class LeftBehind(NamedTuple):
-    """The data on the disk of a stopped node."""
+    """The data loaded from the disk of a stopped node."""
 
     identity: Identity
     state: StateMachine
     head: bytes
-    """The encoded list of members, with which a snapshot begins."""
+    """The encoded member list that forms the header of a snapshot."""
     unconfirmed: int
-    """The number of log entries after the commit index that the node knew. They are in the state. Some of them may have
-    been acknowledged by a lost leader, and others by nobody."""
+    """Number of log entries beyond the node's last known commit index. They are included in `state`. Some may have been
+    acknowledged by a leader that is now lost, and others never."""
     caught_up: bool
-    """Whether the node had caught up. If not, it had started without data, and may lack entries that it acknowledged
-    before."""
+    """Whether the node had caught up. If not, it had started without data and may lack entries that it acknowledged
+    earlier."""
 
 
 @contextmanager
 def left_behind(directory: Path, progress: Progress, beside: Path | None = None) -> Iterator[LeftBehind]:
-    """Loads everything that a node knew when it stopped, and leaves its directory as it is. A large table of keys stays
-    on the disk, and can be read until the end of the `with`. Raises DataDirectoryError, which says what to do, and
-    StorageError.
+    """Loads the data of a stopped node without modifying its directory. A large key table stays on disk and remains
+    readable until the `with` block exits.
 
-    `beside` is a path on a disk with some free space, about 32 MiB; None: in the directory for temporary files.
-    """
+    `scratch_path` must be on a disk with about 32 MiB of free space. If it is None, the system's temporary directory is
+    used.
+
+    Raises `DataDirectoryError`, whose message includes the remedy, and `StorageError`."""
     identity = found_identity(directory)
     if identity is None:
         raise DataDirectoryError(
-            f"{directory} is not a node's data directory: that has identity.json in it, and lies in storage.dataDir"
+            f"{directory} is not a node's data directory: expected a directory in storage.dataDir that contains identity.json"
         )
     with ExitStack() as opened:
         beside = beside or Path(opened.enter_context(TemporaryDirectory())) / directory.name
@@ -124,11 +125,10 @@ def left_behind(directory: Path, progress: Progress, beside: Path | None = None)
 
 
 def _unreadable(directory: Path, place: Path, error: Exception) -> Exception:
-    """The error to raise when a stopped node's directory cannot be opened in `place`."""
+    """Returns the exception to raise when a stopped node's directory cannot be opened in `work_dir`."""
     if is_full(error):
         return DirectoryUnavailableError(
-            f"there is no room in {place.parent} to open {directory}, which takes some 32 MiB: make room there, or "
-            "write to another disk"
+            f"not enough space in {place.parent} to open {directory} (about 32 MiB needed): free some space there, or write to another disk"
         )
     if isinstance(error, OSError):
         return unusable(directory, error)
@@ -140,7 +140,7 @@ def _read(engine: Engine, identity: Identity, directory: Path, progress: Progres
     meta = loaded.snapshot
     file = file_at(engine.snapshots, meta.index)
     if file is None:
-        raise DataDirectoryError(f"{directory} has nothing yet: its node never heard from a leader")
+        raise DataDirectoryError(f"{directory} contains no data: its node was never contacted by a leader")
     state = StateMachine(None if engine.keys is None else _LeftKeys(engine.keys, engine.keys.cache_bytes))
     members, content = split_snapshot(engine.snapshots.read(file, limits.SNAPSHOT_CHUNK_BYTES))
     state.restore(content)
@@ -160,26 +160,25 @@ def _read(engine: Engine, identity: Identity, directory: Path, progress: Progres
 
 
 class _LeftKeys(DiskSource):
-    """Reads the keys of a stopped node, and writes nothing. Entries after the snapshot may not be committed, so their
-    changes stay in memory."""
+    """A read-only key source for a stopped node. Entries after the snapshot may be uncommitted, so their changes stay
+    in memory."""
 
     def fresh(self) -> Keys:
         return Keys()
 
 
 def is_free(directory: Path) -> bool:
-    """Checks whether a restore into this directory would replace nothing."""
+    """Returns whether `directory` is missing or empty, so that a restore would not overwrite anything."""
     return not directory.exists() or (directory.is_dir() and not contents(directory))
 
 
 def make_directories(
     directories: Mapping[Controller, Path], config: ClusterConfig, state: StateMachine, lineage: str
 ) -> list[Path]:
-    """Makes the data directories of nodes, for a cluster that begins with `state`. Returns the directories to which
-    old contents were moved. No directory changes before the new contents of all of them are written.
+    """Creates the nodes' data directories for a cluster that starts with `state`, and returns the paths to which old
+    contents were moved. No directory is modified until the new contents of all of them are written.
 
-    Raises FailedPrecondition, OSError, StorageError, DataDirectoryError.
-    """
+    Raises `FailedPrecondition`, `OSError`, `StorageError` or `DataDirectoryError`."""
     with ExitStack() as stack:
         replacements = [stack.enter_context(replacing(path, lineage)) for path in directories.values()]
         for (controller, directory), replacement in zip(directories.items(), replacements, strict=True):
@@ -196,7 +195,7 @@ def fill(
     lineage: str,
     parts: Parts = REAL_PARTS,
 ) -> None:
-    """Writes the content of the new data directory."""
+    """Initializes a new data directory with a bootstrap snapshot of `state`."""
     identity = identity_of(config, controller, lineage)
     engine = parts.open_storage(directory, identity, cleanup_on_failure=False)
     try:

@@ -1,8 +1,8 @@
-"""What a node reports about itself, its peers and its agents.
+"""Metrics and status that a node reports about itself, its peers and its agents.
 
-The metrics are counters and gauges by Prometheus name without the `rocinante_` prefix (`NodePort.metrics`). Each
-function reads the parts that it is given, without their locks: counters only grow.
-"""
+The metrics are counters and gauges, keyed by their Prometheus name without the `rocinante_` prefix (see
+`NodePort.metrics`). The functions read the components without taking their locks, which is safe because counters only
+increase."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ Values = dict[str, float]
 
 
 def replica_metrics(replica: Replica) -> Values:
-    """Raft, requests in flight, watches and peers."""
+    """Returns the metrics for Raft, in-flight requests, watches and peers."""
     driver, apply, reader = replica.driver, replica.apply, replica.reader
     ingress, proposer = replica.ingress, replica.proposer
     status = driver.beat.status
@@ -71,7 +71,7 @@ def replica_metrics(replica: Replica) -> Values:
 
 
 def counts_of(replica: Replica, state: StateMachine) -> Counts:
-    """The counters from which the monitor computes its figures."""
+    """Returns the raw counters from which the monitor computes its statistics."""
     syncs, driver = replica.disk.sync_seconds, replica.driver
     return Counts(
         flows_written=state.flow_records_written,
@@ -105,7 +105,7 @@ def _peers(replica: Replica) -> Values:
 
 
 def _escaped(label: str) -> str:
-    """Escapes a label's value as in Prometheus' text format."""
+    """Escapes a label value for the Prometheus text format."""
     return label.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")
 
 
@@ -162,7 +162,7 @@ def access_metrics(keyring: AccessKeyring, tls: Tls | None) -> Values:
 
 
 def peer_views(own: int, members: Iterable[Member], transport: Transport, status: Status) -> tuple[PeerView, ...]:
-    """All members but this one, `own`. Takes no lock and does not wait."""
+    """Returns the status of every member except `own_id`. Takes no lock and never blocks."""
     return tuple(_peer_view(transport, status, member) for member in members if member.id != own)
 
 
@@ -173,7 +173,7 @@ def _peer_view(transport: Transport, status: Status, member: Member) -> PeerView
     match = progress.match if progress else 0
     if connected and progress is None:
         lag = transport.lag(member.id)
-    else:  # a new leader does not know the progress of a node that is gone; its last report has it
+    else:  # a new leader has no progress for a disconnected node, so use the node's last report
         lag = max(0, status.last_index - max(match, info.applied if info else 0)) if match or info else 0
     return PeerView(
         member=member,
@@ -194,17 +194,19 @@ def _peer_view(transport: Transport, status: Status, member: Member) -> PeerView
 
 
 class Agents:
-    """The agents that report to this node. They are kept in memory only, since each agent reports to every node again
-    and again. For any thread. `clock` returns monotonic seconds."""
+    """Registry of the agents that report to this node. Thread-safe.
+
+    It is kept only in memory, because every agent reports to every node periodically. `clock` returns monotonic
+    seconds."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._lock = threading.Lock()
         self._heard: dict[int, tuple[AgentView, float]] = {}
-        """The last report of each agent and when it came, by instance. The most recent report stands last."""
+        """Each agent's latest report and its arrival time, keyed by instance. The most recent report is last."""
 
     def heard(self, view: AgentView) -> None:
-        """Keeps an agent's report."""
+        """Stores an agent's report and evicts expired or excess reports."""
         now_s = self._clock()
         with self._lock:
             self._heard.pop(view.instance, None)
@@ -213,16 +215,16 @@ class Agents:
                 del self._heard[next(iter(self._heard))]
 
     def _longest_silent_s(self) -> float:
-        """The time of the oldest report."""
+        """Returns the arrival time of the oldest report."""
         return next(iter(self._heard.values()))[1]
 
     def ended(self, instance: int) -> None:
-        """Forgets an agent that was told to end, so that nobody misses it."""
+        """Removes an agent that was instructed to stop, so that it is not reported as missing."""
         with self._lock:
             self._heard.pop(instance, None)
 
     def views(self) -> tuple[AgentView, ...]:
-        """The reports with their age, as `newest` orders them."""
+        """Returns the agents' reports with their age, ordered by `newest`."""
         now_s = self._clock()
         with self._lock:
             heard = list(self._heard.values())

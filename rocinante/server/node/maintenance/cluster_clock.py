@@ -1,36 +1,37 @@
-"""The cluster's time, which decides when flows end. All nodes share it. Only a correction takes it back.
+"""The cluster time, which all nodes share and which determines when flows expire. Only a correction moves it backward.
 
-It is the time that the leader last proposed in a CLOCK command (unix ms, part of the state), plus the monotonic clock
-since then. So it goes on over a change of leader, and does not jump with a wall clock. The leader's proposals follow
-its wall clock:
+It is the time that the leader last proposed in a CLOCK command (Unix milliseconds, part of the replicated state) plus
+the monotonic time elapsed since. It therefore continues across leader changes and does not jump with a wall clock. The
+leader's proposals track its wall clock as follows:
 
-| the wall clock is                           | the cluster's time                                                   |
-| ------------------------------------------- | -------------------------------------------------------------------- |
-| off by up to CLOCK_STEP_MS                  | slewed to it, by CLOCK_SLEW_PERCENT of the time that passes          |
-| off by up to CLOCK_NEAR_MS                  | at double speed, or at half, until they agree                        |
-| further off, since less than CLOCK_HOLD_MS  | goes on as it was: warning, alarm                                    |
-| further off, and stays so                   | at double speed, or at half, until they agree                        |
-| ahead, after the whole cluster was down     | steps to it: that time has passed for the flows, too                 |
-| off by more than CLOCK_PLAUSIBLE_MS         | goes on as it was, even after a downtime: alarm                      |
+| wall clock offset                        | cluster time                                           |
+| ---------------------------------------- | ------------------------------------------------------ |
+| up to CLOCK_SLEW_OFFSET_MAX_MS           | slews by CLOCK_SLEW_PERCENT of the elapsed time        |
+| up to CLOCK_JUMP_THRESHOLD_MS            | runs at double or half speed until the clocks agree    |
+| larger, for less than CLOCK_HOLD_MS      | ignores the wall clock; warning and alarm              |
+| larger and stable                        | runs at double or half speed until the clocks agree    |
+| ahead, after a full cluster outage       | steps forward, because the flows have aged as well     |
+| more than CLOCK_PLAUSIBLE_OFFSET_MS      | ignores the wall clock, even after an outage; alarm    |
 
-No host can tell a very long downtime from a wrong clock, and a step would end all flows. So an operator decides, by a
-correction (`state/time_correction.py`). The leader decides by itself in two cases: the cluster's time is before
-CLOCK_EARLIEST_MS, or the cluster has just been restored from a backup.
+A host cannot distinguish a very long outage from a wrong clock, and a step would expire all flows. An operator must
+therefore decide by issuing a correction (`state/time_correction.py`). The leader corrects the time automatically in two
+cases: the cluster time is before `CLOCK_EARLIEST_MS`, or the cluster has just been restored from a backup.
 
-So no wall clock makes a flow end before half of its timeout, nor after twice of it. A clock that keeps jumping is never
-stable, and is not followed. A suspended host looks like a jump, because its monotonic clock stood still, too.
+As a result, no wall clock error can make a flow expire before half of its timeout or after twice its timeout. A clock
+that keeps jumping never becomes stable and is never followed. A host suspend looks like a jump, because the monotonic
+clock stops during it.
 
-CLOCK_NEAR_MS is more than a new leader is usually behind: right after it has caught up, it knows only the last CLOCK
-that it found in the log.
+`CLOCK_JUMP_THRESHOLD_MS` exceeds the usual lag of a new leader, which right after catching up knows only the last CLOCK
+command in the log.
 
-A node concludes that the whole cluster was down if it has received no CLOCK from a leader that it follows since its own
-process started. A CLOCK that it finds in another node's log has an older term: the cluster has elected since.
+A node assumes a full cluster outage if, since its process started, it has received no CLOCK command from a leader that
+it follows. A CLOCK command found in another node's log has an older term, because the cluster has held an election
+since.
 
-A CLOCK arrives late, never early. So a node keeps its own time where that is ahead of a CLOCK, less what its monotonic
-clock may have gained since the last one (CLOCK_DRIFT_PER_MILLE).
+A CLOCK command can arrive late but never early. A node that is ahead of one therefore keeps its own time, minus the
+amount that its monotonic clock may have drifted since the previous command (`CLOCK_DRIFT_PER_MILLE`).
 
-PURE but for a lock: clocks are injected. For any thread.
-"""
+Performs no I/O; the clocks are injected. Thread-safe."""
 
 from __future__ import annotations
 
@@ -51,49 +52,51 @@ _DAY_MS: Final = 86_400_000
 
 
 class ClusterClock:
-    """See the module. `monotonic_ms` and `wall_ms` are this host's clocks."""
+    """A node's view of the cluster time, synchronized with the leader's CLOCK commands. `monotonic_ms` and `wall_ms`
+    are this host's clocks."""
 
     def __init__(
         self, *, monotonic_ms: Clock, wall_ms: Clock, replicated_ms: int, corrections: int = 0, restored: bool = False
     ) -> None:
-        """`replicated_ms` is the time in the state at the start; 0 when it has none yet. `restored`: the state comes
-        from a backup, and this is its first start."""
+        """Initializes the clock from `replicated_ms`, the time in the state at startup (0 if there is none yet).
+        `restored` indicates the first start after a restore from a backup."""
         self.corrections = corrections
-        """The number of corrections that `now_ms` includes. Read it before the time."""
+        """Number of time corrections that `now_ms` reflects. Read it before reading the time."""
         self._restored = restored
         self._peer_base: tuple[int, int] | None = None
-        """As `_base`, from a peer's report. It is used until the first CLOCK arrives."""
+        """Like `_base`, but taken from a peer's report. Used until the first CLOCK command arrives."""
         self.peer_offsets: Callable[[], Sequence[int]] = tuple
-        """Returns `offset_ms` of the peers that report it."""
+        """Returns the `offset_ms` values reported by peers."""
         self._monotonic_ms, self._wall_ms = monotonic_ms, wall_ms
         self._lock = threading.Lock()
         self._seen_ms = replicated_ms
-        """The last CLOCK that this node has seen."""
+        """Time in the last CLOCK command that this node has applied."""
         self._base = (replicated_ms, monotonic_ms())
-        """The cluster's time at a moment of the monotonic clock; (0, …) before the first CLOCK."""
+        """A pair of cluster time and the monotonic time at which it was valid. The cluster time is 0 before the first
+        CLOCK command."""
         self._floor_ms = replicated_ms
         self._heard = False
-        """Whether a running leader has proposed a time since this process began."""
+        """Whether a running leader has proposed a time since this process started."""
         self._heard_at_ms = 0
         self._heard_ms = 0
-        """The last time that a leader told, …"""
+        """The last time received from a leader."""
         self._keeps_pace = False
-        """… and whether the leader told it just now, as far as the times before tell. If this node catches up, another
-        one follows soon, and this host's clock cannot be compared yet."""
+        """Whether the last time from the leader appears current, judging by the previous ones. While this node is
+        catching up, another one follows soon, and this host's clock cannot be compared yet."""
         self.began_ms = 0
-        """The cluster's time when this process first received or proposed it; 0 before."""
+        """The cluster time when this process first received or proposed it, or 0 until then."""
         self._jump_ms = 0
-        """How far the wall clock was off when it last jumped; 0 while it is near."""
+        """Offset of the wall clock after its last jump, or 0 while the offset is below the jump threshold."""
         self._jumped_at_ms = 0
         self._led_at_ms: int | None = None
         self._corrects = False
         self.jumps = 0
         self.alarm = ""
-        """A problem of this host's clock that an operator should know, or ""."""
+        """Alarm text for a problem with this host's clock, or "" if there is none."""
 
     def now_ms(self) -> int:
-        """Returns the cluster's time in unix ms. Until a leader has sent it to this process, that is the time of a
-        peer, or else the time that this node would choose as the leader."""
+        """Returns the cluster time in Unix milliseconds. Until this process has received it from a leader, falls back
+        to a peer's time, or else to the time that this node would choose as the leader."""
         with self._lock:
             at_ms = self._monotonic_ms()
             now_ms = self._now_ms(at_ms)
@@ -105,33 +108,33 @@ class ClusterClock:
             return wall_ms if self._is_downtime(now_ms, wall_ms) else now_ms
 
     def observe_peer(self, cluster_ms: int) -> None:
-        """Takes the result of a peer's `told_ms`."""
+        """Records the cluster time that a peer reported (its `synchronized_time_ms`)."""
         if cluster_ms and not self.began_ms:
             self._peer_base = (cluster_ms, self._monotonic_ms())
 
     def _is_downtime(self, now_ms: int, wall_ms: int) -> bool:
-        """Checks whether a downtime of the whole cluster explains that the wall clock is ahead."""
+        """Returns whether a full cluster outage can explain why the wall clock is ahead of the cluster time."""
         is_plausible = wall_ms - now_ms <= bounds.CLOCK_PLAUSIBLE_MS
         return wall_ms > now_ms and (is_plausible or self._restored or now_ms < bounds.CLOCK_EARLIEST_MS)
 
     def correction(self) -> TimeCorrection:
-        """Returns the correction that sets the cluster's time to this host's clock."""
+        """Returns the correction that sets the cluster time to this host's wall clock."""
         return TimeCorrection(self.corrections, self.now_ms(), self._wall_ms())
 
     def certain_correction(self) -> TimeCorrection | None:
-        """Returns the correction that a leader makes without an operator, if one is due."""
+        """Returns the correction that a leader applies without operator action, or None if none is due."""
         found = self.correction()
         if abs(found.step_ms) <= bounds.CLOCK_NEAR_MS or found.correct_ms < bounds.CLOCK_EARLIEST_MS:
             return None
         return found if self._restored or found.wrong_ms < bounds.CLOCK_EARLIEST_MS else None
 
     def told_ms(self) -> int:
-        """The same; 0 until a leader has told it to this process, or this node leads."""
+        """Returns the cluster time, or 0 until this process has received it from a leader or has become the leader."""
         return self.now_ms() if self.began_ms else 0
 
     @property
     def offset_ms(self) -> int:
-        """How far this host's wall clock is ahead of the cluster's time."""
+        """How far this host's wall clock is ahead of the cluster time."""
         return self._wall_ms() - self.now_ms()
 
     def _now_ms(self, monotonic_ms: int) -> int:
@@ -141,8 +144,8 @@ class ClusterClock:
         return max(self._floor_ms, base_ms + monotonic_ms - at_ms)
 
     def observe(self, replicated_ms: int, *, said: bool, corrections: int = 0) -> None:
-        """Takes the time that the state has after an entry or a snapshot. `said`: the leader that this node follows now
-        proposed it."""
+        """Updates the clock from the replicated time after an entry or snapshot was applied. `from_leader` indicates
+        that the current leader proposed this time."""
         if corrections != self.corrections:
             self._correct(replicated_ms, corrections)
         if replicated_ms == self._seen_ms:
@@ -152,11 +155,11 @@ class ClusterClock:
             self._seen_ms = replicated_ms
             now_ms = self._now_ms(at_ms) if self._base[0] else 0
             if said:
-                # A node that catches up sees old times in quick succession.
+                # A node that is catching up sees old times in quick succession.
                 self._keeps_pace = 4 * (replicated_ms - self._heard_ms) <= 5 * (at_ms - self._heard_at_ms)
                 self._heard, self._heard_at_ms, self._heard_ms = True, at_ms, replicated_ms
                 self.began_ms = self.began_ms or replicated_ms
-                if self._led_at_ms is None:  # a leader uses the time that it proposed: it is ahead of what it applied
+                if self._led_at_ms is None:  # a leader keeps the time that it proposed, which is ahead of the applied one
                     self._restored = False
                     gained_ms = (at_ms - self._base[1]) * bounds.CLOCK_DRIFT_PER_MILLE // 1000
                     near = 0 < now_ms - replicated_ms <= bounds.CLOCK_NEAR_MS
@@ -176,12 +179,13 @@ class ClusterClock:
             if self.began_ms:
                 self.began_ms = replicated_ms
                 logger.warning(
-                    "the cluster's time was set %s by %s", "back" if step_ms < 0 else "forward", _span(step_ms)
+                    "cluster time was set %s by %s", "back" if step_ms < 0 else "forward", _span(step_ms)
                 )
             self.corrections = corrections
 
     def follow(self) -> None:
-        """This node does not lead, so it uses the leader's time. Call it regularly, and before `lead`."""
+        """Switches the clock to follower mode and compares the wall clock with the leader's time. Call it regularly
+        while this node is not the leader, and before `advance_as_leader`."""
         with self._lock:
             self._led_at_ms = None
             at_ms = self._monotonic_ms()
@@ -190,7 +194,8 @@ class ClusterClock:
                 self._look(self._wall_ms() - self._now_ms(at_ms), at_ms)
 
     def lead(self) -> int:
-        """This node leads. Returns the time to propose, which follows its wall clock. Call it about once a second."""
+        """Adjusts the cluster time toward this host's wall clock and returns the time to propose. The leader calls it
+        about once per second."""
         with self._lock:
             at_ms, wall_ms = self._monotonic_ms(), self._wall_ms()
             now_ms = self._now_ms(at_ms)
@@ -201,7 +206,7 @@ class ClusterClock:
                 if self._base[0] and offset_ms > bounds.CLOCK_NEAR_MS:
                     logger.log(
                         logging.WARNING if offset_ms > _DAY_MS else logging.INFO,
-                        "the cluster's time is %s behind the clock of this host: no leader meanwhile, so it steps",
+                        "cluster time is %s behind this host's clock after a period without a leader; stepping it forward",
                         _span(offset_ms),
                     )
                 now_ms, offset_ms = wall_ms, 0
@@ -215,12 +220,12 @@ class ClusterClock:
             return self._floor_ms
 
     def _tell_correction(self, offset_ms: int) -> None:
-        """Logs one line when a correction begins that is no alarm."""
+        """Logs a message when the clock starts correcting an offset that is too small for an alarm."""
         corrects = bounds.CLOCK_STEP_MS < abs(offset_ms) <= bounds.CLOCK_NEAR_MS
         if corrects and not self._corrects:
             direction, speed = ("behind", "twice") if offset_ms > 0 else ("ahead of", "half")
             logger.info(
-                "the cluster's time is %s %s the clock of this host: it runs %s as fast until they agree",
+                "cluster time is %s %s this host's clock; it will run %s as fast until they agree",
                 _span(abs(offset_ms)),
                 direction,
                 speed,
@@ -228,10 +233,11 @@ class ClusterClock:
         self._corrects = corrects
 
     def _look(self, offset_ms: int, at_ms: int) -> bool:
-        """Updates the alarm. Returns whether to follow the wall clock: it is near, or far off and stable."""
+        """Updates the clock alarm and returns whether to follow the wall clock, which is the case if its offset is
+        small, or large but stable."""
         if abs(offset_ms) <= bounds.CLOCK_NEAR_MS:
             if self._jump_ms:
-                logger.info(f"{Alarm.CLOCK_OFF} near the cluster's time again")
+                logger.info(f"{Alarm.CLOCK_OFF} close to the cluster time again")
             self._jump_ms, self.alarm = 0, ""
             return True
         away_ms = offset_ms if self._jump_ms >= 0 else -offset_ms
@@ -249,7 +255,8 @@ class ClusterClock:
         return is_plausible and left_ms <= 0
 
     def _cluster_alarm(self, offset_ms: int) -> str:
-        """Returns the alarm that blames the cluster's time; "" if this host's clock is known to be the wrong one."""
+        """Returns the alarm for an incorrect cluster time, or "" if this host's clock is known to be the incorrect
+        one."""
         peers = self.peer_offsets()
         agreeing = sum(abs(each - offset_ms) <= bounds.CLOCK_NEAR_MS for each in peers)
         if self._wall_ms() < bounds.CLOCK_EARLIEST_MS or 2 * (agreeing + 1) <= len(peers) + 1:
@@ -258,26 +265,26 @@ class ClusterClock:
         whose = f"the clocks of {agreeing + 1} nodes" if agreeing else "the clock of this host"
         effect = "too late" if offset_ms > 0 else "too early"
         return (
-            f"{prefix} {whose} by {_span(offset_ms)}, so flows with their writer's deadline "
-            f"expire {effect}: check NTP, and if the clock is right, run `rocinante time set`"
+            f"{prefix} {whose} by {_span(offset_ms)}, so flows with a client-supplied deadline expire {effect}: check NTP, and if the clock is correct, run `rocinante time set`"
         )
 
 
 def _host_alarm(offset_ms: int, left_ms: int | None) -> str:
-    """Returns the alarm that blames this host's clock. A leader follows it after `left_ms`; None: never."""
+    """Returns the alarm for an incorrect clock on this host. A leader follows the clock after `remaining_ms`, or never
+    if that is None."""
     if left_ms is None:
-        what = "flows end by the cluster's time, which does not follow it"
+        what = "flows expire by the cluster time, which will not follow this clock"
     elif left_ms > 0:
-        what = f"flows end by the cluster's time; a leader's clock that stays so is followed in {_span(left_ms)}"
+        what = f"flows expire by the cluster time, which will follow the leader's clock in {_span(left_ms)} if the offset stays stable"
     else:
         speed = "twice" if offset_ms > 0 else "half"
-        what = f"while this node leads, the cluster's time runs {speed} as fast until they agree"
+        what = f"while this node is the leader, the cluster time runs {speed} as fast until they agree"
     where = f"{_span(offset_ms)} {'ahead of' if offset_ms > 0 else 'behind'}"
-    return f"{Alarm.CLOCK_OFF} {where} the cluster's time: {what}; check its NTP"
+    return f"{Alarm.CLOCK_OFF} {where} the cluster time: {what}; check NTP on this host"
 
 
 def _correction(offset_ms: int, passed_ms: int, *, held: bool) -> int:
-    """How much the cluster's time moves towards the wall clock after so much time has passed."""
+    """Returns how far to move the cluster time toward the wall clock after `elapsed_ms`, in milliseconds."""
     if not held:
         return 0
     if abs(offset_ms) <= bounds.CLOCK_STEP_MS:
@@ -287,7 +294,7 @@ def _correction(offset_ms: int, passed_ms: int, *, held: bool) -> int:
 
 
 def _span(milliseconds: int) -> str:
-    """A duration for people: 12 s, 5 min, 3.5 h, 2 days, 57 years."""
+    """Formats a duration for display, for example "12 s", "5 min", "3.5 h", "2 days" or "57 years"."""
     seconds = abs(milliseconds) / _SECOND_MS
     for unit_s, name, most_s in ((1, "s", 120), (60, "min", 7200), (3600, "h", 172_800)):
         if seconds < most_s:

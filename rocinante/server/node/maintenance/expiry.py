@@ -1,8 +1,7 @@
-"""Ends what has a deadline: flows, entries of stick tables, leases and client sessions.
+"""Expires flows, stick table entries, leases and client sessions.
 
-The leader looks for what has expired, and proposes its end like any other command, so that all replicas drop the same.
-All of this belongs to the thread `housekeeping`.
-"""
+The leader finds expired items and proposes their removal like any other command, so that all replicas remove the same
+items. Everything in this module runs on the `housekeeping` thread."""
 
 from __future__ import annotations
 
@@ -25,20 +24,20 @@ from rocinante.state.sticks.tables import StickDue
 from rocinante.tables.flow_commands import encode_expire as encode_expire_flows
 
 _AT_ONCE_MAX: Final = 2_000
-"""Leases that one command ends."""
+"""Maximum number of leases that one command expires."""
 Propose = Callable[[Kind, bytes], Future[Outcome]]
-"""Raises RocinanteError when nothing can be proposed now."""
+"""Callback that proposes a command. Raises `RocinanteError` if nothing can be proposed at the moment."""
 
 
 def flow_timeouts(options: FlowOptions) -> Timeouts:
-    """The object that gives flows their times, by the cluster YAML."""
+    """Builds the `Timeouts` that assign timestamps and deadlines to flows, from the cluster configuration."""
     if options.timeouts is None:
         return Timeouts(None)
     return Timeouts(asdict(options.timeouts), {zone: asdict(timeouts) for zone, timeouts in options.zones})
 
 
 class _Expiry:
-    """Proposes one command at a time."""
+    """Base class for expiry tasks. Keeps at most one proposed command in flight."""
 
     def __init__(
         self,
@@ -47,7 +46,8 @@ class _Expiry:
         monotonic: Callable[[], float],
         on_end: Callable[[float], None] = lambda _seconds: None,
     ) -> None:
-        """`on_end` is called after a command behind which there may be more to end, with the time that it took."""
+        """Creates the expiry task. `on_command_done` is called with the command's duration after each command that may
+        leave more items to expire."""
         self._state = state
         self._propose = propose
         self._monotonic = monotonic
@@ -67,15 +67,15 @@ class _Expiry:
 
 
 class FlowExpiry(_Expiry):
-    """Ends flows. Each command that is done makes room for the next one. So a mass expiry does not flood the log, and
-    goes on without a second's pause between commands."""
+    """Expires flows. Each command is proposed when the previous one completes, so a mass expiry neither floods the log
+    nor waits a second between commands."""
 
     waits = False
-    """Whether a pass through the tables has not reached their end, so that more flows may have expired."""
+    """Whether a scan of the flow tables is incomplete, so that more expired flows may remain."""
     _cursor = b""
 
     def step(self, now_ms: int) -> None:
-        """Looks at a bounded part of the tables."""
+        """Scans a bounded part of the flow tables and proposes the removal of expired flows."""
         looked_at, self.waits = 0, True
         while looked_at < bounds.EXPIRE_SCAN_ROWS:
             if self._is_busy:
@@ -94,30 +94,29 @@ class FlowExpiry(_Expiry):
 
 
 class UptimeCounter(_Expiry):
-    """Counts for how long the cluster has had a leader. Leases and client sessions end by this uptime
-    (`state/leases.py`).
+    """Counts how long the cluster has had a leader. Leases and client sessions expire by this uptime (see
+    `state/leases.py`).
 
-    The leader counts by its monotonic clock, and begins with the uptime in the state when the first entry of its own
-    term is applied. While there are leases it proposes the uptime every second, and with it the leases that have
-    expired. The next leader continues from the last committed proposal. So a change of leader loses the time without a
-    leader and at most one second more: leases live that much longer, and none ends early.
+    The leader counts with its monotonic clock, starting from the uptime in the state when the first entry of its own
+    term is applied. While leases exist, it proposes the uptime every second, together with the expired leases. The next
+    leader continues from the last committed proposal. A leader change therefore loses the time without a leader plus at
+    most one second: leases live that much longer, and none expires early.
 
-    Only a bounded part of the time between two looks counts (UPTIME_STEP_MAX_MS), because clients cannot renew leases
-    while the process stands still.
-    """
+    At most `UPTIME_STEP_MAX_MS` of the time between two checks is counted, because clients cannot renew leases while
+    the process is paused."""
 
     _term = 0
-    """Term of the last applied entry when this node last counted."""
+    """Term of the last applied entry at the previous uptime update."""
     _uptime_ms = _looked_at = _said_ms = 0.0
 
     @property
     def is_urgent(self) -> bool:
-        """Whether the next look is due after UPTIME_LOOK_MS already."""
+        """Whether leases exist, in which case the next check is due after only `UPTIME_POLL_MS`."""
         return self._state.leases_count() > 0
 
     def step(self) -> None:
-        """Counts, and proposes the uptime if that is due. Called while this node leads."""
-        position = self._state.position  # before the clock: a lease renewed by then was renewed before `now`
+        """Advances the uptime and proposes it if a proposal is due. Call it only on the leader."""
+        position = self._state.position  # read before the clock, so that every renewal up to this position precedes `now`
         is_new = self._count(position.term)
         if self._is_busy:
             return
@@ -135,7 +134,7 @@ class UptimeCounter(_Expiry):
         self._said_ms = self._uptime_ms
 
     def _count(self, term: int) -> bool:
-        """Adds the time since the last look. Returns whether this is the first count in this term."""
+        """Adds the time since the previous check to the uptime. Returns whether this is the first update in `term`."""
         now = self._monotonic()
         is_new = term != self._term
         if is_new:
@@ -147,15 +146,17 @@ class UptimeCounter(_Expiry):
 
 
 class LeaseExpiry(_Expiry):
-    """Ends leases by rules 2, until all nodes are upgraded. From rules 3 on `UptimeCounter` does so."""
+    """Expires leases at cluster version 2, until all nodes are upgraded. From version 3 on, `UptimeCounter` does
+    this."""
 
     def follow(self, now_ms: int) -> None:
-        """Called while this node does not lead."""
+        """Updates the state's lease deadline tracking without expiring any lease. Call it while this node is not the
+        leader."""
         self._state.leases_due(now_ms, 0)
 
     def step(self, now_ms: int) -> None:
-        """Waits until the state has a time from this leader, because only then it is known for how long there was no
-        leader."""
+        """Proposes the removal of expired leases. Does nothing until the state contains a time from this leader,
+        because only then is the length of the leaderless period known."""
         if self._is_busy or now_ms - self._state.now_ms > LEASE_PAUSE_MS or not self._state.leases_count():
             return
         if due := self._state.leases_due(now_ms, _AT_ONCE_MAX):
@@ -163,12 +164,12 @@ class LeaseExpiry(_Expiry):
 
 
 class StickExpiry(_Expiry):
-    """Ends entries of stick tables."""
+    """Expires stick table entries."""
 
     _due: Sequence[StickDue] = ()
 
     def look(self, now_ms: int) -> None:
-        """Finds the expired entries, once in a round."""
+        """Finds the expired stick table entries. Call it once per housekeeping round."""
         if not self._due and self._state.sticks_known():
             self._due = self._state.sticks_due(now_ms, limits.EXPIRE_ROWS)
 

@@ -1,9 +1,8 @@
-"""The thread `housekeeping`, for work that is due about once a second.
+"""The `housekeeping` thread, which runs periodic tasks about once per second.
 
-It tells the peers this node's role and progress, looks at the quotas, and gives the memory of emptied tables back. On
-the leader it also proposes the cluster's time and finds expired flows and stick entries. Their removal goes through the
-log like any other command, so that all replicas drop the same ones.
-"""
+It sends this node's role and progress to the peers, checks the quotas, and releases the memory of emptied tables. On
+the leader it also proposes the cluster time and finds expired flows and stick table entries. Their removal goes through
+the log like any other command, so that all replicas remove the same items."""
 
 from __future__ import annotations
 
@@ -35,7 +34,7 @@ class _Propose(Protocol):
 
 
 class Housekeeping:
-    """See the module."""
+    """Runs a node's periodic tasks on a background thread: peer updates, quota checks, expiry and clock proposals."""
 
     def __init__(
         self,
@@ -53,7 +52,7 @@ class Housekeeping:
         self._clock = clock
         self._propose_plain = propose
         self._corrections = clock.corrections
-        """The corrections of the cluster's time before this turn read it."""
+        """Number of cluster time corrections, recorded before the current iteration read the time."""
         self._leads = leads
         self._tell_peers = tell_peers
         self._check_room = check_room
@@ -61,21 +60,21 @@ class Housekeeping:
         self._monotonic = around.monotonic
         self._stopped = threading.Event()
         self._wake = threading.Event()
-        """Set when there is work before the next round."""
+        """Set when there is work to do before the next round."""
         self._thread = threading.Thread(target=self._run, name="housekeeping", daemon=True)
         self._led = self._is_time_due = False
         self._said = 0.0
-        """When this node last proposed the time."""
+        """Monotonic time at which this node last proposed the cluster time."""
         self._next_round = 0.0
         self._expiry_s = 0.0
-        """How long the last expiry command took."""
+        """Duration of the last expiry command."""
         how = state, self._propose, around.monotonic, self._ended
         self.flows, self.sticks = FlowExpiry(*how), StickExpiry(*how)
         self._leases, self._uptime = LeaseExpiry(*how), UptimeCounter(*how)
-        """The first is for clusters that still apply rules 2, the second from rules 3 on."""
+        """`_lease_expiry` is used at cluster version 2, and `_uptime` from version 3 on."""
         self.released_bytes = 0
         self.steps = 0
-        """Counts turns and steps within long turns, as a sign of progress."""
+        """Progress counter for the health monitor. Counts iterations and the steps within long iterations."""
 
     def start(self) -> None:
         self._thread.start()
@@ -87,7 +86,7 @@ class Housekeeping:
             self._thread.join(timeout_s)
 
     def announce_time(self) -> None:
-        """Proposes the cluster's time without waiting for the next round. Called on any thread."""
+        """Schedules a proposal of the cluster time without waiting for the next round. Thread-safe."""
         self._is_time_due = True
         self._wake.set()
 
@@ -101,12 +100,12 @@ class Housekeeping:
             try:
                 self.turn()
             except RocinanteError as error:
-                logger.debug("housekeeping: %s", error)  # no leader, or the ingress is full: the next round tries again
-            except Exception:  # top of the thread: the next round may do better
+                logger.debug("housekeeping: %s", error)  # no leader, or the ingress queue is full; the next round retries
+            except Exception:  # keep the thread alive; the next round may succeed
                 logger.exception("housekeeping failed")
 
     def wait_s(self) -> float:
-        """The time until the next turn."""
+        """Returns the number of seconds until the next housekeeping iteration."""
         interval_s = bounds.EXPIRE_INTERVAL_MS / 1000
         now = self._monotonic()
         self._next_round = self._next_round or now + interval_s
@@ -114,8 +113,8 @@ class Housekeeping:
         return max(0.0, min(self._next_round - now, look_s))
 
     def turn(self) -> None:
-        """Does a whole round if one is due, otherwise only the urgent work. Raises RocinanteError when it cannot be
-        done now."""
+        """Runs a full housekeeping round if one is due, and otherwise only the urgent tasks. Raises `RocinanteError` if
+        the work cannot be done at the moment."""
         self.steps += 1
         now = self._monotonic()
         self._corrections = self._clock.corrections
@@ -131,11 +130,12 @@ class Housekeeping:
                 self._expire_flows()
 
     def round(self) -> None:
-        """Does the work that is due every EXPIRE_INTERVAL_MS. Raises RocinanteError when it cannot be done now."""
+        """Runs the tasks that are due every `EXPIRE_INTERVAL_MS`. Raises `RocinanteError` if they cannot be done at the
+        moment."""
         try:
             self._check_room()
         finally:
-            self._tell_peers()  # after the check, which updates the health report
+            self._tell_peers()  # must follow the check, which updates the health report
         self._release_memory()
         if self._leads():
             self._lead()
@@ -154,7 +154,7 @@ class Housekeeping:
                 return
 
     def _pause(self, wait_s: float) -> bool:
-        """Lets other threads run. Returns whether the node stops meanwhile."""
+        """Sleeps to let other threads run. Returns whether the node is stopping."""
         return self._stopped.wait(wait_s)
 
     def _lead(self) -> None:
@@ -166,7 +166,7 @@ class Housekeeping:
             return
         now = self._monotonic()
         leases = self._state.leases_count()
-        # By rules 2 each node judges renewals of leases by its own copy of the cluster's time.
+        # At cluster version 2, each node evaluates lease renewals against its own copy of the cluster time.
         is_needed_often = leases and not self._state.rules.by_uptime
         interval_ms = bounds.LEASE_CLOCK_INTERVAL_MS if is_needed_often else bounds.CLOCK_INTERVAL_MS
         if (now >= self._said + interval_ms / 1000 or not self._led) and (leases or self._state.sessions_count()):
@@ -179,14 +179,15 @@ class Housekeeping:
         self._compact_keys()
 
     def _compact_keys(self) -> None:
-        """Compacts old revisions of the keys, so that steady writes do not fill the memory."""
+        """Compacts old key revisions, so that a steady stream of writes does not exhaust memory."""
         keep, revision = self._keep_revisions(), self._state.revision
         if keep and revision - self._state.compacted_revision > keep * (1 + bounds.KEEP_REVISIONS_SLACK):
             request = rpc_pb2.CompactionRequest(revision=revision - keep)
             self._propose(Kind.KV_COMPACT, request.SerializeToString())
 
     def _expire_flows(self) -> None:
-        """Rests after each command for as long as that took, which leaves time for writes."""
+        """Runs one step of flow expiry. During a scan, first pauses for as long as the previous command took, which
+        leaves time for writes."""
         if not (self.flows.waits and self._pause(min(self._expiry_s, bounds.EXPIRE_REST_MAX_S))):
             self.flows.step(self._clock.now_ms())
 
@@ -197,6 +198,7 @@ class Housekeeping:
             self._leases.step(self._clock.now_ms())
 
     def _ended(self, took_s: float) -> None:
-        """An expiry command is done, and there may be more to end."""
+        """Records the duration of a completed expiry command and wakes the thread, because more items may have
+        expired."""
         self._expiry_s = took_s
         self._wake.set()

@@ -1,9 +1,8 @@
-"""The thread `apply`, which runs the state machine. The driver does small pieces of this work itself.
+"""The `apply` thread, which runs the state machine. The driver applies small batches inline.
 
-It takes committed entries in log order, applies them, completes the futures of this node's own clients, publishes the
-events, and tells the driver how far it is. It also freezes the state for snapshots (the thread `snapshot` writes
-them) and replaces the state by one that came from the leader.
-"""
+The thread applies committed entries in log order, resolves the futures of this node's clients, publishes the watch
+events, and reports its progress to the driver. It also freezes the state for snapshots, which the `snapshot` thread
+writes, and restores the state from snapshots sent by the leader."""
 
 from __future__ import annotations
 
@@ -45,7 +44,8 @@ _DELETING: Final = frozenset(
 
 @dataclass(slots=True)
 class Committed:
-    """Entries to apply. For each CONFIG entry among them, `configs` has the configuration and the members after it."""
+    """A batch of committed entries to apply. For each CONFIG entry, `configs` holds the resulting configuration and
+    members."""
 
     entries: tuple[Entry, ...]
     size_bytes: int
@@ -54,7 +54,7 @@ class Committed:
 
 @dataclass(slots=True)
 class Restore:
-    """Replaces the state by a snapshot, which is durable already."""
+    """A request to replace the state with a snapshot that is already durable."""
 
     meta: SnapshotMeta
     content: Iterable[bytes]
@@ -63,14 +63,16 @@ class Restore:
 
 @dataclass(slots=True)
 class Act:
-    """A function to call between two entries."""
+    """A callback that the apply thread runs between two entries."""
 
     run: Callable[[], None]
 
 
 class Apply:
-    """See the module. `on_applied` is called with the applied index, and with the term of the last CLOCK among the
-    entries (0: there was none)."""
+    """Applies committed entries to the state machine in log order.
+
+    `on_applied` is called with the applied index and the term of the last CLOCK command in the batch, or 0 if there was
+    none."""
 
     def __init__(
         self,
@@ -90,24 +92,24 @@ class Apply:
         self._on_applied = on_applied
         self._queue: SimpleQueue[Committed | Restore | Act | None] = SimpleQueue()
         self.config = config
-        """The configuration as of the applied index."""
+        """The Raft configuration as of the applied index."""
         self.members = members
         self.applied, self.applied_term = state.position
         self.on_entries: Callable[[int, int], None] = lambda _entries, _size: None
-        """Called with the number and the size of the applied entries. The snapshotter decides by them when a snapshot
-        is due."""
-        self._thread = threading.Thread(target=or_die(self._run, "the apply thread"), name="apply", daemon=True)
+        """Callback that receives the count and total size of the applied entries. The snapshotter uses them to decide
+        when a snapshot is due."""
+        self._thread = threading.Thread(target=or_die(self._run, "apply thread"), name="apply", daemon=True)
         self.keys: KeyWriter | None = None
-        """Delays entries while too many changes of keys wait to be written to the disk. The node sets it."""
+        """Provides backpressure while too many key changes are waiting to be written to disk. Set by the replica."""
         self._lock = threading.Lock()
         self._waiting = 0
         self._busy = threading.Lock()
-        """Held while an entry is applied, so that a freeze finds an index, a configuration and a state that belong
-        together."""
+        """Held while an entry is applied, so that a freeze sees a consistent index, configuration and state."""
         self.is_starting = True
-        """The node applies entries again that were committed before its start. Clients wait for the end of that."""
+        """Whether the node is replaying entries that were committed before it started. Clients wait until the replay
+        has finished."""
         self.is_restoring = False
-        """Whether the state is being replaced by a snapshot."""
+        """Whether the state is being restored from a snapshot."""
         self.entries = 0
         self.commands = 0
 
@@ -125,11 +127,10 @@ class Apply:
         self._queue.put(item)
 
     def submit(self, item: Committed) -> None:
-        """Applies the entries at once, on the caller's thread, if that is little work and nothing waits. Otherwise they
-        go into the queue.
+        """Applies the entries inline on the caller's thread if they are cheap and the queue is empty. Otherwise queues
+        them.
 
-        Only the driver calls this, so that the entries stay in log order.
-        """
+        Only the driver may call this, so that the entries stay in log order."""
         little = self._is_little(item) and not (self.keys is not None and self.keys.is_behind)
         if little and not self._waiting and self._busy.acquire(blocking=False):
             try:
@@ -141,9 +142,11 @@ class Apply:
         self.put(item)
 
     def _is_little(self, item: Committed) -> bool:
-        """Whether the driver can apply the entries. The leader is silent meanwhile, so they must not take long. A
-        command of a few bytes may delete a million keys. A few puts take next to no time, however large their values
-        are. A comparison that fails may read one value from the disk."""
+        """Returns whether the entries are cheap enough for the driver to apply inline.
+
+        The leader sends nothing while it applies them, so they must be fast. A command of a few bytes may delete a
+        million keys, whereas a few puts take negligible time regardless of their value size. A failed comparison may
+        read one value from disk."""
         if item.size_bytes <= bounds.APPLY_INLINE_BYTES:
             return self.state.keys_count() <= _INLINE_DELETE_KEYS_MAX or _DELETING.isdisjoint(_kinds(item))
         if item.size_bytes > bounds.APPLY_INLINE_VALUES_BYTES:
@@ -153,18 +156,20 @@ class Apply:
 
     @property
     def is_awaited(self) -> bool:
-        """Whether a client of this node waits for the next entries."""
+        """Whether a client of this node is waiting for the next entries to be applied."""
         return bool(self._proposer.open or len(self._waits) or self._hub.count)
 
     @property
     def waiting(self) -> int:
-        """The number of items in the queue, with the present one."""
+        """Number of queued items, including the one being processed."""
         return self._waiting
 
     def digest(self, at_index: int, deadline: float) -> Future[tuple[int, bytes, int]]:
-        """Returns (index, BLAKE2b-256 of the whole state, revision) once `at_index` is applied. `index` is at least
-        that. The state is frozen between two entries, and a thread of its own computes the hash. Fails with
-        RocinanteError."""
+        """Returns a future for (index, BLAKE2b-256 digest of the entire state, revision), computed once `at_index` is
+        applied.
+
+        The returned index is at least `at_index`. The state is frozen between two entries and hashed on a separate
+        thread. The future fails with `RocinanteError`."""
         result: Future[tuple[int, bytes, int]] = Promise()
 
         def freeze() -> None:
@@ -180,7 +185,7 @@ class Apply:
                     result.set_result((frozen.index, frozen.digest(), frozen.revision))
 
             try:
-                threading.Thread(target=or_die(compute, "a digest"), name="digest", daemon=True).start()
+                threading.Thread(target=or_die(compute, "digest computation"), name="digest", daemon=True).start()
             except RuntimeError:
                 with frozen:
                     result.set_exception(Unavailable("cannot compute a digest: the process is at its thread limit"))
@@ -213,21 +218,21 @@ class Apply:
 
     def _apply(self, item: Committed) -> None:
         if item.entries[0].index != self.applied + 1:
-            # Whatever the reason is, answers from such a state would be wrong, and the replicas would differ.
-            raise ValueError(f"entry {item.entries[0].index} was to be applied after entry {self.applied}")
+            # Applying out of order would produce incorrect responses and make the replicas diverge.
+            raise ValueError(f"cannot apply entry {item.entries[0].index} out of order: the last applied entry is {self.applied}")
         size = clock_term = 0
         now_ms, compacted = self.state.now_ms, self.state.compacted_revision
         corrections = self.state.time_corrections
         gives_way = not (self.is_starting or self.is_awaited)
         for entry in item.entries:
-            if gives_way:  # others on this host may wait for a processor, and nobody waits for this
+            if gives_way:  # no client is waiting, so yield the CPU to other work on this host
                 os.sched_yield()
             if entry.kind is EntryKind.CONFIG:
                 self.config, self.members = item.configs[entry.index]
                 self.state.apply(entry.index, entry.term, b"")
             elif entry.kind is EntryKind.RULES:
                 self.state.move_on(entry.index, entry.term, entry.data)
-                logger.info("the cluster applies by rules %d now", self.state.rules.number)
+                logger.info("cluster version upgraded to %d", self.state.rules.number)
             else:
                 size += len(entry.data)
                 applied = self.state.apply(entry.index, entry.term, entry.data)
@@ -239,7 +244,7 @@ class Apply:
                     now_ms, clock_term = self.state.now_ms, entry.term
                 if self.state.time_corrections != corrections:
                     corrections = self.state.time_corrections
-                    self._hub.reset(entry.index)  # the times of all flows changed without events
+                    self._hub.reset(entry.index)  # the timestamps of all flows changed without generating events
         if self.state.compacted_revision != compacted:
             self._hub.nudge()
         last = item.entries[-1]
@@ -254,7 +259,7 @@ class Apply:
         self._waits.advance(index)
 
     def _restore(self, item: Restore) -> None:
-        logger.info("replacing the state by the snapshot at %d", item.meta.index)
+        logger.info("restoring state from the snapshot at index %d", item.meta.index)
         _, content = split_snapshot(item.content)
         self.is_restoring = True
         self.state.restore(content)
@@ -265,8 +270,8 @@ class Apply:
 
 
 def _kinds(item: Committed) -> Iterator[int]:
-    """The kinds of the commands in these entries. A transaction or a deletion that writes a single key
-    (`state/kv/single_key.py`) counts as a put, because it is as little work."""
+    """Yields the kind of each command in the entries. A transaction or delete that writes a single key
+    (`state/kv/single_key.py`) counts as a put, because it is equally cheap."""
     for entry in item.entries:
         if entry.kind is EntryKind.NORMAL:
             writes, end = native.compiled.count_writes(entry.data)

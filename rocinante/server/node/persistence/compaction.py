@@ -1,7 +1,6 @@
-"""Drops the log that a snapshot replaces: first in memory, in small steps, and then on the disk at once.
+"""Discards the log entries that a snapshot covers: first from memory in small steps, then from disk in one step.
 
-Freeing half a gigabyte of memory at once would take 20 to 50 ms, in which the driver could do nothing else.
-"""
+Freeing half a gigabyte of memory in one step would block the driver for 20 to 50 ms."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ from rocinante.storage.types import SnapshotFile
 
 
 class Compaction:
-    """See the module."""
+    """Truncates the Raft log after a snapshot, first in memory and then on disk."""
 
     def __init__(
         self, core: Raft, disk: Disk, ingress: Ingress, admission: Admission, quotas: Quotas, state: StateMachine
@@ -32,17 +31,21 @@ class Compaction:
         self._state = state
 
     def drop_behind(self, file: SnapshotFile, dropped: Callable[[bool], None]) -> None:
-        """Drops the log behind a snapshot that is durable. Called on the snapshot thread. `dropped` is called when the
-        disk has dropped the entries. It is told whether a start begins from this snapshot now."""
+        """Discards the log entries covered by a durable snapshot. Runs on the snapshot thread.
+
+        `on_done` is called once the entries are removed from disk. Its argument indicates whether a restart would now
+        load this snapshot."""
         keys = self._state.stored_keys
         size = file.size_bytes + (0 if keys is None else keys.size_bytes)
         wait_bytes = max(bounds.COMPACT_WAIT_BYTES_MIN, int(min(1.0, self._quotas.log_share(size)) * size))
         self._ingress.put_act(lambda: self._drop_log(file.meta, wait_bytes, dropped))
 
     def _drop_log(self, snapshot: SnapshotMeta, wait_bytes: int, dropped: Callable[[bool], None]) -> None:
-        """Called on the driver's thread. The last entries stay for slow followers. Entries that a follower still needs
-        stay too, up to `wait_bytes`. Otherwise, a follower whose snapshot transfer takes longer than the snapshot
-        interval would never catch up."""
+        """Chooses the first entry to retain and starts discarding the earlier ones. Runs on the driver thread.
+
+        The most recent entries are retained for slow followers. Entries that a follower still needs are also retained,
+        up to `catch_up_bytes`. Otherwise a follower whose snapshot transfer takes longer than the snapshot interval
+        would never catch up."""
         core, disk = self._core, self._disk
         keep_from = max(1, snapshot.index + 1 - self._admission.config.storage.keep_entries)
         if snapshot.index <= core.log.last_index:
@@ -51,7 +54,7 @@ class Compaction:
             keep_from = min(keep_from, followed)
 
         def go_on(known: bool) -> None:
-            # If a newer snapshot came from the leader meanwhile, the log no longer reaches back to this one.
+            # If a newer snapshot has since arrived from the leader, the log no longer reaches back to this one.
             if known:
                 disk.compact(snapshot, keep_from)
             disk.after(lambda: dropped(known))
@@ -59,9 +62,11 @@ class Compaction:
         self._drop_some(snapshot, min(keep_from - 1, snapshot.index), go_on)
 
     def _drop_some(self, snapshot: SnapshotMeta, last: int, then: Callable[[bool], None]) -> None:
-        """Drops some of the entries up to `last`, and the others in the driver's next turns. The disk follows
-        afterwards, so that nobody reads entries there that are gone. Calls `then` at the end, and says whether this
-        snapshot is the newest known one."""
+        """Discards one batch of the entries up to `last_index` from memory and schedules the rest for later driver
+        iterations.
+
+        The disk is compacted afterward, so that no reader looks there for deleted entries. At the end, calls `on_done`
+        with whether this snapshot is the newest known one."""
         core = self._core
         some = min(last, core.log.last_within(bounds.COMPACT_STEP_BYTES))
         if some >= last or not core.compact(some, snapshot):
@@ -69,5 +74,5 @@ class Compaction:
             return
         try:
             self._ingress.put_act(lambda: self._drop_some(snapshot, last, then))
-        except Unavailable:  # too much waits for the driver, so drop everything at once
+        except Unavailable:  # the driver's queue is full, so discard everything in one step
             then(core.compact(last, snapshot))

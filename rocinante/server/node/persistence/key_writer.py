@@ -1,14 +1,13 @@
-"""The keys on this node's disk: their stores, and the thread `keys`, which writes them.
+"""A node's on-disk key stores and the `keys` thread that writes them.
 
-It writes changes of keys to the disk after the log has them, and removes versions there that a compaction allows to
-remove. After a start, it reads the keys of a small table back into memory, and where those of a large one are.
+The thread writes key changes to disk after they are in the log, and removes versions that a compaction has made
+obsolete. After startup, it loads the keys of a small table back into memory, or the key positions of a large one.
 
-Only three things wait for it: a snapshot that refers to the keys on the disk instead of containing them (`settle`), a
-walk over all keys (`write`), and new entries while too much is unwritten (`wait_for_room`). If the keys are only in
-memory, it only carries out large deletions (`state/kv/lazy_delete.py`).
+Only three things wait for it: a snapshot that references the on-disk keys instead of containing them (`sync`), a scan
+of all keys (`flush`), and new entries while the write backlog is too large (`apply_backpressure`). If keys are kept
+only in memory, the thread only executes large deletions (`state/kv/lazy_delete.py`).
 
-If there is no room or no file descriptor for them, the changes wait in memory. The log has them.
-"""
+If disk space or file descriptors run out, the changes stay in memory. They are still durable in the log."""
 
 from __future__ import annotations
 
@@ -37,58 +36,58 @@ logger = logging.getLogger(__name__)
 
 _REST_MIN_S: Final = 0.002
 _REST_MAX_S: Final = 0.02
-"""The pause after a piece of work. In between, it is as long as the work was. Otherwise three nodes of one machine,
-which all begin the same deletion at the same moment, would leave no processor to the requests."""
+"""Bounds of the pause after each unit of work, which otherwise lasts as long as the work did. Without the pause, three
+nodes on one host that all start the same deletion simultaneously would leave no CPU for requests."""
 _LEISURE: Final = 4
-"""The pause is so many times as long if the work was to remove old versions, for which nothing waits."""
+"""Multiplier for the pause after removing old versions, which is work that nothing waits for."""
 _HURRY_BYTES: Final = 8 * MIB
-"""There are no pauses while this much waits to be written."""
+"""The key writer does not pause while its backlog is at least this large."""
 _QUIET_S: Final = 1.0
-"""A node recalls where its keys are only once no large entries were applied for so long. At a start, the thread that
-applies the log should not have to wait for that."""
+"""Key positions are loaded only after no large entry has been applied for this long, so that loading them does not
+delay log replay at startup."""
 _STEP_S: Final = 0.005
 _PACE_BYTES: Final = 32 * MIB
-"""While much is unwritten, entries of this many bytes are applied in a second."""
+"""Rate in bytes per second to which applying entries is throttled while the write backlog is large."""
 
 
 class KeyWriter:
-    """See the module."""
+    """Writes key changes to the on-disk store and runs its maintenance on a background thread."""
 
     def __init__(self, state: StateMachine, source: DiskSource | None) -> None:
         self._state, self._source = state, source
         self._work = threading.Event()
         self._stopped = threading.Event()
         self._writing = threading.Lock()
-        """Held while the disk is written."""
+        """Held while writing to the key store."""
         self.write_seconds = Histogram(BUCKETS_S)
         self._owed_s = 0.0
-        """The time by which the entries since the last pause are to be delayed."""
+        """Accumulated throttling delay for the entries since the last pause."""
         self._pause_times = 1
-        """The pause after the last piece of work takes so many times as long as the work."""
+        """Ratio of the next pause to the duration of the last unit of work."""
         self._applied_s = 0.0
-        """When the last large entry was applied."""
+        """Monotonic time at which the last large entry was applied."""
         self._puts_off = False
-        """Whether keys are to be recalled later."""
+        """Whether loading the key positions has been postponed."""
         self._has_failed = False
-        """Whether the last write was not possible for want of room or file descriptors."""
+        """Whether the last write failed for lack of disk space or file descriptors."""
         self._is_reclaiming = False
         self._reclaiming: threading.Thread | None = None
-        self._thread = threading.Thread(target=or_die(self._run, "the thread of the keys"), name="keys", daemon=True)
+        self._thread = threading.Thread(target=or_die(self._run, "key writer thread"), name="keys", daemon=True)
         state.on_deferred = self._work.set
         state.write_keys = self.write
         if source is not None:
             source.wake = self._work.set
 
     def start(self) -> None:
-        """Starts the thread. From now on, a failure of the disk ends the node, whichever thread meets it. A call that
-        only lacked room or a file descriptor just fails."""
+        """Starts the key writer thread. From then on, a disk failure on any thread terminates the node. A call that
+        only lacks disk space or a file descriptor fails without terminating it."""
         if self._source is not None:
             self._source.stores.on_failure = lambda error: None if is_passing(error) else die(error)
         self._work.set()
         self._thread.start()
 
     def stop(self, timeout_s: float) -> None:
-        """Stops the thread. The log has the changes that are not written yet."""
+        """Stops the key writer thread. Changes that are not written yet remain in the log."""
         self._stopped.set()
         self._work.set()
         for thread in (self._thread, self._reclaiming):
@@ -106,7 +105,7 @@ class KeyWriter:
                 began = self._rest(began, self._pause_times)
 
     def turn(self) -> bool:
-        """Does some of the outstanding work. Returns whether there was any."""
+        """Performs one unit of pending work. Returns whether there was any."""
         worked, self._pause_times = self._state.delete_some(), 1
         keys = self._state.stored_keys
         if keys is not None:
@@ -132,7 +131,7 @@ class KeyWriter:
         return not self._puts_off and self._state.recall_keys()
 
     def _write_some(self, keys: DiskKeys) -> bool:
-        """Writes some changes. Returns whether there were any. Raises StorageError."""
+        """Writes one batch of key changes. Returns whether there were any. Raises `StorageError`."""
         began = REAL.monotonic()
         had_some = keys.backlog.write_some()
         if had_some:
@@ -141,30 +140,32 @@ class KeyWriter:
         return had_some
 
     def _put_off(self, error: StorageError) -> None:
-        """Leaves a write for later. After some failures, LevelDB refuses everything until it is opened again. If it
-        still does so when files can be made again, the node ends, to be started again."""
+        """Defers a failed write if the error is transient, and otherwise terminates the node.
+
+        After some failures, LevelDB rejects all operations until it is reopened. If writes still fail once files can be
+        created again, the node exits so that it can be restarted."""
         if not is_passing(error) or (
             self._has_failed and self._source is not None and self._source.stores.takes_files()
         ):
             die(error)
         if not self._has_failed:
-            logger.error("the keys cannot be written now, and wait in memory: %s", error)
+            logger.error("cannot write keys to disk, keeping the changes in memory: %s", error)
         self._has_failed = True
 
     def _rest(self, began: float, times: int = 1) -> float:
-        """Pauses after work that began at this time, `times` as long as that took, unless the work is urgent.
-        Returns the time at which the next begins."""
+        """Pauses for `factor` times the duration of the work since `started_at`, unless the remaining work is urgent.
+        Returns the start time of the next unit of work."""
         keys = self._state.stored_keys
         if self._state.deletions <= 1 and (keys is None or keys.backlog.waiting_bytes < _HURRY_BYTES):
             self._stopped.wait(min(max(_REST_MIN_S, times * (REAL.monotonic() - began)), _REST_MAX_S))
         return REAL.monotonic()
 
     def _aside(self, keys: DiskKeys) -> None:
-        work = or_die(lambda: self._reclaim(keys), "the compaction of the keys")
+        work = or_die(lambda: self._reclaim(keys), "key store compaction")
         self._reclaiming = threading.Thread(target=work, name="keys-reclaim", daemon=True)
         try:
             self._reclaiming.start()
-        except RuntimeError:  # at the thread limit: a later turn tries again
+        except RuntimeError:  # thread limit reached; a later iteration retries
             self._is_reclaiming = False
 
     def _reclaim(self, keys: DiskKeys) -> None:
@@ -174,7 +175,7 @@ class KeyWriter:
         self._is_reclaiming = False
 
     def write(self, revision: int) -> DiskKeys | None:
-        """Returns the keys on the disk when they have all changes up to this revision. Raises StorageError."""
+        """Writes all key changes up to `revision` and returns the on-disk keys. Raises `StorageError`."""
         keys, began = self._state.stored_keys, REAL.monotonic()
         while keys is not None:
             with self._writing:
@@ -185,16 +186,16 @@ class KeyWriter:
         return keys
 
     def settle(self, revision: int) -> None:
-        """Returns when all changes up to this revision are synced. Raises StorageError."""
+        """Writes and syncs all key changes up to `revision`. Raises `StorageError`."""
         try:
             if (keys := self.write(revision)) is not None:
-                keys.settle(revision)  # nothing is left to write: it only syncs, for which nobody has to wait
+                keys.settle(revision)  # everything is written, so this only syncs and need not block other writers
         except StorageError as error:
             self._put_off(error)
             raise
         self._has_failed = False
 
-    # --- backpressure (on the thread that applies entries)
+    # --- backpressure (runs on the thread that applies entries)
 
     @property
     def is_behind(self) -> bool:
@@ -202,8 +203,10 @@ class KeyWriter:
         return keys is not None and keys.backlog.waiting_bytes > bounds.KV_UNWRITTEN_BYTES_MAX // 2
 
     def wait_for_room(self, size_bytes: int) -> None:
-        """Called before an entry of this size is applied. Waits while too much is unwritten. From half of that on, it
-        delays entries in proportion to their size, so that writers slow down before they stop."""
+        """Blocks while the write backlog is over its limit. Call it before applying an entry of `size_bytes`.
+
+        Above half of the limit, it delays entries in proportion to their size, so that writers slow down before they
+        are blocked."""
         self._applied_s = REAL.monotonic()
         self._owed_s = self._owed_s + size_bytes / _PACE_BYTES if self.is_behind else 0.0
         if self._owed_s >= _STEP_S:
@@ -218,43 +221,43 @@ class KeyWriter:
 
 
 class DiskSource:
-    """Makes the key stores of a node's state machine. They are ordered stores on the node's disk
-    (`storage/leveldb.py`). Implements `KeySource`."""
+    """Creates the on-disk key stores of a node's state machine (see `storage/leveldb.py`). Implements `KeySource`."""
 
     def __init__(self, stores: OrderedStores, near_bytes_max: int) -> None:
-        """`near_bytes_max` limits the size of the keys in memory (`DiskKeys`)."""
+        """Creates the key source. `cache_bytes_max` limits the size of the keys that `DiskKeys` holds in memory."""
         self.stores = stores
         self._near_bytes_max = near_bytes_max
         self._is_starting = True
         self.wake: Callable[[], None] = lambda: None
-        """Called when there is something to write. The writer's thread sets it."""
+        """Callback invoked when there are changes to write. Set by `KeyWriter`."""
 
     def fresh(self) -> Keys:
-        if self._is_starting:  # nobody reads the old stores, and there may be no space for both
+        if self._is_starting:  # the old stores have no readers, and there may not be space for both
             self.stores.keep_only("")
         return self._keys(self.stores.make())
 
     def found(self, stored: Recoverable, revision: int, compacted: int) -> Keys:
-        """Raises DataDirectoryError if the store does not have all of these keys."""
+        """Opens the key store that a snapshot references. Raises `DataDirectoryError` if the store lacks any of its
+        keys."""
         keys = self._keys(self.stores.find(stored.name))
         try:
             keys.recover(stored, revision, compacted)
         except ValueError as error:
-            raise DataDirectoryError(f"damaged data directory: {error}; {ADVICE}") from error
+            raise DataDirectoryError(f"corrupt data directory: {error}; {ADVICE}") from error
         return keys
 
     def clear_up(self, keys: DiskKeys | None) -> None:
-        """Called at the end of a start. Removes all other stores, which a snapshot of the leader replaced, or which are
-        incomplete."""
+        """Removes all key stores except the current one at the end of startup. The others are incomplete or were
+        replaced by a snapshot from the leader."""
         self._is_starting = False
         if keys is not None:
             self.stores.keep_only(keys.name)
 
     def _keys(self, store: KeyStore) -> DiskKeys:
-        return DiskKeys(store, self._near_bytes_max, lambda: self.wake())  # noqa: PLW0108  (it is set later)
+        return DiskKeys(store, self._near_bytes_max, lambda: self.wake())  # noqa: PLW0108  # `wake` is assigned later
 
     def forget(self, keys: Keys) -> None:
-        """Removes a store when nobody reads it any more. A snapshot may still need it now."""
+        """Schedules a key store for removal once it is no longer referenced. A snapshot may still be reading it."""
         if isinstance(keys, DiskKeys):
             removal = weakref.finalize(keys, self.stores.remove, keys.name)
-            removal.atexit = False  # threads may still read it then; the next start removes it
+            removal.atexit = False  # threads may still be reading it at exit; the next startup removes it

@@ -1,8 +1,7 @@
-"""The content of snapshots as nodes exchange them: the members of the cluster, and the state with all keys.
+"""The snapshot format that nodes exchange: the cluster's member list, followed by the state with all keys.
 
-Raft needs only the ids of the members. Their names and addresses are in the context of membership changes, and at the
-beginning of every snapshot. So all nodes know a node that was added later, even after a restart with an older YAML.
-"""
+Raft needs only the member IDs. Names and addresses are stored in the context of membership changes and in the header of
+every snapshot. All nodes therefore know a member that was added later, even after a restart with an outdated YAML."""
 
 from __future__ import annotations
 
@@ -29,7 +28,7 @@ _HEAD_BYTES_MAX: Final = 1024 * 1024
 
 
 def encode_members(members: Iterable[Member]) -> bytes:
-    """Encodes members, sorted by id, so that equal members give equal bytes."""
+    """Encodes members as JSON, sorted by ID so that the encoding is deterministic."""
     rows = [
         {"name": member.name, "address": member.address, "port": member.port, "rest": member.rest}
         for member in sorted(members, key=lambda member: member.id)
@@ -38,13 +37,13 @@ def encode_members(members: Iterable[Member]) -> bytes:
 
 
 def decode_members(data: bytes) -> dict[int, Member]:
-    """Decodes members. Raises ValueError for anything that `encode_members` never writes."""
+    """Decodes a member list. Raises `ValueError` for any input that `encode_members` could not have produced."""
     try:
         rows = json.loads(data)
     except RecursionError:
-        raise ValueError("nested too deep") from None
+        raise ValueError("JSON is nested too deeply") from None
     if not isinstance(rows, list):
-        raise ValueError("not a list")  # noqa: TRY004  (the content is wrong, not the caller)
+        raise ValueError("expected a JSON list of members")  # noqa: TRY004  # invalid data, not a caller error
     members: dict[int, Member] = {}
     for row in rows:
         member = _decode_member(row)
@@ -54,32 +53,33 @@ def decode_members(data: bytes) -> dict[int, Member]:
 
 def _decode_member(row: object) -> Member:
     if not isinstance(row, dict) or set(row) != {"name", "address", "port", "rest"}:
-        raise ValueError("a member has a name, an address, a port and a rest port, and nothing else")
+        raise ValueError("a member must have exactly the fields name, address, port and rest")
     name, address, port, rest = row["name"], row["address"], row["port"], row["rest"]
     if not isinstance(name, str) or not isinstance(address, str):
-        raise ValueError(f"name, address: {name!r:.80}, {address!r:.80} are not text")  # noqa: TRY004  (the same)
-    name.encode()  # JSON can contain half of a surrogate pair, which could not be shown anywhere
+        raise ValueError(f"name, address: expected strings, got {name!r:.80}, {address!r:.80}")  # noqa: TRY004  # invalid data
+    name.encode()  # rejects lone surrogates, which JSON allows but which cannot be displayed
     for number in (port, rest):
         if type(number) is not int or not 0 <= number <= 65535:
-            raise ValueError(f"port, rest: {number!r:.80} is not a port")
+            raise ValueError(f"port, rest: {number!r:.80} is not a valid port number")
     return Member(server_id(address, port), name, address, port, rest)
 
 
 def snapshot_head(members: dict[int, Member], config: Config) -> bytes:
-    """The beginning of a snapshot, before the state: the descriptions of all members of `config`."""
+    """Encodes the snapshot header, which precedes the state and lists all members of `config`."""
     data = encode_members(member for member in members.values() if member.id in config.members)
     return _LENGTH.pack(len(data)) + data
 
 
 def split_snapshot(chunks: Iterable[bytes]) -> tuple[dict[int, Member], Iterator[bytes]]:
-    """Returns the members at the beginning of a snapshot, and the rest of it, which is the state. Raises
-    StorageError."""
+    """Splits a snapshot into its decoded member list and the remaining chunks, which contain the state. Raises
+    `StorageError`."""
     head, rest = cut_head(chunks)
     return decode_members(head[_LENGTH.size :]), rest
 
 
 def cut_head(chunks: Iterable[bytes]) -> tuple[bytes, Iterator[bytes]]:
-    """Does the same as `split_snapshot`, but returns the encoded members. Raises StorageError."""
+    """Splits a snapshot into its encoded header and the remaining chunks, which contain the state. Raises
+    `StorageError`."""
     source = iter(chunks)
     head = b""
     for chunk in source:
@@ -91,7 +91,7 @@ def cut_head(chunks: Iterable[bytes]) -> tuple[bytes, Iterator[bytes]]:
         if found is not None:
             break
     else:
-        raise StorageError("a snapshot ends within its list of members")
+        raise StorageError("snapshot is truncated within its member list")
     first = found[1]
 
     def rest() -> Iterator[bytes]:
@@ -103,22 +103,23 @@ def cut_head(chunks: Iterable[bytes]) -> tuple[bytes, Iterator[bytes]]:
 
 
 def _split_head(head: bytes) -> tuple[dict[int, Member], bytes] | None:
-    """Returns the members, and the bytes after them in `head`; None if `head` is too short. Raises ValueError."""
+    """Parses the snapshot header and returns the members and the bytes that follow, or None if `header` is incomplete.
+    Raises `ValueError`."""
     if len(head) < _LENGTH.size:
         return None
     end = _LENGTH.size + int(_LENGTH.unpack_from(head)[0])
     if end > _HEAD_BYTES_MAX:
-        raise ValueError(f"a snapshot's list of members has {end} bytes, which cannot be")
+        raise ValueError(f"snapshot member list is too large: {end} bytes")
     if len(head) < end:
         return None
     try:
         return decode_members(head[_LENGTH.size : end]), head[end:]
     except ValueError as error:
-        raise ValueError(f"a snapshot's list of members cannot be read: {error}") from error
+        raise ValueError(f"cannot parse the snapshot member list: {error}") from error
 
 
 def file_at(snapshots: SnapshotStore, index: int) -> SnapshotFile | None:
-    """The snapshot of this index; None if there is none."""
+    """Returns the snapshot file at log index `index`, or None if there is none."""
     return next((file for file in reversed(snapshots.list()) if file.meta.index == index), None)
 
 
@@ -127,19 +128,18 @@ def info_of(file: SnapshotFile) -> SnapshotInfo:
 
 
 class ContentCheck:
-    """Checks that this software can read a snapshot that a peer sends: the list of members, and the state's sections
+    """Validates that this release can read a snapshot received from a peer: its member list, and the state sections
     with their checksums.
 
-    The check comes before the snapshot replaces the log. The digest proves only that everything arrived as it was sent.
-    If the node could not read the snapshot and had nothing else, it would not start again.
-    """
+    Validation happens before the snapshot replaces the log. The digest proves only that the transfer was intact. A node
+    left with nothing but an unreadable snapshot could not restart."""
 
     def __init__(self) -> None:
         self._head: bytes | None = b""
         self._frames = FrameCheck()
 
     def feed(self, chunk: bytes) -> None:
-        """Checks the next part. Raises ValueError, which says what is wrong."""
+        """Validates the next chunk of the snapshot. Raises `ValueError` with a description of the problem."""
         if self._head is None:
             self._frames.feed(chunk)
             return
@@ -149,30 +149,30 @@ class ContentCheck:
             self._frames.feed(found[1])
 
     def end(self) -> None:
-        """Checks that the snapshot is complete. Raises ValueError."""
+        """Verifies that the snapshot is complete. Raises `ValueError` if it is truncated."""
         if self._head is not None:
-            raise ValueError("a snapshot ends within its list of members")
+            raise ValueError("snapshot is truncated within its member list")
         self._frames.end()
 
 
 class FullSnapshots:
-    """A node's snapshots as other nodes and backups get them. If the node's own snapshots only refer to the keys on its
-    disk, the keys are added here as they were at the snapshot. The node goes on serving meanwhile.
+    """Reads a node's snapshots in self-contained form, for peers and backups. If a local snapshot only references the
+    on-disk keys, the keys are inserted as of that snapshot. The node keeps serving requests during the read.
 
-    Implements `SnapshotReader`, for one reader. Until `close`, no later compaction removes keys that the snapshots
-    need.
-    """
+    Implements `SnapshotReader` for a single reader. Until `close`, compactions do not remove keys that the snapshots
+    need."""
 
     def __init__(
         self, snapshots: SnapshotStore, state: StateMachine, is_over: Callable[[], bool] = lambda: False
     ) -> None:
-        """`is_over` says that the node stops. The process would not end before `digested` does."""
+        """Creates the reader and pins the on-disk keys. `is_stopping` reports that the node is shutting down; without
+        it, a running `digested` call would delay the exit."""
         self._is_over = is_over
         self._snapshots, self._state = snapshots, state
         self._keys = state.stored_keys
         self._release: Callable[[], None] | None = None if self._keys is None else state.pin_keys()
         self._opened: dict[int, Iterator[bytes]] = {}
-        """The open file of a snapshot for the next `read`, by its index."""
+        """Open snapshot files reserved for the next `read`, keyed by snapshot index."""
 
     def close(self) -> None:
         self._opened = {}
@@ -196,23 +196,23 @@ class FullSnapshots:
             raise StorageError(str(error)) from error
 
     def _open(self, snapshot: SnapshotFile) -> Iterator[bytes]:
-        """Opens the file of a snapshot at once. It can then be read even if later snapshots have replaced it."""
-        # `snapshot` may have the size and digest of the complete content. The file has others.
+        """Opens a snapshot file eagerly, so that it stays readable even after later snapshots replace it."""
+        # `snapshot` may carry the size and digest of the full content, which differ from those of the file.
         own = file_at(self._snapshots, snapshot.meta.index) or snapshot
         chunks = self._snapshots.read(own, limits.SNAPSHOT_CHUNK_BYTES)
         return chain([next(chunks, b"")], chunks)
 
     def digested(self, snapshot: SnapshotFile) -> SnapshotFile:
-        """Returns the snapshot with the size and the digest of its complete content, all of which it reads.
-        Raises StorageError, and Unavailable when the node stops."""
+        """Reads the snapshot's full content and returns the snapshot with the size and digest of that content. Raises
+        `StorageError`, or `Unavailable` if the node is stopping."""
         if self._keys is None:
             return self._snapshots.digested(snapshot)
-        # To read a large table takes minutes, in which the node may take several snapshots.
+        # Reading a large table takes minutes, during which the node may take several more snapshots.
         later = self._open(snapshot)
         digest, size = blake2b(digest_size=32), 0
         for chunk in self.read(snapshot, limits.SNAPSHOT_CHUNK_BYTES):
             if self._is_over():
-                raise Unavailable("the node stops")
+                raise Unavailable("the node is stopping")
             digest.update(chunk)
             size += len(chunk)
         self._opened[snapshot.meta.index] = later
@@ -220,7 +220,7 @@ class FullSnapshots:
 
 
 class HeldChunks:
-    """The content of a snapshot, for a reader that may stop early. It closes the snapshots at the end."""
+    """An iterator over snapshot chunks that closes its reader when it is exhausted, fails or is abandoned."""
 
     def __init__(self, snapshots: FullSnapshots, chunks: Iterator[bytes]) -> None:
         self._snapshots, self._chunks = snapshots, chunks

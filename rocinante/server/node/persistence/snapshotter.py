@@ -1,13 +1,12 @@
-"""Decides when to take a snapshot, and takes it without stopping the node.
+"""Schedules snapshots and writes them without pausing the node.
 
-A snapshot is due when enough entries or bytes were applied since the last one. If the state is large, they must also be
-many in proportion to it. The apply thread then freezes the state, which is instant, and the thread `snapshot` writes
-it. Once the file is durable, the disk thread and the core drop the log before it, except for the last entries, which a
-slow follower may need.
+A snapshot is due when enough entries or bytes have been applied since the previous one. For a large state, the log must
+also be large relative to the state. The apply thread then freezes the state, which is instantaneous, and the `snapshot`
+thread writes it. Once the file is durable, the WAL writer and the Raft core discard the log that it covers, except for
+the most recent entries, which a slow follower may need.
 
-If there is no room or no file descriptor for a snapshot, the log stays as it is, and the node serves on with an alarm.
-It tries again after SNAPSHOT_AGAIN_S.
-"""
+If a snapshot fails for lack of disk space or file descriptors, the log is kept, the node raises an alarm and continues
+to serve. It retries after `SNAPSHOT_RETRY_S`."""
 
 from __future__ import annotations
 
@@ -39,12 +38,12 @@ logger = logging.getLogger(__name__)
 
 
 class _Asked:
-    """A snapshot that somebody has asked for, or that is due."""
+    """A pending snapshot that was requested by a caller or has become due."""
 
     def __init__(self) -> None:
         self.written: Future[SnapshotFile] = Promise()
         self.recorded: Future[SnapshotFile] = Promise()
-        """Done when the log behind the snapshot is dropped, so that a start begins from it."""
+        """Resolved when the log covered by the snapshot has been discarded, so that a restart loads this snapshot."""
 
     def fail(self, error: RocinanteError) -> None:
         for future in (self.written, self.recorded):
@@ -59,8 +58,10 @@ class _Job(NamedTuple):
 
 
 class Snapshotter:
-    """See the module. It takes one snapshot at a time. A caller that asks while one is being written gets the next one,
-    because writes that were acknowledged to that caller may have come after the state was frozen."""
+    """Takes snapshots of the state machine in the background, one at a time.
+
+    A caller that requests a snapshot while one is being written gets the next one, because writes acknowledged to that
+    caller may have been applied after the state was frozen."""
 
     def __init__(
         self,
@@ -74,44 +75,44 @@ class Snapshotter:
         head_start: float = 0.0,
         around: Surroundings = REAL,
     ) -> None:
-        """`head_start`, from 0 to 1, is the share of the way to the first snapshot that counts as gone. With one of its
-        own, each member of a cluster writes its snapshots while the others have time for requests."""
+        """Creates the snapshotter. `head_start`, from 0 to 1, is the initial progress toward the first snapshot. A
+        different value on each member staggers their snapshots, so that the others are free to serve requests."""
         self._apply = apply
         self._store = store
         self._admission = admission
         self._log_share = log_share
-        """How large the log may become in proportion to a state of this many bytes (`Quotas.log_share`)."""
+        """Returns the maximum ratio of log size to state size, given the state size in bytes
+        (`QuotaManager.max_log_ratio`)."""
         self._on_snapshot = on_snapshot
-        """Drops the log behind a snapshot, and then says whether a start begins from that snapshot now."""
+        """Discards the log covered by a snapshot, then reports whether a restart would load that snapshot."""
         self._settle_keys = settle_keys
-        """Writes the keys up to a revision to the disk, so that a snapshot can refer to them instead of containing
-        them."""
+        """Syncs the keys up to a revision to disk, so that a snapshot can reference them instead of containing them."""
         self._around = around
         self._lock = threading.Lock()
         self._asked: _Asked | None = None
-        """The next snapshot, whose state is not frozen yet."""
+        """The next snapshot, whose state has not been frozen yet."""
         self._digested = False
-        """Whether a caller has asked for a snapshot since the last one began. Such a caller needs its digest."""
+        """Whether a caller has requested a snapshot since the last one started. Such a caller needs the digest."""
         self._under_way: _Asked | None = None
         self._written: list[tuple[SnapshotFile, _Asked]] = []
-        """Snapshots whose log is not dropped yet."""
+        """Written snapshots whose log has not been discarded yet."""
         self._named = ""
-        """The store of keys that the last written snapshot refers to."""
+        """Name of the key store that the last written snapshot references."""
         self._stopping = False
         self._stopped = threading.Event()
         self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
-        self._thread = threading.Thread(target=or_die(self._run, "a snapshot"), name="snapshot", daemon=True)
+        self._thread = threading.Thread(target=or_die(self._run, "snapshot thread"), name="snapshot", daemon=True)
         self._entries = int(head_start * self._options.compact_entries)
         self._bytes = int(head_start * self._options.compact_bytes)
         self._keys_bytes = self._keys_revision = 0
-        """The size of all keys that were ever written to the disk, and their revision, at the last snapshot."""
+        """Cumulative bytes of key writes, and the key revision, at the time of the last snapshot."""
         self._note_keys()
         self._ahead_bytes = int(head_start * bounds.COMPACT_KEYS_BYTES)
-        """These count as written before the first snapshot."""
+        """Key bytes that count as already written toward the first snapshot."""
         self._last_bytes = max((file.size_bytes for file in store.list()[-1:]), default=0)
-        """The size of the last snapshot, which this node or the leader made."""
+        """Size of the last snapshot, whether taken by this node or by the leader."""
         self.alarm = ""
-        """Why no snapshot can be written now; "" if the last one was."""
+        """Reason why snapshots cannot be written, or "" if the last one succeeded."""
         self.taken = 0
         self.last_seconds = 0.0
         apply.on_entries = self._count
@@ -133,12 +134,12 @@ class Snapshotter:
         with self._lock:
             waiting = [self._under_way, self._asked, *[asked for _, asked in self._written]]
             self._under_way, self._asked, self._written = None, None, []
-        for asked in filter(None, waiting):  # they would keep the process from ending
-            asked.fail(Unavailable("the node stops"))
+        for asked in filter(None, waiting):  # unresolved requests would block process exit
+            asked.fail(Unavailable("the node is stopping"))
 
     def take(self) -> Future[SnapshotInfo]:
-        """Takes a snapshot of the present state or a later one. The future is done when the log behind it is
-        dropped."""
+        """Takes a snapshot of the current or a later state. The returned future resolves when the log that it covers
+        has been discarded."""
         result: Future[SnapshotInfo] = Promise()
 
         def recorded(file: Future[SnapshotFile]) -> None:
@@ -153,21 +154,21 @@ class Snapshotter:
         return result
 
     def take_file(self) -> Future[SnapshotFile]:
-        """Does the same as `take`, but the future is done as soon as the file is written. If the snapshot only refers
-        to its keys, it has no digest (`FullSnapshots`)."""
+        """Takes a snapshot like `take`, but resolves the future as soon as the file is written. A snapshot that only
+        references its keys has no digest (see `FullSnapshotReader`)."""
         return self._ask().written
 
     def take_last(self, timeout_s: float) -> None:
-        """Called before the node stops. Takes a snapshot if the next start would take longer without it: because it has
-        to apply many entries again, or to look for many keys on the disk. Returns when a start begins from it."""
+        """Takes a snapshot before shutdown if that speeds up the next startup, which would otherwise replay many
+        entries or look up many keys on disk. Blocks until a restart would load the snapshot."""
         try:
             if self._is_last_due():
                 self._ask().recorded.result(timeout_s)
         except (RocinanteError, StorageError, TimeoutError) as error:
-            logger.info("there is no last snapshot, so the next start takes longer: %s", str(error) or "time is up")
+            logger.info("final snapshot failed, so the next startup will take longer: %s", str(error) or "timed out")
 
     def _is_last_due(self) -> bool:
-        """Raises StorageError."""
+        """Returns whether a snapshot at shutdown would speed up the next startup. Raises `StorageError`."""
         keys = self._apply.state.stored_keys
         if keys is None:
             return False
@@ -178,7 +179,8 @@ class Snapshotter:
         return has_many or (has_far and size <= bounds.COMPACT_CHEAP_BYTES)
 
     def _digest(self, snapshot: SnapshotFile, result: Future[SnapshotInfo]) -> None:
-        """The digest has to include the keys on the disk, which may take minutes."""
+        """Computes the snapshot's digest on a separate thread, because it includes the on-disk keys and may take
+        minutes."""
 
         def digest() -> None:
             whole = FullSnapshots(self._store, self._apply.state)
@@ -187,22 +189,23 @@ class Snapshotter:
             except RocinanteError as error:
                 result.set_exception(error)
             except StorageError as error:
-                result.set_exception(Unavailable(f"there is a snapshot, but it cannot be read now: {error}"))
+                result.set_exception(Unavailable(f"the snapshot was written but cannot be read at the moment: {error}"))
             finally:
                 whole.close()
 
         try:
-            threading.Thread(target=or_die(digest, "a digest"), name="digest", daemon=True).start()
+            threading.Thread(target=or_die(digest, "digest computation"), name="digest", daemon=True).start()
         except RuntimeError:
-            result.set_exception(Unavailable("there is a snapshot, but no digest: the process is at its thread limit"))
+            result.set_exception(Unavailable("the snapshot was written, but its digest cannot be computed: the process is at its thread limit"))
 
     def take_soon(self) -> None:
-        """Takes a snapshot although it is not due, because something else waits for one. Nobody waits for an answer."""
+        """Schedules a snapshot that is not due yet because other work depends on one. Does not wait for the result."""
         if self._may_begin():
             self._apply.put(Act(self._freeze))
 
     def _may_begin(self) -> bool:
-        """Returns False if a snapshot is asked for or being written already."""
+        """Registers a new snapshot request. Returns False if one is already pending or being written, or the node is
+        stopping."""
         with self._lock:
             if self._stopping or self._asked is not None or self._under_way is not None:
                 return False
@@ -212,7 +215,7 @@ class Snapshotter:
     def _ask(self) -> _Asked:
         with self._lock:
             if self._stopping:
-                raise Unavailable("the node stops")
+                raise Unavailable("the node is stopping")
             begins = self._asked is None and self._under_way is None
             asked = self._asked = self._asked or _Asked()
             self._digested = True
@@ -221,14 +224,14 @@ class Snapshotter:
         return asked
 
     def _count(self, entries: int, size_bytes: int) -> None:
-        """Counts applied entries. Called on the apply thread after each batch."""
+        """Counts applied entries and starts a snapshot if one is due. Runs on the apply thread after each batch."""
         self._entries += entries
         self._bytes += size_bytes
         if self._is_due() and self._may_begin():
             self._freeze()
 
     def _is_due(self) -> bool:
-        if self.alarm:  # `_next_job` decides
+        if self.alarm:  # `_next_job` schedules the retry
             return False
         keys = self._apply.state.stored_keys
         if keys is not None and not keys.is_saved and keys.name != self._named:
@@ -245,20 +248,21 @@ class Snapshotter:
             self._keys_bytes, self._keys_revision = keys.backlog.added_bytes, self._apply.state.revision
 
     def _written_bytes(self, keys: DiskKeys) -> int:
-        """The size of the keys that were written since the last snapshot. Each change counts more if a start has to
-        look up its key on the disk."""
+        """Returns the bytes of key writes since the last snapshot, plus a cost for each change whose key a restart
+        would have to look up on disk."""
         changes = 0 if keys.is_whole else self._apply.state.revision - self._keys_revision
         return keys.backlog.added_bytes - self._keys_bytes + changes * bounds.COMPACT_KEY_BYTES
 
     def _least_bytes(self) -> int:
-        """The next snapshot will have this size at least: it is larger than the last one if the table grows."""
+        """Returns a lower bound for the size of the next snapshot. It exceeds the size of the last one if the flow
+        table has grown."""
         return max(self._last_bytes, self._apply.state.flows_bytes())
 
     def _freeze(self) -> None:
-        """Freezes the state for all callers that have asked so far. Called on the apply thread, between two entries.
+        """Freezes the state for all pending snapshot requests. Runs on the apply thread, between two entries.
 
-        A large deletion must be complete before that. Entries go on in the meantime, unless very many have come since
-        the last snapshot."""
+        A large deletion must complete first. Entries continue to be applied during that time, unless too many have
+        accumulated since the last snapshot."""
         state = self._apply.state
         if self._asked is not None and state.is_deleting and self._entries < 2 * self._options.compact_entries:
             state.delete_some()
@@ -266,14 +270,14 @@ class Snapshotter:
             return
         with self._lock:
             if self._asked is None or self._under_way is not None or self._stopping:
-                return  # a snapshot that was due anyway has served them, or theirs follows the present one
+                return  # a scheduled snapshot already served the request, or it will follow the current one
             self._under_way, self._asked = self._asked, None
             digested, self._digested = self._digested, False
         apply = self._apply
         try:
             frozen = apply.state.freeze()
         except ResourceExhausted as error:
-            self._answer(error)  # backups and digests hold all frozen states; the next entry tries again
+            self._answer(error)  # backups and digests hold all available frozen states; the next entry retries
             return
         self._entries = self._bytes = self._ahead_bytes = 0
         self._note_keys()
@@ -285,7 +289,7 @@ class Snapshotter:
             try:
                 with job.frozen:
                     self._write(job)
-                del job  # it would keep a replaced store of keys until the next snapshot
+                del job  # the reference would keep a replaced key store alive until the next snapshot
             except StorageError as error:
                 if not is_passing(error):
                     raise
@@ -300,8 +304,8 @@ class Snapshotter:
         return self._jobs.get()
 
     def _put_off(self, error: Exception) -> None:
-        """Leaves the log as it is until a later snapshot."""
-        alarm = f"{Alarm.NO_SNAPSHOT}, so the log grows: {error}"
+        """Raises the snapshot alarm and fails the current request. The log is kept until a later snapshot succeeds."""
+        alarm = f"{Alarm.NO_SNAPSHOT}, so the log keeps growing: {error}"
         if not self.alarm:
             logger.error("ALARM: %s", alarm)
         self.alarm = alarm
@@ -313,8 +317,8 @@ class Snapshotter:
         digested = job.digested and not keys_name
         if keys_name:
             self._settle_keys(job.frozen.revision)
-        # There may be a newer file, which came from the leader and is not yet part of the log. The applied state is
-        # older than that.
+        # The store may hold a newer file from the leader that is not part of the log yet and is ahead of the applied
+        # state.
         file = file_at(self._store, meta.index)
         if file is None:
             sink = self._store.create(meta, digested=digested)
@@ -325,29 +329,29 @@ class Snapshotter:
                 since = self._rest(since)
             file = sink.finish()
             self._named = keys_name
-        is_named = keys_name == self._named  # not by a snapshot of the leader
+        is_named = keys_name == self._named  # False if the file is a snapshot from the leader
         if digested:
             file = self._store.digested(file)
         self._last_bytes = file.size_bytes
         self._store.prune(bounds.SNAPSHOTS_KEPT)
         self.taken += 1
         self.last_seconds = self._around.monotonic() - began
-        logger.info("snapshot at %d: %d bytes in %.2f s", meta.index, file.size_bytes, self.last_seconds)
+        logger.info("saved snapshot at index %d: %d bytes in %.2f s", meta.index, file.size_bytes, self.last_seconds)
         if self.alarm:
-            logger.warning("alarm over: snapshots can be written again")
+            logger.warning("alarm cleared: snapshots can be written again")
             self.alarm = ""
         self._answer(file._replace(digest=b"") if keys_name else file)
 
         def dropped(is_recorded: bool) -> None:
-            if is_recorded:  # otherwise a start may still need what a compaction has removed since an older one
+            if is_recorded:  # otherwise a restart may still need keys that were compacted since an older snapshot
                 self._apply.state.keys_saved(keys_name, compacted, is_named=is_named)
             self._dropped(file.meta.index)
 
         self._on_snapshot(file, dropped)
 
     def _rest(self, since: float) -> float:
-        """Pauses after some work, so that writes get the processor and the disk. Returns the time at which the work
-        goes on."""
+        """Pauses after a time slice of work to leave CPU and disk bandwidth for writes. Returns the start time of the
+        current slice."""
         worked_s = self._around.monotonic() - since
         if worked_s < bounds.SNAPSHOT_WORK_S:
             return since
@@ -355,7 +359,8 @@ class Snapshotter:
         return self._around.monotonic()
 
     def _dropped(self, index: int) -> None:
-        """Called on the disk thread when the log up to a snapshot is dropped."""
+        """Resolves the requests for all snapshots up to `index`, whose log has been discarded. Runs on the WAL writer
+        thread."""
         with self._lock:
             done = [(file, asked) for file, asked in self._written if file.meta.index <= index]
             self._written = [(file, asked) for file, asked in self._written if file.meta.index > index]

@@ -1,12 +1,11 @@
-"""The thread `disk`, which writes the log. It writes all waiting entries with a single sync (group commit).
+"""The `disk` thread, which writes the Raft log. It writes all queued entries with a single sync (group commit).
 
-It takes the Readys in order, writes them, and then tells the driver, which sends the messages that depend on them. A
-Ready that changes nothing but the commit index comes once in an election timeout at most, and is synced like any other.
-Suppose a node is the last voter, and restarts without knowing that the others were removed: it would wait for them for
-ever.
+It persists each `Ready` in order and then notifies the driver, which sends the messages that depend on it. A `Ready`
+that changes only the commit index occurs at most once per election timeout and is synced like any other. Otherwise the
+last remaining voter could restart without knowing that the others were removed, and wait for them indefinitely.
 
-Any failure of the disk ends the process at once, with a message and `EXIT_STORAGE`: no reply, no retry.
-"""
+Any disk failure terminates the process immediately with a log message and `EXIT_STORAGE`. The write is neither
+acknowledged nor retried."""
 
 from __future__ import annotations
 
@@ -33,57 +32,57 @@ BUCKETS_S: Final = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5
 
 
 class Handover:
-    """Where the thread `disk` waits for work.
+    """The point at which the WAL writer thread waits for work, with a fast path for handing it a prepared write.
 
-    While it rests, the driver prepares a write itself and hands it over. The thread then carries it out in C
-    (`native/wal_writer.c`), without waiting for the interpreter's lock. The driver holds that until its turn has ended,
-    which would delay each single entry by a tenth of a millisecond. Without the compiled module, `claim` always returns
-    None."""
+    While the thread is idle, the driver prepares a write itself and submits it. The thread then executes it in C
+    (`native/wal_writer.c`) without waiting for the GIL. The driver holds the GIL until the end of its iteration, which
+    would delay each single entry by 0.1 ms. Without the C extension, `claim` always returns None."""
 
     def __init__(self) -> None:
         self._inner = native.compiled.NativeWalWriter()
 
     def ring(self) -> None:
-        """Wakes the thread, or its next `wait` ends at once. Any thread may call it."""
+        """Wakes the writer thread, or makes its next `wait` return immediately. Thread-safe."""
         self._inner.wake()
 
     def claim(self) -> Handover | None:
-        """Lets the thread rest until `hand` or `let_go` is called. Meanwhile the caller may use the log. None: the
-        thread works, or takes no writes."""
+        """Reserves the idle writer thread until `submit` or `release` is called, during which the caller may use the
+        log. Returns None if the thread is busy or does not accept direct writes."""
         return self if self._inner.claim() else None
 
     def let_go(self) -> None:
-        """Wakes the thread that was claimed."""
+        """Releases the claimed writer thread and wakes it."""
         self._inner.release()
 
     def hand(self, write: Placed) -> None:
-        """The thread that was claimed carries out this write."""
+        """Passes a prepared write to the claimed writer thread for execution."""
         (frame,), mark = write.pieces, write.mark
         self._inner.submit(write.file.descriptor, write.at, frame, mark.descriptor, *mark.slot(write.sequence))
 
     def wait(self) -> float | None:
-        """Called by the thread. Returns how many seconds a write took that was handed over; None: somebody rang. Raises
-        OSError if the write has failed."""
+        """Blocks the writer thread until there is work. Returns the duration of a submitted write in seconds, or None
+        if `wake` was called. Raises `OSError` if the write failed."""
         return self._inner.wait()
 
 
 class Disk:
-    """See the module. `put` never blocks, because the driver makes no Readys while the queue is `full`."""
+    """Persists Raft `Ready` batches to the WAL on a dedicated thread. `put` never blocks, because the driver produces
+    no batches while `is_full` is true."""
 
     def __init__(self, log: LogStore, around: Surroundings = REAL, handover: Handover | None = None) -> None:
         self._log = log
         self._around = around
         self.on_written: Callable[[list[Ready]], None] = lambda _readys: None
-        """Called with the Readys that are durable now. The node sets it."""
+        """Callback that receives the `Ready` batches once they are durable. Set by the replica."""
         self._queue: deque[Ready | Callable[[], None] | None] = deque()
         self._handover = handover or Handover()
         self._handed: tuple[Ready, Placed] | None = None
-        """A Ready, and its write that was handed over."""
-        self._thread = threading.Thread(target=or_die(self._run, "the disk thread"), name="disk", daemon=True)
+        """The `Ready` and the prepared write that were submitted through the handoff."""
+        self._thread = threading.Thread(target=or_die(self._run, "WAL writer thread"), name="disk", daemon=True)
         self._busy_since: float | None = None
-        """When the present write or task began (monotonic seconds); None: there is none."""
+        """Start time of the current write or task in monotonic seconds, or None when idle."""
         self.tasks = 0
-        """Completed compactions and other calls between the writes."""
+        """Number of completed compactions and other callbacks that ran between writes."""
         self.writes = 0
         self.readys = 0
         self.entries = 0
@@ -94,14 +93,14 @@ class Disk:
         self._thread.start()
 
     def stop(self, timeout_s: float) -> None:
-        """Stops the thread after everything that waits is written."""
+        """Stops the writer thread after all queued items are written."""
         self._add(None)
         if self._thread.is_alive():
             self._thread.join(timeout_s)
 
     @property
     def held_bytes(self) -> int | None:
-        """See `SegmentLog`."""
+        """The `held_bytes` value of the underlying log store. See `SegmentLog`."""
         return self._log.held_bytes
 
     @property
@@ -110,7 +109,7 @@ class Disk:
 
     @property
     def pending_s(self) -> float:
-        """The age of the oldest pending sync, which all queued writes wait for; 0: there is none. For any thread."""
+        """Age of the oldest pending sync, which blocks all queued writes, or 0 if there is none. Thread-safe."""
         since = self._busy_since
         return 0.0 if since is None else self._around.monotonic() - since
 
@@ -119,7 +118,7 @@ class Disk:
         return len(self._queue) >= bounds.DISK_QUEUE_READYS_MAX
 
     def put(self, ready: Ready) -> None:
-        """Called on the driver's thread."""
+        """Queues a `Ready` for writing, or hands it directly to the idle writer thread. Runs on the driver thread."""
         claim = self._handover.claim()
         if claim is None:
             self._add(ready)
@@ -139,11 +138,12 @@ class Disk:
         self._handover.ring()
 
     def compact(self, snapshot: SnapshotMeta, keep_from: int) -> None:
-        """Drops the entries that `snapshot` replaces, after everything that waits now. The snapshot must be durable."""
+        """Discards the entries covered by `snapshot` after all currently queued items are processed. The snapshot must
+        be durable."""
         self._add(lambda: self._log.compact(snapshot, keep_from))
 
     def after(self, act: Callable[[], None]) -> None:
-        """Calls `act` on the disk thread, after everything that waits now."""
+        """Runs `callback` on the writer thread after all currently queued items are processed."""
         self._add(act)
 
     def _run(self) -> None:
@@ -151,7 +151,7 @@ class Disk:
             pass
 
     def _turn(self) -> bool:
-        """Returns whether there may be more to do."""
+        """Waits for work and processes one batch of queued items. Returns False when the thread should stop."""
         if not self._queue:
             self._await_work()
         readys: list[Ready] = []
@@ -179,7 +179,7 @@ class Disk:
             raise self._handed[1].failed(error) from error
         if took_s is not None and self._handed is not None:
             (ready, _), self._handed = self._handed, None
-            self.on_written([ready])  # first of all: a peer waits for the answer
+            self.on_written([ready])  # notify first, because a peer is waiting for the acknowledgment
             self._count([ready], took_s)
 
     def _write(self, readys: list[Ready]) -> None:
@@ -195,7 +195,7 @@ class Disk:
         self._count(readys, took_s)
 
     def _count(self, readys: list[Ready], took_s: float | None) -> None:
-        """`took_s`: how long they took to write; None: there was nothing to write."""
+        """Updates the write metrics. `duration_s` is the write time, or None if there was nothing to write."""
         self._busy_since = None
         self.readys += len(readys)
         if took_s is not None:

@@ -1,9 +1,8 @@
-"""Sends applied events to watchers. One bounded history serves all of them, and each watcher is a position in it.
+"""Delivers applied events to watchers. All watchers share one bounded history, and each watcher is a cursor into it.
 
-The apply thread publishes, and nothing here blocks it. A slow watcher costs no memory: it reads on as long as the
-history reaches back to its position. After that it gets an error and must start again from a snapshot, because a gap
-would leave it with outdated values for ever.
-"""
+The apply thread publishes events and is never blocked here. A slow watcher uses no extra memory: it can keep reading as
+long as the history reaches back to its position. After that it receives an error and must restart from a snapshot,
+because a gap would leave it with stale values indefinitely."""
 
 from __future__ import annotations
 
@@ -22,19 +21,19 @@ from rocinante.state.events import AppliedEvents
 _INDEX: Final = attrgetter("index")
 _BUSY_S: Final = 10.0
 FORGOTTEN_TOGETHER: Final = 4
-"""The most entries that are dropped from the history with each new one. Each may have the events of hundreds of puts,
+"""Maximum number of entries evicted from the history per published entry. Each may hold the events of hundreds of puts,
 and no other thread runs while they are freed."""
 
 
 class Watcher:
-    """One consumer's place in the history (`rocinante.server.interfaces.Watch`)."""
+    """One consumer's position in the watch history. Implements `rocinante.server.interfaces.Watch`."""
 
     def __init__(self, hub: WatchHub, place: int, index: int) -> None:
         self._hub = hub
         self.place = place
-        """The number of the watcher's next event, counted from the hub's first one."""
+        """Sequence number of the watcher's next event, counted from the first event that the hub published."""
         self._given = index
-        """The log index of the last event that it got, or after which its watch begins."""
+        """Log index of the last delivered event, or the index after which the watch starts."""
         self._wake: SimpleQueue[None] = SimpleQueue()
         self._on_events: Callable[[], None] | None = None
 
@@ -59,20 +58,21 @@ class Watcher:
         return self._next()
 
     def _next(self) -> AppliedEvents | None:
-        """The next event, or None; the position moves on. Raises OutOfRange, Unavailable."""
+        """Returns the next event and advances the position, or returns None if there is none. Raises `OutOfRange` or
+        `Unavailable`."""
         hub = self._hub
         with hub.lock:
             while True:
                 at = self.place - hub.gone
                 if at < 0:
-                    raise OutOfRange("the watch fell behind; start again from a snapshot")
+                    raise OutOfRange("the watch fell too far behind; restart it from a snapshot")
                 if at == len(hub.history):
                     if hub.has_ended:
-                        raise Unavailable("the node stops")
+                        raise Unavailable("the node is stopping")
                     return None
                 events = hub.history[at]
                 self.place += 1
-                # An entry may be applied but not published when a watch begins after it.
+                # A watch may start after an entry that is applied but not yet published, so skip that entry.
                 if events.index > self._given:
                     self._given = events.index
                     return events
@@ -102,27 +102,27 @@ class Watcher:
 
 
 class WatchHub:
-    """The watchers of this node and the events of the last entries."""
+    """Tracks this node's watchers and the history of recent events that they read from."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
         self.watchers: dict[Watcher, None] = {}
-        """In the order in which they came, which is also the order in which they are woken."""
+        """Active watchers in registration order, which is also the order in which they are woken."""
         self._paused: set[Watcher] = set()
         self.history: deque[AppliedEvents] = deque()
         self.history_bytes = 0
         self.gone = 0
-        """The number of the first event in the history: so many were dropped."""
+        """Number of evicted events, which is also the sequence number of the first event in the history."""
         self._complete_after = 0
-        """The history has all events after this index."""
+        """The history contains all events after this log index."""
         self.told = 0
-        """All events up to this index are published."""
+        """All events up to this log index have been published."""
         self.has_ended = False
         self.entries_max = bounds.WATCH_HISTORY_ENTRIES_MAX
         self._begun_before = 0
         self._busy_until_s = 0.0
         self.begun = 0
-        """Watches, since the process began."""
+        """Number of watches started since the process started."""
         self.fell_behind = 0
 
     @property
@@ -130,16 +130,17 @@ class WatchHub:
         return len(self.watchers) + len(self._paused)
 
     def is_busy(self, now_s: float) -> bool:
-        """Whether anybody watches now, or did lately: clients that wait for one event come and go. The node asks this
-        about once a second."""
+        """Returns whether any watch is active or was recently, since clients that wait for a single event connect only
+        briefly. The node calls this about once per second."""
         if self.count or self.begun != self._begun_before:
             self._begun_before, self._busy_until_s = self.begun, now_s + _BUSY_S
         return now_s < self._busy_until_s
 
     def reset(self, index: int) -> None:
-        """A snapshot at `index` replaced the state, so the single events before it are not known."""
+        """Clears the history after a snapshot at `index` replaced the state, because the individual events before it
+        are unknown."""
         with self.lock:
-            self.gone += len(self.history) + 1  # so that no watcher has a valid position any more
+            self.gone += len(self.history) + 1  # invalidates the position of every watcher
             self.history.clear()
             self.history_bytes = 0
             self._complete_after = self.told = index
@@ -159,8 +160,9 @@ class WatchHub:
             watcher.signal()
 
     def _forget(self) -> None:
-        """Brings the history back within its bounds, a few entries at a time, because a large entry may displace all
-        others. A watcher whose position is dropped gets an error when it next reads."""
+        """Evicts a few of the oldest entries to bring the history back within its limits. Eviction is incremental
+        because one large entry may displace all others. A watcher whose position is evicted receives an error on its
+        next read."""
         for _ in range(min(FORGOTTEN_TOGETHER, len(self.history) - 1)):
             if len(self.history) <= self.entries_max and self.history_bytes <= bounds.WATCH_HISTORY_BYTES_MAX:
                 break
@@ -174,7 +176,7 @@ class WatchHub:
             watcher.signal()
 
     def advance(self, index: int) -> None:
-        """All entries up to `index` are applied, and their events published."""
+        """Records that all entries up to `index` are applied and their events published."""
         if index <= self.told:
             return
         with self.lock:
@@ -189,19 +191,18 @@ class WatchHub:
             watcher.signal()
 
     def watch(self, from_index: int, applied: int) -> Watcher:
-        """A watcher of all events after `from_index` (0: from now on). Raises OutOfRange, ResourceExhausted,
-        Unavailable."""
+        """Creates a watcher for all events after `from_index`, or for future events if it is 0. Raises `OutOfRange`,
+        `ResourceExhausted` or `Unavailable`."""
         with self.lock:
             if self.has_ended:
-                raise Unavailable("the node stops")
+                raise Unavailable("the node is stopping")
             if self.count >= bounds.WATCHERS_MAX:
-                raise ResourceExhausted(f"{bounds.WATCHERS_MAX} watchers are open, no more are taken")
+                raise ResourceExhausted(f"too many watchers: the limit is {bounds.WATCHERS_MAX}")
             if from_index > applied:
-                raise OutOfRange(f"from_index: {from_index} is in the future, the node is at {applied}")
+                raise OutOfRange(f"from_index: {from_index} is in the future; the node's applied index is {applied}")
             if from_index and from_index < self._complete_after:
                 raise OutOfRange(
-                    f"from_index: changes are kept after {self._complete_after} only, {from_index} is older; start "
-                    "again from a snapshot"
+                    f"from_index: {from_index} is too old; only changes after {self._complete_after} are retained. Restart from a snapshot"
                 )
             index = from_index or max(applied, self._complete_after)
             watcher = Watcher(self, self.gone + bisect_right(self.history, index, key=_INDEX), index)
@@ -216,7 +217,8 @@ class WatchHub:
                 self._paused.add(watcher)
 
     def resume(self, watcher: Watcher, index: int) -> None:
-        """Lets a paused watcher continue after `index`, or fail at its next read if the history begins later."""
+        """Resumes a paused watcher after `index`. If the history no longer reaches back that far, the watcher fails on
+        its next read."""
         with self.lock:
             if watcher not in self._paused:
                 return
@@ -233,7 +235,7 @@ class WatchHub:
             self.watchers.pop(watcher, None)
 
     def end(self) -> None:
-        """Called when the node stops."""
+        """Terminates all watches because the node is stopping."""
         with self.lock:
             self.has_ended = True
             watchers, self.watchers = self.watchers, {}

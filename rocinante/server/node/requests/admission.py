@@ -1,9 +1,9 @@
-"""Requests on their way to the driver: whether the node takes them, and what they are until they have an outcome.
+"""Admission control and queuing for requests on their way to the driver, and the types that represent them until they
+complete.
 
-`Ingress` has the messages of peers, and acts (calls to run on the driver's thread), each with a bound of its own. The
-driver takes everything at once, and messages come first, so that a flood of proposals (`proposer.py`) cannot cost a
-leader its term.
-"""
+`IngressQueue` holds peer messages and callbacks to run on the driver thread, each with its own limit. The driver drains
+the queue in one step and handles messages first, so that a flood of proposals (`proposer.py`) cannot cost a leader its
+term."""
 
 from __future__ import annotations
 
@@ -31,17 +31,17 @@ T = TypeVar("T")
 _PENDING: Final = "PENDING"
 _FINISHED: Final = "FINISHED"
 _OPEN: Final = (_PENDING, "RUNNING")
-"""The names of these states in the parent class."""
+"""State names as defined by `concurrent.futures.Future`."""
 _LOCK: Final = RLock()
-"""One lock for all promises. Each holds it only briefly, and a lock for each would cost more."""
+"""Lock shared by all promises. It is held only briefly, and one lock per promise would cost more."""
 
 
 class Promise(Future[T]):
-    """The outcome of a request: a `Future` at a sixth of the cost. Hardly any thread ever waits for one, so the
-    condition that threads wait on is made only when the first thread waits."""
+    """A lightweight `Future` for the outcome of a request, at a sixth of the cost. Threads rarely block on one, so its
+    condition variable is created lazily by the first waiter."""
 
     def __init__(self) -> None:
-        # The parent's constructor is not called, because it makes everything that its other methods need.
+        # Skip the base constructor, which eagerly creates everything that its other methods need.
         self._state = _PENDING
         self._result = None
         self._exception = None
@@ -55,8 +55,8 @@ class Promise(Future[T]):
             return self.__dict__.setdefault(name, Condition(_LOCK))
 
     def cancel(self) -> bool:
-        """Does nothing. A caller may stop waiting, but not cancel: the thread that completes the promise at that moment
-        would fail, and with it the node."""
+        """Ignores the cancellation and returns False. A caller may stop waiting but cannot cancel, because a thread
+        that completes the promise concurrently would crash and take the node down."""
         return False
 
     def done(self) -> bool:
@@ -85,70 +85,72 @@ class Promise(Future[T]):
 
     def result(self, timeout: float | None = None) -> T:
         if self._state == _FINISHED and self._exception is None:
-            return self._result  # type: ignore[return-value]  # a finished promise has a result
+            return self._result  # type: ignore[return-value]  # a finished promise always has a result
         return super().result(timeout)
 
 
 def fail(future: Future[Any], error: BaseException) -> None:
-    """Ends a future with an error, unless it has an outcome already."""
+    """Sets an exception on a future unless it is already done."""
     if not future.done():
         future.set_exception(error)
 
 
 class Admission:
-    """Decides whether the node takes a client's request now, and how long the request may wait. For any thread."""
+    """Decides whether the node accepts client requests, and assigns their deadlines. Thread-safe."""
 
     def __init__(self, config: ClusterConfig, around: Surroundings = REAL) -> None:
         self.config = config
-        """The configuration that holds now."""
+        """The configuration currently in effect."""
         self._monotonic = around.monotonic
         self.replayed = threading.Event()
-        """Set once everything is applied that was committed before the start."""
+        """Set once all entries committed before startup have been applied."""
         self.stopping = threading.Event()
         self.enabled = True
-        """Whether gRPC is switched on."""
+        """Whether gRPC is enabled."""
         self.removed = False
-        """The latest configuration that this node knows does not have it; a later one may."""
+        """Whether this node is absent from the latest Raft configuration that it knows. A later configuration may
+        include it again."""
         self.log_conflict = ""
-        """The alarm of a node whose committed log conflicts with the leader's (`server/node/consensus/log_conflict.py`), or ""."""
+        """Alarm text if this node's committed log conflicts with the leader's, or "". See
+        `server/node/consensus/log_conflict.py`."""
         self.leaves = ""
-        """Why the node will soon take no more requests, although it still serves those that come; "": it is not so. Set
-        it before the state that makes the node not ready."""
+        """Reason why the node is draining, or "" if it is not. A draining node will soon reject requests but still
+        serves those that arrive. Set this before the state that makes the node not ready."""
         self.leader = NONE
-        """The leader, for clients that are refused."""
+        """ID of the current leader, passed as a hint to rejected clients."""
 
     @property
     def refusal(self) -> str:
-        """Why the node takes no client request; "" when it does."""
+        """Reason why the node rejects client requests, or "" if it accepts them."""
         if self.stopping.is_set():
             return "the node is stopping"
         if self.log_conflict:
             return self.log_conflict
         if not self.replayed.is_set():
-            # The log may contain this node's removal, and its return later.
+            # Check this before `removed`: the log may contain this node's removal, followed by its readmission.
             return f"{protocol_texts.STARTING}: replaying the log"
         if self.removed:
             return f"the node was {protocol_texts.REMOVED}"
         return "" if self.enabled else protocol_texts.GRPC_DISABLED
 
     def deadline(self, timeout_s: float | None = None) -> float:
-        """When a request that begins now gives up, by the monotonic clock."""
+        """Returns the monotonic deadline for a request that starts now."""
         own_s = self.config.timers.request_timeout_ms / 1000
         return self._monotonic() + (own_s if timeout_s is None else min(timeout_s, limits.REQUEST_TIMEOUT_S_MAX))
 
     @property
     def forward_retry_s(self) -> float:
-        """The time after which a follower forwards a command without an outcome again."""
+        """Time after which a follower resends a forwarded command that has no outcome yet."""
         return max(bounds.FORWARD_RETRY_S, self.config.timers.election_ms / 1000)
 
     @property
     def read_retry_s(self) -> float:
-        """The time after which a follower repeats a ReadIndex request without a response."""
+        """Time after which a follower resends an unanswered ReadIndex request."""
         return max(bounds.READ_RETRY_S, self.config.timers.election_ms / 2000)
 
     def admit(self, timeout_s: float | None = None) -> float:
-        """Returns the deadline of a client's request. Raises Unavailable when the node takes none. While clients leave
-        the node, it still takes their requests."""
+        """Admits a client request and returns its deadline. Raises `Unavailable` if the node is not accepting requests.
+        A draining node still accepts them."""
         if (self.log_conflict or not self.leaves) and (reason := self.refusal):
             raise Unavailable(f"{protocol_texts.NOT_READY}: {reason}", leader=self.leader)
         return self.deadline(timeout_s)
@@ -156,28 +158,28 @@ class Admission:
 
 @dataclass(slots=True, eq=False)
 class Proposal:
-    """A command of this node's client, from its arrival to its outcome; or several that came together."""
+    """A client command, or a batch of commands submitted together, tracked from arrival until its outcome is known."""
 
     kind: Kind
     bodies: Sequence[bytes | memoryview]
-    """The content of commands that have no name yet."""
+    """Bodies of the commands that have no request ID yet."""
     deadline: float
-    """By the monotonic clock."""
+    """Deadline on the monotonic clock."""
     is_several: bool = False
-    """Whether the outcome has a list of results. An error in it is that of one command."""
+    """Whether the outcome is a list of results. An error in the list applies to one command only."""
     is_own: bool = True
-    """Whether the name is from the node's own session, so that the node may give the command another one."""
+    """Whether the request ID comes from the node's own session, in which case the node may assign a new one."""
     future: Future[Outcome] = field(default_factory=Promise)
     size_bytes: int = 0
-    """The size of the frames."""
+    """Total size of the frames."""
     frames: Sequence[bytes] = ()
-    """The commands with their names, as they will stand in an entry."""
+    """The commands framed with their request IDs, as they will appear in a log entry."""
     key: tuple[int, int] = (0, 0)
-    """The session, and the seq of the first command. The others have the next ones."""
+    """Session ID and sequence number of the first command. The other commands have consecutive sequence numbers."""
     tries: int = 0
-    """How often the command was proposed or forwarded. An untried command was certainly not carried out."""
+    """Number of times the command was proposed or forwarded. If it is 0, the command was definitely not applied."""
     refused: str = ""
-    """The reason for the refusal of the last try."""
+    """Reason why the last attempt was rejected."""
     exhausted: bool = False
 
     @property
@@ -195,20 +197,21 @@ class Proposal:
 
 
 class Gateway:
-    """The node's own session, which names the commands of clients without one. None uses it before it is open."""
+    """The node's own session, which provides request IDs for commands from clients without a session. It is not used
+    until it is open."""
 
     def __init__(self, chance: Random) -> None:
         self.session = chance.getrandbits(64) or 1
         self.is_open = self.is_opening = False
         self._next_seq = 1
         self.outstanding: dict[int, None] = {}
-        """The first seq of each proposal without an outcome, in ascending order."""
+        """First sequence number of each unresolved proposal, in ascending order."""
 
     def name(self, proposal: Proposal) -> None:
         first = self._next_seq
         self._next_seq += proposal.count
         self.outstanding[first] = None
-        # `ack` is the lowest seq whose result is still needed (dissertation, section 6.3).
+        # `ack` is the lowest sequence number whose result is still needed (Raft dissertation, section 6.3).
         proposal.name(self.session, first, ack=next(iter(self.outstanding)))
 
 
@@ -218,37 +221,39 @@ class FrameSender(Protocol):
 
 @dataclass(slots=True)
 class Work:
-    """Everything that the driver takes from the ingress at once."""
+    """The messages, frames and callbacks that the driver takes from the ingress queue in one step."""
 
     messages: list[Message] = field(default_factory=list)
     frames: list[tuple[int, pb.PeerMessage]] = field(default_factory=list)
-    """(sender, frame) for forwarded requests, read points and node information."""
+    """(sender, frame) pairs for forwarded requests, ReadIndex messages and node information."""
     acts: list[Callable[[], None]] = field(default_factory=list)
 
 
 class Ingress:
-    """See the module. Thread-safe. Only the driver calls `take`."""
+    """Bounded queue of peer messages and callbacks for the driver. Thread-safe, but only the driver may call
+    `drain`."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._work = Work()
         self._scheduled = False
         self.settled = 0
-        """See `Behaviour.settled`."""
+        """Log index for which a successful append response need not wake the driver, or 0 if there is none. See
+        `Behaviour.settled`."""
         self.is_level = False
-        """See `Behaviour.is_level`."""
+        """Whether this node is the leader and all followers have its entire log. See `Behaviour.is_level`."""
         self.on_work: Callable[[], None] = lambda: None
-        """Called when the driver has to take a turn, on the thread that has work for it."""
+        """Callback that schedules a driver iteration. Runs on the thread that submitted the work."""
         self.messages_dropped = 0
 
     def wake(self) -> None:
-        """Has the driver take a turn soon, unless one is scheduled already."""
+        """Schedules a driver iteration unless one is already scheduled."""
         if not self._scheduled:
             self._scheduled = True
             self.on_work()
 
     def put_messages(self, messages: list[Message], frames: list[tuple[int, pb.PeerMessage]]) -> None:
-        """Adds messages from a peer. If they do not fit, they are dropped, because Raft sends them again."""
+        """Queues messages from a peer. Drops them if the queue is full, which is safe because Raft retransmits."""
         with self._lock:
             room = bounds.INGRESS_MESSAGES_MAX - len(self._work.messages) - len(self._work.frames)
             if len(messages) + len(frames) > room:
@@ -260,23 +265,23 @@ class Ingress:
             self.wake()
 
     def _can_wait(self, message: Message) -> bool:
-        """Whether the driver can take this message later, together with the next one that needs a turn."""
+        """Returns whether a message can wait until another one wakes the driver."""
         if message.type is MessageType.HEARTBEAT_RESPONSE:
             return self.is_level and not message.context
         return message.type is MessageType.APPEND_RESPONSE and message.log_index == self.settled and not message.reject
 
     def put_act(self, act: Callable[[], None]) -> None:
-        """Runs `act` on the driver's thread. Raises Unavailable if very many acts wait, because the driver must have
-        stopped then."""
+        """Queues `callback` to run on the driver thread. Raises `Unavailable` if too many callbacks are queued, which
+        indicates that the driver has stalled."""
         with self._lock:
             if len(self._work.acts) >= bounds.INGRESS_MESSAGES_MAX:
-                raise Unavailable("the node does not keep up")
+                raise Unavailable("the node is overloaded: its driver queue is full")
             self._work.acts.append(act)
         self.wake()
 
     def take(self) -> Work:
-        """Takes everything that waits."""
-        self._scheduled = False  # first: what comes after this wakes the driver again
+        """Removes and returns all queued work."""
+        self._scheduled = False  # reset first, so that work queued from here on wakes the driver again
         with self._lock:
             work, self._work = self._work, Work()
         return work

@@ -1,14 +1,13 @@
-"""Has the commands of this node's clients committed, and completes their futures with the outcome.
+"""Proposes client commands to Raft and resolves their futures when the entries are applied.
 
-Every command has a name, (session, seq), and the state machine applies each name at most once. So a command can be
-placed in the log again if nobody knows whether the first try survives. A command without a client session gets its name
-from the node's own session, the *gateway session*, when it is first placed.
+Every command has a request ID, (session, seq), and the state machine applies each request ID at most once. A command
+can therefore be proposed again when the fate of the first attempt is unknown. A command without a client session
+receives its request ID from the node's own session (`NodeSession`) when it is first proposed.
 
-A leader packs all waiting commands into one entry. A follower forwards them to the leader in one frame. A command that
-cannot be placed waits until its deadline. One that was placed but not applied is placed again when the leader or the
-term changes, or when a forward seems lost. A command that opens a session is not placed again: its client opens another
-session.
-"""
+A leader packs all queued commands into one entry. A follower forwards them to the leader in one frame. A command that
+cannot be proposed stays queued until its deadline. One that was proposed but not applied is retried when the leader or
+term changes, or when a forward appears to be lost. A command that opens a session is never retried; its client opens a
+new session instead."""
 
 from __future__ import annotations
 
@@ -33,27 +32,28 @@ from rocinante.server.peers.codec import encode_forward
 from rocinante.state import command
 from rocinante.state.command import FRAME_BYTES, Kind, Made, decoded, encoded_answer
 
-_NO_LEADER: Final = "there is no leader at the moment"
+_NO_LEADER: Final = "there is currently no leader"
 _APART_S: Final = 1.0
-"""After the leader refused a command for want of space, this node assumes for this long that the leader has none."""
+"""How long this node assumes that the leader is out of space after it rejected a command for that reason."""
 
 
 class _Forward(NamedTuple):
-    """A frame that was sent to the leader."""
+    """A batch of proposals that was forwarded to the leader in one frame."""
 
     at_s: float
     batch: list[Proposal]
 
     @property
     def is_done(self) -> bool:
-        """Whether all commands have their outcome. It looks at the last one first, because that mostly gets its outcome
-        last."""
+        """Whether all forwarded commands are resolved. Checks the last one first, because it usually resolves last."""
         return all(proposal.future.done() for proposal in reversed(self.batch))
 
 
 class Proposer:
-    """See the module. Any thread may propose, the apply thread resolves, and only the driver's thread calls the other
-    methods. Each holds the lock briefly."""
+    """Batches client commands, proposes or forwards them, and tracks them until they are applied.
+
+    Any thread may propose, and the apply thread resolves. Only the driver thread may call the other methods. Each of
+    them holds the lock only briefly."""
 
     def __init__(
         self,
@@ -65,45 +65,45 @@ class Proposer:
         preface: Callable[[], bytes] = bytes,
         around: Surroundings = REAL,
     ) -> None:
-        """`wake` has the driver take a turn soon. `preface` returns the commands that this node, as the leader, puts
-        before those of an entry."""
+        """Creates the proposer. `wake` schedules a driver iteration. `entry_prefix` returns the commands that this node
+        prepends to each entry when it is the leader."""
         self._core, self._admission, self._quotas = core, admission, quotas
         self._send_frame, self._wake, self._preface = send_frame, wake, preface
         self._chance, self._monotonic = around.chance, around.monotonic
         self._lock = threading.Lock()
         self._new: list[Proposal] = []
-        """Proposals that came since the driver's last turn."""
+        """Proposals that arrived since the driver's last iteration."""
         self._named: dict[tuple[int, int], Proposal] = {}
-        """Proposals without an outcome, by their key. A command without a client session has none before it is
-        placed."""
+        """Unresolved proposals by request ID. A command without a client session has no request ID until it is first
+        proposed."""
         self.gateway = Gateway(self._chance)
         self.open = self.open_bytes = 0
-        """The number and size of the commands without an outcome, which are limited."""
+        """Count and total size of the unresolved commands. Both are limited."""
         self._waiting: deque[Proposal] = deque()
-        """Proposals that are to be placed. Some may have been given up."""
+        """Proposals queued for appending or forwarding. Some may already have failed."""
         self._waiting_bytes = 0
         self._held: list[Proposal] = []
-        """Proposals that wait for the gateway session."""
+        """Proposals that are waiting for the node session to open."""
         self._soonest = inf
-        """No command is late before this time."""
+        """No proposal's deadline is earlier than this time."""
         self._forwards: dict[int, _Forward] = {}
-        """Forwards by their number, the oldest first."""
+        """In-flight forwards by number, oldest first."""
         self._forward_number = self._chance.getrandbits(48)
-        """Begins at a random number, so that a refusal for an earlier run of this node is not taken for one of this
-        run."""
+        """Number of the last forward. Starts at a random value, so that a rejection meant for a previous run of this
+        node is not mistaken for a current one."""
         self._awaited: Future[Outcome] | None = None
-        """The outcome that makes room for another forward, if further proposals wait for that."""
+        """Future whose completion allows another forward, if further proposals are waiting for one."""
         self._place = (0, NONE)
-        """The (term, leader) to which the outstanding proposals were given."""
+        """The (term, leader) to which the outstanding proposals were submitted."""
         self._pause_until = 0.0
-        """No proposal is placed before this time after a refusal. Otherwise leader and follower would send the same
-        proposals back and forth."""
+        """After a rejection, no proposal is submitted before this time. Otherwise leader and follower would bounce the
+        same proposals back and forth."""
         self._apart_until = 0.0
-        """Until this time, the leader has no space. Commands that free some are sent to it in frames of their own,
-        because it refuses a frame with any command that needs space."""
+        """Time until which the leader is assumed to be out of space. Commands that free space are then forwarded in
+        separate frames, because the leader rejects a frame if any command in it needs space."""
         self.entries = self.forwarded = self.retried = self.dropped = self.refused = self.resolved = self.unknown = 0
 
-    # --- on any thread
+    # --- thread-safe methods
 
     def propose(
         self,
@@ -114,21 +114,23 @@ class Proposer:
         *,
         is_several: bool = False,
     ) -> Future[Outcome]:
-        """As `NodePort.propose`, or as `propose_together`, if `is_several`. The commands are in one entry."""
+        """Admits client commands and proposes them in a single entry. Implements `NodePort.propose`, or
+        `NodePort.propose_together` if `is_batch` is set."""
         deadline = self._admission.admit(timeout_s)
         for body in bodies:
             self._quotas.check(kind, body)
         return self.add(Proposal(kind, bodies, deadline, is_several), session)
 
     def propose_own(self, kind: Kind, body: bytes) -> Future[Outcome]:
-        """A command of the node itself: no quota stops it."""
+        """Proposes a command on behalf of the node itself, bypassing the quotas."""
         return self.add(Proposal(kind, (body,), self._admission.admit()))
 
     def add(self, proposal: Proposal, session: SessionRef | None = None) -> Future[Outcome]:
-        """Passes a proposal to the driver. Raises ResourceExhausted if too many commands have no outcome.
+        """Queues a proposal for the driver and returns its future. Raises `ResourceExhausted` if too many commands are
+        unresolved.
 
-        If a client retries a command while the first try has no outcome, it gets the future of the first try.
-        """
+        If a client retries a command whose first attempt is still unresolved, it receives the future of the first
+        attempt."""
         most, size = self._admission.config.limits, FRAME_BYTES * proposal.count + sum(map(len, proposal.contents))
         with self._lock:
             if session is not None and (known := self._named.get((session.session, session.seq))):
@@ -137,7 +139,7 @@ class Proposer:
             if is_full or (self.open and self.open_bytes + size > most.ingress_bytes):
                 self.refused += 1
                 raise ResourceExhausted(
-                    f"too many requests wait ({self.open}, {self.open_bytes} bytes); try again in a short while"
+                    f"too many pending requests ({self.open} requests, {self.open_bytes} bytes); retry shortly"
                 )
             self.open += proposal.count
             self.open_bytes += size
@@ -153,7 +155,7 @@ class Proposer:
     # --- outcomes
 
     def _forget(self, proposal: Proposal) -> None:
-        """Makes room for other commands, since this one has its outcome. Called with the lock."""
+        """Stops tracking a resolved proposal and releases its share of the limits. The caller must hold the lock."""
         self.open -= proposal.count
         self.open_bytes -= proposal.size_bytes
         if proposal.frames:
@@ -162,9 +164,9 @@ class Proposer:
                 self.gateway.outstanding.pop(proposal.key[1], None)
 
     def resolve(self, index: int, term: int, outcomes: Iterable[tuple[int, int, Made]]) -> None:
-        """Called when the entry at `index` was applied. `outcomes` has (session, seq, outcome) for each of its
-        commands."""
-        if not self._named:  # as on most followers
+        """Resolves the proposals contained in the applied entry at `index`. `outcomes` has a (session, seq, outcome)
+        tuple for each of its commands."""
+        if not self._named:  # the common case on followers
             return
         done: list[tuple[Proposal, object]] = []
         left = iter(outcomes)
@@ -175,7 +177,7 @@ class Proposer:
                     continue
                 self._forget(proposal)
                 self.resolved += proposal.count
-                if proposal.is_several:  # the others follow it in the same entry
+                if proposal.is_several:  # the rest of the batch follows in the same entry
                     others = [encoded_answer(other) for _, _, other in islice(left, proposal.count - 1)]
                     done.append((proposal, _together([encoded_answer(made), *others])))
                 else:
@@ -189,12 +191,14 @@ class Proposer:
                 proposal.future.set_result(Outcome(index, term, result))
 
     def _retry_or_fail(self, proposal: Proposal) -> None:
-        """Handles a command whose session had ended, or whose outcome is no longer kept. If it was tried only once, it
-        was certainly not applied, and is tried again under a new name. If it was tried more than once, the first try
-        may have been applied: this node may have got a snapshot instead of that entry."""
+        """Retries or fails a command whose session has expired or whose result is no longer retained.
+
+        After a single attempt, the command was definitely not applied, so it is retried with a new request ID. After
+        several attempts, the first one may have been applied: this node may have received a snapshot instead of that
+        entry."""
         if proposal.tries != 1:
             self.unknown += 1
-            fail(proposal.future, OutcomeUnknown("the session ended meanwhile: the write may have happened"))
+            fail(proposal.future, OutcomeUnknown("the session expired while the request was pending: the write may have been applied"))
             return
         if proposal.key[0] == self.gateway.session:
             self._end(self.gateway)
@@ -205,25 +209,26 @@ class Proposer:
         except ResourceExhausted as error:
             fail(again.future, error)
 
-    def give_up(self, proposal: Proposal, why: str = "time is up") -> None:
-        """Ends a request because its time is up, or because the node stops or is switched off."""
+    def give_up(self, proposal: Proposal, why: str = "timed out") -> None:
+        """Fails a proposal because it timed out, or because the node is stopping or disabled."""
         with self._lock:
             if proposal.future.done() or (proposal.frames and proposal.key not in self._named):
                 return
             self._forget(proposal)
         if proposal.tries:
             self.unknown += 1
-            unsure = f"{why}: the write may still happen; retry it with a client session to be sure"
+            unsure = f"{why}: the write may still be applied; use a client session to retry it safely"
             fail(proposal.future, OutcomeUnknown(unsure))
         elif proposal.exhausted:
             fail(proposal.future, ResourceExhausted(proposal.refused))
         else:
-            fail(proposal.future, Unavailable(proposal.refused or f"{why}: it was not proposed"))
+            fail(proposal.future, Unavailable(proposal.refused or f"{why}: the write was not proposed"))
 
-    # --- the gateway session
+    # --- node session
 
     def _has_name(self, proposal: Proposal) -> bool:
-        """Gives a command its name if it has none. Returns False while the gateway session is not open."""
+        """Assigns request IDs to a proposal that has none. Returns False if that is not possible because the node
+        session is not open yet."""
         if proposal.frames:
             return True
         with self._lock:
@@ -233,34 +238,34 @@ class Proposer:
             return self.gateway.is_open
 
     def _open_gateway(self) -> None:
-        """Opens the gateway session. Called while a leader is known."""
+        """Proposes opening the node session. Call it only while a leader is known."""
         gateway = self.gateway
 
         def opened(future: Future[Outcome]) -> None:
             gateway.is_opening, gateway.is_open = False, future.exception() is None
             if isinstance(future.exception(), OutcomeUnknown):
-                self._end(gateway)  # nobody knows whether it was opened
+                self._end(gateway)  # it is unknown whether the session was opened
             self._wake()
 
         opening = Proposal(Kind.SESSION_OPEN, (b"",), self._admission.deadline())
         try:
             future = self.add(opening, SessionRef(gateway.session, 0))
         except ResourceExhausted:
-            return  # the next turn tries again
+            return  # the next iteration retries
         gateway.is_opening = True
         future.add_done_callback(opened)
 
     def _end(self, gateway: Gateway) -> None:
-        """Begins a new gateway session, unless this one has been replaced already."""
+        """Replaces the given node session with a new one, unless it has already been replaced."""
         with self._lock:
             if gateway is self.gateway:
                 self.gateway = Gateway(self._chance)
 
-    # --- placing
+    # --- appending and forwarding
 
     @property
     def unplaced(self) -> int:
-        """The number of proposals that were not placed in a log."""
+        """Number of proposals that have not been appended or forwarded yet."""
         return len(self._new) + len(self._waiting) + len(self._held)
 
     def _take_new(self) -> None:
@@ -275,7 +280,7 @@ class Proposer:
         self._waiting_bytes += sum(proposal.size_bytes for proposal in proposals)
 
     def run(self) -> None:
-        """Places the waiting proposals."""
+        """Appends the queued proposals to the log if this node is the leader, or forwards them to the leader."""
         core = self._core
         if self._new:
             self._take_new()
@@ -302,22 +307,22 @@ class Proposer:
             self._forward(core.leader)
 
     def _refuse(self, reason: str, *, exhausted: bool = False) -> None:
-        """Keeps the proposals waiting, and pauses. Without the pause, each new request would go through all waiting
-        ones again."""
+        """Records a rejection on all queued proposals and backs off, leaving them queued. Without the backoff, each new
+        request would rescan the entire queue."""
         self._pause_until = self._monotonic() + bounds.REFUSED_PAUSE_S
         for proposal in self._waiting:
             proposal.refused, proposal.exhausted = reason, exhausted
 
     def _place_again(self, placed: Iterable[Proposal], why: str) -> None:
-        """Places proposals again, because nobody knows whether their first try survives."""
+        """Requeues proposals whose previous attempt has an unknown outcome."""
         waiting = set(self._waiting)
         again: list[Proposal] = []
         for proposal in placed:
             if not proposal.tries or proposal in waiting:
                 continue
             if proposal.kind is Kind.SESSION_OPEN:
-                # A second copy may arrive after the session was used and closed. It would open the session again
-                # without its memory, and repeated commands would be carried out twice.
+                # A duplicate could arrive after the session was used and closed. It would reopen the session without
+                # its deduplication state, and retried commands would be applied twice.
                 self.give_up(proposal, why)
             else:
                 again.append(proposal)
@@ -325,7 +330,7 @@ class Proposer:
         self._put_first(again)
 
     def _batch(self) -> list[Proposal]:
-        """The next proposals that fit into one entry. It drops those that were given up meanwhile."""
+        """Dequeues the next proposals that fit into one entry, discarding those that have already failed."""
         batch: list[Proposal] = []
         size = commands = 0
         apart = self._monotonic() < self._apart_until
@@ -343,8 +348,8 @@ class Proposer:
         return batch
 
     def _gathering(self, under_way: int, most: int) -> bool:
-        """Group commit: with enough entries on their way, a small amount waits for more. An answer brings the next
-        turn."""
+        """Returns whether to wait for more proposals (group commit), which is the case if the queue is small and enough
+        entries are in flight. A response triggers the next driver iteration."""
         return under_way >= most and self._waiting_bytes < bounds.GROUP_BYTES
 
     def _append(self) -> None:
@@ -356,10 +361,10 @@ class Proposer:
         ):
             try:
                 preface, frames = self._preface(), [frame for proposal in batch for frame in proposal.frames]
-                self._core.propose(b"".join([preface, *frames] if preface else frames))  # a single frame is not copied
+                self._core.propose(b"".join([preface, *frames] if preface else frames))  # avoids copying a single frame
             except ProposalDropped as error:
                 self._put_first(batch)
-                self._refuse(f"the leader takes no writes at the moment: {error.reason}", exhausted=error.over_limit)
+                self._refuse(f"the leader is temporarily not accepting writes: {error.reason}", exhausted=error.over_limit)
                 return
             self.entries += 1
             for proposal in batch:
@@ -371,7 +376,7 @@ class Proposer:
             self._forward_number += 1
             if not self._send_frame(leader, encode_forward(commands, self._forward_number)):
                 self._put_first(batch)
-                self._refuse("the leader cannot be reached from this node")
+                self._refuse("the leader is unreachable from this node")
                 return
             self.forwarded += len(commands)
             for proposal in batch:
@@ -382,14 +387,14 @@ class Proposer:
         self._await_room()
 
     def _forwards_under_way(self) -> int:
-        """The number of forwards without an outcome."""
+        """Discards completed forwards and returns the number that are still in flight."""
         for number in [at for at, forward in self._forwards.items() if forward.is_done]:
             del self._forwards[number]
         return len(self._forwards)
 
     def _await_room(self) -> None:
-        """Has the driver take another turn when the oldest forward is done. Its outcome comes with the log, and mostly
-        in a turn that has looked at the proposals before."""
+        """Schedules a driver iteration for when the oldest forward completes. Its outcome arrives through the log,
+        usually in an iteration that has already processed the proposals."""
         if self._waiting and self._forwards and (self._awaited is None or self._awaited.done()):
             oldest = next(iter(self._forwards.values())).batch
             open_ones = (proposal.future for proposal in reversed(oldest) if not proposal.future.done())
@@ -397,8 +402,8 @@ class Proposer:
             self._awaited.add_done_callback(lambda _outcome: self._wake())
 
     def take_forward(self, sender: int, forward: pb.Forward) -> None:
-        """Puts the forwarded commands of a follower into the log. The log itself is the answer; only a refusal gets a
-        message."""
+        """Appends the commands that a follower forwarded. Only a rejection gets a reply; the follower learns of success
+        from the log."""
         reason, exhausted = self._quotas.refusal_of(forward.commands), True
         if not reason:
             try:
@@ -413,8 +418,11 @@ class Proposer:
             self._send_frame(sender, pb.PeerMessage(dropped=answer), urgent=True)
 
     def take_dropped(self, dropped: pb.ForwardDropped) -> None:
-        """Handles a refusal of the leader. The commands were certainly not appended, so the try does not count. If the
-        leader has no space, they fail, except for commands that free space and were refused because of the others."""
+        """Handles the leader's rejection of a forward. The commands were definitely not appended, so the attempt does
+        not count.
+
+        If the leader is out of space, the commands fail, except for those that free space and were rejected only
+        because of the others."""
         forward = self._forwards.pop(dropped.number, None)
         batch = forward.batch if forward is not None else []
         spared: set[Proposal] = set()
@@ -425,14 +433,14 @@ class Proposer:
                 spared = set()
         for proposal in batch:
             proposal.tries -= 1
-            proposal.refused, proposal.exhausted = f"the leader refused it: {dropped.reason}", dropped.exhausted
+            proposal.refused, proposal.exhausted = f"the leader rejected the request: {dropped.reason}", dropped.exhausted
             if dropped.exhausted and not proposal.tries and proposal not in spared:
-                self.give_up(proposal, "the leader has no space")
+                self.give_up(proposal, "the leader is out of space")
         self._pause_until = self._monotonic() + bounds.REFUSED_PAUSE_S
         self._put_first([proposal for proposal in batch if not proposal.future.done()])
 
     def _frees(self, proposal: Proposal) -> bool:
-        """Whether the commands are accepted without free space."""
+        """Returns whether all commands of the proposal are accepted even when there is no free space."""
         return all(self._quotas.frees(proposal.kind, body) for body in proposal.contents)
 
     def named(self) -> list[Proposal]:
@@ -440,18 +448,18 @@ class Proposer:
             return list(self._named.values())
 
     def _outstanding(self) -> list[Proposal]:
-        """All proposals without an outcome."""
+        """Returns all unresolved proposals."""
         self._take_new()
         unnamed = (each for each in chain(self._waiting, self._held) if not each.frames and not each.future.done())
         return [*unnamed, *self.named()]
 
     def abandon(self, why: str) -> None:
-        """Ends all requests in flight with an error."""
+        """Fails all in-flight proposals with the given reason."""
         for proposal in self._outstanding():
             self.give_up(proposal, why)
 
     def _give_up_late(self, now: float) -> None:
-        """Gives up all requests whose time is up."""
+        """Fails all proposals whose deadline has passed."""
         if now < self._soonest:
             return
         self._soonest = inf
@@ -464,12 +472,12 @@ class Proposer:
             self.give_up(proposal)
 
     def sweep(self, now: float) -> None:
-        """Called now and then. Gives up late requests, and sends forwards again that seem lost. (On a leader, nothing
-        gets lost in its own log.)"""
+        """Fails timed-out proposals and resends forwards that appear to be lost. The driver calls it periodically. A
+        leader has nothing to resend, because it appends to its own log."""
         self._take_new()
         self._give_up_late(now)
         if any(proposal.future.done() for proposal in chain(self._waiting, self._held)):
-            # Without a leader, nothing else takes them from the queues, and clients that retry would fill the memory.
+            # Without a leader nothing else removes them from the queues, and retrying clients would exhaust memory.
             self._held = [proposal for proposal in self._held if not proposal.future.done()]
             self._waiting = deque(proposal for proposal in self._waiting if not proposal.future.done())
             self._waiting_bytes = sum(proposal.size_bytes for proposal in self._waiting)
@@ -483,16 +491,18 @@ class Proposer:
             del self._forwards[number]
             late += [proposal for proposal in forward.batch if not proposal.future.done()]
         if late:
-            self._place_again(late, "the leader did not answer")
+            self._place_again(late, "the leader did not respond")
 
 
 def _together(results: list[object]) -> object:
-    """The result of several commands. If the session was unknown to all, none was carried out by this entry. If only
-    some of their results are no longer kept, the others must not be carried out again."""
+    """Combines the results of a batch of commands into one result.
+
+    If all of them report an expired session, this entry applied none of them. If only some results are no longer
+    retained, the other commands must not be applied again."""
     kinds = set(map(type, results))
     if SessionExpired not in kinds:
         return results
     if len(kinds) == 1:
         return results[0]
-    unknown = OutcomeUnknown("its result is no longer kept: the write may have happened")
+    unknown = OutcomeUnknown("the result is no longer retained: the write may have been applied")
     return [unknown if isinstance(result, SessionExpired) else result for result in results]

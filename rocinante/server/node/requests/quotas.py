@@ -1,8 +1,8 @@
-"""Quotas for disk space, inodes, keys and flows. An alarm comes before any request is refused.
+"""Quotas for disk space, inodes, keys and flows. An alarm is raised before any request is rejected.
 
-Only commands that need more space are refused. Deletes, compactions, expiry and reads go on, so that an operator can
-free some. A put that makes a value smaller is refused, too: the old value stays in the history until a compaction.
-"""
+Only commands that need more space are rejected. Deletes, compactions, expiry and reads continue, so that an operator
+can free space. A put that shrinks a value is also rejected, because the old value stays in the history until the next
+compaction."""
 
 from __future__ import annotations
 
@@ -37,48 +37,52 @@ _KEYS: Final = frozenset({Kind.KV_PUT, Kind.KV_TXN})
 _NEEDS_ROOM: Final = frozenset(
     {*_KEYS, Kind.FLOW_PUT, Kind.FLOW_UPDATE, Kind.LINK_IMPORT, Kind.STICK_PUT, Kind.LEASE_GRANT}
 )
-"""All other commands free space, or are needed for that (a session). `frees` decides about transactions."""
+"""Command kinds that need space. All others free space or are required for that, such as opening a session.
+`frees_space` decides for transactions."""
 _LAST_RESERVE_BYTES: Final = 4 * limits.LOG_SEGMENT_BYTES
-"""With less free space than this (or half of `diskReserveBytes`, if that is less) deletes are refused, too: they go to
-the log like all other commands."""
+"""Below this much free space, or half of `diskReserveBytes` if that is less, even deletes are rejected, because they
+are written to the log like any other command."""
 
 _RECORD_BYTES_MIN: Final = PAIRS[BatchKind.V4].size
-"""The size of the smallest record in a batch that is not packed. A packed one is smaller by a factor of RATIO_MAX at
-most."""
+"""Size of the smallest record in an unpacked flow batch. A packed record is smaller by a factor of at most
+`RATIO_MAX`."""
 _FLOW_BYTES_MAX: Final = 4 * _RECORD_BYTES_MIN
-"""So much memory is enough for each `_RECORD_BYTES_MIN` bytes of records: a value outside the rows needs most."""
+"""Upper bound of the memory needed per `_RECORD_BYTES_MIN` bytes of records. The worst case is a value stored outside
+the rows."""
 _NODES: Final = 8
-"""Other nodes may accept flows at the same time, each for its share of the room that is left."""
+"""Number of shares into which the remaining flow capacity is divided, because other nodes may accept flows
+concurrently."""
 _KEY_ALARMS: Final = (Alarm.KEYS_FULL, Alarm.KEYS_NEARLY_FULL)
 _FLOW_ALARMS: Final = (Alarm.FLOWS_FULL, Alarm.FLOWS_NEARLY_FULL)
 _STICK_ALARMS: Final = (Alarm.STICKS_FULL, Alarm.STICKS_NEARLY_FULL)
 
 
 class Quotas:
-    """See the module. `look` runs about once a second; the other methods use its result."""
+    """Tracks disk, key and flow usage, raises alarms, and rejects commands that exceed a quota. `refresh` runs about
+    once per second, and the other methods use its result."""
 
     def __init__(self, admission: Admission, engine: Engine, state: StateMachine) -> None:
         self._admission = admission
         self._engine = engine
         self._state = state
         self._disk_refusal = ""
-        """Why commands that need space are refused; "": they are not."""
+        """Reason why commands that need disk space are rejected, or "" if they are accepted."""
         self._is_disk_full = False
-        """Whether all commands are refused."""
+        """Whether the disk is so full that all commands are rejected."""
         self._refusals: dict[Kind, str] = {}
         self.make_room: Callable[[], None] = lambda: None
-        """Takes a snapshot, behind which the room of compacted keys is given back; the node sets it."""
+        """Callback that takes a snapshot, after which the space of compacted keys is released. Set by the replica."""
         self.alarms: tuple[str, ...] = ()
         self.refused = 0
         self._certain_bytes = 0
-        """Batches of flows of this size together certainly fit."""
+        """Total size of flow batches that are guaranteed to fit, and so need no detailed check."""
         self._left_bytes: int | None = None
-        """Free disk space beyond the reserve; None: unlimited."""
+        """Free disk space beyond the reserve, or None if unlimited."""
         self.log_bytes = engine.log.size_bytes()
-        """The size of the log's files, which takes too long to compute for every status."""
+        """Cached size of the log files, which is too slow to compute for every status request."""
 
     def check(self, kind: Kind, body: bytes) -> None:
-        """Raises ResourceExhausted if this command is refused now."""
+        """Raises `ResourceExhausted` if a quota currently rejects the command."""
         if kind is Kind.AS_OF:
             _, inner, rest = command.read_as_of(body)
             kind, body = Kind(inner), bytes(rest)
@@ -95,7 +99,7 @@ class Quotas:
             raise ResourceExhausted(refusal)
 
     def refusal_of(self, commands: Iterable[bytes]) -> str:
-        """Why this node's disk cannot take commands that another node has accepted; "" if it can."""
+        """Returns the reason why this node's disk cannot accept commands forwarded by another node, or "" if it can."""
         if self._disk_refusal:
             parsed = map(command.decode, commands)
             if self._is_disk_full or not all(self.frees(each.kind, each.body) for each in parsed):
@@ -103,7 +107,7 @@ class Quotas:
         return ""
 
     def frees(self, kind: int, body: bytes | memoryview) -> bool:
-        """Whether a command is accepted without free space."""
+        """Returns whether a command is accepted even when there is no free space."""
         try:
             if kind == Kind.AS_OF:
                 _, kind, body = command.read_as_of(body)
@@ -114,7 +118,7 @@ class Quotas:
             return False
 
     def _only_deletes(self, txn: rpc_pb2.TxnRequest) -> bool:
-        """Whether the branch that its comparisons choose now has no put."""
+        """Returns whether the branch that the transaction would currently take contains no put."""
         chosen = self._state.kv_txn_read(rpc_pb2.TxnRequest(compare=txn.compare))
         return all(
             self._only_deletes(operation.request_txn)
@@ -124,8 +128,10 @@ class Quotas:
         )
 
     def _check_flows(self, body: bytes | memoryview, *, may_create: bool = True) -> str:
-        """Why a batch does not fit, or "". Near the limits it counts how many of its flows are new, because updates go
-        on in a full table. Batches in flight are not counted, so a limit may be exceeded by that much."""
+        """Returns the reason why a flow batch exceeds the quota, or "" if it fits.
+
+        Near the limits it counts how many of the flows are new, because a full table still accepts updates. In-flight
+        batches are not counted, so a limit may be exceeded by their size."""
         self._certain_bytes -= len(body)
         if self._certain_bytes >= 0:
             return ""
@@ -133,7 +139,7 @@ class Quotas:
             _, batch = read_put(body)
             kind, count = claim_of(batch)
         except (InvalidArgument, FlowError):
-            return ""  # no batch: the state machine reports the error
+            return ""  # invalid batch; the state machine reports the error
         options, state = self._admission.config.flows, self._state
         records, size = state.flows_usage()
         variable = kind == BatchKind.VARIABLE
@@ -159,7 +165,7 @@ class Quotas:
         if disk:
             alarms.append(disk)
         if active := sorted({rpc_pb2.AlarmType.Name(alarm) for _, alarm in self._state.etcd_alarms}):
-            alarms.append(f"{Alarm.ETCD_ALARM} {' and '.join(active)}: writes of keys are refused")
+            alarms.append(f"{Alarm.ETCD_ALARM} {' and '.join(active)}: key writes are rejected")
         sizes = self._state.sizes()
         self.log_bytes = self._engine.log.size_bytes()
         config = self._admission.config
@@ -169,12 +175,12 @@ class Quotas:
             (_KEY_ALARMS, sizes["kv_bytes"], key_bytes, "bytes", "limits.keyBytes"),
             (_FLOW_ALARMS, records, flows.max_records, "records", "flows.max"),
             (_FLOW_ALARMS, size, flows.max_bytes, "bytes", "flows.maxBytes"),
-            (_STICK_ALARMS, sizes["stick_entries"], STICK_ENTRIES_MAX, "entries", "a fixed bound"),
+            (_STICK_ALARMS, sizes["stick_entries"], STICK_ENTRIES_MAX, "entries", "fixed limit"),
         )
         for (full, nearly_full), used, most, unit, option in quotas:
             share = f"{used} of {most} {unit} ({option})"
             if used >= most:
-                alarms.append(f"{full}: {share}; more are refused")
+                alarms.append(f"{full}: {share}; new ones are rejected")
             elif used >= most * bounds.QUOTA_ALARM_RATIO:
                 alarms.append(f"{nearly_full}: {share}")
             if used >= most and full is Alarm.KEYS_FULL:
@@ -187,7 +193,7 @@ class Quotas:
         self._certain_bytes = left * _RECORD_BYTES_MIN // RATIO_MAX // _NODES
 
     def log_share(self, state_bytes: int) -> float:
-        """How many times as large as the state the log may become before a snapshot replaces it."""
+        """Returns the ratio of log size to state size at which a snapshot should replace the log."""
         if self._engine.log.held_bytes is None or (self._left_bytes is not None and self._left_bytes < state_bytes):
             return bounds.COMPACT_SHARE_NARROW
         return bounds.COMPACT_SHARE
@@ -198,36 +204,37 @@ class Quotas:
         self._is_disk_full = free is not None and free < min(_LAST_RESERVE_BYTES, reserve // 2)
         if free is None or not reserve:
             return ""
-        left = f"{free >> 20} MiB left, {reserve >> 20} MiB are kept in reserve"
+        left = f"{free >> 20} MiB free, {reserve >> 20} MiB reserved"
         if free >= reserve:
             inodes, all_inodes = self._engine.disk_inodes() or (bounds.INODES_RESERVED, 0)
             reserve = min(bounds.INODES_RESERVED, all_inodes // 10)
             self._is_disk_full = inodes < reserve // 2
             if inodes >= reserve:
                 return ""
-            left = f"{inodes} inodes left, {reserve} are kept in reserve"
-        deletes = "deletes too" if self._is_disk_full else "deletes are taken"
-        return f"{Alarm.DISK_FULL} ({left}); writes are refused, {deletes}"
+            left = f"{inodes} inodes free, {reserve} reserved"
+        deletes = "including deletes" if self._is_disk_full else "except for deletes"
+        return f"{Alarm.DISK_FULL} ({left}); writes are rejected, {deletes}"
 
     def _say(self, alarms: tuple[str, ...]) -> None:
-        """Logs each alarm when it first appears. Its figures may change later."""
+        """Stores the current alarms and logs each one when it first appears. Later changes to its numbers are not
+        logged."""
         before = set(map(_identity, self.alarms))
         for alarm in alarms:
             if _identity(alarm) not in before:
                 logger.error("ALARM: %s", alarm)
         if self.alarms and not alarms:
-            logger.warning("alarm over: there is room again")
+            logger.warning("alarm cleared: usage is within all quotas again")
         self.alarms = alarms
 
 
 def _identity(alarm: str) -> str | None:
-    """Returns the part of an alarm that is constant while it lasts. For etcd's alarms, that includes their names."""
+    """Returns the part of an alarm that stays constant while it is active. For etcd alarms, this includes their
+    names."""
     prefix = Alarm.of(alarm)
     return alarm if prefix is Alarm.ETCD_ALARM else prefix
 
 
 def _full_flows(share: str) -> str:
     return (
-        f"the flow table is full: {share}; updates of its flows are taken, new ones are not: delete flows, let them "
-        "end sooner (flows.timeouts), or raise the bound"
+        f"the flow table is full: {share}; existing flows can be updated, but new flows are rejected: delete flows, shorten their timeouts (flows.timeouts), or raise the limit"
     )

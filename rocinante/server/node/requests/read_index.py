@@ -1,13 +1,13 @@
-"""Linearizable reads (ReadIndex, dissertation section 6.4), and requests that wait until this node has applied a log
+"""Linearizable reads (ReadIndex, Raft dissertation section 6.4), and requests that wait for this node to apply a log
 index.
 
-All reads that arrived since the last turn share one round. A follower asks the leader for the read point, and serves
-the read itself once it has applied that index. A read changes nothing, so a failed round is simply repeated until the
-deadline.
+All reads that arrived since the last driver iteration share one ReadIndex round. A follower requests the read index
+from the leader and serves the read locally once it has applied that index. Reads have no side effects, so a failed
+round is retried until the deadline.
 
-A read may use the response to any request that was first sent after the read arrived. So a retry keeps the context of
-its round, which lets a late response to the first attempt count, and a response also completes all earlier rounds.
-"""
+A read may use the response to any request that was first sent after the read arrived. A retry therefore keeps the
+context of its round, so that a late response to the first attempt still counts, and a response also completes all
+earlier rounds."""
 
 from __future__ import annotations
 
@@ -30,41 +30,40 @@ from rocinante.server.node.requests.admission import Admission, FrameSender, Pro
 
 @dataclass(slots=True, eq=False)
 class Read:
-    """A request that waits for a read point, or for an applied index."""
+    """A request that is waiting for a read index or for an index to be applied."""
 
     deadline: float
-    """By the monotonic clock."""
+    """Deadline on the monotonic clock."""
     future: Future[ReadPoint] = field(default_factory=Promise)
     refused: str = ""
-    """Why the last round failed."""
+    """Reason why the last ReadIndex round failed."""
 
 
 class AppliedIndex:
-    """The log index up to which this node has applied the log, and the requests that wait for a later one. For any
-    thread."""
+    """This node's applied log index, and the requests that are waiting for a later index. Thread-safe."""
 
     def __init__(self, value: int = 0) -> None:
         self.value = value
         self._lock = threading.Lock()
         self._waiting: list[tuple[int, list[Read]]] = []
         self.on_wait: Callable[[], None] = lambda: None
-        """Called when a request begins to wait, on the thread of the caller."""
+        """Callback invoked on the caller's thread when a request starts waiting."""
 
     def __len__(self) -> int:
-        """The number of rounds of reads and of single requests that wait."""
+        """Returns the number of waiting read rounds and individual requests."""
         return len(self._waiting)
 
     def wait(self, index: int, deadline: float) -> Future[ReadPoint]:
-        """Done as soon as this node has applied `index`. Fails with Unavailable at `deadline`. Raises ResourceExhausted
-        when APPLIED_WAITS_MAX requests wait already."""
+        """Returns a future that resolves when this node has applied `index`, or fails with `Unavailable` at `deadline`.
+        Raises `ResourceExhausted` if `APPLIED_WAITS_MAX` requests are already waiting."""
         if len(self._waiting) >= bounds.APPLIED_WAITS_MAX:
-            raise ResourceExhausted(f"{bounds.APPLIED_WAITS_MAX} requests wait for an index already; try again later")
+            raise ResourceExhausted(f"too many requests are waiting for a log index (limit {bounds.APPLIED_WAITS_MAX}); retry later")
         read = Read(deadline)
         self.answer_at(index, [read])
         return read.future
 
     def answer_at(self, index: int, reads: list[Read]) -> None:
-        """Answers these requests as soon as this node has applied `index`."""
+        """Resolves the reads as soon as this node has applied `index`."""
         with self._lock:
             waits = index > self.value
             if waits:
@@ -75,7 +74,7 @@ class AppliedIndex:
             self._answer(reads)
 
     def advance(self, index: int) -> None:
-        """This node has applied everything up to `index`."""
+        """Sets the applied index and resolves the requests that were waiting for it."""
         with self._lock:
             self.value = index
             if not self._waiting:
@@ -91,7 +90,7 @@ class AppliedIndex:
                 read.future.set_result(ReadPoint(self.value, 0))
 
     def give_up_late(self, now: float) -> None:
-        """Fails late requests, so that they do not pile up if the state machine stands still."""
+        """Fails requests whose deadline has passed, so that they do not accumulate if the state machine stalls."""
         if not self._waiting:
             return
         with self._lock:
@@ -99,11 +98,12 @@ class AppliedIndex:
             kept = [(at, [read for read in reads if read.deadline > now]) for at, reads in self._waiting]
             self._waiting = [item for item in kept if item[1]]
         for read in late:
-            fail(read.future, Unavailable("this node did not come as far as the read point in time"))
+            fail(read.future, Unavailable("timed out waiting for this node to apply the read index"))
 
 
 class Reader:
-    """See the module. Any thread may call `read`, and only the driver's thread the other methods."""
+    """Batches linearizable reads into ReadIndex rounds. Any thread may call `read`; only the driver thread may call the
+    other methods."""
 
     def __init__(
         self,
@@ -114,7 +114,7 @@ class Reader:
         wake: Callable[[], None],
         around: Surroundings = REAL,
     ) -> None:
-        """`wake` has the driver take a turn soon."""
+        """Creates the read coordinator. `wake` schedules a driver iteration."""
         self._core = core
         self._admission = admission
         self._applied = applied
@@ -122,42 +122,44 @@ class Reader:
         self._wake = wake
         self._monotonic = around.monotonic
         self._next_context = around.chance.getrandbits(48) + 1
-        """Begins at a random number, so that an answer to an earlier run of this node is not taken for one to a read of
-        this run."""
+        """Context of the next round. Starts at a random value, so that a response meant for a previous run of this node
+        is not mistaken for a current one."""
         self._new: deque[Read] = deque()
-        """Reads that came since the last turn."""
+        """Reads that arrived since the driver's last iteration."""
         self._idle: list[Read] = []
-        """Reads without a round."""
+        """Reads that are not assigned to a round yet."""
         self._asked: dict[int, tuple[list[Read], float]] = {}
-        """The rounds in flight, oldest first: for each context, its reads and when it was last sent (monotonic)."""
+        """In-flight rounds, oldest first. Maps each context to its reads and the monotonic time at which it was last
+        sent."""
         self._remote: dict[int, tuple[int, int]] = {}
-        """The rounds for followers: for each context, the follower and the follower's own context."""
+        """Rounds run on behalf of followers. Maps each context to the follower's ID and the follower's own context."""
         self._pause_until = 0.0
         self._place = (0, NONE)
         self.rounds = self.refused = 0
 
     @property
     def waiting(self) -> int:
-        """The number of waiting reads. It may be called by any thread, so it counts a copy."""
+        """Number of pending reads. Iterates over a copy, because any thread may read this property."""
         return len(self._new) + len(self._idle) + sum(len(reads) for reads, _ in list(self._asked.values()))
 
     @property
     def is_idle(self) -> bool:
-        """Whether no client waits for a read point or for applied entries."""
+        """Whether no client is waiting for a read index or for entries to be applied."""
         return not (self._new or self._idle or self._asked or len(self._applied))
 
     def read(self, deadline: float) -> Future[ReadPoint]:
-        """Done when the state may be read. Raises ResourceExhausted if very many reads wait."""
+        """Starts a linearizable read and returns a future that resolves when the state may be read. Raises
+        `ResourceExhausted` if too many reads are pending."""
         if len(self._new) >= bounds.INGRESS_READS_MAX:
             self.refused += 1
-            raise ResourceExhausted("too many reads wait; try again after a short while")
+            raise ResourceExhausted("too many pending reads; retry shortly")
         read = Read(deadline)
         self._new.append(read)
         self._wake()
         return read.future
 
     def run(self) -> None:
-        """Requests one read point for all waiting reads."""
+        """Starts one ReadIndex round for all queued reads."""
         core = self._core
         place = (core.term, core.leader)
         if place != self._place:
@@ -178,10 +180,10 @@ class Reader:
                 self._refuse(str(error), now)
                 return
         elif core.leader == NONE:
-            self._refuse("there is no leader at the moment", now)
+            self._refuse("there is currently no leader", now)
             return
         elif not self._send_request(context):
-            self._refuse("the leader cannot be reached from this node", now)
+            self._refuse("the leader is unreachable from this node", now)
             return
         self.rounds += 1
         self._asked[context] = (self._idle, now)
@@ -192,7 +194,7 @@ class Reader:
         return self._send_frame(self._core.leader, frame, urgent=True)
 
     def _retry_overdue(self, now: float) -> None:
-        """Repeats the request of the newest overdue round. Its response also completes the earlier ones."""
+        """Resends the request of the newest overdue round. Its response also completes the earlier rounds."""
         retry_s = self._admission.read_retry_s
         overdue = [context for context, (_, sent) in self._asked.items() if now - sent > retry_s]
         if not overdue:
@@ -204,7 +206,8 @@ class Reader:
             self._asked[context] = (self._asked[context][0], now)
 
     def _take_new(self) -> None:
-        """Reads that come after this wait for the next round. The present one may begin before they do."""
+        """Queues the newly arrived reads for the next round. Later arrivals must wait for another round, because this
+        one may start before they do."""
         while self._new:
             self._idle.append(self._new.popleft())
 
@@ -224,7 +227,7 @@ class Reader:
             self._idle.extend(read for read in reads if not read.future.done())
 
     def answered(self, states: tuple[ReadState, ...], failed: tuple[int, ...]) -> None:
-        """Takes the answered and the failed reads of a Ready."""
+        """Handles the confirmed and the failed ReadIndex requests of a `Ready`."""
         for state in states:
             remote = self._remote.pop(state.context, None)
             if remote is None:
@@ -241,16 +244,16 @@ class Reader:
                 self._answer_refused(*remote, "leadership was lost")
 
     def _point(self, context: int, index: int) -> None:
-        """Gives a read point to the round `context` and to all earlier rounds."""
+        """Assigns the read index to the round `context` and to all earlier rounds."""
         if context not in self._asked:
             return
         covered = list(takewhile(lambda earlier: earlier <= context, self._asked))
         self._applied.answer_at(index, [read for each in covered for read in self._asked.pop(each)[0]])
 
     def take_request(self, sender: int, request: pb.ReadRequest) -> None:
-        """Requests a read point for a follower."""
+        """Starts a ReadIndex round on behalf of a follower."""
         if len(self._remote) >= bounds.READ_ROUNDS_MAX:
-            self._answer_refused(sender, request.context, "too many reads wait at the leader")
+            self._answer_refused(sender, request.context, "too many pending reads on the leader")
             return
         context = self._new_context()
         try:
@@ -271,11 +274,11 @@ class Reader:
         reads, _ = self._asked.get(response.context, ([], 0.0))
         self._ask_again([response.context])
         for read in reads:
-            read.refused = f"the leader refused it: {response.refused}"
+            read.refused = f"the leader rejected the read: {response.refused}"
         self._pause_until = self._monotonic() + bounds.REFUSED_PAUSE_S
 
     def sweep(self, now: float) -> None:
-        """Called now and then. Gives up late reads, and repeats requests without an answer."""
+        """Fails timed-out reads and resends unanswered requests. The driver calls it periodically."""
         if self.is_idle:
             return
         self._take_new()
@@ -291,8 +294,9 @@ class Reader:
 
 
 def _in_time(reads: list[Read], now: float, why: str) -> list[Read]:
-    """Fails the late reads, and returns the others that have no answer. `why` "": as their last round was refused."""
+    """Fails the reads whose deadline has passed and returns those that are still pending. If `reason` is "", each read
+    fails with the rejection reason of its last round."""
     for read in reads:
         if read.deadline <= now:
-            fail(read.future, Unavailable(why or read.refused or "no read point came in time"))
+            fail(read.future, Unavailable(why or read.refused or "timed out waiting for a read index"))
     return [read for read in reads if not read.future.done()]
