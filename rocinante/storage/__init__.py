@@ -1,4 +1,5 @@
-"""A node's storage: hard state, log, snapshots and keys. An `Engine` keeps them on the disk or in memory only."""
+"""Node storage: Raft hard state, write-ahead log (WAL), snapshots and keys. `NodeStorage` stores them on disk or only
+in memory."""
 
 from rocinante.errors import DirectoryUnavailableError
 from rocinante.storage.directory import (

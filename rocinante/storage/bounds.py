@@ -1,4 +1,4 @@
-"""Limits and intervals of this package, each with its unit; rocinante/limits.py has those that several parts share."""
+"""Limits and intervals of the storage package, with units in their names. Shared limits are in rocinante/limits.py."""
 
 from __future__ import annotations
 
@@ -7,58 +7,62 @@ from typing import Final
 from rocinante.limits import MIB
 
 LOG_AHEAD_BYTES: Final = 1 * MIB
-"""The first file of a log grows by this much more than a write needs. A start needs this much free space, too."""
+"""Space preallocated beyond the current write when the first WAL segment grows. Startup also needs this much free
+space."""
 LOG_ZEROED_WRITE_BYTES: Final = 32 * 1024
-"""Writes up to this size go into a part of the file that was filled with zeros …"""
+"""Maximum size of a WAL write that goes into a zero-filled region of the segment."""
 LOG_ZEROS_BYTES: Final = 256 * 1024
-"""… in steps of this size."""
+"""Number of bytes of a WAL segment that are zero-filled at a time."""
 LOG_FREE_SEGMENTS_MIN: Final = 4
-"""Free files that are kept for later use. If the log used more files between its last two snapshots, it keeps that
-many."""
+"""Minimum number of free WAL segments to retain for recycling. If the log used more segments between its last two
+snapshots, that many are retained."""
 LOG_PIECE_BYTES: Final = 128 * 1024
-"""The data of an entry from this size on is written by a call of its own. Smaller pieces are first copied together."""
+"""Entry payloads of at least this size are written by a separate system call. Smaller buffers are coalesced first."""
 LOG_PLACED_BYTES: Final = 120 * 1024
-"""The driver prepares writes up to this size itself. Larger ones are left to the thread `disk`."""
+"""Maximum size of a WAL write that the Raft driver prepares itself. Larger writes are left to the WAL writer thread."""
 LOG_HELD_BYTES: Final = 64 * MIB
-"""The process keeps the last entries in memory, up to this much data, for followers that are nearly up to date."""
+"""Total payload size of the most recent log entries that are cached in memory for followers with little lag."""
 LOG_RUN_BYTES: Final = 1 * MIB
-"""Older entries are read from the disk in pieces of this size."""
+"""Approximate size of each read when log entries that are no longer cached are read from disk."""
 LOG_PROGRESS_ENTRIES: Final = 2048
-"""A load reports its progress after this many entries."""
+"""Number of entries between progress reports while the log is loaded."""
 
-# --- the log of data format 2 and 3, in LevelDB
+# --- legacy LevelDB log (data formats 2 and 3)
 LOG_COPY_BYTES: Final = 4 * MIB
-"""One write copies this much into the log of this version."""
+"""Payload size of each write batch when the legacy log is copied into WAL segments."""
 LOG_CACHE_BYTES: Final = 1 * MIB
-"""The old log is read only once, so a larger block cache would only cost memory."""
+"""Block cache size for the legacy log. The log is read only once, so a larger cache would waste memory."""
 
-# --- the keys, in LevelDB
+# --- LevelDB key store
 KEYS_BUFFER_BYTES: Final = 8 * MIB
-"""LevelDB keeps this much in memory before it writes a table, and twice as much while it writes one. It syncs a table
-as a whole, and a sync of the log may have to wait for that: 20 to 30 ms, and 60 to 90 ms with tables of 32 MiB."""
+"""LevelDB memtable size. Memory use doubles during a flush. LevelDB syncs an SSTable all at once, which can delay a WAL
+sync by 20 to 30 ms (60 to 90 ms with 32 MiB SSTables)."""
 KEYS_FILE_BYTES: Final = 2 * MIB
-"""The size of the tables that it merges. LevelDB has one thread for all databases of a process. While that merges a
-table with some ten others, no values reach the disk. With tables of 8 MiB, writers waited for 3.6 s."""
+"""Target SSTable size for compactions of the keys database. All LevelDB databases in a process share one background
+thread, so no values are flushed while it merges an SSTable with about ten others. With 8 MiB SSTables, writes stalled
+for 3.6 s."""
 KEYS_FILES_OPEN: Final = 4000
-"""LevelDB holds the index and the filter of so many tables in memory. Others are opened anew for each look-up. Whatever
-this number is, LevelDB maps 1,000 tables at most, and then takes a fifth of the process's descriptors, which
-`net/listen.py` leaves to it. Further tables take a descriptor only while they are read."""
+"""Number of SSTables whose index and filter LevelDB caches in memory (`max_open_files`). Other SSTables are reopened
+for each lookup. Regardless of this value, LevelDB memory-maps at most 1,000 SSTables and then uses up to a fifth of the
+process's file descriptors, which `net/listen.py` reserves for it. Any further SSTables hold a descriptor only during a
+read."""
 VALUES_FILE_BYTES: Final = 8 * MIB
-"""The values are hardly ever merged. Smaller tables would only be more files."""
+"""Target SSTable size for the values database. It is rarely compacted, so smaller SSTables would only add files."""
 VALUES_FILES_OPEN: Final = 4000
-"""The same for the tables of the values, which have no filter."""
+"""Number of SSTables of the values database whose index LevelDB caches in memory. They have no Bloom filter."""
 KEYS_BLOOM_BITS: Final = 10
-"""Bits of the Bloom filter for each key, with which a look-up skips tables that do not have the key."""
+"""Bloom filter bits per key. The filter lets a lookup skip SSTables that do not contain the key."""
 KEYS_CACHE_BYTES: Final = 64 * MIB
-"""The size of the read cache, unless `storage.cacheBytes` says otherwise."""
+"""Default size of the read cache. `storage.cacheBytes` overrides it."""
 KEYS_SCAN_BYTES: Final = 1 * MIB
-"""A scan stops after the item with which its values pass this size."""
+"""Size limit of a key scan. The scan stops after the item that takes the total size of the values over this limit."""
 
 # --- snapshots
 SNAPSHOT_HEADER_BYTES_MAX: Final = 1 * MIB
 SNAPSHOT_READ_BYTES: Final = 1 * MIB
 SNAPSHOT_SYNC_BYTES: Final = 1 * MIB
-"""A snapshot's file is synced each time it has grown by this much, so that a sync of the log never waits longer for it:
-3 ms, where it takes 2 ms without a snapshot. With 4 MiB it would be 10 ms."""
+"""Number of bytes written to a snapshot file between syncs. This limits how long a snapshot delays a WAL sync, which
+takes 3 ms during a snapshot and 2 ms otherwise. With 4 MiB it would take 10 ms."""
 SNAPSHOT_SPARE_BYTES_MIN: Final = 16 * MIB
-"""Smaller snapshots are deleted at once, because that takes no time (`snapshots.Spares`)."""
+"""Minimum size of a snapshot file that is recycled (`SnapshotRecycler`). Smaller files are cheap to delete, so they are
+deleted immediately."""

@@ -1,22 +1,21 @@
-"""One node's data directory: its owner, the lock that keeps other processes out, and its creation.
+"""A node's data directory: initialization, locking and identity checks.
 
-    LOCK            held by flock for the life of the process; its content is the holder's pid, for the message
-    identity.json   format, cluster (id, name, lineage), node, datacenter; `complete` once the first open has succeeded
-    log/            segments (wal.py), and how much of them was acknowledged (`files.Mark`)
-    snapshots/      files (snapshots.py)
-    keys/           keys and their values (leveldb.py)
-    RESTORING       exists while a restore replaces the contents (replacement.py)
-    before-*/       contents that were moved aside, if the directory is a mount point
+    LOCK            locked with flock while the process runs; contains the PID for error messages
+    identity.json   format, cluster (ID, name, lineage), node, datacenter; `complete` after the first successful open
+    log/            WAL segments (wal.py) and the number of acknowledged writes (`HighWaterMark`)
+    snapshots/      snapshot files (snapshots.py)
+    keys/           keys and values (leveldb.py)
+    RESTORING       exists while a restore is replacing the contents (replacement.py)
+    before-*/       previous contents, if the directory is a mount point
 
-Before data format 5 the keys are in the snapshots. Before data format 4 `log/` is LevelDB, with `mark` beside
-it. `log.new/` is a log of segments that will replace it (migrate_v3.py). It does so from the moment in which
-identity.json names the new format.
+Before data format 5, the keys are stored in the snapshots. Before data format 4, `log/` is a LevelDB database with the
+file `mark` next to it, and `log.new/` is the segmented log that it is being migrated to (migrate_v3.py). The migration
+takes effect when identity.json records the new format.
 
-A node claims a new directory by an `identity.json` that is not `complete`, before it makes anything else. When
-everything is synced, a complete one replaces it by a rename. So an interrupted first start can be told from a damaged
-directory. After an interrupted start, the node never acknowledged anything, and the directory is made again. A damaged
-directory is never touched.
-"""
+A node claims a new directory by first writing an `identity.json` that is not `complete`. Once all other files are
+synced, it atomically replaces that file with a complete one. This distinguishes an interrupted initialization from a
+corrupt directory. After an interrupted initialization the node has acknowledged nothing, so the directory is
+initialized again. A corrupt directory is never modified."""
 
 from __future__ import annotations
 
@@ -44,23 +43,22 @@ MARK: Final = "mark"
 RENEWED: Final = "log.new"
 SNAPSHOTS: Final = "snapshots"
 SEGMENTS_FORMAT: Final = 4
-"""The first data format whose log has segments."""
+"""First data format that stores the log in WAL segments."""
 KEYS_FORMAT: Final = 5
-"""The first data format that keeps the keys beside the snapshots. New directories have it."""
+"""First data format that stores the keys separately from the snapshots. New directories use this format."""
 RESTORING: Final = "RESTORING"
 RESTORE_NEW: Final = ".restoring"
 RESTORE_KEYS: Final = ".loading"
 ASIDE_PREFIX: Final = "before-"
 _IGNORED: Final = {LOCK, "lost+found", RESTORE_NEW, RESTORE_KEYS}
 _UNFINISHED: Final = f".{IDENTITY}"
-"""A temporary file. A first start that was interrupted before it had claimed the directory leaves it behind."""
+"""Temporary identity file, left behind if initialization is interrupted before the directory is claimed."""
 _MODE: Final = 0o700
 _IDENTITY_BYTES_MAX: Final = 64 * 1024
 _READ_BYTES: Final = 1024 * 1024
 
 ADVICE: Final = (
-    "a damaged node must not vote: move its directory away and start it again; it will join again with what the others "
-    "have. Never put back a copy of a data directory"
+    "a damaged node must not vote: move its directory away and start it again; it will join again and receive all data from the other nodes. Never restore a file-level copy of a data directory"
 )
 
 
@@ -79,19 +77,19 @@ _NOT_NOW: Final = frozenset(
         errno.EROFS,
     }
 )
-"""Errors that say nothing about the data. Once their cause is gone, the directory is usable again."""
+"""Errors that do not indicate corruption. The directory is usable again once the cause is fixed."""
 _FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 _SCARCE: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
 
 
 class DataDirectory:
-    """The open, locked directory. `fresh` is True if this open made it."""
+    """An open data directory whose lock this process holds. `is_new` is True if this open initialized it."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.log = path / LOG
         self.mark = path / MARK
-        """The high-water mark of a log in LevelDB."""
+        """Path of the high-water mark file of a legacy LevelDB log."""
         self.format = KEYS_FORMAT
         self.snapshots = path / SNAPSHOTS
         self.keys = path / KEYS
@@ -101,8 +99,8 @@ class DataDirectory:
 
     @classmethod
     def open(cls, path: Path, identity: Identity) -> DataDirectory:
-        """Makes or finds the directory, locks it, and checks its owner. Raises DataDirectoryError, and then leaves the
-        directory as it was."""
+        """Creates or opens the directory, locks it and verifies its identity. On failure, raises DataDirectoryError and
+        leaves the directory unchanged."""
         directory = cls(path.absolute())
         try:
             directory._make_path()
@@ -135,7 +133,7 @@ class DataDirectory:
         _hold(lock, self.path, fcntl.LOCK_EX)
         self._lock = lock
         if not os.path.samestat(os.fstat(lock), path.stat()):
-            # The process that made the lock file gave up and deleted it between our open and our flock.
+            # The process that created the lock file failed and deleted it between our open and flock calls.
             raise DirectoryUnavailableError(f"the data directory {self.path} was being removed by another process")
         if not existed:
             self._made.append(path)
@@ -143,8 +141,8 @@ class DataDirectory:
         os.write(lock, f"pid {os.getpid()}\n".encode())
 
     def _check(self, identity: Identity) -> None:
-        """Checks the owner of the directory. Claims a new one. Empties and claims one whose first start was
-        interrupted."""
+        """Verifies the directory's identity, or initializes the directory if it is new. If an earlier initialization
+        was interrupted, empties the directory first."""
         if (self.path / RESTORING).exists():
             raise DataDirectoryError(
                 f"a restore into {self.path} was interrupted: run `rocinante snapshot restore` again, with --force"
@@ -154,15 +152,14 @@ class DataDirectory:
             strangers = [entry.name for entry in contents(self.path) if entry.name != _UNFINISHED]
             if strangers:
                 raise DataDirectoryError(
-                    f"{self.path} is not empty and not a data directory of Rocinante (it holds {strangers[0]!r} but no "
-                    f"{IDENTITY}): choose an empty directory. If it was this node's, {ADVICE}"
+                    f"{self.path} is not empty and is not a Rocinante data directory (it contains {strangers[0]!r} but no {IDENTITY}): choose an empty directory. If it was this node's data directory, {ADVICE}"
                 )
         else:
             check_format(self.path, found["format"])
             compare_identity(self.path, found["identity"], identity)
             if found["complete"]:
                 self.format = found["format"]
-                if self.format >= SEGMENTS_FORMAT:  # finishes or undoes an interrupted renewal of the log
+                if self.format >= SEGMENTS_FORMAT:  # complete or roll back an interrupted log migration
                     self._take_renewed()
                 else:
                     self.drop_renewal()
@@ -195,7 +192,7 @@ class DataDirectory:
                 "complete": found["complete"] is True,
             }
         except (ValueError, KeyError, TypeError):
-            raise DataDirectoryError(f"damaged data directory: {path} cannot be understood; {ADVICE}") from None
+            raise DataDirectoryError(f"damaged data directory: cannot parse {path}; {ADVICE}") from None
 
     def _write_identity(self, identity: Identity, *, complete: bool) -> None:
         content = {
@@ -210,31 +207,31 @@ class DataDirectory:
         write_whole(self.path / IDENTITY, f"{json.dumps(content, indent=2)}\n".encode())
 
     def complete(self, identity: Identity) -> None:
-        """Marks the directory as complete once everything in it is made and synced. From then on it is never removed.
-        Raises OSError."""
+        """Marks the directory as initialized, after which it is never removed. Call it once all files are created and
+        synced. Raises OSError."""
         sync_directory(self.path)
         self._write_identity(identity, complete=True)
 
     def begin_renewal(self) -> Path:
-        """Makes an empty directory for the log that will replace this one. Raises OSError."""
+        """Creates and returns an empty directory for the migrated log. Raises OSError."""
         self.drop_renewal()
         building = self.path / RENEWED
         building.mkdir(_MODE)
         return building
 
     def drop_renewal(self) -> None:
-        """Keeps the present log, and removes the new one. Files that cannot be removed now do no harm."""
+        """Removes the partially migrated log and keeps the current one. Files that cannot be removed are harmless."""
         shutil.rmtree(self.path / RENEWED, ignore_errors=True)
 
     def end_renewal(self, identity: Identity) -> None:
-        """Replaces the log, which must be closed, by the renewed one. Raises OSError."""
+        """Replaces the current log, which must be closed, with the migrated log. Raises OSError."""
         sync_directory(self.path)
         self.format = SEGMENTS_FORMAT
         self._write_identity(identity, complete=True)
         self._take_renewed()
 
     def move_keys(self, identity: Identity) -> None:
-        """Allows snapshots without the keys from now on. Raises OSError."""
+        """Upgrades the directory to the data format in which snapshots need not contain the keys. Raises OSError."""
         self.format = KEYS_FORMAT
         self._write_identity(identity, complete=True)
 
@@ -248,8 +245,8 @@ class DataDirectory:
             sync_directory(self.path)
 
     def _remove_contents(self) -> None:
-        """Removes everything but the lock. The directory was empty when this node claimed it, so the node made all that
-        is in it."""
+        """Removes all contents except the lock file. The directory was empty when this node claimed it, so it contains
+        only this node's files."""
         for path in contents(self.path):
             if path.is_dir() and not path.is_symlink():
                 shutil.rmtree(path)
@@ -257,8 +254,8 @@ class DataDirectory:
                 path.unlink(missing_ok=True)
 
     def give_up(self, *, cleanup: bool) -> None:
-        """Releases the directory. With `cleanup`, first removes its content if this open made it. Errors are ignored
-        then."""
+        """Releases the directory after a failed open. With `cleanup`, first removes the contents if this open
+        initialized them, ignoring errors."""
         if cleanup and self.fresh:
             try:
                 self._remove_contents()
@@ -268,7 +265,7 @@ class DataDirectory:
         self.close()
 
     def _undo(self) -> None:
-        """Removes the lock file and the directories that this open made, as far as they are empty."""
+        """Removes the lock file and any empty directories that this open created, and releases the lock."""
         for path in reversed(self._made):
             try:
                 if path.is_dir():
@@ -287,18 +284,19 @@ class DataDirectory:
             os.close(lock)
 
     def free_bytes(self) -> int:
-        """The free space that this process may use. Raises OSError."""
+        """Returns the free disk space available to this process. Raises OSError."""
         state = os.statvfs(self.path)
         return state.f_bavail * state.f_frsize
 
     def inodes(self) -> tuple[int, int] | None:
-        """(free for this process, all) inodes. None: the file system does not count them. Raises OSError."""
+        """Returns the (available, total) inode counts, or None if the file system does not report them. Raises
+        OSError."""
         state = os.statvfs(self.path)
         return (state.f_favail, state.f_files) if state.f_files else None
 
 
 def is_content(name: str) -> bool:
-    """Checks whether an entry of a data directory counts as its content. The others stay when that is replaced."""
+    """Returns whether a directory entry is part of the node's data. A restore leaves all other entries in place."""
     return name not in _IGNORED and not name.startswith(ASIDE_PREFIX)
 
 
@@ -309,8 +307,10 @@ def contents(path: Path) -> list[Path]:
 
 @contextmanager
 def locked(path: Path) -> Iterator[None]:
-    """Creates or finds a directory, and locks it as a node would. After an error it removes what it created. Raises
-    DirectoryUnavailableError while another process uses the directory, and OSError."""
+    """Context manager that creates the data directory if needed and locks it exclusively, as a node does.
+
+    On error, removes whatever it created. Raises DirectoryUnavailableError if another process is using the directory,
+    or OSError."""
     directory = DataDirectory(path)
     try:
         directory._make_path()
@@ -323,7 +323,7 @@ def locked(path: Path) -> Iterator[None]:
 
 
 def _identity_of(found: Mapping[str, Any]) -> Identity:
-    """Reads the owner from identity.json. Raises ValueError, KeyError, TypeError."""
+    """Extracts the node identity from the parsed identity.json. Raises ValueError, KeyError or TypeError."""
     return Identity(
         parse_id(found["cluster"]),
         parse_id(found["node"]),
@@ -334,7 +334,7 @@ def _identity_of(found: Mapping[str, Any]) -> Identity:
 
 
 def found_identity(path: Path) -> Identity | None:
-    """The owner according to the directory itself; None where no first start was ever completed. Raises
+    """Returns the identity stored in a data directory, or None if the directory was never fully initialized. Raises
     DataDirectoryError."""
     try:
         found = DataDirectory(path)._read_identity()
@@ -344,8 +344,8 @@ def found_identity(path: Path) -> Identity | None:
 
 
 def _hold(lock: int, path: Path, how: int) -> None:
-    """Takes the open lock file of a directory, or closes it. Raises DirectoryUnavailableError while another process has
-    it, and OSError."""
+    """Locks a directory's open lock file without blocking, and closes the file on failure. Raises
+    DirectoryUnavailableError if another process holds the lock, or OSError."""
     try:
         fcntl.flock(lock, how | fcntl.LOCK_NB)
     except OSError as error:
@@ -360,12 +360,14 @@ def _hold(lock: int, path: Path, how: int) -> None:
 
 @contextmanager
 def unused(path: Path) -> Iterator[None]:
-    """Keeps nodes from opening the directory until the end of the `with`. Several processes may do so at a time. It
-    writes nothing. Raises DirectoryUnavailableError while a node has the directory open, and OSError."""
+    """Context manager that holds a shared lock on a data directory, so that no node can open it.
+
+    Several processes may hold the lock concurrently, and nothing is written. Raises DirectoryUnavailableError if a node
+    has the directory open, or OSError."""
     try:
         lock = os.open(path / LOCK, os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
-        yield  # a copy of a directory may lack it
+        yield  # a copy of a data directory may have no lock file
         return
     _hold(lock, path, fcntl.LOCK_SH)
     try:
@@ -375,7 +377,7 @@ def unused(path: Path) -> Iterator[None]:
 
 
 def check_unused(path: Path) -> None:
-    """Raises DirectoryUnavailableError while a process has the directory open, and OSError."""
+    """Raises DirectoryUnavailableError if a process has the data directory open. May also raise OSError."""
     if not (path / LOCK).exists():
         return
     directory = DataDirectory(path)
@@ -384,15 +386,14 @@ def check_unused(path: Path) -> None:
 
 
 def check_format(path: Path, number: int) -> None:
-    """Raises DataDirectoryError if this version cannot read data of this format."""
+    """Raises DataDirectoryError if this version does not support the data format."""
     if number > DATA_FORMAT:
         raise DataDirectoryError(
-            f"{path} is of data format {number}, this software knows {DATA_FORMAT}: start the newer version again"
+            f"{path} is of data format {number}, but this version supports only formats up to {DATA_FORMAT}: start the newer version again"
         )
     if number < DATA_FORMAT_OLDEST:
         raise DataDirectoryError(
-            f"{path} is of data format {number}, which this version does not read any more: start the older version "
-            "again, or wipe the nodes one at a time and let each join again"
+            f"{path} is of data format {number}, which this version no longer supports: start the older version again, or wipe the nodes one at a time and let each join again"
         )
 
 
@@ -405,13 +406,13 @@ def compare_identity(path: Path, found: Identity, identity: Identity) -> None:
     ):
         if theirs != ours:
             raise DataDirectoryError(
-                f"{path} belongs to {what} {theirs}, this is {what} {ours}: check dataDir, the cluster's name and the "
-                "node's address and port, or choose an empty directory"
+                f"{path} belongs to {what} {theirs}, but this is {what} {ours}: check dataDir, the cluster name and the node's address and port, or choose an empty directory"
             )
 
 
 def reason(error: Exception) -> str:
-    """The error's text from the system or LevelDB, without Python's decoration (plyvel gives bytes)."""
+    """Returns the message of an OS or LevelDB error without Python's formatting. Decodes plyvel's messages, which are
+    bytes."""
     if not isinstance(error, OSError) or not error.errno:
         said = error.args[0] if error.args else error
         return " ".join((said.decode("utf-8", "replace") if isinstance(said, bytes) else str(said)).split())
@@ -419,60 +420,62 @@ def reason(error: Exception) -> str:
 
 
 def _is(error: Exception, numbers: frozenset[int]) -> bool:
-    """Whether an error is one of these system errors. LevelDB passes on only their text."""
+    """Returns whether an error has one of the errno values. LevelDB errors carry no errno, so they are matched by
+    message."""
     if isinstance(error, OSError) and error.errno:
         return error.errno in numbers
     return any(reason(error).endswith(os.strerror(number)) for number in numbers)
 
 
 def _means(error: Exception, numbers: frozenset[int]) -> bool:
-    """Whether an error, or one that caused it, is one of these system errors."""
+    """Returns whether an error or any error in its chain of causes has one of the errno values."""
     return _is(error, numbers) or (isinstance(error.__cause__, Exception) and _means(error.__cause__, numbers))
 
 
 def is_full(error: Exception) -> bool:
-    """Whether an error means that the disk is full."""
+    """Returns whether an error was caused by a full disk."""
     return _means(error, _FULL)
 
 
 def is_scarce(error: Exception) -> bool:
-    """Whether an error means that the process, or the system, has no file descriptor or no memory left."""
+    """Returns whether an error was caused by the process or system running out of file descriptors or memory."""
     return _means(error, _SCARCE)
 
 
 def is_passing(error: Exception) -> bool:
-    """Whether an error says nothing about the data: once its cause is gone, the directory is usable again."""
+    """Returns whether an error is unrelated to data integrity, so that the directory is usable again once the cause is
+    fixed."""
     return _means(error, _NOT_NOW)
 
 
 class DiskFailedError(StorageError):
-    """The disk cannot be read or written at a start. The message says what to do."""
+    """A disk I/O error during startup. The message includes recovery instructions."""
 
 
 def unusable(place: Path, error: Exception) -> DataDirectoryError | StorageError:
-    """The error to raise when a system call below `place` failed at a start. A disk that cannot be read or written is a
-    StorageError. A failure that has nothing to do with the data is a DirectoryUnavailableError: starting again may
-    work. Anything else may be damage, a DataDirectoryError."""
+    """Returns the exception to raise for a system call that failed under `path` during startup.
+
+    An I/O error becomes a StorageError. A failure unrelated to the data becomes a DirectoryUnavailableError, and a
+    restart may succeed. Anything else may be corruption and becomes a DataDirectoryError."""
     text = reason(error)
     if isinstance(error, StorageError) and isinstance(error.__cause__, OSError):
         error = error.__cause__
     if is_full(error):
-        return DirectoryUnavailableError(f"cannot use {place} as data directory: {text}; make room and start again")
+        return DirectoryUnavailableError(f"cannot use {place} as data directory: {text}; free up disk space and restart the node")
     if _is(error, _NOT_NOW):
         return DirectoryUnavailableError(f"cannot use {place} as data directory: {text}")
     if _is(error, frozenset({errno.EIO})):
-        return DiskFailedError(f"the disk of {place} fails: {text}; replace it. If data was lost, {ADVICE}")
+        return DiskFailedError(f"the disk that contains {place} is failing: {text}; replace it. If data was lost, {ADVICE}")
     if isinstance(error, OSError) and error.errno:
         return DirectoryUnavailableError(f"cannot use {place} as data directory: {text}")
     return DataDirectoryError(f"damaged data directory: {place} cannot be opened: {text}; {ADVICE}")
 
 
 def check_readable(directory: Path) -> None:
-    """Reads every file in a directory. Raises OSError, which names the file.
+    """Reads every file in a directory to detect I/O errors. Raises OSError with the name of the unreadable file.
 
-    LevelDB maps its tables into memory, so an unreadable sector would end the process by SIGBUS, without a message.
-    Reading the files here finds it, and leaves them in the page cache for LevelDB.
-    """
+    LevelDB memory-maps its SSTables, so a bad sector would kill the process with SIGBUS and no message. Reading the
+    files first detects it and also warms the page cache for LevelDB."""
     buffer = bytearray(_READ_BYTES)
     for path in sorted(path for path in directory.iterdir() if path.is_file()):
         try:

@@ -1,5 +1,6 @@
-"""A node's storage: a log (wal.py), snapshots (snapshots.py) and keys (leveldb.py) in one directory
-(directory.py), or a log and snapshots in memory. Only the thread `disk` writes the log."""
+"""Storage engines. The disk engine stores the log (wal.py), snapshots (snapshots.py) and keys (leveldb.py) in one data
+directory (directory.py). The memory engine keeps the log and snapshots in memory. Only the WAL writer thread writes the
+log."""
 
 from __future__ import annotations
 
@@ -20,8 +21,8 @@ from rocinante.storage.wal import SegmentLog, open_segments
 
 
 class MemoryLog:
-    """A log that ends with the process. The core holds the same entries, so they take no more memory. One thread
-    writes."""
+    """A volatile Raft log with a single writer thread. It shares its entries with the Raft core, so they take no extra
+    memory."""
 
     held_bytes = None
 
@@ -30,7 +31,7 @@ class MemoryLog:
         self._bytes = 0
 
     def load(self, progress: Progress | None = None) -> Loaded:
-        """Everything that was persisted since this process began; nothing for a new node."""
+        """Returns the state persisted since the process started, which is empty for a new node."""
         entries = [entry for entry in self._held.entries if entry.index > self._held.snapshot.index]
         if progress is not None:
             progress(len(entries), len(entries))
@@ -53,25 +54,26 @@ class MemoryLog:
             held.hard_state = write.hard_state or held.hard_state
 
     def place(self, write: Write) -> None:
-        """There is no disk to wait for."""
+        """Returns None, because an in-memory log has no disk write to prepare."""
 
     def compact(self, snapshot: SnapshotMeta, keep_from: int) -> None:
-        """Remembers the snapshot, and drops the entries below `keep_from`. A snapshot older than the last one changes
-        nothing."""
+        """Records the snapshot and discards the entries before `keep_from`. Ignores a snapshot older than the recorded
+        one."""
         held = self._held
         if snapshot.index >= held.snapshot.index:
             held.snapshot, held.entries = snapshot, [entry for entry in held.entries if entry.index >= keep_from]
             self._bytes = sum(len(entry.data) for entry in held.entries)
 
     def size_bytes(self) -> int:
-        """The size of the entries' data."""
+        """Returns the total payload size of the entries."""
         return self._bytes
 
     def close(self) -> None:
-        """Does nothing: nothing is open."""
+        """Does nothing, because an in-memory log has no open files."""
 
 
 class MemorySink:
+    """Writer for an in-memory snapshot."""
     def __init__(self, store: MemorySnapshots, meta: SnapshotMeta) -> None:
         self._store = store
         self._meta = meta
@@ -79,13 +81,14 @@ class MemorySink:
 
     def write(self, chunk: bytes) -> None:
         if self._chunks is None:
-            raise StorageError("the snapshot is already finished or given up")
+            raise StorageError("the snapshot is already finished or aborted")
         self._chunks.append(bytes(chunk))
 
     def finish(self, expected_digest: bytes | None = None) -> SnapshotFile:
-        """Raises ValueError if the digest is another one."""
+        """Adds the snapshot to the store and returns it. Raises ValueError if its digest differs from
+        `expected_digest`."""
         if self._chunks is None:
-            raise StorageError("the snapshot is already finished or given up")
+            raise StorageError("the snapshot is already finished or aborted")
         content = b"".join(self._chunks)
         self._chunks = None
         digest = blake2b(content, digest_size=DIGEST_BYTES).digest()
@@ -103,7 +106,7 @@ class MemorySink:
 
 
 class MemorySnapshots:
-    """Snapshots in memory. Each change replaces the whole dict, so that any thread may read."""
+    """In-memory snapshot store. Every update replaces the dict (copy-on-write), so any thread may read."""
 
     def __init__(self) -> None:
         self._held: dict[tuple[int, int], tuple[SnapshotFile, bytes]] = {}
@@ -118,21 +121,21 @@ class MemorySnapshots:
         self._held = {**self._held, (snapshot.meta.index, snapshot.meta.term): (snapshot, content)}
 
     def list(self) -> Sequence[SnapshotFile]:
-        """The snapshots, oldest first."""
+        """Returns the snapshots, oldest first."""
         held = self._held
         return [held[key][0] for key in sorted(held)]
 
     def read(self, snapshot: SnapshotFile, chunk_bytes: int) -> Iterator[bytes]:
-        """The content in chunks. Raises StorageError if the snapshot was pruned."""
+        """Yields the snapshot's content in chunks. Raises StorageError if the snapshot was pruned."""
         held = self._held.get((snapshot.meta.index, snapshot.meta.term))
         if held is None or held[0].digest != snapshot.digest:
-            raise StorageError(f"there is no snapshot of index {snapshot.meta.index} with that digest any more")
+            raise StorageError(f"the snapshot at index {snapshot.meta.index} with the requested digest no longer exists")
         content = held[1]
         for at in range(0, len(content), chunk_bytes):
             yield content[at : at + chunk_bytes]
 
     def prune(self, keep: int) -> None:
-        """Drops all snapshots but the newest `keep`."""
+        """Deletes all but the newest `keep` snapshots."""
         held = self._held
         self._held = {key: held[key] for key in sorted(held)[max(len(held) - keep, 0) :]}
 
@@ -146,49 +149,49 @@ SnapshotStore = FileSnapshots | MemorySnapshots
 
 
 class Engine:
-    """One node's storage: its log, its snapshots and its keys. This one has no disk: it is for tests and throw-away
-    clusters. `DiskEngine` has one.
+    """A node's log, snapshots and keys. This base class stores them in memory, for tests and disposable clusters.
+    `DiskEngine` persists them.
 
-    A node that restarts without a disk has forgotten everything, even its vote. That is safe only if it comes back as a
-    new node with a new id, or if the whole cluster is thrown away."""
+    A node without a disk loses all state on restart, including its vote. That is safe only if it rejoins as a new node
+    with a new ID, or if the entire cluster is discarded."""
 
     name = "memory"
     keys: OrderedStores | None = None
-    """None: the keys are in memory and in the snapshots."""
+    """The on-disk key stores, or None if the keys are kept in memory and in the snapshots."""
 
     def __init__(self, log: LogStore, snapshots: SnapshotStore) -> None:
         self.log, self.snapshots = log, snapshots
 
     def move_keys(self) -> None:
-        """Keeps the keys in stores of their own from now on, if the engine has a disk. Call it once no node can go back
-        to a version that needs the keys in the snapshots. Raises StorageError."""
+        """Switches to separate on-disk key stores, if the engine has a disk. Call it once no node can be downgraded to
+        a version that expects the keys in the snapshots. Raises StorageError."""
 
     def disk_free_bytes(self) -> int | None:
-        """The free space for this process, including the files that it will use again. None: there is no disk. Raises
-        StorageError when the file system does not answer."""
+        """Returns the disk space available to this process, including files retained for recycling, or None if there is
+        no disk. Raises StorageError if the file system cannot be queried."""
         return None
 
     def disk_inodes(self) -> tuple[int, int] | None:
-        """(free, all) inodes of the file system: each file takes one. None: it does not count them. Raises
-        StorageError, too."""
+        """Returns the file system's (free, total) inode counts, or None if they are not available. Raises
+        StorageError."""
         return None
 
     def close(self) -> None:
         self.log.close()
 
     def abandon(self) -> None:
-        """Closes the engine after a node's first start failed, and with `cleanup_on_failure` removes what this open
-        made.
+        """Closes the engine after a node's first startup failed. With `cleanup_on_failure`, also removes the files that
+        this open created.
 
-        It removes nothing from a directory that an earlier open completed. Call it only before the node has answered
-        anybody.
-        """
+        Nothing is removed from a directory that an earlier open initialized. Call it only before the node has sent any
+        response."""
         self.close()
 
 
 class DiskEngine(Engine):
+    """Storage engine that persists the log, snapshots and keys in a data directory."""
     name = "leveldb"
-    """The engine's name in the configuration and in the status. It is the same since the first release."""
+    """Engine name in the configuration and in the node status. All releases use the same name."""
 
     def __init__(
         self,
@@ -210,7 +213,7 @@ class DiskEngine(Engine):
             try:
                 self._directory.move_keys(self._identity)
             except OSError as error:
-                raise StorageError(f"cannot write in {self._directory.path}: {reason(error)}") from error
+                raise StorageError(f"cannot update the data format of {self._directory.path}: {reason(error)}") from error
             self.keys = self._stores
 
     def disk_free_bytes(self) -> int | None:
@@ -226,7 +229,7 @@ class DiskEngine(Engine):
             raise self._silent(error) from error
 
     def _silent(self, error: OSError) -> StorageError:
-        return StorageError(f"cannot ask {self._directory.path} for its free room: {reason(error)}")
+        return StorageError(f"cannot determine the free space in {self._directory.path}: {reason(error)}")
 
     def close(self) -> None:
         self._stores.close()
@@ -240,13 +243,12 @@ class DiskEngine(Engine):
 
 
 def open_disk(directory: str | Path, identity: Identity, *, cleanup_on_failure: bool = False) -> Engine:
-    """Opens the data directory of this node, or makes it.
+    """Opens or creates the node's data directory and returns a disk engine for it.
 
-    Raises DataDirectoryError if the directory belongs to another node, has a newer format or is damaged; its one line
-    says what to do. Raises DirectoryUnavailableError if the directory is only unusable now: in use, not writable, full.
-    Raises StorageError when the disk fails. With `cleanup_on_failure`, a first open that fails leaves nothing behind.
-    Otherwise it leaves a directory that the next open makes again.
-    """
+    Raises DataDirectoryError, with a one-line message that includes the remedy, if the directory belongs to another
+    node, has a newer format or is corrupt. Raises DirectoryUnavailableError if it is temporarily unusable (in use, not
+    writable or full), and StorageError on a disk failure. With `cleanup_on_failure`, a failed first open leaves no
+    files behind. Otherwise the next open reinitializes the directory."""
     place = DataDirectory.open(Path(directory), identity)
     try:
         return _open(place, identity, cleanup_on_failure)
@@ -276,12 +278,13 @@ def _open(place: DataDirectory, identity: Identity, cleanup: bool) -> DiskEngine
 
 
 def open_memory() -> Engine:
-    """An empty engine that keeps nothing."""
+    """Returns an empty in-memory storage engine."""
     return Engine(MemoryLog(), MemorySnapshots())
 
 
 def whole(log: LogStore, entries: Sequence[Entry]) -> Iterator[Entry]:
-    """Yields the same entries with their data, reading the data that was left on the disk. Raises StorageError."""
+    """Yields the entries with their payloads, reading from the log any payloads that are not in memory. Raises
+    StorageError."""
     at = 0
     while at < len(entries):
         stop, size = at, 0

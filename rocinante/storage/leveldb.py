@@ -1,12 +1,12 @@
-"""The ordered stores of the keys on the disk, in LevelDB. `state/kv/records.py` describes their content.
+"""LevelDB implementation of the on-disk key store. `state/kv/records.py` describes the record layout.
 
-Writes are atomic but not synced. `settle` makes all of them durable, and the log is compacted only after that. Of later
-writes, a power cut may lose any; each is there as a whole or not at all. The log still has all of them.
+Writes are atomic but not synced. `settle` makes them durable, and the WAL is compacted only after that. A power failure
+may lose any later write, but never part of one, and the WAL still contains all of them.
 
-Each store has a directory of its own below `keys/`, so that the next one can be filled while the present one is read.
+Each store has its own directory under `keys/`, so a new store can be populated while the current one serves reads.
 
-A store is two databases. The items with the letter "r" are the values, written in order of their keys, so LevelDB never
-has to merge them. Together with the others it would read and write all of them again and again."""
+A store consists of two databases. Items with the key prefix "r" are the values. They are written in key order, so
+LevelDB never needs to compact them. In a shared database, compactions would rewrite them repeatedly."""
 
 from __future__ import annotations
 
@@ -36,32 +36,32 @@ from rocinante.storage.snapshots import sync_directory
 from rocinante.storage.types import KeysError
 
 FAILURES: Final = (plyvel.Error, OSError)
-"""The errors of a database."""
+"""Exception types that a database operation may raise."""
 _BEHIND_ALL: Final = (b"\xff\xfe", b"\xff\xff")
-"""A range that never has any item."""
+"""A key range that is always empty."""
 _EVERYTHING: Final = (b"", b"\xff\xff\xff")
-"""A range that has all keys."""
+"""A key range that covers all keys."""
 _VALUES_NAME: Final = "values"
 _FILES_TOGETHER: Final = 4
-"""LevelDB has no more new files than this open while it writes its memory into a table."""
+"""Maximum number of new files that LevelDB has open during a memtable flush."""
 _IN_ORDER: Final = ord("r")
 _TRUST_S: Final = 1.0
-"""How long a look-up tells something about the next ones."""
+"""How long the latency of a lookup is used to predict that of later lookups."""
 _FIRST_ITEMS: Final = 16
-"""The first items of a scan, which are read before their size is known."""
+"""Number of items in the first batch of a scan, which is read before the item sizes are known."""
 _WAIT_S: Final = 0.0003
-"""A look-up takes less than this unless it has to wait for the disk."""
+"""Latency above which a lookup is assumed to have waited for disk I/O."""
 Database: TypeAlias = "native.compiled.NativeLevelDb | ByPlyvel"
-"""A database of LevelDB. Any thread may use it until `close`. Each method raises one of FAILURES."""
+"""A LevelDB database, usable from any thread until `close`. Every method may raise one of `DATABASE_ERRORS`."""
 
 
 class Tables(NamedTuple):
-    """How LevelDB stores a database; `bounds.py` has the reasons."""
+    """SSTable settings of a LevelDB database. `bounds.py` explains the values."""
 
     file_bytes: int
     files_open: int
     bloom_bits: int
-    """0: the tables get no filter."""
+    """Bloom filter bits per key, or 0 for no filter."""
 
 
 _KEYS: Final = Tables(bounds.KEYS_FILE_BYTES, bounds.KEYS_FILES_OPEN, bounds.KEYS_BLOOM_BITS)
@@ -69,39 +69,39 @@ _VALUES: Final = Tables(bounds.VALUES_FILE_BYTES, bounds.VALUES_FILES_OPEN, bloo
 
 
 class OrderedStores:
-    """The directory `keys/` of a node, with its stores."""
+    """Creates, opens and removes the key stores in a node's `keys/` directory."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.on_failure: Callable[[StorageError], None] = lambda _error: None
-        """Called with each error, whichever thread met it."""
+        """Callback for every key store error. It runs on the thread that hit the error."""
         self._opened: WeakSet[OrderedStore] = WeakSet()
         self.cache_bytes = bounds.KEYS_CACHE_BYTES
-        """The most that a store's read cache may take in memory."""
+        """Maximum size of each store's read cache."""
 
     def make(self) -> KeyStore:
-        """Makes an empty store, under a name that was never used. Raises StorageError."""
+        """Creates an empty store with a previously unused name. Raises StorageError."""
         try:
             self.path.mkdir(mode=0o700, exist_ok=True)
             last = max((int(name) for name in self._names() if name.isdecimal()), default=0)
             path = self.path / str(last + 1)
-            (path / _VALUES_NAME).mkdir(mode=0o700, parents=True)  # LevelDB would not say why it cannot make them
+            (path / _VALUES_NAME).mkdir(mode=0o700, parents=True)  # LevelDB would not report why mkdir failed
             store = self._open(path, create=True)
             sync_directory(self.path)
             sync_directory(self.path.parent)
         except OSError as error:
-            raise KeysError(f"cannot make a store for keys in {self.path}: {reason(error)}") from error
+            raise KeysError(f"cannot create a key store in {self.path}: {reason(error)}") from error
         return store
 
     def find(self, name: str) -> KeyStore:
-        """Opens a store by its name. Raises DataDirectoryError if it does not exist, and StorageError."""
+        """Opens an existing store by name. Raises DataDirectoryError if it does not exist, or StorageError."""
         path = self.path / name
         if not path.is_dir():
             raise DataDirectoryError(f"damaged data directory: {path} is missing; {ADVICE}")
         return self._open(path, create=False)
 
     def _tell(self, error: StorageError) -> None:
-        self.on_failure(error)  # looked up at each call, because it is set later
+        self.on_failure(error)  # resolved on each call, because the callback is assigned later
 
     def _open(self, path: Path, *, create: bool) -> OrderedStore:
         store = OrderedStore(path, self.cache_bytes, create=create, on_failure=self._tell)
@@ -109,18 +109,18 @@ class OrderedStores:
         return store
 
     def remove(self, name: str) -> None:
-        """Removes a store. The next start removes files that cannot be removed now."""
+        """Removes a store. Files that cannot be deleted now are deleted at the next startup."""
         shutil.rmtree(self.path / name, ignore_errors=True)
 
     def keep_only(self, name: str) -> None:
-        """Removes all other stores. They are left over from a replaced snapshot, or from one that did not arrive in
-        full."""
+        """Removes all stores except `name`. The others are left over from superseded or partially received
+        snapshots."""
         for each in self._names():
             if each != name:
                 self.remove(each)
 
     def takes_files(self) -> bool:
-        """Whether new files can be made where the stores are."""
+        """Returns whether a file can be created in the `keys/` directory."""
         trial = self.path / "trial"
         try:
             trial.touch(0o600)
@@ -130,9 +130,10 @@ class OrderedStores:
         return True
 
     def leave_open(self) -> None:
-        """Called when the process ends. Threads may still read any store, also one that a snapshot of the leader has
-        replaced. If `close` or the interpreter closed LevelDB meanwhile, the process would crash. So nobody closes it.
-        Nothing is lost, since the log has every write."""
+        """Leaks the open stores at process exit, so that neither `close` nor the interpreter closes them.
+
+        Other threads may still be reading any store, including one that a snapshot from the leader has replaced, and
+        closing LevelDB during a read would crash the process. No data is lost, because the WAL contains every write."""
         for store in self._opened:
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(store))
         self._opened.clear()
@@ -146,7 +147,7 @@ class OrderedStores:
 
 
 class OrderedStore:
-    """Implements `KeyStore`."""
+    """A `KeyStore` backed by two LevelDB databases: one for the values and one for all other records."""
 
     def __init__(
         self,
@@ -168,9 +169,11 @@ class OrderedStore:
         self._files = MappedFiles(path)
 
     def _drop_unsettled(self) -> None:
-        """Removes LevelDB's own log. Everything that was settled is in tables, and the node's log has the rest. After a
-        power cut, there may be holes in LevelDB's log, with which it would refuse to open. The log may also belong to
-        root, who has saved a snapshot from the stopped node. Raises OSError."""
+        """Deletes LevelDB's own log files. Raises OSError.
+
+        Everything that `settle` flushed is in SSTables, and the node's WAL contains the rest. After a power failure,
+        LevelDB's log may have holes that prevent the database from opening. It may also be owned by root, if root saved
+        a snapshot from the stopped node."""
         for path in self._path.rglob("*.log"):
             path.unlink()
 
@@ -183,13 +186,14 @@ class OrderedStore:
 
     @property
     def is_quick(self) -> bool:
-        """Whether there was a read just now, and none has waited for the disk lately."""
+        """Whether the store was read recently and no recent read waited for disk I/O."""
         looked_s, waited_s = self._pace()
         now_s = monotonic()
         return now_s - looked_s < _TRUST_S <= now_s - waited_s
 
     def _pace(self) -> tuple[float, float]:
-        """See `Database.lookup_times`."""
+        """Returns the times of the last lookup and of the last lookup that waited for disk I/O, across both
+        databases."""
         db, values = self._db.lookup_times(), self._values.lookup_times()
         return max(db[0], values[0]), max(db[1], values[1])
 
@@ -241,14 +245,13 @@ class OrderedStore:
             raise self._failed("write", error) from error
 
     def settle(self, marks: list[Item]) -> None:
-        """Has everything that was written put into synced tables, and then the marks.
+        """Flushes all previous writes to synced SSTables, then writes and flushes the marks.
 
-        A synced write to LevelDB's own log would not be enough, because a power cut may take earlier writes out of the
-        middle of that log.
-        """
+        A synced write to LevelDB's own log is not sufficient, because a power failure may drop earlier writes from the
+        middle of that log."""
         try:
-            # The marks get a table of their own. If they were in one with the values, its range of keys would reach
-            # over all later values, and LevelDB would merge them.
+            # Flush the values first so that the marks get their own SSTable. A shared SSTable's key range would overlap
+            # all later values and trigger compactions.
             _flush(self._values, self._path / _VALUES_NAME)
             for db, path in ((self._values, self._path / _VALUES_NAME), (self._db, self._path)):
                 db.write([mark for mark in marks if self._of(mark[0]) is db], [], False)
@@ -257,14 +260,14 @@ class OrderedStore:
             raise self._failed("sync", error) from error
 
     def damaged(self, what: str) -> StorageError:
-        return self._failed("trust", OSError(what))
+        return self._failed("use", OSError(what))
 
     def reclaim(self, start: bytes, stop: bytes) -> None:
         try:
-            if self._of(start).size(start, stop):  # LevelDB would write and sync its memory for an empty range, too
+            if self._of(start).size(start, stop):  # LevelDB would flush its memtable even for an empty range
                 self._of(start).compact(start, stop)
         except FAILURES as error:
-            raise self._failed("merge", error) from error
+            raise self._failed("compact", error) from error
 
     def close(self) -> None:
         self._db.close()
@@ -278,15 +281,15 @@ class OrderedStore:
 
 
 def _flush(db: Database, path: Path) -> None:
-    """Has LevelDB write everything in its memory into tables, and sync them. Raises one of FAILURES.
+    """Flushes LevelDB's memtable to synced SSTables. Raises one of `DATABASE_ERRORS`.
 
-    `compact` does that, but reports no failure. If LevelDB cannot make its next log, it writes no table, remembers no
-    error, and goes on with the present log. So only the files prove what was done: once the new tables are durable,
-    LevelDB deletes the logs that they replace.
+    `compact` triggers the flush but does not report failures. If LevelDB cannot create its next log file, it silently
+    skips the flush and continues with the current log. Success is therefore verified from the files: LevelDB deletes
+    the old logs once the SSTables that replace them are durable.
 
-    If it cannot make another file, it remembers the error and takes no more writes. So this function first finds out
-    whether there can be new files. If not, nothing has changed, and a later call may succeed.
-    """
+    If LevelDB cannot create any other file, it records the error and rejects all further writes. This function
+    therefore checks first that files can be created. If that check fails, nothing has changed and the call can be
+    retried."""
     with ExitStack() as opened:
         for _ in range(_FILES_TOGETHER):
             opened.enter_context(TemporaryFile(dir=path))
@@ -294,18 +297,19 @@ def _flush(db: Database, path: Path) -> None:
     db.compact(*_BEHIND_ALL)
     now = set(path.glob("*.log"))
     if not now or now & before:
-        db.write([], [], True)  # raises the error that LevelDB has remembered
-        raise OSError(errno.EAGAIN, "LevelDB could not make a file", str(path))
+        db.write([], [], True)  # raises LevelDB's background error, if any
+        raise OSError(errno.EAGAIN, "LevelDB could not create a file", str(path))
 
 
 def _address_of(name: str) -> int:
-    """The address of a function of the library that plyvel was linked with. Raises AttributeError."""
+    """Returns the address of a function in the LevelDB library that plyvel is linked against. Raises AttributeError."""
     library = ctypes.CDLL(str(sys.modules["plyvel._plyvel"].__file__))
     return ctypes.cast(getattr(library, name), ctypes.c_void_p).value or 0
 
 
 def open_database(path: Path, cache_bytes: int, tables: Tables, *, create: bool) -> Database:
-    """Opens a database, or makes it. Raises one of FAILURES, also if a table is shorter than LevelDB has written it."""
+    """Opens or creates a LevelDB database. Raises one of `DATABASE_ERRORS` on failure, including a truncated
+    SSTable."""
     _keep_quiet(path)
     db = _opened(path, cache_bytes, tables, create=create)
     try:
@@ -317,10 +321,10 @@ def open_database(path: Path, cache_bytes: int, tables: Tables, *, create: bool)
 
 
 def start_background_thread() -> None:
-    """Makes LevelDB start its only thread, by a compaction of a scratch database.
+    """Starts LevelDB's single background thread by compacting a scratch database.
 
-    LevelDB otherwise starts it at the first snapshot, and aborts the process if that is at its thread limit by then.
-    Without a writable temporary directory this does nothing."""
+    Otherwise LevelDB starts the thread at the first snapshot, and aborts the process if it has reached its thread limit
+    by then. Does nothing if there is no writable temporary directory."""
     with (
         suppress(*FAILURES),
         TemporaryDirectory(prefix="rocinante-") as directory,
@@ -330,8 +334,10 @@ def start_background_thread() -> None:
 
 
 def _keep_quiet(path: Path) -> None:
-    """LevelDB describes each of its steps in a file `LOG`, which grows as long as the process lives. It does without
-    that file if it can neither rename nor open it, as here: `LOG` is a directory, and `LOG.old` a file."""
+    """Disables LevelDB's info log, the file `LOG`, which would grow for the lifetime of the process.
+
+    LevelDB runs without that file if it can neither rename nor open it, so `LOG` is created as a directory and
+    `LOG.old` as a file."""
     path.mkdir(mode=0o700, exist_ok=True)
     text = path / "LOG"
     if text.is_file():
@@ -341,15 +347,15 @@ def _keep_quiet(path: Path) -> None:
 
 
 def _check_tables(db: Database, path: Path) -> None:
-    """Raises OSError if tables are shorter than LevelDB has written them. A copy may have them so that was made while
-    the node ran. LevelDB itself would report that only when it reads the missing part."""
+    """Raises OSError if any SSTable is truncated, as can happen in a copy taken while the node was running. LevelDB
+    itself would detect this only on reading the missing part."""
     written = db.size(*_EVERYTHING)
     found = 0
     for table in path.glob("*.ldb"):
-        with suppress(FileNotFoundError):  # replaced meanwhile by a merged one
+        with suppress(FileNotFoundError):  # removed by a concurrent compaction
             found += table.stat().st_size
     if found < written == db.size(*_EVERYTHING):
-        raise OSError(f"the tables in {path} have {found} bytes instead of {written}")
+        raise OSError(f"the SSTables in {path} are truncated: they have {found} bytes instead of {written}")
 
 
 def _opened(path: Path, cache_bytes: int, tables: Tables, *, create: bool) -> Database:
@@ -362,23 +368,23 @@ def _opened(path: Path, cache_bytes: int, tables: Tables, *, create: bool) -> Da
             write_buffer_bytes=bounds.KEYS_BUFFER_BYTES,
             **tables._asdict(),
         )
-    except AttributeError:  # the module is not compiled, or this plyvel has LevelDB in itself, where nobody can call it
+    except AttributeError:  # the C extension is not built, or this plyvel links LevelDB statically and hides its symbols
         return ByPlyvel(path, cache_bytes, tables, create=create)
 
 
 class ByPlyvel:
-    """Answers as `native.compiled.NativeLevelDb` does, and raises plyvel.Error, too.
+    """A plyvel-based fallback with the interface of `native.compiled.NativeLevelDb`. It may also raise plyvel.Error.
 
-    plyvel releases the interpreter's lock for each item. In a busy process each release is a switch of threads, so that
-    a batch of a thousand items takes longer than the requests that wrote them. The compiled module uses the same
-    library without that."""
+    plyvel releases the GIL for each item. In a busy process every release causes a thread switch, so a batch of a
+    thousand items takes longer than the requests that produced it. The C extension calls the same library without this
+    overhead."""
 
     def __init__(self, path: Path, cache_bytes: int, tables: Tables, *, create: bool) -> None:
         self._db: Any = plyvel.DB(
             str(path),
             create_if_missing=create,
             error_if_exists=create,
-            paranoid_checks=True,  # otherwise a merge of tables gives damaged values a valid checksum
+            paranoid_checks=True,  # otherwise a compaction gives corrupt values a valid checksum
             write_buffer_size=bounds.KEYS_BUFFER_BYTES,
             max_file_size=tables.file_bytes,
             max_open_files=tables.files_open,

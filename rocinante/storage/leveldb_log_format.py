@@ -1,4 +1,4 @@
-"""The format of the log in LevelDB, byte by byte. Pure; big endian, so that keys sort by index.
+"""On-disk format of the legacy LevelDB log. Performs no I/O. Integers are big-endian, so keys sort by index.
 
     key  "e" | u64 index      value  u32 crc | u64 index | u64 term | u8 kind | data          one entry
     key  "m/format"           value  u32 crc | u32 format
@@ -7,15 +7,14 @@
     key  "m/hard"             value  u32 crc | u64 term | u64 vote | u64 commit
     key  "m/snapshot"         value  u32 crc | snapshot metadata
 
-    snapshot metadata = u64 index | u64 term | u8 auto_leave | 4 x (u32 count | u64 id ...)    ids ascending
+    snapshot metadata = u64 index | u64 term | u8 auto_leave | 4 x (u32 count | u64 id ...)    IDs ascending
 
-Each crc is zlib's CRC-32 of all bytes after it. `bounds` is written with every batch: `first` to `last` are the entries
-that must be there (nothing when last = first - 1), `sequence` counts the batches.
+Each crc is zlib's CRC-32 of all following bytes. Every batch updates "m/bounds": entries `first` to `last` must exist
+(none if last = first - 1), and `sequence` counts the batches.
 
-The keys "m/..." sort after all entries, and every batch writes some of them. So each of LevelDB's tables overlaps the
-next one, and LevelDB writes the entries again when it merges tables. Keys that only rise would avoid that, but would be
-another data format.
-"""
+The "m/..." keys sort after all entries, and every batch writes some of them. Consecutive SSTables therefore overlap,
+and compactions rewrite the entries. Monotonically increasing keys would avoid this but would require a different data
+format."""
 
 from __future__ import annotations
 
@@ -34,7 +33,7 @@ KEY_HARD: Final = b"m/hard"
 KEY_SNAPSHOT: Final = b"m/snapshot"
 ENTRY_PREFIX: Final = b"e"
 ENTRY_END: Final = b"f"
-"""Just above the key of every entry."""
+"""Exclusive upper bound of the entry keys."""
 
 _CRC: Final = struct.Struct(">I")
 _KEY: Final = struct.Struct(">cQ")
@@ -49,11 +48,11 @@ _KINDS: Final = {int(kind): kind for kind in EntryKind}
 
 
 class DamagedError(ValueError):
-    """The bytes are not what was written."""
+    """Data read from disk is corrupt."""
 
 
 class Bounds(NamedTuple):
-    """The bounds of the log: the first and last entry that must be there, and the number of batches so far."""
+    """The first and last entry index that the legacy log must contain, and the number of batches written."""
 
     first: int = 1
     last: int = 0
@@ -65,41 +64,41 @@ def entry_key(index: int) -> bytes:
 
 
 def key_index(key: bytes) -> int:
-    """The inverse of `entry_key`; raises DamagedError."""
+    """Returns the log index encoded in an entry key. Raises CorruptionError."""
     if len(key) != _KEY.size:
-        raise DamagedError(f"a key of {len(key)} bytes among the entries")
+        raise DamagedError(f"an entry key has the invalid length of {len(key)} bytes")
     index: int = _KEY.unpack(key)[1]
     return index
 
 
 def decode_entry(value: bytes) -> Entry:
-    """Raises DamagedError."""
+    """Decodes a log entry and verifies its checksum. Raises CorruptionError."""
     if len(value) < _ENTRY_START:
-        raise DamagedError(f"an entry of {len(value)} bytes")
+        raise DamagedError(f"the entry is truncated to {len(value)} bytes")
     if _CRC.unpack_from(value)[0] != crc32(memoryview(value)[_CRC.size :]):
-        raise DamagedError("its checksum is wrong")
+        raise DamagedError("entry checksum mismatch")
     index, term, kind = _ENTRY.unpack_from(value, _CRC.size)
     if kind not in _KINDS:
-        raise DamagedError(f"unknown kind {kind}")
+        raise DamagedError(f"unknown entry kind {kind}")
     return Entry(index, term, _KINDS[kind], value[_ENTRY_START:])
 
 
 def seal(content: bytes) -> bytes:
-    """`content` with its CRC in front."""
+    """Returns `content` prefixed with its CRC-32."""
     return _CRC.pack(crc32(content)) + content
 
 
 def unseal(value: bytes) -> bytes:
-    """The inverse of `seal`; raises DamagedError."""
+    """Verifies a value's CRC-32 prefix and returns the content after it. Raises CorruptionError."""
     if len(value) < _CRC.size or _CRC.unpack_from(value)[0] != crc32(memoryview(value)[_CRC.size :]):
-        raise DamagedError("its checksum is wrong")
+        raise DamagedError("record checksum mismatch")
     return value[_CRC.size :]
 
 
 def _unpack(layout: struct.Struct, value: bytes) -> tuple[int, ...]:
     content = unseal(value)
     if len(content) != layout.size:
-        raise DamagedError(f"{len(content)} bytes, expected {layout.size}")
+        raise DamagedError(f"a metadata record has {len(content)} bytes, expected {layout.size}")
     return layout.unpack(content)
 
 
@@ -114,18 +113,18 @@ def encode_identity(identity: Identity) -> bytes:
 def decode_identity(value: bytes) -> Identity:
     content = unseal(value)
     if len(content) < _IDENTITY.size:
-        raise DamagedError(f"{len(content)} bytes")
+        raise DamagedError(f"the identity record is truncated to {len(content)} bytes")
     cluster, node = _IDENTITY.unpack_from(content)
     try:
         return Identity(cluster, node, content[_IDENTITY.size :].decode())
     except UnicodeDecodeError:
-        raise DamagedError("the datacenter's name is not UTF-8") from None
+        raise DamagedError("the datacenter name is not valid UTF-8") from None
 
 
 def decode_bounds(value: bytes) -> Bounds:
     bounds = Bounds(*_unpack(_THREE, value))
     if bounds.first < 1 or bounds.last < bounds.first - 1:
-        raise DamagedError(f"impossible bounds {bounds.first} to {bounds.last}")
+        raise DamagedError(f"invalid log bounds {bounds.first} to {bounds.last}")
     return bounds
 
 
@@ -134,8 +133,8 @@ def decode_hard(value: bytes) -> HardState:
 
 
 def encode_meta(meta: SnapshotMeta) -> bytes:
-    """Encodes a snapshot's metadata, with its configuration. There is no CRC, because the header of a snapshot file
-    contains it too."""
+    """Encodes snapshot metadata, including the cluster configuration. Adds no CRC, because snapshot file headers embed
+    the same encoding."""
     config = meta.config
     head = _META.pack(meta.index, meta.term, config.auto_leave)
     sets = (config.voters, config.voters_outgoing, config.learners, config.learners_next)
@@ -144,8 +143,8 @@ def encode_meta(meta: SnapshotMeta) -> bytes:
 
 @lru_cache(maxsize=16)
 def decode_meta(content: bytes) -> SnapshotMeta:
-    """Decodes a snapshot's metadata. Each write to the log repeats them, so the last results are kept. Raises
-    DamagedError."""
+    """Decodes snapshot metadata. Results are cached, because every WAL frame repeats the metadata. Raises
+    CorruptionError."""
     try:
         index, term, auto_leave = _META.unpack_from(content)
         offset = _META.size
@@ -154,11 +153,11 @@ def decode_meta(content: bytes) -> SnapshotMeta:
             (count,) = _COUNT.unpack_from(content, offset)
             offset += _COUNT.size
             if count * 8 > len(content) - offset:
-                raise DamagedError(f"{count} ids do not fit")
+                raise DamagedError(f"snapshot metadata is too short for {count} node IDs")
             sets.append(frozenset(struct.unpack_from(f">{count}Q", content, offset)))
             offset += 8 * count
     except struct.error:
-        raise DamagedError("snapshot metadata is cut short") from None
+        raise DamagedError("snapshot metadata is truncated") from None
     if offset != len(content):
-        raise DamagedError(f"{len(content) - offset} bytes too many in snapshot metadata")
+        raise DamagedError(f"snapshot metadata has {len(content) - offset} trailing bytes")
     return SnapshotMeta(index, term, Config(sets[0], sets[1], sets[2], sets[3], auto_leave))

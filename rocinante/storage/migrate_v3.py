@@ -1,12 +1,11 @@
-"""Moves the log of data formats 2 and 3, which is in LevelDB, into segments. Version 0.1.0 made it.
+"""Migrates the LevelDB log of data formats 2 and 3, written by version 0.1.0, to WAL segments.
 
-The new log is made beside the old one, synced, and read again before it is used. `identity.json` decides which of the
-two counts. It is replaced by a rename, so a crash at any moment leaves one whole log, and the next start removes the
-other (directory.py).
+The new log is built next to the old one, synced, and read back before use. `identity.json` determines which log is
+current. That file is replaced atomically, so a crash at any point leaves one complete log, and the next startup removes
+the other (directory.py).
 
-The log has a CRC and an index in every entry, and records say where it begins and ends. The mark (`files.Mark`) has the
-number of acknowledged writes. So a damaged or cut log is refused. `repair_db` is never called.
-"""
+Every entry of the old log has a CRC and an index, metadata records store the log bounds, and the `HighWaterMark` stores
+the number of acknowledged writes. A corrupt or truncated log is therefore rejected. `repair_db` is never called."""
 
 from __future__ import annotations
 
@@ -38,8 +37,8 @@ _LOG = logging.getLogger(__name__)
 
 
 def move_log(place: DataDirectory, identity: Identity) -> None:
-    """Replaces the directory's log by one of this version. Raises DataDirectoryError, StorageError, OSError; the old
-    log is still there then."""
+    """Replaces the directory's LevelDB log with WAL segments. On failure, keeps the old log and raises
+    DataDirectoryError, StorageError or OSError."""
     check_readable(place.log)
     mark = Mark(place.mark, create=False)
     try:
@@ -53,13 +52,13 @@ def move_log(place: DataDirectory, identity: Identity) -> None:
     finally:
         mark.close()
     place.end_renewal(identity)
-    _LOG.info("the log has the form of this version now")
+    _LOG.info("migrated the log from LevelDB to WAL segments")
 
 
 def _move(place: DataDirectory, identity: Identity, acknowledged: int) -> None:
     path = place.begin_renewal()
     try:
-        # The new directory has no snapshots; the existing ones stay where they are.
+        # The new directory contains no snapshots. The existing ones are not moved.
         newer = open_segments(path, identity, FileSnapshots(path), create=True)
         db = plyvel.DB(str(place.log), paranoid_checks=True, lru_cache_size=bounds.LOG_CACHE_BYTES, compression=None)
         try:
@@ -90,7 +89,7 @@ def _copy(older: OlderLog, newer: SegmentLog) -> None:
 
 
 class OlderLog:
-    """Reads and checks the old log. Raises DamagedError, DataDirectoryError, plyvel.Error."""
+    """Reader that validates the legacy LevelDB log. Raises CorruptionError, DataDirectoryError or plyvel.Error."""
 
     def __init__(self, path: Path, db: Any, identity: Identity, acknowledged: int) -> None:
         self._db = db
@@ -104,16 +103,16 @@ class OlderLog:
             leveldb_log_format.unseal(self._record(leveldb_log_format.KEY_SNAPSHOT))
         )
         if self.extent.sequence < acknowledged:
-            raise DamagedError(f"it ends with write {self.extent.sequence}, but write {acknowledged} was acknowledged")
+            raise DamagedError(f"the log ends at write {self.extent.sequence}, but write {acknowledged} was acknowledged")
 
     def _record(self, key: bytes) -> bytes:
         value: bytes | None = self._db.get(key, verify_checksums=True)
         if value is None:
-            raise DamagedError(f"its record {key.decode()} is missing")
+            raise DamagedError(f"metadata record {key.decode()} is missing")
         return value
 
     def entries(self) -> Iterator[Entry]:
-        """All entries in order. There may be older ones before the log's beginning, which were not deleted yet."""
+        """Yields all entries in order, skipping compacted entries that have not been deleted yet."""
         extent, due, term = self.extent, self.extent.first, 0
         with self._db.iterator(
             start=leveldb_log_format.entry_key(extent.first),
@@ -124,15 +123,15 @@ class OlderLog:
             for key, value in stored:
                 index = leveldb_log_format.key_index(key)
                 if index != due or index > extent.last:
-                    raise DamagedError(f"entry {index} where {due} of {extent.first} to {extent.last} was due")
+                    raise DamagedError(f"found entry {index}, expected entry {due} (log bounds: {extent.first} to {extent.last})")
                 try:
                     entry = leveldb_log_format.decode_entry(value)
                 except DamagedError as error:
                     raise DamagedError(f"entry {index}: {error}") from error
                 if entry.index != index or not term <= entry.term <= self.hard.term:
-                    raise DamagedError(f"entry {index} says index {entry.index}, term {entry.term} after term {term}")
+                    raise DamagedError(f"entry {index} has an invalid index or term: index {entry.index}, term {entry.term}, previous term {term}")
                 term = entry.term
                 due += 1
                 yield entry
         if due != extent.last + 1:
-            raise DamagedError(f"it ends at entry {due - 1}, but {extent.last} was acknowledged")
+            raise DamagedError(f"the log ends at entry {due - 1}, but entry {extent.last} was acknowledged")

@@ -1,10 +1,9 @@
-"""Keeps the files in memory that LevelDB has mapped, as far as there is room.
+"""Prefetches LevelDB's memory-mapped SSTables into the page cache, as far as memory allows.
 
-Around each missing page, the system reads as much as its read-ahead is long, often 128 or 512 KiB. For a single value
-that takes many times as long as the page alone. So once a look-up had to wait for the disk, a thread reads the files,
-the newest ones first. When they take most of the memory that is free for files, it tells the system to read only the
-needed pages of the others.
-"""
+On a page fault, the kernel reads a full readahead window, often 128 or 512 KiB. For a single value this takes many
+times longer than reading one page. So after a lookup has waited for disk I/O, a background thread prefetches the files,
+newest first. Once they fill most of the memory available for the page cache, it disables readahead for the remaining
+files."""
 
 from __future__ import annotations
 
@@ -22,46 +21,47 @@ from rocinante.limits import MIB
 
 _MAPS: Final = Path("/proc/self/maps")
 _POPULATE_READ: Final = 22
-"""Reads the pages and maps them, from Linux 5.14 on (MADV_POPULATE_READ, which Python does not name)."""
+"""Value of MADV_POPULATE_READ (Linux 5.14 and later), which reads and maps pages. Python has no constant for it."""
 _ROOM_SHARE: Final = 0.75
-"""The files may take this part of the memory that is free for files."""
+"""Fraction of the memory available for the page cache that prefetched files may use."""
 _RESTS: Final = 3
-"""The thread rests so many times as long as it reads, so that others get the disk."""
+"""Ratio of sleep time to read time in the prefetch thread, which leaves disk bandwidth for other I/O."""
 _PAUSE_S: Final = 1.0
-"""LevelDB opens a file when it needs it first. So there is more to do soon after …"""
+"""Minimum interval between prefetch passes. It is short because LevelDB opens files lazily, so new ones appear soon."""
 _AGAIN_S: Final = 60.0
-"""… and after a longer time the system may have dropped what was read."""
+"""Interval after which files are prefetched again, because the kernel may have evicted their pages."""
 
 
 class MappedFiles:
-    """The mapped files of one directory and of those in it. Does nothing where the system has no /proc."""
+    """Prefetches the memory-mapped SSTables under a directory. Does nothing on systems without /proc."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._working = threading.Lock()
         self._next_s = self._again_s = 0.0
         self._is_read: dict[tuple[int, int], bool] = {}
-        """For each file, by its place, whether it was read."""
+        """Whether each file was prefetched, keyed by the address range of its mapping."""
 
     def has_read(self, waited_s: float) -> None:
-        """Called after each look-up. `waited_s` is the time of the last one that had to wait for the disk."""
+        """Starts a prefetch pass if a lookup has recently waited for disk I/O. Call it after each lookup, with the time
+        of the last such wait."""
         if waited_s > self._next_s and self._working.acquire(blocking=False):
             try:
                 threading.Thread(target=self._work, name="keys-files", daemon=True).start()
-            except RuntimeError:  # at the thread limit: the lookup must not fail for an optimization
+            except RuntimeError:  # thread limit reached; an optimization must not fail the lookup
                 self._next_s = monotonic() + _PAUSE_S
                 self._working.release()
 
     def _work(self) -> None:
         try:
-            with suppress(OSError):  # /proc cannot be read here: the node is only slower
+            with suppress(OSError):  # an unreadable /proc only costs performance
                 self.care()
         finally:
             self._next_s = monotonic() + _PAUSE_S
             self._working.release()
 
     def care(self) -> None:
-        """Reads files, and has the others read page by page. Raises OSError."""
+        """Prefetches the files that fit in memory and disables readahead for the rest. Raises OSError."""
         if monotonic() > self._again_s:
             self._is_read, self._again_s = {}, monotonic() + _AGAIN_S
         room = int(_ROOM_SHARE * available_bytes())
@@ -74,9 +74,9 @@ class MappedFiles:
                     _read(start, stop)
 
     def _mapped(self) -> list[tuple[int, int]]:
-        """Where the files are now, the newest one first. One that is closed meanwhile may leave its place to something
-        else, to which what is done here does no harm."""
-        name = Path(*self._directory.parts[-2:])  # the rest is another path where the files are links (`files.linked`)
+        """Returns the address ranges of the mapped SSTables, newest first. If a file is closed concurrently and its
+        range is reused, the advice is harmless to the new mapping."""
+        name = Path(*self._directory.parts[-2:])  # the parent path differs if the files are symlinks (`shadow_directory`)
         file = rb"^(\w+)-(\w+) .*/" + re.escape(os.fsencode(name)) + rb"/.*?(\d+)\.ldb$"
         found = re.findall(file, _MAPS.read_bytes() if _MAPS.exists() else b"", re.MULTILINE)
         return [(int(start, 16), int(stop, 16)) for start, stop, _ in sorted(found, key=lambda each: -int(each[2]))]
@@ -96,10 +96,10 @@ def _read(start: int, stop: int) -> None:
 
 
 def available_bytes() -> int:
-    """The memory that the files of this process may take."""
+    """Returns the number of bytes of memory available for caching this process's files."""
     found = re.search(r"^MemAvailable: +(\d+) kB$", Path("/proc/meminfo").read_text(encoding="ascii"), re.MULTILINE)
     available = int(found[1]) * 1024 if found else 0
     group = Path("/proc/self/cgroup").read_text(encoding="utf-8").rpartition("0::")[2].strip()
-    limit = Path(f"/sys/fs/cgroup{group}/memory.max")  # of a container, or of a service
+    limit = Path(f"/sys/fs/cgroup{group}/memory.max")  # cgroup limit of a container or service
     most = limit.read_text(encoding="ascii").strip() if limit.exists() else "max"
     return min(available, int(most)) if most.isdecimal() else available

@@ -1,16 +1,16 @@
-"""Replaces the contents of a data directory, and keeps the old ones.
+"""Crash-safe replacement of a data directory's contents that preserves the old contents.
 
-The directory itself stays: a mount point cannot be renamed, nor can a directory from the lower layer of an overlayfs.
+The directory itself is not renamed, because that is impossible for a mount point or for a directory in the lower layer
+of an overlayfs.
 
-1. The new contents are written to a subdirectory, which a node ignores.
-2. The file RESTORING is written. While it exists, no node starts.
-3. The old contents move aside, and RESTORING records that they have.
-4. The new contents move into place, and RESTORING is removed.
+- Step 1: Write the new contents to a staging subdirectory, which nodes ignore.
+- Step 2: Write the marker file RESTORING. No node starts while it exists.
+- Step 3: Move the old contents to an archive directory and record this in RESTORING.
+- Step 4: Move the new contents into place and remove RESTORING.
 
-So after a crash the directory has the old contents, the new ones, or RESTORING. In the last case another replacement
-finishes step 3 first. `identity.json` leaves first and arrives last, so that older versions refuse a partial directory
-too.
-"""
+After a crash, the directory therefore has the old contents, the new contents, or the marker. If it has the marker, the
+next replacement first completes step 3. `identity.json` is moved out first and moved in last, so that older versions
+also reject a partial directory."""
 
 from __future__ import annotations
 
@@ -32,10 +32,11 @@ _MOVED: Final = "the old contents are in"
 
 
 class Replacement:
-    """The replacement of one locked directory. Write the new contents to `new`, then call `commit`."""
+    """Replaces the contents of a locked data directory. Write the new contents to `staging_dir`, then call `commit`."""
 
     def __init__(self, directory: Path, label: str, owner: os.stat_result) -> None:
-        """`label` is a part of the name for the old contents. Raises FailedPrecondition if that name is taken."""
+        """Prepares the replacement. `label` becomes part of the name of the archive directory for the old contents.
+        Raises FailedPrecondition if that name is in use."""
         self.new = directory / RESTORE_NEW
         self._directory, self._owner, self._marker = directory, owner, directory / RESTORING
         self._inside = directory / f"{ASIDE_PREFIX}{label}"
@@ -43,15 +44,15 @@ class Replacement:
         if self._old() and not self._marker.exists():
             for aside in (self._sibling, self._inside):
                 if aside.exists() and (not aside.is_dir() or any(aside.iterdir())):
-                    raise FailedPrecondition(f"{aside} is there already: move it away first")
+                    raise FailedPrecondition(f"{aside} already exists: move it elsewhere first")
 
     def _old(self) -> list[Path]:
         found = [path for path in contents(self._directory) if path.name not in (RESTORING, f".{RESTORING}")]
         return sorted(found, key=lambda path: path.name != IDENTITY)
 
     def commit(self) -> Path | None:
-        """Puts the new contents in place. Returns the directory with the old ones; None if there were none. Raises
-        FailedPrecondition if that fails half-way, and OSError."""
+        """Moves the new contents into place and returns the directory with the old contents, or None if there were
+        none. Raises FailedPrecondition if the move fails partway, or OSError."""
         for path in (self._directory, self._directory / LOCK, *self.new.rglob("*")):
             _set_owner(path, self._owner)
         try:
@@ -63,8 +64,7 @@ class Replacement:
             sync_directory(self._directory)
         except OSError as error:
             raise FailedPrecondition(
-                f"could not replace the contents of {self._directory}: {reason(error)}. No data was deleted; remove "
-                "the cause, and restore again with --force"
+                f"could not replace the contents of {self._directory}: {reason(error)}. No data was deleted; fix the cause and run the restore again with --force"
             ) from error
         return aside
 
@@ -77,7 +77,7 @@ class Replacement:
             self._record(step, aside)
         if old := self._old():
             target = aside
-            if step != _MOVING or target is None or not target.is_dir():  # these are of an interrupted step 4
+            if step != _MOVING or target is None or not target.is_dir():  # left by an interrupted step 4
                 target = Path(mkdtemp(prefix=f"{self._inside.name}.partial-", dir=self._directory))
             for path in old:
                 _move(path, target / path.name)
@@ -91,7 +91,8 @@ class Replacement:
         write_whole(self._marker, os.fsencode(f"{step}\n{name}"))
 
     def _make_aside(self) -> Path:
-        """Makes the directory for the old contents: next to the data directory if files can be renamed to there."""
+        """Creates the archive directory for the old contents: next to the data directory if files can be renamed there,
+        otherwise inside it."""
         self._inside.mkdir(exist_ok=True)
         _set_owner(self._inside, self._owner)
         try:
@@ -104,12 +105,12 @@ class Replacement:
 
 @contextmanager
 def replacing(directory: Path, label: str) -> Iterator[Replacement]:
-    """Locks a data directory, created if it is missing, for a replacement. Raises FailedPrecondition, OSError,
-    and DirectoryUnavailableError if a node uses it."""
+    """Context manager that locks a data directory, creating it if needed, and yields a `DirectoryReplacement`. Raises
+    DirectoryUnavailableError if a node is using the directory, FailedPrecondition or OSError."""
     owner = next(path for path in (directory, *directory.parents) if path.exists()).stat()
     with locked(directory):
         replacement = Replacement(directory, label, owner)
-        shutil.rmtree(replacement.new, ignore_errors=True)  # left by a process that was killed
+        shutil.rmtree(replacement.new, ignore_errors=True)  # left over from a killed process
         try:
             yield replacement
         finally:
@@ -117,7 +118,7 @@ def replacing(directory: Path, label: str) -> Iterator[Replacement]:
 
 
 def _move(source: Path, target: Path) -> None:
-    """Renames a file or directory. A directory that an overlayfs cannot rename moves entry by entry."""
+    """Renames a file or directory. If overlayfs cannot rename a directory, moves its entries individually."""
     if not target.is_dir():
         try:
             source.rename(target)
@@ -135,8 +136,8 @@ def _move(source: Path, target: Path) -> None:
 
 
 def _set_owner(path: Path, owner: os.stat_result) -> None:
-    """Gives a path to the owner of the data, since root restores and the service runs as another user. Only that owner
-    gets access, whatever the umask is."""
+    """Assigns a path to the data directory's owner and restricts access to that user, regardless of the umask. Restores
+    run as root, but the service runs as another user."""
     with suppress(PermissionError):  # a mount point may belong to another user
         path.chmod(0o700 if path.is_dir() else 0o600)
     if os.geteuid() == 0:

@@ -1,16 +1,18 @@
-"""Snapshots as files. Each is written under a temporary name, synced and renamed. It is checked whenever it is read.
+"""Snapshot files. Each is written under a temporary name, synced and renamed, and is verified on every read.
 
     <20-digit index>-<20-digit term>.snap =
-        "ROCISNAP" | u32 version | u32 meta length | meta (leveldb_log_format.py) | u64 content length | u32 crc of all before
+        "ROCISNAP" | u32 version | u32 meta length | meta | u64 content length | u32 crc of the preceding bytes
         content
-        32 bytes BLAKE2b-256 of the content      in version 2 zeros if it was not computed
-        u32 CRC-32 of the content and its digest    not in version 1
+        32 bytes BLAKE2b-256 of the content         version 2: zeros if not computed
+        u32 CRC-32 of the content and its digest    absent in version 1
 
-Big endian. The lengths are filled in at the end, before the sync, so a renamed file is always complete. The names of
-temporary files begin with a dot, and the next open removes them.
+Integers are big-endian, and leveldb_log_format.py defines the metadata. The lengths are filled in last, before the
+sync, so a renamed file is always complete. Temporary file names start with a dot, and the next open removes those
+files.
 
-The digest takes longer than all other work on a snapshot, and only sending or saving one needs it. So it is computed
-later, from the file (`digested`). Files of version 1 are checked by their digest. Only version 0.1.0 wrote them."""
+Computing the digest takes longer than all other work on a snapshot and is needed only to send or export it, so it is
+computed on demand from the file (`ensure_digest`). Version 1 files, written only by release 0.1.0, are verified by
+their digest."""
 
 from __future__ import annotations
 
@@ -51,7 +53,7 @@ _FLAGS: Final = os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_DSYNC
 
 
 def sync_directory(directory: Path) -> None:
-    """Makes new, renamed and deleted names in a directory durable. Raises OSError."""
+    """Syncs a directory so that file creations, renames and deletions in it are durable. Raises OSError."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
@@ -60,7 +62,8 @@ def sync_directory(directory: Path) -> None:
 
 
 def write_whole(path: Path, content: bytes) -> None:
-    """Makes or replaces a small file, durably. A crash leaves the old file or the new one. Raises OSError."""
+    """Atomically and durably creates or replaces a small file. A crash leaves either the old or the new file. Raises
+    OSError."""
     temporary = path.with_name(f".{path.name}")
     try:
         with temporary.open("wb") as file:
@@ -75,7 +78,8 @@ def write_whole(path: Path, content: bytes) -> None:
 
 
 def directory_bytes(directory: Path) -> int:
-    """The size of all files in a directory, where files may come and go meanwhile; 0 if it cannot be read."""
+    """Returns the total size of the files in a directory, or 0 if it cannot be read. Tolerates concurrent file creation
+    and deletion."""
     total = 0
     try:
         with os.scandir(directory) as entries:
@@ -90,23 +94,23 @@ def directory_bytes(directory: Path) -> int:
 
 
 class BlockFile:
-    """A file that is written from its beginning to its end in blocks, each synced by the call that writes it.
+    """Sequential file writer that writes and syncs one block per system call.
 
-    Large files bypass the kernel's page cache where the file system allows that. Copying a gigabyte into the cache
-    would take as long as all other work on the file, and would push other data out of it.
+    Large files bypass the page cache if the file system supports it. Copying a gigabyte into the cache would take as
+    long as all other work on the file and would evict other data.
 
-    For one thread. Errors are OSError."""
+    Not thread-safe. Methods raise OSError."""
 
     def __init__(self, path: Path, block_bytes: int) -> None:
         self._file = os.open(path, _FLAGS, 0o666)
         self._block = mmap.mmap(-1, block_bytes)
         self._filled = 0
-        """Bytes in the present block."""
+        """Number of bytes buffered in the current block."""
         self._end = 0
-        """The end of the written part of the file."""
+        """Number of bytes written to the file so far."""
 
     def put(self, part: bytes | memoryview) -> None:
-        """Appends data."""
+        """Appends data to the file, writing each block as it fills up."""
         left = memoryview(part)
         while left:
             some = left[: len(self._block) - self._filled]
@@ -117,19 +121,19 @@ class BlockFile:
                 self._write_block()
 
     def finish(self, beginning: bytes) -> None:
-        """Writes the last block, and `beginning` over the first bytes of the file. Then everything is durable."""
+        """Writes the last block, overwrites the start of the file with `header`, and syncs the file."""
         if self._end:
             self._go_past_the_cache(False)
             self._write_block()
             os.pwrite(self._file, beginning, 0)
         else:
-            self._block[: len(beginning)] = beginning  # a small file is written by one call
+            self._block[: len(beginning)] = beginning  # a small file needs only one write
             self._write_block()
-        os.ftruncate(self._file, self._end)  # the file may have been longer
+        os.ftruncate(self._file, self._end)  # a recycled file may be longer
         os.fsync(self._file)
 
     def close(self) -> None:
-        with suppress(OSError):  # the data is synced already, so an error no longer matters
+        with suppress(OSError):  # the data is already synced, so errors are irrelevant
             os.close(self._file)
 
     def _write_block(self) -> None:
@@ -140,7 +144,7 @@ class BlockFile:
             while left:
                 written = self._write(left)
                 self._end, left = self._end + written, left[written:]
-                if left:  # most likely the disk is full; then the next call raises an error
+                if left:  # short write, probably a full disk; the next write then raises the error
                     self._go_past_the_cache(False)
             left.release()
         self._filled = 0
@@ -151,12 +155,12 @@ class BlockFile:
         except OSError as error:
             if error.errno != errno.EINVAL or not fcntl.fcntl(self._file, fcntl.F_GETFL) & _DIRECT:
                 raise
-            self._go_past_the_cache(False)  # some file systems refuse O_DIRECT only at the first write
+            self._go_past_the_cache(False)  # some file systems reject O_DIRECT only on the first write
             return os.write(self._file, part)
 
     def _go_past_the_cache(self, whether: bool) -> None:
-        """Turns the bypass of the page cache (O_DIRECT) on or off. It works for whole blocks only, and not on every
-        file system."""
+        """Enables or disables direct I/O (O_DIRECT), which bypasses the page cache. It works only for full blocks and
+        not on every file system."""
         if not _DIRECT or len(self._block) % mmap.PAGESIZE:
             return
         with suppress(OSError):
@@ -165,24 +169,25 @@ class BlockFile:
 
 
 class Spares:
-    """Keeps the file of an old snapshot, so that the next snapshot can overwrite it. For any thread.
+    """Retains one obsolete snapshot file for the next snapshot to overwrite. Thread-safe.
 
-    Deleting a large file delays the syncs of its file system. ext4 frees all of its blocks at once, and also reports
-    them to the device if it is mounted with `discard`, as cloud images are. With 300 MB that took 0.1 to 0.2 s. So an
-    old file gets a temporary name instead, and is overwritten later. A file that is being read, or that has another
-    hard link, is deleted."""
+    Deleting a large file delays other syncs on the file system: ext4 frees all its blocks at once, and also discards
+    them on the device if mounted with `discard`, as in cloud images. For 300 MB this took 0.1 to 0.2 s. An obsolete
+    file is therefore given a temporary name and overwritten later. A file that is being read or has another hard link
+    is deleted instead."""
 
     def __init__(self) -> None:
         self._lock = Lock()
         self._spare: Path | None = None
         self.size_bytes = 0
-        """The size of the kept file; 0 without one."""
+        """Size of the file retained for recycling, or 0 if there is none."""
         self._read: Counter[Path] = Counter()
-        """The number of present readers of each file."""
+        """Number of active readers of each file."""
 
     @contextmanager
     def reading(self, path: Path) -> Iterator[BinaryIO]:
-        """Opens a file for reading. Until the block ends, it is not overwritten. Raises OSError."""
+        """Context manager that opens a file for reading and prevents it from being recycled while it is open. Raises
+        OSError."""
         with self._lock:
             file = path.open("rb")
             self._read[path] += 1
@@ -192,10 +197,10 @@ class Spares:
         finally:
             with self._lock:
                 self._read[path] -= 1
-                self._read += Counter()  # drops the files without a reader
+                self._read += Counter()  # drops files that have no readers
 
     def retire(self, path: Path, temporary: Path) -> None:
-        """Deletes a file that is no longer needed, or keeps it under the name `temporary`. Raises OSError."""
+        """Renames an obsolete snapshot file to `temporary` for recycling, or deletes it. Raises OSError."""
         with self._lock:
             try:
                 found = path.stat()
@@ -209,7 +214,7 @@ class Spares:
                 path.unlink()
 
     def take(self) -> Path | None:
-        """Hands the kept file to the caller, who may overwrite it. None: there is none."""
+        """Returns the retained file for the caller to overwrite, or None if there is none."""
         with self._lock:
             spare, self._spare, self.size_bytes = self._spare, None, 0
             return spare
@@ -221,11 +226,11 @@ def _header(meta: bytes, content_bytes: int) -> bytes:
 
 
 class _Found(NamedTuple):
-    """The header and trailer of a snapshot file."""
+    """The decoded header and trailer of a snapshot file."""
 
     snapshot: SnapshotFile
     crc: int | None
-    """The CRC-32 of the content and its digest; None in version 1, which is checked by its digest."""
+    """CRC-32 of the content and its digest. None for version 1 files, which are verified by their digest."""
 
 
 def _trailer_bytes(version: int) -> int:
@@ -233,24 +238,24 @@ def _trailer_bytes(version: int) -> int:
 
 
 def _read_header(file: BinaryIO, path: Path) -> _Found:
-    """Reads the header and trailer. Leaves the reading position at the beginning of the content. Raises DamagedError,
-    OSError."""
+    """Reads a snapshot file's header and trailer and positions the file at the start of the content. Raises
+    CorruptionError or OSError."""
     start = file.read(_START.size)
     if len(start) < _START.size:
-        raise DamagedError(f"{path.name} is cut short in its header")
+        raise DamagedError(f"{path.name} has a truncated header")
     magic, version, meta_bytes = _START.unpack(start)
     if magic != _MAGIC:
-        raise DamagedError(f"{path.name} is not a snapshot")
+        raise DamagedError(f"{path.name} is not a snapshot file")
     if not VERSION_OLDEST <= version <= VERSION:
-        raise DamagedError(f"{path.name} is of format {version}, this software knows {VERSION}")
+        raise DamagedError(f"{path.name} has snapshot format {version}, but this version supports only formats up to {VERSION}")
     if meta_bytes > bounds.SNAPSHOT_HEADER_BYTES_MAX:
-        raise DamagedError(f"{path.name} has a damaged header")
+        raise DamagedError(f"{path.name} has a corrupt header")
     rest = file.read(meta_bytes + _END.size)
     if len(rest) < meta_bytes + _END.size:
-        raise DamagedError(f"{path.name} is cut short in its header")
+        raise DamagedError(f"{path.name} has a truncated header")
     content_bytes, crc = _END.unpack_from(rest, meta_bytes)
     if crc32(start + rest[: meta_bytes + _LENGTH.size]) != crc:
-        raise DamagedError(f"{path.name} has a damaged header")
+        raise DamagedError(f"{path.name} has a corrupt header")
     expected = _START.size + len(rest) + content_bytes + _trailer_bytes(version)
     actual = os.fstat(file.fileno()).st_size
     if actual != expected:
@@ -265,7 +270,7 @@ def _read_header(file: BinaryIO, path: Path) -> _Found:
 
 
 class FileSink:
-    """A snapshot that is being written. For one thread; it ends with `finish` or `abort`."""
+    """Writer for a snapshot file. Not thread-safe. Call `finish` or `abort` when done."""
 
     def __init__(
         self,
@@ -275,7 +280,8 @@ class FileSink:
         digested: bool = True,
         spare: Path | None = None,
     ) -> None:
-        """`spare` is an old file that is overwritten, and then renamed to the snapshot's name."""
+        """Opens a temporary file and writes the header. If `recycled_path` is set, overwrites that file instead of
+        creating one."""
         self._directory = directory
         self._meta = meta
         self._encoded = encode_meta(meta)
@@ -290,7 +296,7 @@ class FileSink:
         self._put(_header(self._encoded, 0))
 
     def write(self, chunk: bytes) -> None:
-        """Appends to the content. Raises StorageError."""
+        """Appends a chunk to the snapshot's content. Raises StorageError."""
         self._put(chunk)
         if self._digest is not None:
             self._digest.update(chunk)
@@ -298,12 +304,13 @@ class FileSink:
         self._content_bytes += len(chunk)
 
     def _put(self, part: bytes) -> None:
-        """Appends to the file. Only little of a snapshot is ever unsynced, because a sync of the log waits for the
-        device's other work, and with ext4's ordered data also for the growth of any file. One sync at the end of a
-        large snapshot delayed the log by 0.3 s. Each block is written and synced by a single call, because after every
-        call this thread may wait long for the interpreter."""
+        """Appends bytes to the snapshot file, syncing each full block.
+
+        Unsynced data is kept small because a WAL sync waits for other I/O on the device and, in ext4's ordered mode,
+        for appends to any file. A single sync at the end of a large snapshot delayed the WAL by 0.3 s. Each block is
+        written and synced in one system call, because this thread may wait a long time for the GIL after every call."""
         if self._file is None:
-            raise StorageError("the snapshot is already finished or given up")
+            raise StorageError("the snapshot is already finished or aborted")
         try:
             self._file.put(part)
         except OSError as error:
@@ -314,10 +321,10 @@ class FileSink:
         return StorageError(f"cannot write the snapshot {self._temporary}: {error.strerror}")
 
     def finish(self, expected_digest: bytes | None = None) -> SnapshotFile:
-        """Syncs, checks and renames the file, and syncs the directory. Raises StorageError, and ValueError if the
-        digest is another one or was not computed."""
+        """Verifies, syncs and renames the snapshot file, then syncs the directory. Raises StorageError, or ValueError
+        if `expected_digest` is set and the digest differs or was not computed."""
         if self._file is None:
-            raise StorageError("the snapshot is already finished or given up")
+            raise StorageError("the snapshot is already finished or aborted")
         digest = b"" if self._digest is None else self._digest.digest()
         if expected_digest is not None and digest != expected_digest:
             self.abort()
@@ -329,7 +336,8 @@ class FileSink:
             trailer = digest or _UNKNOWN
             self._file.put(trailer + _CRC.pack(crc32(trailer, self._crc)))
             self._file.finish(_header(self._encoded, self._content_bytes))
-            # If the name cannot be synced, the file is removed: nobody may take it for a durable one.
+            # If the directory sync fails, `abort` removes the renamed file so that it is not mistaken for a durable
+            # one.
             self._temporary = self._temporary.rename(self._directory / file_name(self._meta))
             sync_directory(self._directory)
         except OSError as error:
@@ -344,7 +352,7 @@ class FileSink:
             file.close()
 
     def abort(self) -> None:
-        """Leaves nothing behind. Does nothing after `finish`."""
+        """Closes and deletes the partial snapshot file. Does nothing after `finish`."""
         if self._file is None:
             return
         self._close()
@@ -363,27 +371,28 @@ def file_name(meta: SnapshotMeta) -> str:
 
 
 class FileSnapshots:
-    """The snapshots in one directory. Any thread may read. Only one at a time may call `create` or `prune`; the caller
-    sees to that."""
+    """The snapshot files in a directory. Any thread may read them, but the caller must serialize calls to `create` and
+    `prune`."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self.recorded_index = 0
-        """The index of the snapshot from which the log begins. The log's thread sets it."""
+        """Index of the snapshot at which the log starts. Set by the thread that writes the log."""
         self._spares = Spares()
 
     def remove_leftovers(self) -> None:
-        """Deletes the incomplete files that a crash left behind. Raises OSError."""
+        """Deletes temporary snapshot files left behind by a crash. Raises OSError."""
         for path in self._directory.iterdir():
             if path.name.startswith(_TEMPORARY):
                 path.unlink()
 
     def create(self, meta: SnapshotMeta, *, digested: bool = True) -> FileSink:
-        """Begins a snapshot. Raises StorageError."""
+        """Returns a writer for a new snapshot. Raises StorageError."""
         return FileSink(self._directory, meta, digested=digested, spare=self._spares.take())
 
     def _paths(self) -> list[tuple[int, int, Path]]:
-        """(index, term, path) of each file, oldest first, taken from the names alone. Raises StorageError."""
+        """Returns (index, term, path) for each snapshot file, oldest first, based only on the file names. Raises
+        StorageError."""
         try:
             named = [(_NAME.fullmatch(path.name), path) for path in self._directory.iterdir()]
         except OSError as error:
@@ -391,10 +400,10 @@ class FileSnapshots:
         return sorted((int(match[1]), int(match[2]), path) for match, path in named if match)
 
     def _unreadable(self, error: OSError) -> StorageError:
-        return StorageError(f"cannot read {self._directory}: {error.strerror}")
+        return StorageError(f"cannot read the snapshot directory {self._directory}: {error.strerror}")
 
     def list(self) -> Sequence[SnapshotFile]:
-        """The snapshots with an intact header, oldest first. Raises StorageError."""
+        """Returns the snapshots that have a valid header, oldest first. Raises StorageError."""
         found = []
         try:
             for _, _, path in self._paths():
@@ -402,20 +411,20 @@ class FileSnapshots:
                     with path.open("rb") as file:
                         found.append(_read_header(file, path).snapshot)
                 except (DamagedError, FileNotFoundError):
-                    continue  # A damaged one is useless, and a pruned one is gone.
+                    continue  # Skip corrupt files and files that were pruned concurrently.
         except OSError as error:
             raise self._unreadable(error) from error
         return found
 
     def problem(self, meta: SnapshotMeta) -> str | None:
-        """Reads all of the snapshot with that index and term. Returns why it cannot be used, or None if it is intact.
-        Raises OSError, StorageError if it cannot be read, which says nothing about its content."""
+        """Reads the entire snapshot with the given index and term, and returns why it is unusable, or None if it is
+        intact. Raises OSError or StorageError on a read error, which does not imply corruption."""
         path = self._directory / file_name(meta)
         try:
             with path.open("rb") as file:
                 snapshot = _read_header(file, path).snapshot
             if file_name(snapshot.meta) != path.name:
-                return f"{path.name}: its header is that of another snapshot"
+                return f"{path.name}: the header belongs to a different snapshot"
             for _ in self.read(snapshot, bounds.SNAPSHOT_READ_BYTES):
                 pass
         except FileNotFoundError as error:
@@ -427,7 +436,8 @@ class FileSnapshots:
         return None
 
     def read(self, snapshot: SnapshotFile, chunk_bytes: int) -> Iterator[bytes]:
-        """The content in chunks of `chunk_bytes` (the last one shorter). Raises StorageError if it is not intact."""
+        """Yields the snapshot's content in chunks of `chunk_bytes`; the last may be shorter. Raises StorageError if the
+        file is corrupt."""
         path = self._directory / file_name(snapshot.meta)
         try:
             with self._spares.reading(path) as file:
@@ -447,10 +457,10 @@ class FileSnapshots:
             raise StorageError(f"damaged snapshot in {self._directory}: {error}") from error
         whole = digest.digest() == stored if expected is None else crc32(stored, crc) == expected
         if left or not whole or (found.digest and snapshot.digest not in (b"", found.digest)):
-            raise StorageError(f"damaged snapshot: the content of {path} does not have its checksum")
+            raise StorageError(f"damaged snapshot: checksum mismatch in {path}")
 
     def digested(self, snapshot: SnapshotFile) -> SnapshotFile:
-        """Returns the snapshot with its digest. If that is not known yet, reads all of the file. Raises
+        """Returns the snapshot with its digest set, reading the entire file if the digest is not known yet. Raises
         StorageError."""
         if snapshot.digest:
             return snapshot
@@ -460,18 +470,17 @@ class FileSnapshots:
         return snapshot._replace(digest=digest.digest())
 
     def prune(self, keep: int) -> None:
-        """Deletes old snapshots, except for the newest `keep`. Raises StorageError.
+        """Deletes all but the newest `keep` snapshots. Raises StorageError.
 
-        The snapshot that the log has recorded stays, and so do newer ones, which it may be about to record. Without it,
-        a restart would not find the beginning of the log.
-        """
+        The snapshot recorded in the log is always retained, because a restart needs it as the start of the log. So are
+        newer snapshots, which the log may be about to record."""
         paths = self._paths()
         surplus = paths[: max(len(paths) - keep, 0)]
         self._remove([path for index, _, path in surplus if index < self.recorded_index])
 
     def remove_newer(self, index: int) -> None:
-        """Deletes snapshots that the log does not know, because a crash came between the file and the log's record of
-        it. Raises StorageError."""
+        """Deletes the snapshots newer than `index`. They exist if the node crashed after writing a snapshot file but
+        before recording it in the log. Raises StorageError."""
         self._remove([path for at, _, path in self._paths() if at > index])
 
     def _remove(self, paths: Sequence[Path]) -> None:
@@ -482,13 +491,13 @@ class FileSnapshots:
                 self._spares.retire(path, _temporary(self._directory))
             sync_directory(self._directory)
         except OSError as error:
-            raise StorageError(f"cannot delete in {self._directory}: {error.strerror}") from error
+            raise StorageError(f"cannot delete old snapshots in {self._directory}: {error.strerror}") from error
 
     @property
     def spare_bytes(self) -> int:
-        """The size of the old file that the next snapshot will overwrite."""
+        """Size of the file retained for the next snapshot to overwrite."""
         return self._spares.size_bytes
 
     def size_bytes(self) -> int:
-        """The size of all files together."""
+        """Returns the total size of the files in the snapshot directory."""
         return directory_bytes(self._directory)

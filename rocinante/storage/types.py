@@ -1,4 +1,4 @@
-"""The types that the parts of a node's storage share."""
+"""Types shared by the storage modules."""
 
 from __future__ import annotations
 
@@ -11,57 +11,62 @@ from rocinante.raft.types import Entry, HardState, SnapshotMeta
 
 
 class Identity(NamedTuple):
-    """The owner of a data directory. It is kept in the directory, and checked at every open."""
+    """The cluster, node and datacenter that own a data directory. It is stored in the directory and verified on every
+    open."""
 
     cluster_id: int
     node_id: int
     datacenter: str
     cluster: str = ""
-    """The cluster's name, for people; only the id is compared. Empty in a directory that an older version made."""
+    """Cluster name, for display only; just the ID is compared. Empty in directories created by older versions."""
     lineage: str = ""
-    """The word that the operator gave when the cluster was restored; "" for a cluster that began empty."""
+    """Label that the operator specified when restoring the cluster, or "" if the cluster was not restored."""
 
 
 class Write(NamedTuple):
-    """The data that one Ready makes durable. `entries` replace everything from `entries[0].index` on."""
+    """The data that one Raft `Ready` requires to be persisted. `entries` replace all entries from `entries[0].index`
+    onward."""
 
     hard_state: HardState | None = None
     entries: Sequence[Entry] = ()
     snapshot: SnapshotMeta | None = None
-    """A snapshot received from the leader. Its content is already durable, and it replaces the whole log."""
+    """A snapshot received from the leader, which replaces the entire log. Its content is already durable."""
 
 
 @dataclass(slots=True)
 class Loaded:
-    """The content of the log at the start: contiguous entries after the snapshot, all checked."""
+    """The log as recovered at startup: hard state, snapshot, and the contiguous, verified entries after the
+    snapshot."""
 
     hard_state: HardState = field(default_factory=HardState)
     snapshot: SnapshotMeta = field(default_factory=SnapshotMeta)
     entries: list[Entry] = field(default_factory=list)
-    """The data of entries beyond `SegmentLog.held_bytes` was left on the disk; `whole` reads it."""
+    """Payloads that exceed `SegmentLog.entry_cache_bytes` are not in memory. `load_payloads` reads them from disk."""
     fresh: bool = True
-    """Whether the directory held nothing, so that this is a new node."""
+    """Whether the directory was empty, which means that the node is new."""
 
 
 Progress = Callable[[int, int], None]
-"""Called now and then while a long log is read, with the entries read so far and their total number."""
+"""Callback invoked periodically while the log is loaded, with the number of entries read and the total number."""
 
 
 class SnapshotFile(NamedTuple):
+    """Metadata, size and digest of a stored snapshot."""
     meta: SnapshotMeta
     size_bytes: int
-    """The size of the content."""
+    """Size of the content, excluding the file's header and trailer."""
     digest: bytes
-    """The BLAKE2b-256 hash of the content; empty until somebody asks for it (`FileSnapshots.digested`)."""
+    """BLAKE2b-256 hash of the content. Empty until it is computed (`FileSnapshotStore.ensure_digest`)."""
 
 
 class SnapshotReader(Protocol):
     def read(self, snapshot: SnapshotFile, chunk_bytes: int) -> Iterator[bytes]:
-        """The content in chunks. Raises StorageError at the end if the content does not have its digest."""
+        """Yields the snapshot's content in chunks. Raises StorageError after the last chunk if the content does not
+        match its digest."""
 
     def digested(self, snapshot: SnapshotFile) -> SnapshotFile:
-        """Returns the snapshot with its digest. That may take as long as reading it. Raises StorageError."""
+        """Returns the snapshot with its digest set, which may require reading all of it. Raises StorageError."""
 
 
 class KeysError(StorageError):
-    """The store of the keys cannot be used."""
+    """An operation on the on-disk key store failed."""

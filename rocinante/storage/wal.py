@@ -1,18 +1,17 @@
-"""The log: files (segments) that are written one after the other, and used again when their entries are no longer
-needed.
+"""The write-ahead log (WAL): a sequence of segment files that are recycled once their entries are no longer needed.
 
-When `persist` returns, its writes are on the disk. A start either finds exactly the acknowledged writes, or raises
-DataDirectoryError (wal_replay.py explains how it tells; wal_format.py has the format). A write is one frame and one sync. The
-file's space was reserved before, so nothing else has to reach the disk with it.
+Writes are durable when `persist` returns. Startup either recovers exactly the acknowledged writes or raises
+DataDirectoryError (see wal_replay.py for recovery and wal_format.py for the format). Each write is one frame and one
+sync. Segment space is preallocated, so the sync has nothing else to flush.
 
-- A compaction records the log's new beginning. Once that is synced, files without a needed entry are free. Some are
-  kept for later use, because a sync is quickest where a file has been written before.
-- A failed write or sync makes the log refuse everything from then on; it never retries (a failed fsync marks the pages
-  clean: Rebello et al., USENIX ATC '20). For the same reason, a start writes the last write again, unless the mark says
-  that it was synced.
+- Compaction records the new start of the log. Once that record is synced, segments without needed entries are free.
+  Some are retained for recycling, because syncs are fastest on previously written blocks.
+- After a failed write or sync, the log rejects all further writes. It never retries, because a failed fsync marks the
+  pages clean (Rebello et al., USENIX ATC '20). For the same reason, startup rewrites the last frame unless the
+  high-water mark shows that it was synced.
 
-Only the thread `disk` writes. While it rests, the driver may `place` a write for it. Any thread may call `read`,
-`size_bytes` and `spare_bytes`."""
+Only the WAL writer thread writes. While that thread is idle, the Raft driver may call `prepare_write` on its behalf.
+Any thread may call `read`, `size_bytes` and `recyclable_bytes`."""
 
 from __future__ import annotations
 
@@ -40,29 +39,29 @@ _FORMAT_BEFORE_RULES: Final = 2
 
 
 class Placed(NamedTuple):
-    """A write whose bytes and place in the log are settled, so that only the disk has work left.
+    """An encoded WAL frame with an assigned file offset, for which only the disk I/O remains.
 
-    One thread prepares it, and another may carry it out, in C even without the interpreter's lock
+    One thread prepares it, and another may execute it, possibly in C without the GIL
     (`server/node/persistence/wal_writer.py`)."""
 
     file: File
     at: int
     pieces: Sequence[bytes]
-    """The frame (wal_format.py)."""
+    """Buffers that make up the encoded frame (wal_format.py)."""
     mark: Mark
     sequence: int
     failed: Callable[[OSError], StorageError]
-    """To be called if it fails: the log has failed with it. Returns the error to raise."""
+    """Callback for a failed write. It marks the log as failed and returns the error to raise."""
 
     def carry_out(self) -> None:
-        """Raises OSError."""
+        """Writes and syncs the frame, then advances the high-water mark. Raises OSError."""
         self.file.write(self.pieces, self.at)
         self.file.sync()
         self.mark.advance(self.sequence)
 
 
 class KnownSnapshots(Protocol):
-    """The part of `FileSnapshots` that a log needs."""
+    """The subset of `FileSnapshotStore` that the WAL depends on."""
 
     recorded_index: int
 
@@ -74,11 +73,11 @@ class KnownSnapshots(Protocol):
 
 
 class SegmentLog:
-    """See the module."""
+    """A durable Raft log stored in WAL segment files."""
 
     held_bytes: int | None = bounds.LOG_HELD_BYTES
-    """The process keeps the data of the last entries in memory, up to this many bytes, and may `read` the others again.
-    None: it keeps all entries in memory."""
+    """Maximum payload size of the most recent entries that are kept in memory. Older entries can be fetched with
+    `read`. None keeps all entries in memory."""
 
     def __init__(
         self,
@@ -97,30 +96,30 @@ class SegmentLog:
         self._segment_bytes = segment_bytes or limits.LOG_SEGMENT_BYTES
         self._state: State | None = None
         self._meta = b""
-        """The encoded snapshot metadata of `_state`."""
+        """Encoded snapshot metadata of `_state`."""
         self._sequence = 0
         self._segments: deque[Segment] = deque()
         self._runs = Runs()
         self._free: list[str] = []
         self._free_max = bounds.LOG_FREE_SEGMENTS_MIN
         self._surplus: list[str] = []
-        """Files to delete."""
+        """Names of segment files that are waiting to be deleted."""
         self._file: File | None = None
-        """The last segment, which is written to."""
+        """The active (last) segment file."""
         self._end = 0
-        """The place for the next frame in it."""
+        """Offset of the next frame in the active segment."""
         self._zeroed = 0
-        """The file has zeros from `_end` up to this place (`_zero_ahead`)."""
+        """End of the zero-filled region that starts at `_write_offset` (`_zero_fill`)."""
         self._failure: str | None = None
         self._closed = False
 
     # --- reading
 
     def load(self, progress: Progress | None = None) -> Loaded:
-        """Reads and checks everything. Raises DataDirectoryError when anything acknowledged is missing or damaged.
+        """Replays and verifies the log. Raises DataDirectoryError if any acknowledged write is missing or corrupt.
 
-        If the newest snapshot is damaged, it uses an older, intact one up to which the log reaches back.
-        """
+        If the newest snapshot is corrupt, falls back to an older intact snapshot for which the log still has all later
+        entries."""
         try:
             return self._load(progress or (lambda _done, _total: None))
         except DamagedError as error:
@@ -132,13 +131,13 @@ class SegmentLog:
         found = replay(self._folder, self._check, progress, self.held_bytes)
         state, acknowledged = found.state, self._mark.read()
         if found.sequence < acknowledged:
-            raise DamagedError(f"it ends with write {found.sequence}, but write {acknowledged} was acknowledged")
+            raise DamagedError(f"the log ends at write {found.sequence}, but write {acknowledged} was acknowledged")
         hard = checked(state.first, state.last, state.hard, state.snapshot)
         meta = usable_snapshot(self._snapshots, state.snapshot, state.first, self._path.parent)
         _check_terms(found.entries, hard.term, meta)
         self._go_on(found, is_synced=found.sequence == acknowledged)
-        # A crash may have come between a snapshot's file and its record in the log. The log may contradict such a newer
-        # snapshot, so it is removed. So is a damaged newer one.
+        # A crash may have occurred after a snapshot file was written but before the log recorded it. Such a newer
+        # snapshot may conflict with the log, so remove it, along with any newer snapshot that is corrupt.
         self._snapshots.remove_newer(meta.index)
         self._snapshots.recorded_index = meta.index
         return Loaded(hard, meta, found.entries[meta.index + 1 - state.first :], fresh=found.sequence == 0)
@@ -148,41 +147,42 @@ class SegmentLog:
         compare_identity(self._path, identity, self._identity)
 
     def _go_on(self, found: Replayed, *, is_synced: bool) -> None:
-        """Prepares the log for further writes. When this returns, everything that was found is on the disk. Raises
-        OSError, StorageError."""
+        """Prepares the replayed log for appending and makes all replayed data durable. Raises OSError or
+        StorageError."""
         if self._file is not None:
             self._file.close()
             self._file = None
         self._file = file = self._folder.open(found.segments[-1].name)
         if not is_synced or found.end == HEADER_BYTES:
-            # The last write may exist only in the page cache, marked as clean after a failed sync: see the module.
+            # The last write may exist only in the page cache, because a failed fsync marks its pages clean.
             file.write([found.last_write], found.end - len(found.last_write))
         file.sync()
-        self._folder.sync()  # a file made just before a kill may be free now; its name must be durable
+        self._folder.sync()  # a segment created just before a crash may now be free, and its name must be durable
         self._state, self._meta = found.state, encode_meta(found.state.snapshot)
         self._sequence, self._segments, self._free = found.sequence, found.segments, found.free
         self._runs = found.runs
         self._end = self._zeroed = found.end
         self._surplus, self._free_max = [], max(bounds.LOG_FREE_SEGMENTS_MIN, len(found.free))
         if found.sequence:
-            # If the disk is full or cannot be written, the start must report it, not the first write.
+            # Report a full or unwritable disk during startup rather than on the first write.
             file.reserve(self._room_for(found.end))
             self._append(found.state, ())
 
     def read(self, first: int, last: int) -> Sequence[Entry]:
-        """Entries that were persisted and not compacted, both included. Raises StorageError."""
+        """Returns the entries `first` to `last` inclusive, which must be persisted and not compacted. Raises
+        StorageError."""
         return self._runs.read(self._folder, first, last)
 
     # --- writing
 
     def initialize(self) -> None:
-        """Makes a new, empty log. Raises OSError."""
+        """Creates an empty log with its first segment. Raises OSError."""
         self._state = State(SEGMENTS_FORMAT)
         self._begin()
 
     def _ready(self) -> State:
         if self._failure is not None:
-            raise StorageError(f"the log in {self._path} failed before and takes nothing more: {self._failure}")
+            raise StorageError(f"the log in {self._path} rejects writes after an earlier failure: {self._failure}")
         if self._closed:
             raise StorageError(f"the log in {self._path} is closed")
         if not self._meta or self._state is None:
@@ -190,7 +190,8 @@ class SegmentLog:
         return self._state
 
     def persist(self, writes: Sequence[Write]) -> None:
-        """Writes everything in one frame. Raises StorageError; after a failed write, every call does."""
+        """Writes and syncs all `writes` as one frame. Raises StorageError on failure and on every call after a failed
+        write."""
         state = self._ready()
         if not any(write.hard_state is not None or write.entries or write.snapshot is not None for write in writes):
             return
@@ -215,11 +216,11 @@ class SegmentLog:
             self._snapshots.recorded_index = snapshot.index
 
     def compact(self, snapshot: SnapshotMeta, keep_from: int) -> None:
-        """Records the snapshot and the log's new beginning, and frees the files before it. Raises StorageError.
+        """Records the snapshot and the new first index of the log, and frees the segments before it. Raises
+        StorageError.
 
-        A snapshot older than the recorded one changes nothing: a newer one came from the leader while it was being
-        written.
-        """
+        A snapshot older than the recorded one is ignored. This happens if a newer snapshot arrived from the leader
+        while it was being written."""
         state = self._ready()
         _check_compaction(snapshot, keep_from, state.last)
         if snapshot.index < self._snapshots.recorded_index:
@@ -228,7 +229,8 @@ class SegmentLog:
         self._snapshots.recorded_index = snapshot.index
 
     def place(self, write: Write) -> Placed | None:
-        """Prepares a small write that only adds entries, in the present file. `persist` writes all others."""
+        """Prepares a small append-only write to the active segment. Returns None for any other write, which must use
+        `persist`."""
         state, file, entries = self._ready(), self._file, tuple(write.entries)
         if file is None or write.snapshot is not None or self._has_files_to_free:
             return None
@@ -257,7 +259,7 @@ class SegmentLog:
             raise self._failed(error) from error
 
     def _append(self, state: State, entries: Sequence[Entry]) -> None:
-        """Writes and syncs one frame. Raises OSError."""
+        """Appends one frame to the log and syncs it. Raises OSError."""
         if self._state is None or state.snapshot is not self._state.snapshot:
             self._meta = encode_meta(state.snapshot)
         size = wal_format.frame_bytes(self._meta, entries)
@@ -285,14 +287,15 @@ class SegmentLog:
         return size <= bounds.LOG_ZEROED_WRITE_BYTES and self._end + size > self._zeroed
 
     def _zero_ahead(self, file: File, start: int) -> None:
-        """Writes zeros behind a small frame, in the same sync. The next small frames then overwrite blocks that the
-        file system has allocated and cached, which is up to twice as fast. Raises OSError."""
+        """Zero-fills the region after a small frame, to be synced together with the frame. Subsequent small frames then
+        overwrite allocated, cached blocks, which is up to twice as fast. Raises OSError."""
         self._zeroed = min(start + bounds.LOG_ZEROS_BYTES, file.size_bytes)
         if self._zeroed > start:
             file.write([bytes(self._zeroed - start)], start)
 
     def _placed(self, file: File, state: State, entries: tuple[Entry, ...], size: int) -> Placed:
-        """Gives a write the next place, and counts it as written: if it fails, the log has failed."""
+        """Encodes a frame, assigns it the next offset and advances the log state as if it were written. A failure of
+        that write therefore fails the log."""
         segment, sequence, at = self._segments[-1], self._sequence + 1, self._end
         pieces = wal_format.encode_frame(segment.header.use, sequence, state, self._meta, entries)
         self._runs.note(segment, sequence, (at, at + size), (state.last - len(entries) + 1, state.last))
@@ -302,13 +305,13 @@ class SegmentLog:
 
     @property
     def _has_files_to_free(self) -> bool:
-        """Whether the next write has to look after other files, too."""
+        """Whether the next write must also recycle or delete segment files."""
         segments = self._segments
         is_first_free = len(segments) > 1 and self._state is not None and segments[0].last < self._state.first
         return is_first_free or bool(self._surplus) or len(self._free) > self._free_max
 
     def _begin(self) -> None:
-        """Begins the next file. Its header is synced before anything else is written to it. Raises OSError."""
+        """Switches to a new or recycled segment, and syncs its header before any frame is written. Raises OSError."""
         assert self._state is not None
         before = self._segments[-1] if self._segments else None
         name = self._free.pop() if self._free else ""
@@ -335,44 +338,44 @@ class SegmentLog:
         self._end = self._zeroed = HEADER_BYTES
 
     def _room_for(self, end: int) -> int:
-        """The size to reserve for a file that is written up to `end`. The first file grows in small steps, because most
-        nodes never fill it."""
+        """Returns the size to preallocate for a segment that is written up to offset `end`. The first segment grows in
+        small steps, because most nodes never fill it."""
         return max(end, min(end + bounds.LOG_AHEAD_BYTES, self._segment_bytes))
 
     def _take_room(self, file: File, end: int) -> None:
         try:
             file.reserve(self._room_for(end))
         except OSError:
-            return  # The file may work without a reservation. If not, the write reports it.
+            return  # The write may succeed without preallocation. If not, it reports the error.
 
     def _keep(self, freed: Sequence[Segment]) -> None:
-        """Keeps files for later use. Until the next snapshot, the log will most likely need as many as were freed
-        now."""
+        """Retains freed segments for recycling. The log will probably need the same number again before the next
+        snapshot."""
         self._free_max = max(bounds.LOG_FREE_SEGMENTS_MIN, len(freed))
         for segment in freed:
             (self._surplus if segment.size_bytes > self._segment_bytes else self._free).append(segment.name)
 
     def _remove_one(self) -> None:
-        """Deletes one file with each write. Deleting all at once would delay the next writes
-        (`snapshots.Spares`). Raises OSError."""
+        """Deletes at most one surplus segment per write, because deleting them all at once would delay subsequent
+        writes (see `SnapshotRecycler`). Raises OSError."""
         if len(self._free) > self._free_max:
             self._surplus.append(self._free.pop(0))
         if self._surplus:
             self._folder.remove(self._surplus.pop())
 
-    # --- the rest
+    # --- disk usage and shutdown
 
     def size_bytes(self) -> int:
-        """The size of the files, with the space reserved for later writes."""
+        """Returns the total size of the log files, including preallocated space."""
         return self._folder.size_bytes()
 
     def spare_bytes(self) -> int:
-        """The space in the free files that later writes will use. LOG_FREE_SEGMENTS_MIN of them do not count, since one
-        may be small."""
+        """Returns the space in free segments that later writes can reuse. Excludes `LOG_FREE_SEGMENTS_MIN` segments,
+        because one of them may be small."""
         return max(0, len(self._free) - bounds.LOG_FREE_SEGMENTS_MIN) * self._segment_bytes
 
     def close(self) -> None:
-        """Everything that was persisted stays."""
+        """Closes the log files. All persisted data remains on disk."""
         if self._closed:
             return
         self._closed = True
@@ -382,7 +385,7 @@ class SegmentLog:
 
 
 def open_segments(path: Path, identity: Identity, snapshots: KnownSnapshots, *, create: bool = False) -> SegmentLog:
-    """Opens the log in this directory, or with `create` makes one in an empty directory. Raises OSError."""
+    """Opens the WAL in a directory or, with `create`, initializes one in an empty directory. Raises OSError."""
     log = SegmentLog(Folder(path), Mark(path / MARK, create=create), snapshots, identity)
     if create:
         try:
@@ -398,31 +401,32 @@ def damaged(log: Path, what: str) -> DataDirectoryError:
 
 
 def checked(first: int, last: int, hard: HardState, meta: SnapshotMeta) -> HardState:
-    """The hard state of a log that has the entries from `first` to `last`. Raises DamagedError when the log, its hard
-    state and its snapshot contradict each other."""
+    """Validates the hard state against the log bounds and the snapshot, and returns it with a commit index of at least
+    the snapshot index. Raises CorruptionError if they are inconsistent."""
     if not first - 1 <= meta.index <= last:
-        raise DamagedError(f"it holds {first} to {last}, its snapshot is of {meta.index}")
+        raise DamagedError(f"the log contains entries {first} to {last}, but its snapshot is at index {meta.index}")
     if hard.commit > last:
-        raise DamagedError(f"it ends at {last}, but {hard.commit} was committed")
-    # All entries that a snapshot replaced were committed, even if the last written commit index is lower. That also
-    # holds where an older snapshot has to be used.
+        raise DamagedError(f"the log ends at entry {last}, but the commit index is {hard.commit}")
+    # All entries covered by a snapshot are committed, even if the persisted commit index is lower. This also holds
+    # after falling back to an older snapshot.
     return hard._replace(commit=max(hard.commit, meta.index))
 
 
 def _check_terms(entries: Sequence[Entry], newest: int, snapshot: SnapshotMeta) -> None:
-    """Raises DamagedError if the terms of the entries are impossible, which only a bug could cause."""
+    """Raises CorruptionError if entry terms decrease, exceed the current term or conflict with the snapshot. Only a bug
+    can cause this."""
     term = 0
     for entry in entries:
         if not term <= entry.term <= newest:
-            raise DamagedError(f"entry {entry.index} says term {entry.term} after term {term}")
+            raise DamagedError(f"entry {entry.index} has invalid term {entry.term} (the previous entry has term {term})")
         term = entry.term
         if entry.index == snapshot.index and term != snapshot.term:
-            raise DamagedError(f"entry {entry.index} has term {term}, the snapshot of it {snapshot.term}")
+            raise DamagedError(f"entry {entry.index} has term {term}, but the snapshot at that index has term {snapshot.term}")
 
 
 def usable_snapshot(snapshots: KnownSnapshots, meta: SnapshotMeta, first: int, place: Path) -> SnapshotMeta:
-    """The snapshot that the log has recorded. If it is damaged, returns an older one up to which the log reaches back.
-    Raises DataDirectoryError if there is none, and OSError, StorageError if a snapshot cannot be read."""
+    """Returns the snapshot recorded in the log or, if it is corrupt, an older one for which the log has all later
+    entries. Raises DataDirectoryError if there is none, and OSError or StorageError on a read error."""
     if meta.index == 0:
         return meta
     problem = snapshots.problem(meta)
@@ -430,39 +434,42 @@ def usable_snapshot(snapshots: KnownSnapshots, meta: SnapshotMeta, first: int, p
         return meta
     for older in reversed(snapshots.list()):
         if first - 1 <= older.meta.index < meta.index and snapshots.problem(older.meta) is None:
-            _LOG.warning("%s; using the older snapshot of index %d and the log after it", problem, older.meta.index)
+            _LOG.warning("%s; recovering from the older snapshot at index %d and the log entries after it", problem, older.meta.index)
             return older.meta
     raise DataDirectoryError(f"damaged snapshot in {place}: {problem}; {ADVICE}")
 
 
 def _format_with(entry: Entry) -> int:
-    """The lowest data format that a log with this entry may have; 0: any. An entry that brings rules N needs format N +
-    2. So a version that does not know those rules refuses the log, and says why."""
+    """Returns the minimum data format of a log that contains the entry, or 0 if any format will do.
+
+    An entry that activates cluster version N requires format N + 2, so a release that does not support that cluster
+    version rejects the log with a clear error."""
     if entry.kind is not EntryKind.RULES:
         return 0
     return min(DATA_FORMAT, _FORMAT_BEFORE_RULES + int.from_bytes(entry.data))
 
 
 def _check_write(write: Write, first: int, last: int) -> tuple[int, int]:
-    """The log's bounds after `write`. Raises StorageError when it would leave a gap or touch what was compacted."""
+    """Returns the log's (first, last) index after `write`. Raises StorageError if the write would leave a gap or
+    overwrite compacted entries."""
     if write.snapshot is not None:
         if write.snapshot.index < first - 1:
-            raise StorageError(f"a snapshot of index {write.snapshot.index} is behind the log, which begins at {first}")
+            raise StorageError(f"the snapshot at index {write.snapshot.index} is older than the log, which starts at entry {first}")
         first, last = write.snapshot.index + 1, write.snapshot.index
     if write.entries:
         start = write.entries[0].index
         if not first <= start <= last + 1:
-            raise StorageError(f"entry {start} does not follow on a log of {first} to {last}")
+            raise StorageError(f"cannot append entry {start} to a log with entries {first} to {last}")
         for offset, entry in enumerate(write.entries):
             if entry.index != start + offset:
-                raise StorageError(f"entry {entry.index} comes where {start + offset} was due")
+                raise StorageError(f"log entries are not contiguous: got entry {entry.index}, expected {start + offset}")
         last = write.entries[-1].index
     return first, last
 
 
 def _check_compaction(snapshot: SnapshotMeta, keep_from: int, last: int) -> None:
-    """Raises StorageError for a compaction that would drop entries that no snapshot holds."""
+    """Raises StorageError if a compaction would discard entries that the snapshot does not cover."""
     if snapshot.index > last or not 1 <= keep_from <= snapshot.index + 1:
         raise StorageError(
-            f"cannot compact to {keep_from} behind a snapshot of index {snapshot.index}: the log ends at {last}"
+            f"cannot compact the log up to entry {keep_from} with a snapshot at index {snapshot.index}: the log ends at entry {last}"
         )

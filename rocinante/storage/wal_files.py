@@ -1,5 +1,5 @@
-"""The files of a log, which are written in place and synced, never renamed. A simulation replaces `File`, `Folder` and
-`Mark` by subclasses."""
+"""File access for the WAL. Log files are written in place and synced, never renamed. Simulations substitute subclasses
+of `SegmentFile`, `WalDirectory` and `HighWaterMark`."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ from rocinante.storage.leveldb_log_format import DamagedError
 from rocinante.storage.snapshots import directory_bytes, sync_directory
 
 _NO_SUCH_CALL: Final = {errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL}
-"""Errors of file systems that cannot reserve space in advance."""
+"""Errors returned by file systems that do not support preallocation."""
 
 
 class File:
-    """A file that is open for writing. Every method may raise OSError."""
+    """A WAL segment file that is open for writing. Every method may raise OSError."""
 
     def __init__(self, path: Path, *, create: bool) -> None:
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT | os.O_EXCL if create else 0)
         self.descriptor = os.open(path, flags, 0o600)
         self.size_bytes = os.fstat(self.descriptor).st_size
-        """The size of the file, with the space reserved for later writes."""
+        """File size, including preallocated space."""
 
     def reserve(self, size_bytes: int) -> None:
-        """Reserves space up to this size. Later syncs then need not wait for the file system to find some, or to record
-        that the file has grown."""
+        """Preallocates the file up to `size_bytes`, so that later syncs need not wait for block allocation or a file
+        size update."""
         if size_bytes <= self.size_bytes:
             return
         try:
@@ -47,7 +47,7 @@ class File:
         for piece in pieces:
             written = os.pwrite(self.descriptor, piece, at)
             at += written
-            while written < len(piece):  # most likely the disk is full; then the next call raises an error
+            while written < len(piece):  # short write, probably a full disk; the next write then raises the error
                 more = os.pwrite(self.descriptor, memoryview(piece)[written:], at)
                 written += more
                 at += more
@@ -57,15 +57,15 @@ class File:
         os.fdatasync(self.descriptor)
 
     def close(self) -> None:
-        # The file is hardly ever read again before the next start. Without this, the kernel would cache gigabytes of a
-        # large table's log, and take new memory for each page of it.
+        # The segment is rarely read again before the next startup. Without this hint, the kernel would cache gigabytes
+        # of log for a large table and allocate new memory for every page.
         with suppress(OSError):
             os.posix_fadvise(self.descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
         os.close(self.descriptor)
 
 
 class Folder:
-    """A directory of files. Every method may raise OSError, which names the file."""
+    """The directory that contains the WAL segments. Every method may raise an OSError that includes the file name."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -91,7 +91,7 @@ class Folder:
         (self.path / name).unlink(missing_ok=True)
 
     def sync(self) -> None:
-        """Makes new and removed file names durable."""
+        """Syncs the directory so that file creations and deletions are durable."""
         sync_directory(self.path)
 
     def size_bytes(self) -> int:
@@ -106,47 +106,47 @@ _CRC: Final = struct.Struct(">I")
 
 
 class Mark:
-    """The high-water mark: the number of acknowledged writes of the log, in a file beside it. Every method may raise
-    OSError.
+    """A file next to the WAL segments that stores the sequence number of the last acknowledged write. Every method may
+    raise OSError.
 
-    A start ignores a torn write at the end of the log. That is right if the write was never synced, and fatal if it
-    was. The log alone cannot tell the two apart when no later write follows. So after each synced write, its number is
-    written here, without a sync of its own. If the process is killed, the number survives in the page cache; after a
-    power cut, an older number may be there. Either way, every number found here was acknowledged, and the log must have
-    that write.
+    Recovery ignores a torn write at the end of the log. That is correct if the write was never synced, but loses data
+    if it was, and the log alone cannot distinguish the two cases unless a later write follows. So after each synced
+    write, its sequence number is written to this file without an additional sync. The number survives a process crash
+    in the page cache; after a power failure, the file may contain an older number. In both cases the stored number was
+    acknowledged, so the log must contain that write.
 
-        512 bytes per slot:  "ROCIMARK" | u64 sequence | u32 crc of both         big endian, two slots, used in turn
+        512 bytes per slot:  "ROCIMARK" | u64 sequence | u32 crc of both         big-endian, two alternating slots
 
-    The two slots lie a sector apart, so that a torn write can only lose the newer number."""
+    The slots are in different sectors, so a torn write can lose only the newer number."""
 
     def __init__(self, path: Path, *, create: bool) -> None:
         self._path = path
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT | os.O_EXCL if create else 0)
         self.descriptor = os.open(path, flags, 0o600)
         if create:
-            # The file is written and synced once in full. So later writes need no new block, and cannot fail on a full
+            # Write and sync the entire file once, so that later updates allocate no blocks and cannot fail on a full
             # disk.
             os.pwrite(self.descriptor, b"\0" * (2 * SLOT_BYTES), 0)
             self.advance(0)
             os.fsync(self.descriptor)
 
     def advance(self, sequence: int) -> None:
-        """Records that the write `sequence` is durable."""
+        """Records that the write with this sequence number is durable."""
         at, slot = self.slot(sequence)
         os.pwrite(self.descriptor, slot, at)
 
     def slot(self, sequence: int) -> tuple[int, bytes]:
-        """The place and the content of the slot for this write."""
+        """Returns the file offset and the encoded slot for a sequence number."""
         body = _BODY.pack(_MAGIC, sequence)
         return SLOT_BYTES * (sequence & 1), body + _CRC.pack(crc32(body))
 
     def read(self) -> int:
-        """The last acknowledged number that is known here. Raises DamagedError if both slots are damaged, or if the
-        file has another length than at its creation."""
+        """Returns the highest acknowledged sequence number in the file. Raises CorruptionError if both slots are
+        corrupt or the file size has changed."""
         size = os.fstat(self.descriptor).st_size
         if size != 2 * SLOT_BYTES:
-            # The file was synced in full when it was made, so a power cut cannot make it shorter.
-            raise DamagedError(f"the high-water mark has {size} bytes, not {2 * SLOT_BYTES}")
+            # The entire file was synced at creation, so a power failure cannot truncate it.
+            raise DamagedError(f"the high-water mark file has {size} bytes, expected {2 * SLOT_BYTES}")
         found = []
         for slot in range(2):
             try:
@@ -158,7 +158,7 @@ class Mark:
             if magic == _MAGIC and crc == crc32(content[: _BODY.size]):
                 found.append(sequence)
         if not found:
-            raise DamagedError("the high-water mark is damaged")
+            raise DamagedError("the high-water mark file is corrupt")
         return int(max(found))
 
     def close(self) -> None:
@@ -166,20 +166,22 @@ class Mark:
 
 
 _LEFT_OUT: Final = shutil.ignore_patterns(LOCK, "LOG", "LOG.old", "monitoring", "lost+found", f"{ASIDE_PREFIX}*")
-"""Each open makes these files anew, or does not need them."""
+"""Files omitted from a shadow directory, because opening it recreates them or does not need them."""
 
 
 @contextmanager
 def linked(directory: Path, place: Path) -> Iterator[None]:
-    """Makes the directory `place`, in which everything can be opened as in `directory`, and removes it at the end.
-    Until then, no node can use `directory`. Raises OSError, and DirectoryUnavailableError if a node uses it.
+    """Context manager that creates a temporary, writable shadow of a data directory at `shadow_path`.
 
-    Opening a log or a store of LevelDB writes there: new files, the end of the log, marks. These would belong to the
-    caller, and a disk may allow no writes at all. So `place` has links to the files. LevelDB never changes a file that
-    exists. The log does, so it gets copies of the files that it writes to."""
+    No node can use `directory` until the block exits. Raises DirectoryUnavailableError if a node is using it, or
+    OSError.
+
+    Opening a WAL or a LevelDB store writes new files, the tail of the log and marks. These would be owned by the
+    caller, and the disk may be read-only, so the shadow consists of symlinks to the original files. LevelDB never
+    modifies existing files. The WAL does, so it gets copies of the files that it writes."""
     with unused(directory):
         try:
-            shutil.rmtree(place, ignore_errors=True)  # left by a process that was killed
+            shutil.rmtree(place, ignore_errors=True)  # left over from a killed process
             shutil.copytree(directory.resolve(), place, ignore=_LEFT_OUT, copy_function=_link)
             yield
         finally:
@@ -194,7 +196,7 @@ def _link(file: str, link: str) -> None:
 
 
 def make_own(path: Path) -> None:
-    """Replaces a link to a file by a copy of the file, before somebody writes to it. Raises OSError."""
+    """Replaces a symlink with a copy of its target, so that writes do not modify the original. Raises OSError."""
     if path.is_symlink():
         target = path.resolve()
         path.unlink()

@@ -1,25 +1,25 @@
-"""The format of a segment of the log, byte by byte. Pure; big endian.
+"""On-disk format of a WAL segment. Performs no I/O. Integers are big-endian.
 
-    4096 bytes      the header: the part of the log that the file holds in this use
-    frames          one for each write, one after the other
-    the rest        leftovers of an interrupted write or of an earlier use of the file, or nothing
+    4096 bytes      header: identifies the part of the log that the file currently stores
+    frames          one per write, stored consecutively
+    remainder       may contain stale data from a torn write or from before the file was recycled
 
-    header = u32 crc | "ROCISEGM" | u32 format | u64 number | u64 use | u64 sequence | u16 length | identity | zeros
-    frame  = u32 crc | "FRAM" | u64 use | u64 sequence | u64 length | u32 crc of the body | body
+    header = u32 crc | "ROCISEGM" | u32 format | u64 number | u64 salt | u64 sequence | u16 length | identity | zeros
+    frame  = u32 crc | "FRAM" | u64 salt | u64 sequence | u64 length | u32 crc of the body | body
     body   = u32 format | u64 oldest | u64 first | u64 last | u64 term | u64 vote | u64 commit
-             | u32 length | snapshot metadata | u32 count | count x (u64 term | u8 kind | u64 length) | data of each
+             | u32 length | snapshot metadata | u32 count | count x (u64 term | u8 kind | u64 length) | payloads
 
-`identity` and the snapshot's metadata are those of leveldb_log_format.py. Each crc is zlib's CRC-32 of the bytes after it. That of
-a frame covers the 32 bytes up to the body's own crc.
+leveldb_log_format.py defines the identity and the snapshot metadata. Each crc is zlib's CRC-32 of the bytes that follow
+it. A frame's first crc covers only the next 32 bytes, up to and including the body's crc.
 
-- `number` counts the segments, `sequence` the writes of the log. A header has the sequence of the segment's first
-  write.
-- `use` is drawn at random each time a file is used again, so that no frame of an earlier use is taken for a new one.
-- A frame has the whole state of the log after this write, except the entries. The log must have the entries `first` to
-  `last`; `oldest` is the first segment that still holds any of them. So the last frame tells a start what it has to
-  find, and an old segment can be dropped without copying anything.
-- The entries of a frame are the last `count` entries of the log. They replace all earlier ones with the same index or a
-  higher one.
+- `number` counts segments, and `sequence` counts writes to the log. A header stores the sequence number of the
+  segment's first write.
+- `salt` is chosen at random whenever a file is recycled, so that stale frames are never mistaken for new ones.
+- Each frame stores the complete log state after its write, apart from earlier entries. The log must contain entries
+  `first` to `last`, and `oldest` is the first segment that contains any of them. The last frame therefore defines what
+  recovery must find, and old segments can be dropped without copying data.
+- A frame's entries are the last `count` entries of the log. They replace all earlier entries with the same or a higher
+  index.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ _BODY_AT: Final = _CRC.size + _FRAME.size
 
 
 class Header(NamedTuple):
-    """The part of the log that a file holds, and the log's owner."""
+    """Header of a WAL segment: its position in the log and the identity of the node that owns it."""
 
     format: int
     number: int
@@ -60,7 +60,7 @@ class Header(NamedTuple):
 
 
 class State(NamedTuple):
-    """The state of the log after a write, without its entries."""
+    """State of the log after a write, excluding the entries."""
 
     format: int
     oldest: int = 1
@@ -71,7 +71,7 @@ class State(NamedTuple):
 
 
 class Frame(NamedTuple):
-    """An intact frame."""
+    """A decoded WAL frame whose checksums are valid."""
 
     state: State
     entry_count: int
@@ -86,24 +86,24 @@ def encode_header(header: Header) -> bytes:
 
 
 def decode_header(content: bytes) -> Header:
-    """Raises DamagedError if the file is damaged, or was not used yet."""
+    """Decodes a segment header. Raises CorruptionError if the header is corrupt or has not been written yet."""
     if len(content) < HEADER_BYTES:
-        raise DamagedError(f"a header of {len(content)} bytes")
+        raise DamagedError(f"the segment header is truncated to {len(content)} bytes")
     magic, form, number, use, sequence, length = _HEADER.unpack_from(content, _CRC.size)
     at = _CRC.size + _HEADER.size
     if magic != _MAGIC or _CRC.unpack_from(content)[0] != crc32(content[_CRC.size : at + length]):
-        raise DamagedError("its header is damaged")
+        raise DamagedError("the segment header is corrupt")
     return Header(form, number, use, sequence, decode_identity(content[at : at + length]))
 
 
 def frame_bytes(meta: bytes, entries: Sequence[Entry]) -> int:
-    """The size of a frame with these entries."""
+    """Returns the encoded size of a frame that contains the entries."""
     fixed = _BODY_AT + _STATE.size + len(meta) + _COUNT.size
     return fixed + _ENTRY.size * len(entries) + sum([len(entry.data) for entry in entries])
 
 
 def encode_frame(use: int, sequence: int, state: State, meta: bytes, entries: tuple[Entry, ...]) -> list[bytes]:
-    """Encodes a frame in several pieces, so that large data is not copied. `meta` is the encoded snapshot of
+    """Encodes a frame as a list of buffers, to avoid copying large payloads. `meta` is the encoded snapshot metadata of
     `state`."""
     if (whole := native.compiled.encode_frame(use, sequence, state, meta, entries)) is not None:
         return [whole]
@@ -127,7 +127,7 @@ def encode_frame(use: int, sequence: int, state: State, meta: bytes, entries: tu
 
 
 def _joined(pieces: Sequence[bytes]) -> Iterator[bytes]:
-    """Joins small pieces. A system call for each would cost more than the copy."""
+    """Coalesces adjacent small buffers, because copying them is cheaper than one system call each."""
     held: list[bytes] = []
     for piece in pieces:
         if len(piece) < bounds.LOG_PIECE_BYTES:
@@ -142,8 +142,8 @@ def _joined(pieces: Sequence[bytes]) -> Iterator[bytes]:
 
 
 def frame_at(content: bytes, at: int, use: int, sequence: int) -> Frame | None:
-    """The frame of this write; None if it is missing or incomplete. Raises DamagedError if its checksum is right but
-    the content cannot be read."""
+    """Decodes the frame at `offset` with the expected salt and sequence number. Returns None if it is missing or torn.
+    Raises CorruptionError if its checksum is valid but its content is malformed."""
     found = _begun(content, at)
     if found is None or found[:2] != (use, sequence):
         return None
@@ -156,17 +156,17 @@ def frame_at(content: bytes, at: int, use: int, sequence: int) -> Frame | None:
         meta_at = body + _STATE.size
         (count,) = _COUNT.unpack_from(content, meta_at + meta_bytes)
     except struct.error:
-        raise DamagedError(f"write {sequence} is cut short") from None
+        raise DamagedError(f"the frame of write {sequence} is truncated") from None
     meta = decode_meta(content[meta_at : meta_at + meta_bytes])
     entries_at = meta_at + meta_bytes + _COUNT.size
     if not 1 <= first <= last + 1 or count > last or entries_at + count * _ENTRY.size > end:
-        raise DamagedError(f"write {sequence} has impossible bounds: {first} to {last}, {count} of them in it")
+        raise DamagedError(f"write {sequence} has invalid log bounds: entries {first} to {last}, with {count} entries in the frame")
     state = State(form, oldest, first, last, HardState(term, vote, commit), meta)
     return Frame(state, count, entries_at, end)
 
 
 def _begun(content: bytes, at: int) -> tuple[int, int, int, int] | None:
-    """Returns (use, sequence, length, crc) of the frame that begins there, or None."""
+    """Returns (salt, sequence, length, crc) from the frame header at `offset`, or None if there is no valid header."""
     if at + _BODY_AT > len(content):
         return None
     magic, use, sequence, length, crc = _FRAME.unpack_from(content, at + _CRC.size)
@@ -176,22 +176,22 @@ def _begun(content: bytes, at: int) -> tuple[int, int, int, int] | None:
 
 
 def entries_of(content: bytes, frame: Frame) -> Iterator[Entry]:
-    """The entries of a frame. Raises DamagedError."""
+    """Yields the log entries in a frame. Raises CorruptionError."""
     at = frame.entries_at + frame.entry_count * _ENTRY.size
     table = memoryview(content)[frame.entries_at : at]
     for index, (term, kind, length) in enumerate(_ENTRY.iter_unpack(table), frame.state.last - frame.entry_count + 1):
         if kind not in _KINDS:
-            raise DamagedError(f"entry {index} is of the unknown kind {kind}")
+            raise DamagedError(f"entry {index} has unknown kind {kind}")
         end = at + length
         if end > frame.end:
-            raise DamagedError(f"entry {index} is cut short")
+            raise DamagedError(f"entry {index} is truncated")
         yield Entry(index, term, _KINDS[kind], content[at:end])
         at = end
 
 
 def begun_behind(content: bytes, at: int, sequence: int, use: int | None = None) -> int | None:
-    """Looks after `at` for the beginning of a write with this sequence or a later one, made in this `use` of the file
-    (None: in any). Returns its sequence, or None."""
+    """Searches after `offset` for a frame header with a sequence number of at least `sequence`. Returns that number, or
+    None. If `salt` is set, only frames with that salt match."""
     wanted = _FRAME_MAGIC + (b"" if use is None else _USE.pack(use))
     found = content.find(wanted, at + _CRC.size + 1)
     while found >= 0:

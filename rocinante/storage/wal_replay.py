@@ -1,11 +1,11 @@
-"""Reads the segments of a log at a start. It finds everything that was acknowledged, or raises DamagedError.
+"""WAL recovery: replays the segments at startup and returns every acknowledged write, or raises CorruptionError.
 
-A write begins only when the one before is synced. So at most one write is incomplete, the last one. It was never
-acknowledged, and is ignored. Any other incomplete write is damage: either a later write follows it, or the mark
-(`files.Mark`) says that it was acknowledged.
+A write starts only after the previous one is synced, so only the last write can be torn. That write was never
+acknowledged and is ignored. An incomplete write is corruption if a later write follows it or if the `HighWaterMark`
+shows that it was acknowledged.
 
-The process keeps only the last entries in memory. `Runs` knows where the others are in the files. They are read from
-there when a follower that was away needs them, or when a start applies them."""
+Only the most recent entries are kept in memory. `ExtentIndex` locates the others in the segments, so that they can be
+read for a lagging follower or applied at startup."""
 
 from __future__ import annotations
 
@@ -32,17 +32,18 @@ _first_of = attrgetter("first")
 
 @dataclass(slots=True)
 class Segment:
-    """A file that holds a part of the log."""
+    """A segment file that stores part of the WAL."""
 
     name: str
     header: Header
     last: int = 0
-    """The last entry that counts in this segment and in those before it."""
+    """Index of the last entry in this or an earlier segment that has not been overwritten."""
     size_bytes: int = 0
 
 
 def note_entries(segments: deque[Segment], start: int, last: int) -> None:
-    """The last segment now has the entries from `start` to `last`. They replace those in the earlier segments."""
+    """Records that the last segment now contains entries `start` to `last`, which supersede those in earlier
+    segments."""
     current = segments.pop()
     for segment in reversed(segments):
         if segment.last < start:
@@ -54,31 +55,32 @@ def note_entries(segments: deque[Segment], start: int, last: int) -> None:
 
 @dataclass(slots=True)
 class Run:
-    """A stretch of one file, about `bounds.LOG_RUN_BYTES` long, whose entries follow each other."""
+    """A byte range of a segment, about `bounds.LOG_EXTENT_BYTES` long, that contains consecutive entries."""
 
     first: int
     last: int
-    """The last entry that counts. Later entries in this part of the file were replaced."""
+    """Index of the last valid entry. Any later entries in this extent have been superseded."""
     name: str
-    """The name of the file."""
+    """File name of the segment."""
     use: int
     sequence: int
-    """The sequence of the run's first write."""
+    """Sequence number of the first write in the extent."""
     at: int
     end: int
     clipped: bool = False
 
 
 class Runs:
-    """The runs of a log. The thread that writes the log adds them; any thread may read."""
+    """Maps log indexes to extents in the WAL segments. The thread that writes the log updates it, and any thread may
+    read."""
 
     def __init__(self) -> None:
         self._runs: list[Run] = []
         self._lock = Lock()
 
     def note(self, segment: Segment, sequence: int, span: tuple[int, int], entries: tuple[int, int]) -> None:
-        """Records a write that takes these bytes of a file (`span`), with its first and last entry. It may have no
-        entries."""
+        """Adds a write to the index, given its byte range in the segment (`span`) and its first and last entry index.
+        Ignores a write without entries."""
         (at, end), (first, last) = span, entries
         if first > last:
             return
@@ -102,7 +104,7 @@ class Runs:
                 current.last, current.end = last, end
 
     def forget(self, first: int) -> None:
-        """Drops the runs that end before this entry."""
+        """Removes the extents that end before entry `first`."""
         with self._lock:
             runs = self._runs
             drop = 0
@@ -111,13 +113,13 @@ class Runs:
             del runs[:drop]
 
     def read(self, folder: Folder, first: int, last: int) -> list[Entry]:
-        """Reads the entries from `first` to `last`, both included. Raises StorageError."""
+        """Reads the entries `first` to `last` inclusive from disk. Raises StorageError."""
         found: list[Entry] = []
         while first <= last:
             run = self._of(first)
             wanted = [entry for entry in _entries(folder, run) if first <= entry.index <= min(last, run.last)]
             if [entry.index for entry in wanted] != list(range(first, min(last, run.last) + 1)):
-                raise StorageError(f"{run.name} in {folder.path} does not hold entry {first} any more: it is damaged")
+                raise StorageError(f"cannot read entry {first}: WAL segment {run.name} in {folder.path} is corrupt")
             found += wanted
             first = run.last + 1
         return found
@@ -126,12 +128,12 @@ class Runs:
         with self._lock:
             place = bisect_right(self._runs, index, key=_first_of) - 1
             if place < 0 or self._runs[place].last < index:
-                raise StorageError(f"entry {index} is not in the log any more")
+                raise StorageError(f"entry {index} is no longer in the log")
             return replace(self._runs[place])
 
 
 def _entries(folder: Folder, run: Run) -> list[Entry]:
-    """All entries in the intact part of a run."""
+    """Reads the entries of an extent up to the first corrupt frame."""
     try:
         content = folder.read(run.name, run.end - run.at, run.at)
     except OSError as error:
@@ -143,33 +145,34 @@ def _entries(folder: Folder, run: Run) -> list[Entry]:
             found += wal_format.entries_of(content, frame)
             at, sequence = frame.end, sequence + 1
     except DamagedError:
-        pass  # `read` reports the missing entry
+        pass  # `ExtentIndex.read` reports the missing entry
     return found
 
 
 @dataclass(slots=True)
 class Replayed:
-    """The content of the log, and the place for the next write."""
+    """Result of WAL replay: the recovered log and the position of the next write."""
 
     state: State
     sequence: int
-    """The number of writes so far."""
+    """Sequence number of the last write, which equals the number of writes."""
     segments: deque[Segment]
-    """The segments that are needed, the oldest first. The log is written to the last one."""
+    """Segments that are still needed, oldest first. The last one is the active segment."""
     free: list[str]
-    """The files that are free to be used again."""
+    """Names of the segment files that can be recycled."""
     end: int = HEADER_BYTES
-    """The end of the last write in the last segment."""
+    """End offset of the last write in the active segment."""
     last_write: bytes = b""
-    """The bytes of the last write in the last segment; those of its header if it has no write yet."""
+    """Bytes of the last write in the active segment, or of its header if it contains no frames."""
     entries: list[Entry] = field(default_factory=list)
-    """The entries from `state.first` on."""
+    """Log entries from `state.first` onward."""
     runs: Runs = field(default_factory=Runs)
-    """The places of the entries in the files."""
+    """Locations of the entries in the segment files."""
 
 
 def headers(folder: Folder) -> tuple[dict[str, Header], list[str]]:
-    """The header of each file by its name, and the files whose header is not whole. Raises DamagedError, OSError."""
+    """Returns the segment headers by file name, and the names of files with an invalid header. Raises CorruptionError
+    or OSError."""
     found: dict[str, Header] = {}
     others = []
     for name in folder.names():
@@ -179,32 +182,32 @@ def headers(folder: Folder) -> tuple[dict[str, Header], list[str]]:
             except DamagedError:
                 others.append(name)
     if not found:
-        raise DamagedError("there is no segment in it")
+        raise DamagedError("no valid WAL segment found")
     return found, others
 
 
 def replay(
     folder: Folder, check: Callable[[int, Identity], None], progress: Progress, held_bytes: int | None = None
 ) -> Replayed:
-    """Reads everything that is needed. It calls `check` with the format and the owner of each part before it decodes
-    that part. The data of committed entries stays on the disk, except for about the last `held_bytes`.
+    """Replays all needed WAL segments and returns the recovered log.
 
-    Raises DamagedError, OSError, and the errors of `check`.
-    """
+    Calls `check` with the data format and identity of each part before decoding it. Of the committed entries, only the
+    last `entry_cache_bytes` or so of payload stay in memory. Raises CorruptionError, OSError and any error from
+    `check`."""
     found, torn = headers(folder)
     by_number = {header.number: Segment(name, header) for name, header in found.items()}
     if len(by_number) < len(found):
-        raise DamagedError("two of its files say that they are the same segment")
+        raise DamagedError("two WAL files have the same segment number")
     newest = max(by_number)
     state = _last_state(folder, by_number, newest, check)
     needed = deque(by_number[number] for number in range(state.oldest, newest + 1) if number in by_number)
     if len(needed) != newest + 1 - state.oldest:
-        raise DamagedError(f"of its segments {state.oldest} to {newest} one is missing, or its header is damaged")
+        raise DamagedError(f"one of the WAL segments {state.oldest} to {newest} is missing or has a corrupt header")
     reading = _Reading(state, progress, held_bytes)
     sequence, at, content, last_at = needed[0].header.sequence, 0, b"", 0
     for segment in needed:
         if segment.header.sequence != sequence:
-            raise DamagedError(f"write {sequence} is damaged or missing, and {segment.name} goes on behind it")
+            raise DamagedError(f"write {sequence} is corrupt or missing, but the log continues in segment {segment.name}")
         content = folder.read(segment.name)
         segment.size_bytes = len(content)
         at, last_at = HEADER_BYTES, 0
@@ -216,7 +219,7 @@ def replay(
     for name in torn:
         later = later or wal_format.begun_behind(folder.read(name), 0, sequence)
     if later is not None:
-        raise DamagedError(f"write {sequence} is damaged or missing, and write {later} is there")
+        raise DamagedError(f"write {sequence} is corrupt or missing, but the later write {later} exists")
     used = {segment.name for segment in needed}
     free = [name for name in [*found, *torn] if name not in used]
     end = reading.finish()
@@ -226,12 +229,13 @@ def replay(
 def _last_state(
     folder: Folder, by_number: dict[int, Segment], newest: int, check: Callable[[int, Identity], None]
 ) -> State:
-    """The state after the last write. The newest segment may have no write yet; then the one before has it."""
+    """Returns the log state after the last write, which is in the previous segment if the newest one has no frames
+    yet."""
     for number in (newest, newest - 1):
         if number == 0:
             break
         if number not in by_number:
-            raise DamagedError(f"its segment {number} is missing, or the header is damaged")
+            raise DamagedError(f"WAL segment {number} is missing or has a corrupt header")
         header = by_number[number].header
         check(header.format, header.identity)
         content = folder.read(by_number[number].name)
@@ -242,12 +246,12 @@ def _last_state(
         if state is not None:
             return state
     if newest > 1:
-        raise DamagedError(f"its segments {newest - 1} and {newest} hold no write that is whole")
+        raise DamagedError(f"WAL segments {newest - 1} and {newest} contain no complete write")
     return State(by_number[1].header.format)
 
 
 class _Reading:
-    """Takes the writes in order. `entries` are the log's entries after them."""
+    """Applies WAL frames in order and accumulates the resulting log in `entries`."""
 
     def __init__(self, end: State, progress: Progress, held_bytes: int | None) -> None:
         self._state = State(end.format)
@@ -255,14 +259,14 @@ class _Reading:
         self._total = end.last - end.first + 1
         self._progress = progress
         self._start = 0
-        """The index of the first one of `entries`."""
+        """Log index of the first item in `entries`."""
         self._segments: deque[Segment] = deque()
         self.entries: list[Entry] = []
         self.runs = Runs()
         self._committed = end.hard.commit
         self._held_bytes_max = held_bytes
         self._held: deque[Entry] = deque()
-        """The entries whose data is in memory."""
+        """Entries whose payload is in memory."""
         self._held_bytes = 0
         progress(0, self._total)
 
@@ -272,15 +276,15 @@ class _Reading:
         self._segments.append(segment)
 
     def take(self, content: bytes, frame: Frame, at: int, sequence: int) -> None:
-        """Applies the next write, whose frame begins at `at`."""
+        """Applies the next frame, which starts at `offset`."""
         state = frame.state
         start = state.last - frame.entry_count + 1
         kept = start - self._start
         if self._start and 0 <= kept <= len(self.entries):
             del self.entries[kept:]
         elif self._start and kept > 0 and start > state.first:
-            raise DamagedError(f"entry {start} where {self._start + len(self.entries)} was due")
-        else:  # the first write, or the log begins after a snapshot now
+            raise DamagedError(f"gap in the log: found entry {start}, expected entry {self._start + len(self.entries)}")
+        else:  # this is the first write, or the log restarts after a snapshot
             self.entries = []
             self._start = start
         while self._held and self._held[-1].index >= start:
@@ -295,7 +299,8 @@ class _Reading:
         self._state = state
 
     def _hold(self, entry: Entry) -> None:
-        """Keeps only the data of the last entries in memory."""
+        """Adds an entry to the cache and evicts the payloads of the oldest committed entries if the cache is over its
+        limit."""
         if self._held_bytes_max is None:
             return
         self._held.append(entry)
@@ -304,17 +309,17 @@ class _Reading:
             oldest = self._held.popleft()
             self._held_bytes -= len(oldest.data)
             place = oldest.index - self._start
-            if place >= 0:  # otherwise the log begins after this entry now
+            if place >= 0:  # otherwise the entry precedes the current start of the log
                 self.entries[place] = oldest.left()
 
     def finish(self) -> State:
-        """The last state. Raises DamagedError when entries are missing."""
+        """Completes the replay and returns the final log state. Raises CorruptionError if entries are missing."""
         state = self._state
         if self._start > state.first and self._total:
-            raise DamagedError(f"it begins at entry {self._start}, not at {state.first}")
+            raise DamagedError(f"the log starts at entry {self._start}, expected {state.first}")
         del self.entries[: max(state.first - self._start, 0)]
         self.runs.forget(state.first)
         if self._start and len(self.entries) != self._total:
-            raise DamagedError(f"it holds {len(self.entries)} entries from {state.first} on, not {self._total}")
+            raise DamagedError(f"the log contains {len(self.entries)} entries starting at index {state.first}, expected {self._total}")
         self._progress(self._total, self._total)
         return state

@@ -1,10 +1,9 @@
-"""Surveys many flows at a time: it counts them by TCP state and backend, finds the first ones by a figure, or draws a
-sample. Only the results become objects.
+"""Vectorized aggregation over flow tables: counts by TCP state and backend, top-N queries and sampling. Python objects
+are created only for the results.
 
-A sample costs the same for a million flows and for ten million. A table is divided into stretches of equal length, and
-one row is drawn from each. It is always the same row, so that two samples can be compared. Its place in the stretch
-looks random. So a pattern that repeats in the table, such as backends that take turns, does not distort the sample.
-"""
+Sampling costs the same for one million flows as for ten million. A table is divided into strata of equal length, and
+one row is selected from each. The selection is deterministic, so two samples can be compared. The offset within each
+stratum is pseudorandom, so a periodic pattern in the table, such as round-robin backends, does not bias the sample."""
 
 from __future__ import annotations
 
@@ -35,12 +34,13 @@ _PORT_BITS: Final = 16
 
 
 ORDERS: Final = ("bytes", "packets", "updated", "expires")
-"""The possible orders of flows: most bytes or packets in both directions, latest update, nearest deadline."""
+"""Sort orders for top-N queries: most bytes or packets (both directions combined), latest update, or earliest
+deadline."""
 
 
 class Group(NamedTuple):
-    """Flows with the same TCP state and backend. `address` is empty if they have no backend, or one that has only a
-    name."""
+    """Grouping key for flows: TCP state and backend. `address` is empty if the flows have no backend or the backend has
+    only a name."""
 
     tcp_state: int
     name: bytes
@@ -49,7 +49,8 @@ class Group(NamedTuple):
 
 
 def grouped(found: Counter[Group], *, by_backend: bool, by_tcp_state: bool) -> Counter[Group]:
-    """Merges groups. The fields that are not requested become empty. Without either, there are no groups."""
+    """Re-aggregates flow counts by the requested fields and clears the other fields. Returns no groups if neither field
+    is requested."""
     groups: Counter[Group] = Counter()
     for (state, name, address, port), count in found.items() if by_backend or by_tcp_state else ():
         backend = (name, plain_address(address), port) if by_backend else (b"", b"", 0)
@@ -58,7 +59,8 @@ def grouped(found: Counter[Group], *, by_backend: bool, by_tcp_state: bool) -> C
 
 
 def tally(tables: FlowTables, place: Rows, asked: FlowFilter, now_ms: int) -> Counter[Group]:
-    """The number of matching flows in these rows, by group. The caller holds the machine's lock."""
+    """Counts the matching flows in a row range by TCP state and backend. The caller must hold the state machine's
+    lock."""
     store = tables.store(place.origin, place.key_bytes)
     if store is None:
         return Counter()
@@ -73,14 +75,16 @@ def tally(tables: FlowTables, place: Rows, asked: FlowFilter, now_ms: int) -> Co
 
 
 def count(tables: FlowTables, place: Rows, asked: FlowFilter, now_ms: int) -> int:
-    """The number of matching flows in these rows. The caller holds the machine's lock."""
+    """Counts the matching flows in a row range. The caller must hold the state machine's lock."""
     store = tables.store(place.origin, place.key_bytes)
     return 0 if store is None else len(_rows(tables, store, place, asked, now_ms))
 
 
 def _rows(tables: FlowTables, store: RowStore, place: Rows, asked: FlowFilter, now_ms: int) -> I64:
-    """Finds the matching rows. As in a list, a record is left out if a linked origin has replaced it, unless the filter
-    names an origin. `now_ms` 0 includes replaced and expired records."""
+    """Returns the rows in a range that match the filter.
+
+    As in a listing, records superseded by a linked origin are omitted unless the filter specifies an origin. If
+    `now_ms` is 0, superseded and expired records are included."""
     rows = matching(store, place.first, place.stop, asked, tables.links.now_ms(place.origin, now_ms))
     if asked.origin or not (now_ms and tables.links.imports and tables.duplicates and tables.duplicates.count):
         return rows
@@ -93,7 +97,8 @@ def _rows(tables: FlowTables, store: RowStore, place: Rows, asked: FlowFilter, n
 
 
 class Ranked(NamedTuple):
-    """A flow's place in an order. The flow itself is read once it is known which ones come first."""
+    """A candidate in a top-N query: a flow's sort value, origin and key. The record is read only once the final top N
+    are known."""
 
     figure: float
     origin: str
@@ -103,8 +108,8 @@ class Ranked(NamedTuple):
 def ranked(
     tables: FlowTables, place: Rows, asked: FlowFilter, now_ms: int, order: str, *, above: float, most: int
 ) -> list[Ranked]:
-    """The first `most` of the matching flows in these rows, among those whose figure is greater than `above`. The
-    caller holds the machine's lock."""
+    """Returns the `limit` matching flows in a row range with the highest sort values above `threshold`. The caller must
+    hold the state machine's lock."""
     store = tables.store(place.origin, place.key_bytes)
     if store is None:
         return []
@@ -133,7 +138,7 @@ def _group(value: bytes) -> Group:
 
 
 def _of_slots(store: RowStore, rows: I64) -> Counter[Group]:
-    """Counts the groups of flows whose values fit their slots. The fields of a group are packed into one number (IPv4)
+    """Counts flows with inline values by TCP state and backend. The grouping fields are packed into one integer (IPv4)
     or three, which are sorted together."""
     slots: Raw = store.slots[rows]
     value = values_of(slots)
@@ -167,29 +172,29 @@ def _wide(high: int, low: int, rest: int) -> Group:
 
 
 PIECE_ROWS: Final = 2_048
-"""The stretches of one piece. It is drawn in about a millisecond, also from a table that is in no cache."""
+"""Number of strata sampled per chunk. A chunk takes about a millisecond, even if the table is not in the CPU cache."""
 _MIX: Final = np.uint64(0x9E37_79B9_7F4A_7C15)
 
 
 class Drawn(NamedTuple):
-    """Drawn flows of one origin whose keys have the same length."""
+    """Sampled flows that have the same origin and key length."""
 
     origin: str
     rows: I64
-    """The rows of the flows in their table."""
+    """Row numbers of the sampled flows in their store."""
     keys: Raw
     slots: Raw
     values: Mapping[int, bytes]
-    """The values that do not fit their slot, by the flow's position in this sample."""
+    """Values too large for their slot, keyed by the flow's position in this sample."""
 
 
 def stretch(tables: FlowTables, most: int) -> int:
-    """The length of the stretches, so that at most `most` rows are drawn."""
+    """Returns the number of rows per stratum that limits the sample to `size_max` rows."""
     return max(1, -(-tables.rows_used("") // most))
 
 
 def places(tables: FlowTables, length: int) -> list[tuple[str, int, int, int]]:
-    """The pieces of the sample: (origin, length of the keys, first stretch, stretch after the last)."""
+    """Splits a sample into chunks and returns (origin, key length, first stratum, exclusive last stratum) for each."""
     return [
         (origin, key_bytes, first, min(first + PIECE_ROWS, -(-store.used // length)))
         for origin, table in tables.tables.items()
@@ -199,7 +204,8 @@ def places(tables: FlowTables, length: int) -> list[tuple[str, int, int, int]]:
 
 
 def draw(tables: FlowTables, place: tuple[str, int, int, int], length: int, now_ms: int) -> Drawn | None:
-    """The drawn flows of a piece. None: the table has gone meanwhile. The caller holds the machine's lock."""
+    """Returns the sampled flows of one chunk, or None if its store has been deleted. The caller must hold the state
+    machine's lock."""
     origin, key_bytes, first, stop = place
     store = tables.store(origin, key_bytes)
     if store is None:

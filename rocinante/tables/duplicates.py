@@ -1,9 +1,8 @@
-"""Counts the records of flows that another origin has too.
+"""Counting of flows that have records under more than one origin.
 
-A flow that moves to another datacenter has a record under both origins. It counts only once against `flows.max`, so
-that a datacenter needs no extra capacity to continue the flows of a lost one. The count is derived from the tables, and
-is not a part of snapshots.
-"""
+A flow that moves to another datacenter has a record under both origins. It counts only once toward `flows.max`, so a
+datacenter needs no extra capacity to take over the flows of a failed one. The count is derived from the tables and is
+not stored in snapshots."""
 
 from __future__ import annotations
 
@@ -19,10 +18,11 @@ from rocinante.tables.rows import Raw, RowStore
 
 
 class Duplicates:
+    """Tracks the number of flow records that duplicate a record of another origin."""
     def __init__(self, stores: Sequence[RowStore] = ()) -> None:
         """Counts the duplicates in the stores of all origins."""
         self.by_width = dict.fromkeys(SLOT_BYTES, 0)
-        """The length of the keys → the records beyond the first one of each flow."""
+        """Number of duplicate records (all but one per flow), by key length."""
         largest_first = sorted(stores, key=lambda store: -store.live)
         for number, store in enumerate(largest_first[1:], 1):
             for first in range(0, store.used, limits.FLOW_BATCH_RECORDS_MAX):
@@ -34,14 +34,16 @@ class Duplicates:
         return sum(self.by_width.values())
 
     def add(self, keys: Raw, store: RowStore | None, stores: Sequence[RowStore]) -> None:
-        """Counts keys that are about to be written into `store`, which may not exist yet."""
+        """Updates the duplicate count for keys that are about to be written to `store`, which is None if it does not
+        exist yet."""
         shared = keys[are_held((other for other in stores if other is not store), keys)]
         if shared.size and store is not None:
             shared = shared[~are_held([store], shared)]
         self.by_width[keys.dtype.itemsize] += len(set(shared.tolist()))
 
     def remove(self, store: RowStore, rows: I64, stores: Sequence[RowStore]) -> I64:
-        """Counts flows that are about to be removed from `store`. Returns the rows that were duplicates."""
+        """Updates the duplicate count for rows that are about to be removed from `store`. Returns the rows that were
+        duplicates."""
         shared: I64 = rows[are_held((other for other in stores if other is not store), store.keys[rows])]
         self.by_width[store.key_bytes] -= len(shared)
         return shared

@@ -1,4 +1,4 @@
-"""Describes changes to the flow tables, for watchers and links."""
+"""Change events of the flow tables, consumed by watchers and datacenter links."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ class FlowChange(IntEnum):
 
 
 class PackedKeys(Sequence[bytes]):
-    """Keys of the same length, stored one after the other. They are split only when somebody reads them: a million
-    flows may end in one second, and mostly nobody watches."""
+    """A sequence of equal-length keys stored in one buffer. Keys are split only on access, because a million flows may
+    end in one second and there is usually no watcher."""
 
     __slots__ = ("key_bytes", "packed")
 
@@ -48,7 +48,7 @@ class PackedKeys(Sequence[bytes]):
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Sequence) and tuple(self) == tuple(other)
 
-    __hash__ = None  # type: ignore[assignment]  # equal to a tuple, which has another hash
+    __hash__ = None  # type: ignore[assignment]  # compares equal to a tuple, whose hash differs
 
     def __repr__(self) -> str:
         return f"PackedKeys({list(self)!r})"
@@ -58,24 +58,25 @@ NO_KEYS: Final = PackedKeys()
 
 
 class FlowChanges(NamedTuple):
-    """A batch as it was written (PUT), or the keys of the flows that were removed."""
+    """A change event for one origin: a written batch (PUT) or the keys of removed flows."""
 
     kind: FlowChange
     origin: str
     written: Buffer = b""
-    """The batch. A packed one is a view into its entry, not a copy."""
+    """The batch as written. A packed batch is a view into its log entry, not a copy."""
     keys: PackedKeys = NO_KEYS
     updated: bytes = b""
-    """The timestamp of each removal, at least the record's `updated_ms`; 8 bytes each, big endian. For expired flows
-    (EXPIRE) it is set only if datacenters are linked."""
+    """Timestamp of each removal as a big-endian u64, at least the record's `updated_ms`. For EXPIRE events it is set
+    only if datacenters are linked."""
     over: bytes = b""
-    """Set for flows of a linked origin that have ended elsewhere, or were taken over: 8 bytes for each, big endian.
-    Their records from before this time are over, in all datacenters."""
+    """For flows of a linked origin that ended or were taken over in another datacenter: one big-endian u64 timestamp
+    per flow. Older records of the flow are superseded in all datacenters."""
     is_recovered: bool = False
-    """The change repeats one from another datacenter's copy (`state/links/recovery.py`), and is no new write."""
+    """Whether the change was recovered from another datacenter's replica (`state/links/recovery.py`) rather than newly
+    written."""
 
     @property
     def batch(self) -> bytes:
-        """The batch as watchers get it: a packed one is converted to the fixed kind. That happens only at the access,
-        because most batches are watched by nobody."""
+        """The batch in the form sent to watchers. A packed batch is converted to fixed-size records on access, because
+        most batches have no watcher."""
         return bytes(unpacked(self.written))

@@ -1,4 +1,4 @@
-"""Encodes and decodes the bodies of the commands that change flows. `state/command.py` has their layout."""
+"""Encoding and decoding of the bodies of flow commands. `state/command.py` documents their layout."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ _LENGTH: Final = struct.Struct(">H")
 _NOW: Final = struct.Struct(">Q")
 _ROWS: Final = struct.Struct(">BII")
 WIDTHS: Final = tuple(sorted(SLOT_BYTES))
-"""The possible lengths of keys, in the order in which a table is scanned."""
+"""Valid key lengths, in table scan order."""
 
 
 class Rows(NamedTuple):
-    """Rows `first` to `stop` - 1 of the flows of one origin whose keys have `key_bytes` bytes. They are the same on all
+    """The rows `first` to `stop` - 1 in the store for one origin and key length. Row numbers are identical on all
     nodes."""
 
     origin: str
@@ -32,7 +32,7 @@ class Rows(NamedTuple):
 
 
 def read_origin(body: bytes | memoryview, at: int) -> tuple[str, int]:
-    """Returns the origin at this position, and the position after it."""
+    """Decodes the length-prefixed origin name at `offset` and returns it with the next offset."""
     if len(body) <= at or len(body) < at + 1 + body[at]:
         raise InvalidArgument("origin", "is cut off")
     end = at + 1 + body[at]
@@ -45,12 +45,12 @@ def read_origin(body: bytes | memoryview, at: int) -> tuple[str, int]:
 
 
 def write_text(text: bytes) -> bytes:
-    """u16 length | text"""
+    """Encodes a byte string as `u16 length | text`."""
     return _LENGTH.pack(len(text)) + text
 
 
 def read_text(body: bytes | memoryview, at: int) -> tuple[bytes, int]:
-    """Returns the text at this position, and the position after it."""
+    """Decodes the length-prefixed byte string at `offset` and returns it with the next offset."""
     begin = at + _LENGTH.size
     end = begin + int.from_bytes(body[at:begin])
     if end > len(body):
@@ -59,7 +59,7 @@ def read_text(body: bytes | memoryview, at: int) -> tuple[bytes, int]:
 
 
 def read_delete(body: bytes) -> tuple[str, list[bytes]]:
-    """Returns (origin, keys). Origin "" stands for every origin."""
+    """Decodes a FLOW_DELETE body into (origin, keys). An empty origin means all origins."""
     origin, at = read_origin(body, 0)
     if len(body) < at + _COUNT.size:
         raise InvalidArgument("count", "is cut off")
@@ -80,13 +80,14 @@ def read_delete(body: bytes) -> tuple[str, list[bytes]]:
 
 
 def read_put(body: bytes | memoryview) -> tuple[str, memoryview]:
-    """Returns (origin, batch). The batch is neither checked nor copied, because it may have megabytes."""
+    """Decodes a FLOW_PUT body into (origin, batch). The batch may be megabytes long, so it is neither validated nor
+    copied."""
     origin, at = read_origin(body, 0)
     return origin, memoryview(body)[at:]
 
 
 def read_rows(body: bytes | memoryview, at: int = 0) -> tuple[Rows, int]:
-    """Returns the rows at this position, and the position after them."""
+    """Decodes the row range at `offset` and returns it with the next offset."""
     if len(body) < at + _ROWS.size:
         raise InvalidArgument("rows", "are cut off")
     key_bytes, first, stop = _ROWS.unpack_from(body, at)
@@ -99,7 +100,7 @@ def read_rows(body: bytes | memoryview, at: int = 0) -> tuple[Rows, int]:
 
 
 def read_last_rows(body: bytes | memoryview, at: int = 0) -> Rows:
-    """The rows at this position, which nothing may follow."""
+    """Decodes the row range at `offset`, which must be the last field of the body."""
     rows, end = read_rows(body, at)
     if end != len(body):
         raise InvalidArgument("rows", f"{len(body)} bytes; {end} are expected")
@@ -107,7 +108,7 @@ def read_last_rows(body: bytes | memoryview, at: int = 0) -> Rows:
 
 
 def read_expire(body: bytes) -> tuple[int, Rows]:
-    """Returns (now, rows)."""
+    """Decodes a FLOW_EXPIRE body into (time in ms, row range)."""
     rows = read_last_rows(body, _NOW.size)
     return _NOW.unpack_from(body)[0], rows
 
@@ -121,33 +122,33 @@ def read_delete_where(body: bytes) -> tuple[Rows, FlowFilter]:
 
 
 def encode_put(origin: str, batch: bytes | memoryview) -> bytes:
-    """The body of a FLOW_PUT."""
+    """Encodes the body of a FLOW_PUT command."""
     return b"".join((write_origin(origin), batch))
 
 
 def encode_delete(origin: str, keys: Iterable[bytes]) -> bytes:
-    """The body of a FLOW_DELETE. Origin "" deletes the keys under every origin."""
+    """Encodes the body of a FLOW_DELETE command. An empty origin deletes the keys from all origins."""
     some = list(keys)
     return write_origin(origin) + _COUNT.pack(len(some)) + b"".join([bytes((len(key),)) + key for key in some])
 
 
 def encode_end(now_ms: int, origin: str, keys: Iterable[bytes]) -> bytes:
-    """The body of a FLOW_END."""
+    """Encodes the body of a FLOW_END command."""
     return _NOW.pack(now_ms) + encode_delete(origin, keys)
 
 
 def write_rows(rows: Rows) -> bytes:
-    """`u8 key width | u32 first row | u32 row after the last | u8 length | origin`"""
+    """Encodes a row range as `u8 key length | u32 first row | u32 stop row (exclusive) | u8 length | origin`."""
     return _ROWS.pack(rows.key_bytes, rows.first, rows.stop) + write_origin(rows.origin)
 
 
 def encode_expire(now_ms: int, rows: Rows) -> bytes:
-    """The body of a FLOW_EXPIRE: `u64 now | rows`."""
+    """Encodes the body of a FLOW_EXPIRE command: `u64 now | rows`."""
     return _NOW.pack(now_ms) + write_rows(rows)
 
 
 def encode_delete_where(rows: Rows, asked: FlowFilter) -> bytes:
-    """The body of a FLOW_DELETE_WHERE: `rows | filter`."""
+    """Encodes the body of a FLOW_DELETE_WHERE command: `rows | filter`."""
     return write_rows(rows) + encode_filter(asked)
 
 

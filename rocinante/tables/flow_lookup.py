@@ -1,9 +1,8 @@
-"""Looks up many flows at once.
+"""Vectorized lookup of many flows at once.
 
-`LookUp` goes from packed keys to packed records, without Python code for each of them (docs/internals/flow-format.md
-describes the answer). If several origins have a record under one key, it takes the newest, like `FlowTables.get`. Of
-equally new records, it takes that of the origin whose name sorts first.
-"""
+`BulkLookup` maps packed keys to packed records without running Python code per key (docs/internals/flow-format.md
+describes the response). If several origins have a record for a key, the newest wins, as in `FlowTables.get`. Ties go to
+the origin whose name sorts first."""
 
 from __future__ import annotations
 
@@ -26,13 +25,15 @@ from rocinante.tables.mmap_array import I64
 from rocinante.tables.rows import OUTSIDE, OVER, Raw, RowStore, deadlines_of
 
 IN_VARIABLE: Final = 0x80
-"""Set in a byte of `found` if the record is of the variable kind."""
+"""Flag in a byte of `PackedFlows.found` that marks a variable-length record."""
 
 
 class PackedFlows(NamedTuple):
-    """`found` has one byte for each key: 0 if there is no flow, otherwise the number of its origin in `origins`,
-    counted from 1, and possibly IN_VARIABLE. `batch` and `variable` have the records in the order of the keys, or are
-    b"" if there are none."""
+    """Result of a packed flow lookup.
+
+    `found` has one byte per key: 0 if there is no flow, otherwise the 1-based index of its origin in `origins`,
+    possibly combined with `VARIABLE_RECORD_FLAG`. `batch` and `variable` contain the fixed-size and variable-length
+    records in key order, or are empty if there are none."""
 
     found: bytes
     origins: tuple[str, ...]
@@ -41,16 +42,17 @@ class PackedFlows(NamedTuple):
 
 
 def packed_keys_array(packed: bytes) -> Raw:
-    """Packed keys of one address family as an array. Raises InvalidArgument, which names the invalid key."""
+    """Validates packed keys of one address family and returns them as an array. Raises InvalidArgument that identifies
+    the invalid key."""
     family = packed[2] if len(packed) > 2 else 0
     key_bytes = {FAMILY_V4: KEY_V4_BYTES, FAMILY_V6: KEY_V6_BYTES}.get(family)
     if key_bytes is None or len(packed) % key_bytes:
         raise InvalidArgument(
-            "packed_keys", f"{len(packed)} bytes are no keys of {KEY_V4_BYTES} or {KEY_V6_BYTES} each"
+            "packed_keys", f"the {len(packed)} bytes are not a sequence of IPv4 keys ({KEY_V4_BYTES} bytes each) or IPv6 keys ({KEY_V6_BYTES} bytes each)"
         )
     count = len(packed) // key_bytes
     if count > limits.FLOW_LOOKUP_KEYS_MAX:
-        raise InvalidArgument("packed_keys", f"{count} flows; one look-up takes at most {limits.FLOW_LOOKUP_KEYS_MAX}")
+        raise InvalidArgument("packed_keys", f"has {count} keys, but a lookup accepts at most {limits.FLOW_LOOKUP_KEYS_MAX}")
     keys = np.frombuffer(packed, f"V{key_bytes}")
     wrong = suspect_keys(keys)
     if wrong.any():
@@ -59,12 +61,12 @@ def packed_keys_array(packed: bytes) -> Raw:
             check_key(keys[number].tobytes())
         except FlowError as error:
             raise InvalidArgument(f"packed_keys[{number}]", error.problem) from None
-        raise InvalidArgument(f"packed_keys[{number}]", "is no key")
+        raise InvalidArgument(f"packed_keys[{number}]", "is not a valid flow key")
     return keys
 
 
 class _Newest:
-    """The update times of the newest records so far, by key."""
+    """The update time of the newest record found so far for each key."""
 
     def __init__(self, count: int) -> None:
         self.seen = np.zeros(count, np.bool_)
@@ -72,10 +74,11 @@ class _Newest:
 
 
 class LookUp:
-    """One look-up, in pieces. Each call of `piece` needs the machine's lock, `answer` does not."""
+    """A lookup of many flow keys, executed in chunks. `lookup_chunk` requires the state machine's lock; `build_result`
+    does not."""
 
     def __init__(self, keys: Raw, now_ms: int, links: Links) -> None:
-        """All `keys` have the same length."""
+        """Prepares a lookup of `keys`, which must all have the same length."""
         self._keys = keys
         self._now_ms, self._links = now_ms, links
         self._found: NDArray[np.uint8] = np.zeros(len(keys), np.uint8)
@@ -84,8 +87,8 @@ class LookUp:
         self._origins: dict[str, int] = {}
 
     def piece(self, tables: Sequence[FlowTable], first: int, stop: int) -> None:
-        """Looks up keys `first` to `stop` - 1 in these tables, which are sorted by origin. A piece may be repeated as
-        long as no later one was looked up."""
+        """Looks up the keys `first` to `stop` - 1 in `tables`, which must be sorted by origin. A chunk may be repeated
+        until a later one has been looked up."""
         keys = self._keys[first:stop]
         self._found[first:stop] = 0
         if self._outside:
@@ -98,9 +101,11 @@ class LookUp:
                 self._in_store(store, number, first, keys, np.uint64(self._links.now_ms(origin, self._now_ms)), newest)
 
     def twins(self, tables: Sequence[FlowTable]) -> tuple[I64, Raw] | None:
-        """Returns (places, keys of the other length) for flows that may be stored under another key
-        (`flows/ipv4_mapped.py`). These are IPv4 flows that were not found, and flows that were requested by mapped
-        addresses. None: there are none."""
+        """Returns (positions, alternate keys) for flows that may be stored under the other address family, or None if
+        there are none.
+
+        These are IPv4 flows that were not found and flows requested by IPv4-mapped addresses
+        (`flows/ipv4_mapped.py`)."""
         width = KEY_V6_BYTES if self._keys.dtype.itemsize == KEY_V4_BYTES else KEY_V4_BYTES
         if not any(width in table.stores for table in tables):
             return None
@@ -111,7 +116,7 @@ class LookUp:
         return (places, without_mapped(self._keys[places])) if places.size else None
 
     def adopt(self, other: LookUp, places: I64) -> None:
-        """Takes over the records that were found under the keys of `twins`, as if they were stored under the requested
+        """Merges the records found under the keys from `get_alternate_keys`, as if they were stored under the requested
         keys."""
         found = np.flatnonzero(other._found)
         if not found.size:
@@ -136,10 +141,10 @@ class LookUp:
     ) -> None:
         rows = store.find(keys)
         there = rows >= 0
-        # Between linked datacenters, the newest record counts even if it has expired (`FlowTables.get`).
+        # With linked datacenters, the newest record wins even if it has expired (`FlowTables.get`).
         least = np.uint64(0) if newest is not None and self._links.imports else now_ms
         if newest is None:
-            # A missing key gets the value of any row, which nobody reads. That is cheaper than leaving it out.
+            # A missing key gets an arbitrary row's value, which is never read. That is cheaper than filtering it out.
             slots = self._slots[first : first + len(keys)]
             store.slots.take(rows, out=slots, mode="clip")
             there &= deadlines_of(slots) > least
@@ -170,7 +175,7 @@ class LookUp:
             self._take_outside(store, rows[lives], places[lives])
 
     def _forget(self, places: I64) -> None:
-        """Drops the variable records at these places, because another origin has newer ones."""
+        """Discards the variable-length records at these positions, because another origin has newer records."""
         for place in places[(self._found[places] & IN_VARIABLE) != 0].tolist():
             del self._outside[place]
 
@@ -181,19 +186,20 @@ class LookUp:
             self._outside[place] = store.outside[row]
 
     def check_size(self) -> None:
-        """Raises ResourceExhausted if the found records of the variable kind are too large for one answer."""
+        """Raises ResourceExhausted if the variable-length records found are too large for one response."""
         most = bounds.FLOW_LOOKUP_VARIABLE_BYTES_MAX
         if sum(map(len, self._outside.values())) > most:
             raise ResourceExhausted(
-                f"packed_keys: their records with names or data are more than {most} bytes: page through fewer keys"
+                f"packed_keys: the matching records with names or application data exceed {most} bytes: page through fewer keys per request"
             )
 
     def slots(self) -> tuple[NDArray[np.uint8], Raw]:
-        """Returns the bytes of `PackedFlows.found`, and a slot for each key. Only those of found flows are valid."""
+        """Returns the status bytes (as in `PackedFlows.found`) and one value slot per key. Only the slots of keys that
+        were found are valid."""
         return self._found, self._slots
 
     def entries(self) -> Iterator[tuple[bytes, FlowEntry]]:
-        """The found flows by their keys."""
+        """Yields (key, flow) for each flow that was found."""
         origins = list(self._origins)
         for place in np.flatnonzero(self._found).tolist():
             key, mark = self._keys[place].tobytes(), int(self._found[place])

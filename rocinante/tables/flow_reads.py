@@ -1,7 +1,6 @@
-"""The methods that read flows, shared by `StateMachine` and the client's mirror.
+"""Flow read methods shared by `StateMachine` and the client's mirror.
 
-Each method holds the machine's lock for a bounded time. Methods that look at many flows do so in pieces.
-"""
+Each method holds the state machine's lock for a bounded time. Methods that scan many flows work in chunks."""
 
 from __future__ import annotations
 
@@ -29,11 +28,11 @@ from rocinante.tables.rows import ROW_BYTES_BESIDE, Raw
 P = ParamSpec("P")
 T = TypeVar("T")
 _TOGETHER_MIN: Final = 8
-"""From this many keys on, they are looked up together. Fewer are faster one by one."""
+"""Minimum number of keys for a vectorized lookup. Fewer keys are faster to look up individually."""
 
 
 FLOW_GROUPS_MAX: Final = 10_000
-"""The number of different combinations of backend and state that one survey of the flows can tell apart."""
+"""Maximum number of distinct (backend, TCP state) groups in one flow aggregation."""
 
 
 def _look_up(tables: FlowTables, asked: LookUp, origin: str, first: int) -> None:
@@ -45,25 +44,25 @@ def _first(found: list[Ranked], limit: int) -> list[Ranked]:
 
 
 class Position(NamedTuple):
-    """The position of the last applied entry."""
+    """Index and term of the last applied log entry."""
 
-    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
+    index: int  # type: ignore[assignment]  # shadows tuple.index, which is unused
     term: int
 
 
 class FlowPage(NamedTuple):
-    """One page of a list. An empty `cursor` means that nothing follows. A page may be short or even empty and still
-    have a cursor; then continue with that."""
+    """One page of a flow listing. An empty `cursor` marks the last page. Otherwise continue with the cursor, even if
+    the page is short or empty."""
 
     flows: list[FlowEntry]
     cursor: bytes
-    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
-    """The applied index when the page was begun."""
+    index: int  # type: ignore[assignment]  # shadows tuple.index, which is unused
+    """The applied log index when the scan for this page started."""
 
 
 class DuePage(NamedTuple):
-    """The rows that were looked at (None: there are none left), and the number of flows in them that are to go. An
-    empty `cursor` means that all tables were scanned."""
+    """Result of one step of a scan for flows to remove: the scanned row range (None if no rows remain) and the number
+    of flows to remove from it. An empty `cursor` means that all tables have been scanned."""
 
     rows: Rows | None
     due: int
@@ -71,20 +70,20 @@ class DuePage(NamedTuple):
 
 
 class FlowReads:
-    """See the module."""
+    """Mixin that provides flow lookups, listings, counts and samples over `FlowTables`."""
 
     lock: AbstractContextManager[object]
     _tables: FlowTables
     _position: Position
 
     def _piece(self, look: Callable[Concatenate[FlowTables, P], T], *args: P.args, **options: P.kwargs) -> T:
-        """Calls `look` with the tables while nobody changes them."""
+        """Calls `func` with the flow tables while holding the state machine's lock."""
         with self.lock:
             return look(self._tables, *args, **options)
 
     def flows_get(self, keys: Iterable[bytes], now_ms: int, origin: str = "") -> list[FlowEntry | None]:
-        """For each key, the newest record of all origins, or that of `origin`. None: there is none, or it has expired.
-        An IPv4 flow is also found if it was stored with mapped addresses."""
+        """Returns each key's newest record across all origins, or its record in `origin`; None if it is missing or
+        expired. Also finds IPv4 flows that were stored with IPv4-mapped addresses."""
         wanted = [plain_key(key) for key in keys]
         found = self._flows_get(wanted, now_ms, origin)
         twins = {number: twin(wanted[number]) for number, entry in enumerate(found) if entry is None}
@@ -95,8 +94,8 @@ class FlowReads:
         return found
 
     def flows_stored(self, keys: Iterable[bytes], origin: str = "") -> list[bytes]:
-        """The keys under which these flows can be deleted. For an IPv4 flow that was stored with mapped addresses, that
-        key is included too."""
+        """Returns the keys needed to delete these flows, including the IPv4-mapped key of any flow that was stored
+        under one."""
         plain = [plain_key(key) for key in keys]
         twins = [key for key in map(twin, plain) if key]
         return plain + [entry.key for entry in self._flows_get(twins, 0, origin) if entry is not None]
@@ -111,11 +110,11 @@ class FlowReads:
         return list(map(found.get, wanted))
 
     def flows_lookup(self, packed_keys: bytes, now_ms: int, origin: str = "") -> PackedFlows:
-        """`flows_get` for packed keys of one address family (all of 16 or all of 40 bytes), one behind the other.
+        """Looks up flows like `get_flows`, but for concatenated keys of one address family (all 16 or all 40 bytes
+        long).
 
-        Raises InvalidArgument, which names the invalid key. Raises ResourceExhausted if the records of the variable
-        kind take more than FLOW_LOOKUP_VARIABLE_BYTES_MAX.
-        """
+        Raises InvalidArgument that identifies the invalid key, or ResourceExhausted if the variable-length records
+        exceed `FLOW_LOOKUP_VARIABLE_BYTES_MAX`."""
         asked = self._look_up(packed_keys_array(packed_keys), now_ms, origin)
         twins = self._piece(lambda tables: asked.twins(tables.of(origin)))
         if twins is not None:
@@ -125,7 +124,7 @@ class FlowReads:
         return asked.answer()
 
     def _look_up(self, keys: Raw, now_ms: int, origin: str, *, is_answer: bool = True) -> LookUp:
-        """`is_answer`: the records must fit into one answer."""
+        """Runs a bulk lookup in chunks. With `enforce_size_limit`, the records must fit in one response."""
         asked = LookUp(keys, now_ms, self._tables.links)
         for first in range(0, len(keys), bounds.FLOW_PIECE_RECORDS):
             self._piece(_look_up, asked, origin, first)
@@ -134,10 +133,9 @@ class FlowReads:
         return asked
 
     def flows_list(self, flow_filter: FlowFilter, limit: int, cursor: bytes, now_ms: int) -> FlowPage:
-        """A page of flows, origin by origin, in the order of their rows. `flows.py` says what a list guarantees.
+        """Returns a page of flows, ordered by origin and row. `flows.py` describes the consistency guarantees.
 
-        Raises InvalidArgument for an invalid cursor, or a limit outside 1 to FLOW_LIST_RECORDS_MAX.
-        """
+        Raises InvalidArgument if the cursor is invalid or `limit` is not between 1 and `FLOW_LIST_RECORDS_MAX`."""
         if not 1 <= limit <= limits.FLOW_LIST_RECORDS_MAX:
             raise InvalidArgument("limit", f"{limit} is not in 1 to {limits.FLOW_LIST_RECORDS_MAX}")
         found: list[FlowEntry] = []
@@ -153,35 +151,34 @@ class FlowReads:
     def flows_due(
         self, now_ms: int, cursor: bytes = b"", *, rows_max: int = bounds.FLOW_EXPIRE_ROWS_MAX, origin: str = ""
     ) -> DuePage:
-        """Looks for expired flows in up to `rows_max` rows, for the command FLOW_EXPIRE.
+        """Scans up to `rows_max` rows for expired flows, to prepare a FLOW_EXPIRE command.
 
-        With `origin` "" it scans all origins, one after the other. Raises InvalidArgument.
-        """
+        An empty `origin` scans all origins in turn. Raises InvalidArgument."""
         if not 1 <= rows_max <= bounds.FLOW_EXPIRE_ROWS_MAX:
             raise InvalidArgument("rows_max", f"{rows_max} is not in 1 to {bounds.FLOW_EXPIRE_ROWS_MAX}")
         return DuePage(*self._piece(FlowTables.due_piece, now_ms, cursor, origin, rows_max))
 
     def flows_matching(self, asked: FlowFilter, cursor: bytes = b"") -> DuePage:
-        """Looks for flows that match a filter in up to FLOW_EXPIRE_ROWS_MAX rows, for the command FLOW_DELETE_WHERE.
-        Raises InvalidArgument for an invalid cursor."""
+        """Scans up to `FLOW_EXPIRE_ROWS_MAX` rows for flows that match a filter, to prepare a FLOW_DELETE_WHERE
+        command. Raises InvalidArgument if the cursor is invalid."""
         return DuePage(*self._piece(FlowTables.matching_piece, asked, cursor, bounds.FLOW_EXPIRE_ROWS_MAX))
 
     def flows_tally(self, asked: FlowFilter, rows: Rows, now_ms: int = 0) -> Counter[Group]:
-        """The number of matching flows in these rows, by group (backend and TCP state)."""
+        """Counts the matching flows in a row range by backend and TCP state."""
         return self._piece(tally, rows, asked, now_ms)
 
     def flows_survey(self, asked: FlowFilter, now_ms: int) -> Counter[Group]:
-        """The number of all matching flows, by group (backend and TCP state). A flow that several linked origins have
-        counts once. Raises ResourceExhausted beyond FLOW_GROUPS_MAX groups."""
+        """Counts all matching flows by backend and TCP state. A flow stored under several linked origins counts once.
+        Raises ResourceExhausted if there are more than `FLOW_GROUPS_MAX` groups."""
         found: Counter[Group] = Counter()
         for place in self._places(asked):
             found.update(self.flows_tally(asked, place, now_ms))
             if len(found) > FLOW_GROUPS_MAX:
-                raise ResourceExhausted(f"filter: these flows have more than {FLOW_GROUPS_MAX} backends and states")
+                raise ResourceExhausted(f"filter: the matching flows have more than {FLOW_GROUPS_MAX} distinct combinations of backend and TCP state")
         return found
 
     def flows_first(self, asked: FlowFilter, order: str, limit: int, now_ms: int) -> list[FlowEntry]:
-        """The first `limit` matching flows (at most FLOW_LIST_RECORDS_MAX), in one of the orders of ORDERS. Raises
+        """Returns the top `limit` matching flows (at most `FLOW_LIST_RECORDS_MAX`), sorted by one of `ORDERS`. Raises
         InvalidArgument."""
         if order not in ORDERS:
             raise InvalidArgument("order", f"{order!r} is not one of {', '.join(ORDERS)}")
@@ -196,22 +193,22 @@ class FlowReads:
                 above = found[-1].figure
         found = _first(found, limit)
         entries = self._flows_get([one.key for one in found], now_ms, asked.origin)
-        # As in a list, a record is left out if another origin has a newer one.
+        # As in a listing, omit a record if another origin has a newer one.
         return [entry for one, entry in zip(found, entries, strict=True) if entry and entry.origin == one.origin]
 
     def flows_number(self, asked: FlowFilter, now_ms: int) -> int:
-        """The number of matching flows. A flow that several linked origins have counts once."""
+        """Counts the flows that match a filter. A flow stored under several linked origins counts once."""
         return sum(self._piece(count, rows, asked, now_ms) for rows in self._places(asked))
 
     def flows_sample(self, most: int, now_ms: int) -> tuple[int, list[Drawn]]:
-        """A sample of at most `most` flows. The first result is a number of rows: one row was drawn from each stretch
-        of that length."""
+        """Samples at most `size_max` flows. Returns the number of table rows that each sampled row represents, and the
+        samples."""
         length = self._piece(stretch, most)
         drawn = [self._piece(draw, place, length, now_ms) for place in self._piece(places, length)]
         return length, [each for each in drawn if each is not None and len(each.rows)]
 
     def _places(self, asked: FlowFilter) -> Iterator[Rows]:
-        """All rows that may have matching flows, in pieces that take about a millisecond each."""
+        """Yields the row ranges that may contain matching flows, sized to take about a millisecond each."""
         rows_max = bounds.FLOW_SEARCH_ROWS if is_search(asked) else limits.FLOW_BATCH_ROWS
         cursor = b""
         while (rows := self._piece(FlowTables.resume, cursor, asked.origin, rows_max)) is not None:
@@ -219,23 +216,24 @@ class FlowReads:
             cursor = place_behind(rows)
 
     def flows_batches(self, asked: FlowFilter, cursor: bytes, now_ms: int) -> tuple[str, list[bytes], bytes]:
-        """(origin, batches, cursor) with the matching flows in up to FLOW_BATCH_ROWS rows of one origin. An empty
-        `cursor` means that nothing follows. Unlike a list, it has the records of every origin. Raises InvalidArgument
-        for an invalid cursor."""
+        """Returns (origin, batches, next cursor) for the matching flows in up to `FLOW_BATCH_ROWS` rows of one origin.
+
+        An empty cursor marks the end. Unlike a listing, the export includes every origin's record of a flow. Raises
+        InvalidArgument if the cursor is invalid."""
         return self._piece(FlowTables.batch_piece, asked, cursor, now_ms, limits.FLOW_BATCH_ROWS)
 
     def flows_rows(self, origin: str = "") -> int:
-        """The number of rows that a scan of an origin's flows looks at ("": of all origins)."""
+        """Returns the number of rows that a full scan of an origin reads. An empty `origin` means all origins."""
         return self._tables.rows_used(origin)
 
     def flows_new(self, batch: bytes) -> int:
-        """The number of flows that a valid batch would add now."""
+        """Returns the number of flows that writing a valid batch would add."""
         with self.lock:
             return self._tables.count_new(batch)
 
     def flows_usage(self) -> tuple[int, int]:
-        """Returns the flows and the bytes that count against `flows.max` and `flows.maxBytes`. Records of flows that
-        have ended elsewhere, and further records of the same flow, are left out. Takes no lock."""
+        """Returns the flow count and size that count toward `flows.max` and `flows.maxBytes`. Excludes superseded and
+        duplicate records. Takes no lock."""
         tables = self._tables
         spare = [(store.key_bytes, store.over) for store in tables.stores()]
         spare += tables.duplicates.by_width.items() if tables.duplicates else ()
@@ -243,24 +241,24 @@ class FlowReads:
         return tables.count_distinct(), tables.size_bytes() - spare_bytes
 
     def flows_duplicates(self) -> int:
-        """The number of records beyond the first one of each flow. Takes no lock."""
+        """Returns the number of duplicate records (all but one per flow). Takes no lock."""
         return self._tables.duplicates.count if self._tables.duplicates else 0
 
     def flows_count(self) -> int:
-        """The number of records of all origins, including expired ones. Takes no lock."""
+        """Returns the number of records across all origins, including expired ones. Takes no lock."""
         return self._tables.count()
 
     def flows_shown(self) -> int:
-        """The number of records without those that have ended or were replaced in another datacenter. Counts find as
-        many, less the expired ones. Takes no lock."""
+        """Returns the number of records, excluding those that ended or were superseded in another datacenter. Count
+        queries return this number minus the expired records. Takes no lock."""
         return self._tables.count_distinct() if self._tables.links.imports else self._tables.count()
 
     def flows_bytes(self) -> int:
-        """The size of all flows, as docs/internals/flow-format.md counts it. Takes no lock."""
+        """Returns the total size of all flows, as defined in docs/internals/flow-format.md. Takes no lock."""
         return self._tables.size_bytes()
 
     def flows_counts(self) -> dict[str, int]:
-        """The number of records of each origin, without the flows that are known to have ended elsewhere."""
+        """Returns the number of records per origin, excluding flows known to have ended in another datacenter."""
         with self.lock:
             tables = self._tables
             return {

@@ -1,8 +1,7 @@
-"""The flows of one origin, as rows. They are written from batches, and read as encoded batches.
+"""Row storage for the flows of one origin, written from batches and read back as encoded batches.
 
-If a filter names addresses or ports, a search finds the keys that have them (`RowStore.search`), and only those rows
-are compared with the whole filter. Otherwise all rows are.
-"""
+If a filter specifies addresses or ports, `RowStore.search` first selects the rows whose keys contain them, and only
+those are compared with the full filter. Otherwise every row is compared."""
 
 from __future__ import annotations
 
@@ -23,12 +22,12 @@ from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, Entry, Reserve, rese
 from rocinante.tables.rows import HELD, OUTSIDE, OVER, Raw, RowStore
 
 ROWS_MAX: Final = limits.FLOW_RECORDS_MAX + limits.FLOW_BATCH_RECORDS_MAX
-"""Address space is reserved for this many rows. While a batch is written, a key that occurs twice in it may need two
-rows."""
+"""Number of rows for which address space is reserved. It includes one extra batch, because a key that occurs twice in a
+batch may temporarily need two rows."""
 
 
 class FlowRows(RowStore):
-    """The flows of one origin whose keys have the same length."""
+    """Row store for the flows of one origin and one key length."""
 
     __slots__ = ()
 
@@ -48,7 +47,8 @@ class FlowRows(RowStore):
         self._write(native.compiled.write_packed, columns.keys(), columns.packed)
 
     def batches(self, rows: I64) -> list[bytes]:
-        """The flows in these rows as encoded batches: one of the fixed kind, and others of the variable kind."""
+        """Encodes the flows in these rows as batches: one for the fixed-size records and others for the variable-length
+        records."""
         made: list[bytes] = []
         outside = rows[self.states[rows] == OUTSIDE] if self.outside else rows[:0]
         if outside.size:
@@ -64,7 +64,7 @@ _V = TypeVar("_V")
 
 
 class FlowEntry(NamedTuple):
-    """A flow as the tables store it; `rocinante.flows.unpack_record(key, value)` decodes it."""
+    """A flow in its stored form. `rocinante.flows.unpack_record(key, value)` decodes it."""
 
     origin: str
     key: bytes
@@ -72,25 +72,25 @@ class FlowEntry(NamedTuple):
 
 
 class FlowTable:
-    """The flows of one origin."""
+    """The flows of one origin, with one row store per key length."""
 
     __slots__ = ("_rows", "origin", "stores")
 
     def __init__(self, origin: str, rows: Callable[[int], FlowRows] = FlowRows) -> None:
-        """`rows` makes a store for keys of a given length."""
+        """Creates an empty table. `store_factory` creates the row store for a key length."""
         self.origin, self._rows = origin, rows
         self.stores: dict[int, FlowRows] = {}
-        """The stores by the length of their keys."""
+        """Row stores by key length."""
 
     def store(self, key_bytes: int) -> FlowRows:
-        """The store for keys of this length. It is made if it does not exist."""
+        """Returns the row store for a key length, creating it if necessary."""
         found = self.stores.get(key_bytes)
         if found is None:
             found = self.stores[key_bytes] = self._rows(key_bytes)
         return found
 
     def put_variable(self, pairs: Iterable[tuple[bytes, bytes]]) -> None:
-        """Writes records of the variable kind. If a key occurs twice, the later record counts."""
+        """Writes variable-length records. If a key occurs more than once, the last record wins."""
         for key_bytes, values in by_width(dict(pairs)).items():
             store = self.store(key_bytes)
             fitting = {key: value for key, value in values.items() if len(value) == store.slot_bytes}
@@ -109,28 +109,28 @@ class FlowTable:
 
 
 class ReadBatch(NamedTuple):
-    """A batch that was checked, and may be written."""
+    """A decoded and validated flow batch that is ready to be written."""
 
     written: Buffer
     info: BatchInfo
     packed: Columns | None
     pairs: Iterable[tuple[bytes, bytes]] | None
-    """The records of a batch of the variable kind."""
+    """The (key, value) records of a variable-length batch."""
 
 
 def read_batch(written: Buffer) -> ReadBatch:
-    """Decodes and checks a batch. Raises FlowError."""
+    """Decodes and validates a flow batch. Raises FlowError."""
     bounds = {"records_max": limits.FLOW_BATCH_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
     packed = columns_of(written, **bounds)
     if packed is not None:
         return ReadBatch(written, BatchInfo(packed.kind, packed.count), packed, None)
-    written = bytes(written)  # watchers get it unchanged
+    written = bytes(written)  # watchers receive these bytes unchanged
     info = validate_batch(written, **bounds)
     return ReadBatch(written, info, None, list(iter_pairs(written, info)) if info.kind is BatchKind.VARIABLE else None)
 
 
 def keys_in(batch: ReadBatch) -> Iterator[Raw]:
-    """The keys of a batch, those of the same length together."""
+    """Yields the keys of a batch as one array per key length."""
     written, info, packed, pairs = batch
     if pairs is not None:
         yield from [np.frombuffer(b"".join(some), f"V{width}") for width, some in by_width(dict(pairs)).items()]
@@ -141,7 +141,7 @@ def keys_in(batch: ReadBatch) -> Iterator[Raw]:
 
 
 def held_rows(store: RowStore | None, keys: Raw) -> tuple[I64, I64]:
-    """Returns the positions of the keys whose flow a store has, and their rows. OVER rows do not count."""
+    """Returns the positions of the keys that have a flow in `store`, and their rows. Ignores superseded rows."""
     if store is None:
         return np.zeros(0, np.int64), np.zeros(0, np.int64)
     rows = store.find(keys)
@@ -152,7 +152,7 @@ def held_rows(store: RowStore | None, keys: Raw) -> tuple[I64, I64]:
 
 
 def are_held(stores: Iterable[RowStore], keys: Raw) -> NDArray[np.bool_]:
-    """Checks which of these flows any of the stores has."""
+    """Returns a mask of the keys that have a flow in any of the stores."""
     held = np.zeros(len(keys), np.bool_)
     for store in stores:
         if store.key_bytes == keys.dtype.itemsize:
@@ -161,14 +161,14 @@ def are_held(stores: Iterable[RowStore], keys: Raw) -> NDArray[np.bool_]:
 
 
 def later(times_ms: Raw, by_ms: int) -> U64:
-    """Adds milliseconds to times, up to the greatest number. As a deadline, that means none."""
+    """Adds `delta_ms` to timestamps, saturating at the maximum u64. As a deadline, that value means no expiry."""
     times: U64 = times_ms.astype(np.uint64)
     times += np.minimum(np.uint64(by_ms), np.uint64(U64_MAX) - times)
     return times
 
 
 def by_width(values: dict[bytes, _V]) -> dict[int, dict[bytes, _V]]:
-    """The values by the length of their keys. Keys of any other length, which no flow has, are left out."""
+    """Groups values by key length. Omits keys whose length is not valid for a flow."""
     widths: dict[int, dict[bytes, _V]] = {}
     for key, value in values.items():
         if len(key) in SLOT_BYTES:
@@ -177,19 +177,19 @@ def by_width(values: dict[bytes, _V]) -> dict[int, dict[bytes, _V]]:
 
 
 def is_search(asked: FlowFilter) -> bool:
-    """Whether `candidates` can use the search."""
+    """Returns whether `find_candidate_rows` can use the key pattern search for a filter."""
     return all(patterns_of(asked, width) is not None for width in WIDTHS)
 
 
 def candidates(store: RowStore, first: int, stop: int, asked: FlowFilter) -> I64:
-    """The rows from `first` to `stop` - 1 whose flow may match the filter, in order."""
+    """Returns the rows from `first` to `stop` - 1 whose flow may match the filter, in ascending order."""
     patterns = patterns_of(asked, store.key_bytes)
     return store.held(first, stop) if patterns is None else store.search(first, stop, patterns)
 
 
 def meant(store: RowStore, rows: I64, asked: FlowFilter, now_ms: int) -> I64:
-    """Those of these rows whose flow matches the filter and has not expired. All of the rows must have a flow. The
-    filter's origin is not compared."""
+    """Returns the subset of `rows` whose flow matches the filter and has not expired. Every row must contain a flow.
+    The filter's origin is ignored."""
     rows = rows[store.deadlines(rows) > np.uint64(now_ms)]
     if asked.is_empty or not rows.size:
         return rows
@@ -203,5 +203,5 @@ def meant(store: RowStore, rows: I64, asked: FlowFilter, now_ms: int) -> I64:
 
 
 def matching(store: RowStore, first: int, stop: int, asked: FlowFilter, now_ms: int) -> I64:
-    """The rows from `first` to `stop` - 1 whose flow matches the filter and has not expired."""
+    """Returns the rows from `first` to `stop` - 1 whose flow matches the filter and has not expired."""
     return meant(store, candidates(store, first, stop, asked), asked, now_ms)

@@ -1,12 +1,11 @@
-"""The flow tables: one for each origin, from packed keys to packed values.
+"""The flow tables: one per origin, each mapping packed keys to packed values.
 
-A batch is applied by a few dozen numpy operations (`rows.py`), without Python code for each record, at
-a cost that does not depend on how many flows there are. A table has a store of rows for each width of keys.
+A batch is applied with a few dozen NumPy operations (`rows.py`) and no per-record Python code, at a cost that is
+independent of the table size. Each table has one row store per key length.
 
-Reads hold the machine's lock for pieces of FLOW_PIECE_RECORDS rows, and records may be written between two pieces. A
-list finds each record exactly once if it exists from the list's first page to its last. A record that is added or
-removed in between may be found or not.
-"""
+Reads hold the state machine's lock for chunks of `FLOW_CHUNK_RECORDS` rows, and writes may occur between chunks. A
+listing returns a record exactly once if it exists from the first page to the last. A record that is added or removed
+during the listing may or may not be returned."""
 
 from __future__ import annotations
 
@@ -50,56 +49,60 @@ _CURSOR_VERSION: Final = 2
 
 
 class FlowTables:
-    """The tables of all origins. Applies the bodies of the FLOW_* commands. Bad input raises and changes nothing."""
+    """The flow tables of all origins. Applies the bodies of the FLOW_* commands; invalid input raises an error and
+    changes nothing."""
 
     def __init__(self, rows: Callable[[int], FlowRows] = FlowRows, entry: Entry = NO_ENTRY) -> None:
-        """`rows` makes a store for keys of a given length. `entry` is the log entry that is being applied."""
+        """Creates empty tables. `store_factory` creates the row store for a key length, and `entry` tracks the log
+        entry being applied."""
         self._rows, self.entry = rows, entry
         self.tables: dict[str, FlowTable] = {}
         self.links = Links()
         self.traces = Traces()
         self.causal_links = False
-        """The value of `Rules.causal_links` (`state/versions.py`) for the entry that is being applied."""
+        """Value of `ClusterVersion.causal_links` (`state/versions.py`) for the entry being applied."""
         self.duplicates: Duplicates | None = None
-        """Set on nodes, which need it for their quotas."""
+        """Counter of duplicate records. Set only on nodes, which need it to enforce quotas."""
         self.dropped: list[RowStore] = []
-        """Emptied stores, whose memory is not given back yet (`StateMachine.release_memory`)."""
+        """Emptied stores whose memory has not been released yet (`StateMachine.release_memory`)."""
 
     def add(self, origin: str) -> FlowTable:
-        """Adds a table for an origin that has none."""
+        """Creates the flow table for a new origin."""
         table = self.tables[origin] = FlowTable(origin, self._rows)
         return table
 
     def store(self, origin: str, key_bytes: int) -> FlowRows | None:
-        """The flows of an origin whose keys have this length. None: there are none."""
+        """Returns the row store for an origin and key length, or None if there are no such flows."""
         table = self.tables.get(origin)
         return None if table is None else table.stores.get(key_bytes)
 
     def stores(self, origin: str = "") -> list[FlowRows]:
-        """All stores of an origin ("": of all origins). For any thread, since it copies each dict's values in one
-        step."""
+        """Returns the row stores of an origin, or of all origins if `origin` is empty. Safe on any thread, because it
+        copies each dict's values atomically."""
         tables = [table for table in list(self.tables.values()) if not origin or table.origin == origin]
         return [store for table in tables for store in list(table.stores.values())]
 
-    # These may be called without the machine's lock, too.
+    # The following methods may also be called without the state machine's lock.
 
     def count(self) -> int:
         return sum([store.live for store in self.stores()])
 
     def count_over(self) -> int:
-        """The number of flows that are known to have ended elsewhere (OVER). `count` includes them."""
+        """Returns the number of flows known to have ended in another datacenter (`SUPERSEDED`). `count` includes
+        them."""
         return sum([store.over for store in self.stores()])
 
     def count_distinct(self) -> int:
-        """The number of flows that count against `flows.max`: each once, however many origins have a record of it."""
+        """Returns the number of flows that count toward `flows.max`. A flow counts once, regardless of how many origins
+        have a record of it."""
         return self.count() - self.count_over() - (self.duplicates.count if self.duplicates else 0)
 
     def size_bytes(self) -> int:
-        """The size of all flows, as docs/internals/flow-format.md counts it."""
+        """Returns the total size of all flows, as defined in docs/internals/flow-format.md."""
         return sum([store.live_bytes for store in self.stores()])
 
     def rows_used(self, origin: str) -> int:
-        """The number of rows in all stores of an origin (""; of all origins), which a scan looks at."""
+        """Returns the number of rows that a full scan of an origin reads. An empty `origin` means all origins."""
         return sum([store.used for store in self.stores(origin)])
 
     def all_rows(self) -> list[RowStore]:
@@ -108,8 +111,8 @@ class FlowTables:
     # --- commands
 
     def checked(self, body: bytes | memoryview) -> tuple[str, ReadBatch]:
-        """Decodes the body of a FLOW_PUT for `write`. Raises InvalidArgument, ResourceExhausted (too many origins or
-        flows), FailedPrecondition (a linked origin)."""
+        """Decodes and validates a FLOW_PUT body for `write`. Raises InvalidArgument, ResourceExhausted (too many
+        origins or flows) or FailedPrecondition (linked origin)."""
         origin, written = read_put(body)
         if not origin:
             raise InvalidArgument("origin", "is empty")
@@ -122,12 +125,12 @@ class FlowTables:
         return origin, batch
 
     def check_own(self, origin: str) -> None:
-        """Raises FailedPrecondition for a linked origin: only its own datacenter may write its flows."""
+        """Raises FailedPrecondition for a linked origin, whose flows only its own datacenter may write."""
         if origin in self.links.imports:
             raise FailedPrecondition(f"origin: the flows of {origin} are written in that datacenter alone")
 
     def check_room(self, origin: str, batches: Sequence[ReadBatch]) -> None:
-        """Raises ResourceExhausted if these batches might not fit."""
+        """Raises ResourceExhausted if writing the batches could exceed a table limit."""
         if self.count() + sum(batch.info.count for batch in batches) > limits.FLOW_RECORDS_MAX:
             raise ResourceExhausted(f"batch: the tables hold at most {limits.FLOW_RECORDS_MAX} flows")
         outside = sum(len(batch.written) for batch in batches if batch.pairs is not None)
@@ -139,7 +142,7 @@ class FlowTables:
             raise ResourceExhausted(f"origin: there are flows of {bounds.FLOW_ORIGINS_MAX} origins already")
 
     def write(self, origin: str, batch: ReadBatch) -> FlowChanges:
-        """Writes a batch that `check_room` accepted."""
+        """Writes a batch that passed `check_capacity` and returns the change event."""
         table = self.tables.get(origin)
         if table is None:
             table = self.add(origin)
@@ -165,8 +168,8 @@ class FlowTables:
         return FlowChanges(FlowChange.PUT, origin, written)
 
     def delete(self, body: bytes) -> tuple[int, list[FlowChanges]]:
-        """Deletes keys. If the body names no origin, it deletes them under every origin that is not linked. Returns
-        (deleted records, changes)."""
+        """Applies a FLOW_DELETE body and returns (number of deleted records, change events). If the body has no origin,
+        deletes the keys from every origin that is not linked."""
         origin, given = read_delete(body)
         keys = by_width(dict.fromkeys(given))
         self.check_own(origin)
@@ -181,25 +184,26 @@ class FlowTables:
         return deleted, changes
 
     def expire(self, body: bytes) -> tuple[int, list[FlowChanges]]:
-        """Drops the flows in the body's rows that have expired at its time. Returns (dropped records, changes)."""
+        """Applies a FLOW_EXPIRE body: deletes the flows in its row range that have expired at its timestamp. Returns
+        (number of deleted records, change events)."""
         now_ms, rows = read_expire(body)
         store, changes = self.store(rows.origin, rows.key_bytes), list[FlowChanges]()
         if store is None:
             return 0, changes
         due = store.due(rows.first, rows.stop, now_ms)
         if self.causal_links and self.links.may_lack_old_records(rows.origin, now_ms):
-            # Another datacenter may have an older record of a closed connection, which would live much longer.
+            # Another datacenter may have an older record of a closed connection, with a much later deadline.
             states = values_of(store.slots[due])["tcp_state"]
             if (closed := due[(states >= TcpState.FIN_WAIT) & (states <= TcpState.CLOSE)]).size:
                 self._trace(rows.origin, store, closed)
         return self._end(rows.origin, store, due, FlowChange.EXPIRE, changes), changes
 
     def delete_where(self, body: bytes) -> tuple[int, list[FlowChanges]]:
-        """Deletes the flows in the body's rows that match its filter. Returns (records deleted, changes).
+        """Applies a FLOW_DELETE_WHERE body: deletes the flows in its row range that match its filter. Returns (number
+        of deleted records, change events).
 
-        If a linked origin is paused, only its copy here is dropped, and the flows do not end. Otherwise they end in all
-        datacenters, which needs rules 5.
-        """
+        For a linked origin whose link is paused, only the local replica is deleted and the flows do not end. Otherwise
+        they end in all datacenters, which requires cluster version 5."""
         rows, asked = read_delete_where(body)
         imported = self.links.imports.get(rows.origin)
         if imported is not None and not imported.paused and not self.causal_links:
@@ -211,27 +215,28 @@ class FlowTables:
             ended = matching(store, rows.first, rows.stop, asked, 0)
             self.end_older("", store.keys[ended], later(store.updated_ms(ended), 1), changes)
             return len(ended), changes
-        over = store.ended_over(rows.first, rows.stop)  # OVER rows are needed only as long as the link exists
+        over = store.ended_over(rows.first, rows.stop)  # only needed while the link exists
         wanted = np.concatenate((matching(store, rows.first, rows.stop, asked, 0), over))
         end = self._end if imported is None else self.drop
         deleted = end(rows.origin, store, wanted, FlowChange.DELETE, changes)
-        if imported is not None and deleted:  # a resumed link takes the whole table again
+        if imported is not None and deleted:  # a resumed link must do a full sync
             self.links.set(rows.origin, imported.discarded())
         return deleted, changes
 
     def count_new(self, batch: bytes) -> int:
-        """The number of flows in a valid batch that no origin has. A key that occurs twice in it may count twice."""
+        """Returns the number of flows in a valid batch that exist under no origin. A key that occurs twice in the batch
+        may count twice."""
         return sum(int(np.count_nonzero(~are_held(self.stores(), keys))) for keys in keys_in(read_batch(batch)))
 
     def of(self, origin: str) -> list[FlowTable]:
-        """All tables, sorted by origin, or only that of `origin`."""
+        """Returns the table of `origin` as a list, or all tables sorted by origin if `origin` is empty."""
         if not origin:
             return [self.tables[name] for name in sorted(self.tables)]
         table = self.tables.get(origin)
         return [] if table is None else [table]
 
     def _end(self, origin: str, store: RowStore, rows: I64, kind: FlowChange, changes: list[FlowChanges]) -> int:
-        """Drops flows that have ended. Their older records under other origins have ended, too."""
+        """Deletes ended flows and also ends their older records under other origins."""
         count = self.drop(origin, store, rows, kind, changes)
         if count and self.links.imports:
             gone = changes[-1]
@@ -240,13 +245,14 @@ class FlowTables:
         return count
 
     def end_older(self, origin: str, keys: Raw, updated_ms: U64, changes: list[FlowChanges]) -> None:
-        """Ends the older records of flows that have ended under `origin`. Such a flow had moved to that origin, or
-        through it, so other origins may still have records from before `updated_ms`. These must not be found any more.
+        """Ends the older records that other origins have for flows that ended under `origin`.
 
-        In a table of this cluster's own, the record is deleted, and other datacenters are told. In the table of a
-        linked origin, its row stays and is marked as OVER until that datacenter has deleted the record too. Until then,
-        it may send the record again.
-        """
+        Such a flow had moved to or through that origin, so other origins may still have records from before
+        `updated_ms`. Lookups must no longer return them.
+
+        In a table owned by this cluster, the record is deleted and the deletion is replicated to other datacenters. In
+        a linked origin's table, the row is marked `SUPERSEDED` and kept until that datacenter also deletes the record,
+        because it may resend the record until then."""
         for table in self.of(""):
             store = table.stores.get(keys.dtype.itemsize)
             if store is None or table.origin == origin:
@@ -263,7 +269,7 @@ class FlowTables:
                 self.drop(table.origin, store, rows, FlowChange.DELETE, changes, updated_ms[there[numbers]])
 
     def end_over(self, origin: str, store: RowStore, rows: I64, updated_ms: U64, changes: list[FlowChanges]) -> None:
-        """Marks these rows, each given once, as OVER, so that they are not found any more."""
+        """Marks rows as `SUPERSEDED`, which hides them from lookups. `rows` must not contain duplicates."""
         is_found = store.states[rows] != OVER
         if (there := rows[is_found]).size:
             self._release(store, there)
@@ -282,18 +288,19 @@ class FlowTables:
             self.traces.add_tombstones(origin, store.keys[rows], times, self.entry, store.live)
 
     def _release(self, store: RowStore, rows: I64) -> I64:
-        """Updates the count of duplicates before these flows are removed. Returns those that another origin has."""
+        """Updates the duplicate count for rows that are about to be removed. Returns the rows whose flow also exists
+        under another origin."""
         if self.duplicates is None or len(self.tables) == 1:
             return rows[:0]
         return self.duplicates.remove(store, rows, self.stores())
 
     def mark(self, origin: str) -> None:
-        """Marks all rows of an origin (`RowStore.mark`)."""
+        """Marks all rows of an origin for mark-and-sweep (`RowStore.mark_all`)."""
         for store in self.stores(origin):
             store.mark()
 
     def is_marked(self, origin: str) -> bool:
-        """Whether any row of an origin is still marked."""
+        """Returns whether any row of an origin is still marked."""
         return any(store.marks is not None and bool(store.marks.any()) for store in self.stores(origin))
 
     def forget_marks(self, origin: str) -> None:
@@ -309,8 +316,10 @@ class FlowTables:
         changes: list[FlowChanges],
         ended_ms: U64 | None = None,
     ) -> int:
-        """Deletes these rows, each given once. Returns the number of flows in them. The last one of `changes` has their
-        keys. `ended_ms` has the timestamp of each deletion, which counts from rules 5 on."""
+        """Deletes rows and returns the number of flows that they contained. `rows` must not contain duplicates.
+
+        Appends an event with their keys to `changes`. `ended_ms` contains the timestamp of each deletion and is used
+        from cluster version 5 onward."""
         if not rows.size:
             return 0
         is_found = store.states[rows] != OVER if store.over else slice(None)
@@ -321,7 +330,7 @@ class FlowTables:
             if kind is FlowChange.DELETE:
                 self._trace(origin, store, there, ended_ms)
             elif shared.size and self.causal_links:
-                self._trace(origin, store, shared)  # a datacenter that is behind still has the expired records
+                self._trace(origin, store, shared)  # a lagging datacenter still has the expired records
             is_timed = kind is not FlowChange.EXPIRE or bool(self.links.imports)
             times = store.updated_ms(there) if is_timed and ended_ms is None else ended_ms
             changes.append(_gone(kind, origin, store, there, times))
@@ -335,10 +344,11 @@ class FlowTables:
     # --- reads
 
     def get(self, key: bytes, now_ms: int, origin: str, links: Links | None = None) -> FlowEntry | None:
-        """The newest record of a flow among all origins, or that of one origin. Of equally new records, it takes that
-        of the origin whose name sorts first. `links` replaces this node's clocks of linked origins.
+        """Returns a flow's newest record across all origins, or its record in `origin`.
 
-        If datacenters are linked, an expired newest record ends the flow. Otherwise an older one may count."""
+        Ties go to the origin whose name sorts first. `links` overrides this node's clocks for linked origins. If the
+        newest record has expired, the flow has ended if datacenters are linked; otherwise an older record may be
+        returned."""
         found: FlowEntry | None = None
         newest_ms = -1
         for table in self.of(origin):
@@ -355,12 +365,10 @@ class FlowTables:
     def list_piece(
         self, flow_filter: FlowFilter, limit: int, cursor: bytes, now_ms: int
     ) -> tuple[list[FlowEntry], bytes, int]:
-        """Returns (matching records, next cursor, rows looked at). It looks at no more than FLOW_PIECE_RECORDS rows; a
-        search by address or port may pass over more.
+        """Scans one chunk of a listing and returns (matching records, next cursor, rows scanned).
 
-        If the filter has no origin, a record is left out when another origin has a newer one, because `get` would not
-        return it either.
-        """
+        Examines at most `FLOW_CHUNK_RECORDS` rows, although an address or port search may skip over more. If the filter
+        has no origin, a record is omitted when another origin has a newer one, consistent with `get`."""
         quick = is_search(flow_filter)
         rows_max = bounds.FLOW_SEARCH_ROWS if quick else bounds.FLOW_PIECE_RECORDS
         place = self.resume(cursor, flow_filter.origin, rows_max)
@@ -384,8 +392,8 @@ class FlowTables:
         return found, self.after(place, flow_filter.origin), looked_at
 
     def due_piece(self, now_ms: int, cursor: bytes, origin: str, rows_max: int) -> tuple[Rows | None, int, bytes]:
-        """Returns (rows looked at, number of expired flows in them, next cursor), for at most `rows_max` rows of one
-        store. The rows are None if there are none left."""
+        """Scans at most `rows_max` rows of one store for expired flows. Returns (row range, number of expired flows,
+        next cursor). The range is None if no rows remain."""
         place = self.resume(cursor, origin, rows_max)
         if place is None:
             return None, 0, b""
@@ -394,8 +402,8 @@ class FlowTables:
         return place, due, self.after(place, origin)
 
     def marked_piece(self, cursor: bytes, origin: str, rows_max: int) -> tuple[Rows | None, int, bytes]:
-        """Finds the next marked row. Returns (rows from there on, number of marked ones among them, next cursor). The
-        rows are None if no marked one is left."""
+        """Finds the next marked row and returns (row range that starts there, number of marked rows in it, next
+        cursor). The range is None if no marked rows remain."""
         while (place := self.resume(cursor, origin, rows_max)) is not None:
             store = self.tables[place.origin].stores[place.key_bytes]
             if store.marks is not None and store.marks[place.first :].any():
@@ -408,9 +416,10 @@ class FlowTables:
         return None, 0, b""
 
     def matching_piece(self, asked: FlowFilter, cursor: bytes, rows_max: int) -> tuple[Rows | None, int, bytes]:
-        """Returns (rows looked at, number of matching flows in them, next cursor), for at most `rows_max` rows of one
-        store. The rows are None if there are none left. Expired flows count too. Linked origins are left out unless the
-        filter names one."""
+        """Scans at most `rows_max` rows of one store for matching flows, including expired ones. Returns (row range,
+        number of matches, next cursor).
+
+        The range is None if no rows remain. Linked origins are skipped unless the filter specifies one."""
         without = () if asked.origin else self.links.imports
         place = self.resume(cursor, asked.origin, rows_max, without)
         if place is None:
@@ -423,7 +432,8 @@ class FlowTables:
     def batch_piece(
         self, asked: FlowFilter, cursor: bytes, now_ms: int, rows_max: int
     ) -> tuple[str, list[bytes], bytes]:
-        """Returns (origin, batches, next cursor) with the matching flows in at most `rows_max` rows of one store."""
+        """Encodes the matching flows in at most `rows_max` rows of one store. Returns (origin, batches, next
+        cursor)."""
         place = self.resume(cursor, asked.origin, rows_max)
         if place is None:
             return "", [], b""
@@ -432,8 +442,8 @@ class FlowTables:
         return place.origin, store.batches(rows), self.after(place, asked.origin)
 
     def resume(self, cursor: bytes, only: str, rows_max: int, without: Container[str] = ()) -> Rows | None:
-        """The next rows to look at; None: there are none left. Tables are scanned in the order of their names. A table
-        that has gone since the last piece is passed over."""
+        """Returns the next row range to scan from a cursor, or None if no rows remain. Tables are scanned in order of
+        origin name, and a table deleted since the last chunk is skipped."""
         origin, key_bytes, row = _read_cursor(cursor)
         for name in sorted(self.tables):
             if name < origin or (only and name != only) or name in without:
@@ -447,7 +457,7 @@ class FlowTables:
         return None
 
     def after(self, place: Rows, only: str, without: Container[str] = ()) -> bytes:
-        """The cursor after these rows; empty if nothing follows."""
+        """Returns the cursor that follows a row range, or an empty cursor if no rows remain."""
         cursor = place_behind(place)
         return cursor if self.resume(cursor, only, 1, without) is not None else b""
 
@@ -458,12 +468,12 @@ def _gone(kind: FlowChange, origin: str, store: RowStore, rows: I64, times: Raw 
 
 
 def place_behind(rows: Rows) -> bytes:
-    """The cursor after these rows, whether anything follows or not."""
+    """Encodes the cursor that follows a row range, even if no rows remain."""
     return _CURSOR.pack(_CURSOR_VERSION, rows.key_bytes, rows.stop) + rows.origin.encode()
 
 
 def _read_cursor(cursor: bytes) -> tuple[str, int, int]:
-    """Returns (origin, length of the keys, row)."""
+    """Decodes a cursor into (origin, key length, row)."""
     if not cursor:
         return "", 0, 0
     if len(cursor) < _CURSOR.size or cursor[0] != _CURSOR_VERSION:

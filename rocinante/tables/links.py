@@ -1,8 +1,7 @@
-"""The replicated state of the links to other datacenters: up to which place of their logs the changes were taken over.
+"""Replicated state of the links to other datacenters, including how far each source's log has been imported.
 
-The flow tables use it to decide which origins are linked and when their flows expire. The commands that change it are
-in `state/links/`. A client's mirror has no links.
-"""
+The flow tables use it to determine which origins are linked and when their flows expire. The commands that modify it
+are in `state/links/`. A client's mirror has no links."""
 
 from __future__ import annotations
 
@@ -13,105 +12,109 @@ from rocinante.tables.link_history import Copy, EpochPosition, History
 
 _SILENT_MS: Final = 7_000
 SKEW_MS_MAX: Final = 3_600_000
-"""A clock that is further ahead than this is broken, and timestamps do not follow it."""
+"""Maximum accepted clock skew. A clock that is further ahead is considered faulty, and timestamps do not follow it."""
 CHANGES_PART: Final = 1 << 31
-"""The greatest `LinkPlace.part` of a whole table. Transfers of changes use greater numbers."""
+"""Highest `LinkPosition.part` of a full sync. Incremental transfers use higher numbers."""
 
 
 class LinkPlace(NamedTuple):
-    """Up to where the changes of an origin were taken over. (0, 0, 0): nothing was."""
+    """How far the changes of a linked origin have been imported. (0, 0, 0) means that nothing has been imported."""
 
     incarnation: int = 0
-    """The incarnation of the source's cluster. While a whole table is being transferred, it is this cluster's log index
-    at which the puller read the linked prefixes."""
-    index: int = 0  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
-    """The index in the source's log. While a whole table is being transferred, it is a number that identifies the
-    transfer."""
+    """Incarnation of the source cluster. During a full sync, it is instead the local log index at which the puller read
+    the replicated key prefixes."""
+    index: int = 0  # type: ignore[assignment]  # shadows tuple.index, which is unused
+    """Index in the source's log. During a full sync, it is instead an ID of the transfer."""
     part: int = 0
-    """The last part that was taken over of a whole table, or, above CHANGES_PART, of the changes since an index. Parts
-    have random numbers. So commands of a broken stream that are applied late never mix with those of the next stream,
-    which continues from the same place. 0: everything up to `index` was taken over."""
+    """Last imported part of a full sync or, if above `FULL_SYNC_PART_MAX`, of an incremental transfer. 0 means that
+    everything up to `index` has been imported.
+
+    Part numbers are random, so delayed commands from a broken stream never mix with those of the next stream, which
+    resumes from the same position."""
 
     @property
     def is_in_table(self) -> bool:
-        """Whether a whole table is being transferred. The place is no position in a log then."""
+        """Whether a full sync is in progress, in which case this is not a position in the source's log."""
         return 0 < self.part <= CHANGES_PART
 
 
 class Imported(NamedTuple):
-    """The replicated state of one linked origin."""
+    """Replicated import state of one linked origin."""
 
     source: str = ""
-    """The datacenter from which the last changes came."""
+    """Datacenter that sent the most recent changes."""
     place: LinkPlace = LinkPlace()
     source_ms: int = 0
-    """The source's time at the last import, …"""
+    """The source's time at the last import."""
     here_ms: int = 0
-    """… and this cluster's time then."""
+    """This cluster's time at the last import."""
     paused: bool = False
     sweeping: bool = False
-    """The whole table was transferred. Rows that are still marked are to be deleted."""
+    """Whether a full sync has finished and the rows that are still marked have yet to be deleted."""
     refused: int = 0
-    """The number of invalid changes."""
+    """Number of changes rejected as invalid."""
     epochs: tuple[EpochPosition, ...] = ()
-    """The source's history before `position`. This field and the following ones are set from rules 5 on."""
+    """The source's epoch history before `position`. This and the following fields are set from cluster version 5
+    onward."""
     position: EpochPosition = EpochPosition()
-    """The last position that the copy has reached. Unlike `place`, it stays while a whole table is transferred."""
+    """Last epoch position that the replica has reached. Unlike `link_position`, it is preserved during a full sync."""
     skew_ms: int = 0
-    """How far the origin's clock is ahead of this cluster's."""
+    """How far the origin's clock is ahead of this cluster's clock."""
     skipped: int = 0
-    """The new flows that were skipped because the table was full, since the last whole table began."""
+    """Number of new flows skipped because the table was full, since the start of the last full sync."""
     incomplete: bool = False
-    """Whether flows before `position` were skipped, and no whole table has arrived since."""
+    """Whether flows before `position` were skipped and no full sync has completed since."""
 
     @property
     def copy(self) -> Copy:
         return Copy((*self.epochs, self.position) if self.position.epoch else (), self.incomplete)
 
     def discarded(self) -> Imported:
-        """Returns the state of the link after its copy was dropped."""
+        """Returns the import state with its positions reset, for use after the replica has been deleted."""
         return self._replace(place=LinkPlace(), epochs=(), position=EpochPosition())
 
 
 def copy_of(own: str, source: str = "") -> str:
-    """The temporary origin of a datacenter's own flows while they come back from the copy in another one; without a
-    source, the beginning of all such names."""
+    """Returns the temporary origin name under which a datacenter recovers its own flows from the replica in `source`.
+    Without a source, returns the prefix of all such names."""
     return f"{own}@{source}"
 
 
 def is_copy(origin: str) -> bool:
-    """Checks whether an origin is a temporary one of `copy_of`."""
+    """Returns whether an origin name is a temporary one from `format_recovery_origin`."""
     return "@" in origin
 
 
 class Links:
-    """The replicated state of all links. Each change replaces `imports` by another mapping, so that it may be read
-    without a lock."""
+    """Replicated state of all datacenter links. Every update replaces the `imports` mapping (copy-on-write), so it can
+    be read without a lock."""
 
     def __init__(self) -> None:
         self.incarnation = 0
         self.history = History()
         self.ahead_ms = 0
-        """How far the fastest clock of a linked datacenter is ahead of this cluster's. Timestamps follow that clock."""
+        """How far the fastest clock among the linked datacenters is ahead of this cluster's. Timestamps follow that
+        clock."""
         self.imports: Mapping[str, Imported] = {}
         self.hold_ms = 0
-        """How long the time of a source stands still after it falls silent. Each node has its own setting, which is not
+        """How long a source's clock is held after the source stops responding. This is a per-node setting and is not
         replicated."""
         self.began_ms = 0
-        """The cluster's time when this node started; not replicated. While the cluster was down, it could not hear any
-        source, and its clock may be wrong afterwards. So no source counts as silent before this."""
+        """Cluster time at which this node started; not replicated. No source counts as unresponsive before this time,
+        because the cluster received nothing while it was down and its clock may be wrong afterward."""
         self.changed: dict[str, int] = {}
-        """For each origin, the log index at which its flows or linked keys were last written or deleted, since this
-        node has the state."""
+        """Per origin, the log index of the last write or deletion of its flows or replicated keys since this node
+        loaded the state."""
         self.over_changed = 0
-        """The log index at which an imported record was last marked as OVER. The stream of every origin has that."""
+        """Log index at which an imported record was last marked `SUPERSEDED`. Every origin's stream carries these
+        changes."""
         self.sticks_changed = 0
-        """The log index at which any stick table was last written, since this node has the state."""
+        """Log index of the last write to any stick table since this node loaded the state."""
         self.keys_changed = 0
-        """The log index at which linked keys changed last, or at which this node got the state."""
+        """Log index of the last change to a replicated key, or the index at which this node loaded the state."""
 
     def set(self, origin: str, imported: Imported | None) -> None:
-        """Sets the state of a link; None removes it."""
+        """Sets the import state of a linked origin, or removes the link if `import_state` is None."""
         others = {name: other for name, other in self.imports.items() if name != origin}
         if imported is not None:
             others[origin] = imported
@@ -119,8 +122,9 @@ class Links:
         self.ahead_ms = max([0, *(other.skew_ms for other in others.values() if other.skew_ms <= SKEW_MS_MAX)])
 
     def may_lack_old_records(self, origin: str, now_ms: int) -> bool:
-        """Checks whether old records may still arrive: a copy is incomplete or being transferred, or its datacenter has
-        been silent for longer than an idle link is. `now_ms` is on the clock of `origin`."""
+        """Returns whether old records may still arrive over a link. That is the case if a replica is incomplete or
+        being transferred, or if its datacenter has sent nothing for longer than an idle link would. `now_ms` is on the
+        clock of `origin`."""
         if (imported := self.imports.get(origin)) is not None and imported.source_ms:
             now_ms += imported.here_ms - imported.source_ms
         return not self.incarnation or any(
@@ -129,13 +133,14 @@ class Links:
 
     @property
     def tracks_changes(self) -> bool:
-        """Whether rows record when they changed, and deletions leave traces."""
+        """Whether rows record the log index of their last change and deletions create tombstones."""
         return bool(self.incarnation or self.history.current or self.history.past)
 
     def now_ms(self, origin: str, now_ms: int) -> int:
-        """The time by which the flows of an origin expire. `now_ms` is this cluster's time. For a linked origin, it is
-        the source's time at the last import, and stands still from then on. When the source has been silent for
-        `hold_ms`, it moves on. 0 stays 0."""
+        """Returns the time used to expire an origin's flows, given this cluster's time `now_ms`.
+
+        For a linked origin, this is the source's time at the last import. It stays fixed until the source has been
+        unresponsive for `hold_ms`, and then advances. Returns 0 if `now_ms` is 0."""
         imported = self.imports.get(origin)
         if imported is None or not now_ms or not imported.source_ms:
             return now_ms

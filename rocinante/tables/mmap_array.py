@@ -1,20 +1,17 @@
-"""Arrays that grow without moving: address space is reserved once, and memory is taken page by page as it is written.
+"""Arrays that grow in place: address space is reserved once, and memory is allocated page by page on first write.
 
-If a table of ten million flows grew by copying, it would stand still for half a second each time. So an array reserves
-the address space for the most that it may ever hold, which costs nothing, and the kernel gives zeroed pages at the
-first access. On a host with strict overcommit (`vm.overcommit_memory=2`) reserved space counts as used, and a
-reservation may be refused.
+Growing a table of ten million flows by copying would stall it for half a second each time. Instead, each array reserves
+address space for its maximum size at no cost, and the kernel supplies zeroed pages on first access. With strict
+overcommit (`vm.overcommit_memory=2`), reserved space counts as used and a reservation may fail.
 
-The pages have the kernel's usual size. Only the index of a large table, which is read at random places, has huge pages
-(`large_pages`). With them, a table with millions of flows needs 10 to 20 % less time for new and known flows. If the
-whole table had huge pages, new flows, and updates while a snapshot is written, would cost half as much again, because
-the kernel zeroes 2 MiB at each first access.
+Arrays use normal pages. Only the randomly accessed hash index of a large table uses huge pages (`advise_huge_pages`),
+which cuts the time for inserts and updates by 10 to 20% with millions of flows. Huge pages for the entire table would
+make inserts, and updates during a snapshot, 50% more expensive, because the kernel zeroes 2 MiB on each first access.
 
-A store of rows (`rows.py`) has such arrays also for its free rows, for the hash index (`native.compiled.Index`), and
-for the time when each row changed. A datacenter that was away can be sent just the rows that have changed since. For
-that, a row has the lower 32 bits of the log index of its last change. Only for a row that has not changed for 4 billion
-entries is that ambiguous, and then the row may be sent once too often.
-"""
+A row store (`rows.py`) also uses these arrays for its free list, its hash index (`native.compiled.Index`) and change
+tracking, which lets a reconnecting datacenter receive only the rows that changed. Each row stores the low 32 bits of
+the log index of its last change. This is ambiguous only for a row that has not changed for 4 billion entries, which may
+then be sent unnecessarily."""
 
 from __future__ import annotations
 
@@ -33,31 +30,31 @@ from rocinante.errors import ResourceExhausted
 from rocinante.limits import MIB
 
 Reserve: TypeAlias = Callable[[int, DTypeLike], NDArray[Any]]
-"""Makes the arrays of a table, with a given number of items: `reserve`, or a function whose memory several processes
-share."""
+"""Allocator for a table's arrays, called with an item count and a dtype: either `reserve_array` or a function that
+allocates memory shared between processes."""
 
 I64 = NDArray[np.int64]
 U32 = NDArray[np.uint32]
 U64 = NDArray[np.uint64]
 
 _IS_LINUX: Final = sys.platform == "linux"
-"""The numbers below mean something else on other systems, where the client's mirror also uses this module."""
+"""Whether this is Linux. The constants below have other meanings on other systems, where the client's mirror also uses
+this module."""
 
 _NORESERVE: Final[int] = getattr(mmap, "MAP_NORESERVE", 0x4000) if _IS_LINUX else 0
-"""mmap has no such name in Python 3.11. This is Linux's number on x86-64 and aarch64."""
+"""MAP_NORESERVE, which `mmap` lacks in Python 3.11. The fallback is the Linux value on x86-64 and aarch64."""
 
 _HUGEPAGE: Final[int] = getattr(mmap, "MADV_HUGEPAGE", 14)
-"""Linux's number, for Pythons whose mmap lacks the name."""
+"""MADV_HUGEPAGE, with the Linux value as a fallback if `mmap` lacks the constant."""
 
 _POPULATE_WRITE: Final[int] = getattr(mmap, "MADV_POPULATE_WRITE", 23)
-"""mmap has no such name. This is Linux's number."""
+"""MADV_POPULATE_WRITE, with the Linux value as a fallback because `mmap` lacks the constant."""
 
 
 def reserve(items: int, dtype: DTypeLike) -> NDArray[Any]:
-    """An array of `items` zeros that takes memory only where it is written.
+    """Returns a zero-filled array of `items` elements that uses memory only where it is written.
 
-    Raises ResourceExhausted if the kernel does not give the address space.
-    """
+    Raises ResourceExhausted if the address space cannot be reserved."""
     kind = np.dtype(dtype)
     try:
         space = mmap.mmap(-1, max(1, items * kind.itemsize), mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _NORESERVE)
@@ -70,15 +67,14 @@ def reserve(items: int, dtype: DTypeLike) -> NDArray[Any]:
 
 
 OWN: Final[Reserve] = reserve
-"""For functions with a parameter `reserve`: their arrays are memory of this process alone."""
+"""The allocator for process-private memory. Functions that take an allocator compare it with this value."""
 
 
 def give_back(array: NDArray[Any], first: int, stop: int) -> None:
-    """Gives the pages of these bytes back to the kernel; they read as zeros afterwards. Nobody may use the array
-    meanwhile.
+    """Releases the pages in a byte range of the array to the kernel, after which they read as zeros. The array must not
+    be used concurrently.
 
-    `array` is one that `reserve` returned, or a view of it. Only whole pages are given back.
-    """
+    `array` must come from `reserve_array` or be a view of such an array. Only full pages are released."""
     space = _space_of(array)
     first = -(-first // mmap.PAGESIZE) * mmap.PAGESIZE
     stop = min(stop, len(space))
@@ -87,11 +83,9 @@ def give_back(array: NDArray[Any], first: int, stop: int) -> None:
 
 
 def populate(array: NDArray[Any], first: int, stop: int) -> None:
-    """Makes the kernel provide the pages of these bytes now, instead of at the first access to each. Their content
-    stays.
+    """Prefaults the pages in a byte range of the array, without changing their content.
 
-    It is only a hint: a kernel that cannot do it (Linux before 5.14), or has no memory left, does nothing.
-    """
+    This is only a hint. It has no effect before Linux 5.14 or if the kernel is out of memory."""
     space = _space_of(array)
     first = first // mmap.PAGESIZE * mmap.PAGESIZE
     stop = min(stop, len(space))
@@ -103,7 +97,7 @@ def populate(array: NDArray[Any], first: int, stop: int) -> None:
 
 
 def large_pages(array: NDArray[Any], first: int) -> None:
-    """Asks the kernel for huge pages from this byte on. It is only a hint."""
+    """Advises the kernel to use huge pages for the array from byte offset `first` onward. This is only a hint."""
     space = _space_of(array)
     if first < len(space) and _IS_LINUX:
         with suppress(OSError):
@@ -111,13 +105,13 @@ def large_pages(array: NDArray[Any], first: int) -> None:
 
 
 def _space_of(array: NDArray[Any]) -> mmap.mmap:
-    """The memory map behind an array of `reserve`, or behind a view of one."""
+    """Returns the memory mapping that backs an array from `reserve_array`, or a view of one."""
     base: object = array
     while isinstance(base, np.ndarray):
         base = base.base
     space = base.obj if isinstance(base, memoryview) else base
     if not isinstance(space, mmap.mmap):
-        raise TypeError("the array is not one of `reserve`")
+        raise TypeError("the array is not backed by a memory mapping")
     return space
 
 
@@ -125,26 +119,26 @@ BLOCK_ROWS: Final = 64
 
 
 def blocks_of(rows: int) -> int:
-    """The number of blocks for this many rows."""
+    """Returns the number of blocks needed for `rows` rows."""
     return -(-rows // BLOCK_ROWS)
 
 
 _KEPT_ROWS: Final = 262_144
-"""The most unused places (1 MiB) at the end of the list that keep their memory."""
+"""Maximum number of unused items (1 MiB) at the end of the free list whose memory is not released."""
 
 
 class FreeRows:
-    """The free rows. New records take them, beginning with the row that was freed last. When the list has become much
-    shorter than it was, the unused pages of its memory go back to the kernel."""
+    """LIFO free list of row numbers for new records. Releases its unused pages to the kernel after it shrinks
+    substantially."""
 
     __slots__ = ("_is_own", "_most", "count", "places")
 
     def __init__(self, capacity: int, reserve: Reserve) -> None:
         self.places: U32 = reserve(capacity, np.uint32)
-        """The first `count` places have the free rows. The row that was freed last is the last one."""
+        """Backing array. The first `count` items are the free rows, with the most recently freed row last."""
         self.count = 0
         self._most = 0
-        """The number of places whose memory is in use."""
+        """Number of items that are backed by memory."""
         self._is_own = reserve is OWN
 
     @property
@@ -152,7 +146,7 @@ class FreeRows:
         return self.places[: self.count]
 
     def last(self, count: int) -> U32:
-        """The last `count` free rows, or all if there are fewer, in the order in which they were freed."""
+        """Returns up to `count` of the most recently freed rows, in the order in which they were freed."""
         return self.places[max(0, self.count - count) : self.count]
 
     def put(self, rows: I64 | U32) -> None:
@@ -161,7 +155,7 @@ class FreeRows:
         self._most = max(self._most, self.count)
 
     def drop(self, count: int) -> None:
-        """Takes the last `count` rows off the list."""
+        """Removes the last `count` rows from the free list."""
         self.count -= count
         if self._most - self.count > _KEPT_ROWS and self._is_own:
             size = self.places.itemsize
@@ -171,18 +165,18 @@ class FreeRows:
 
 _LOW: Final = 0xFFFF_FFFF
 ENTRIES_MAX: Final = _LOW
-"""The most entries for which changes can be told apart."""
+"""Maximum distance in log entries over which the 32-bit change indexes are unambiguous."""
 
 
 class Entry:
-    """The log entry that is being applied. All rows of the state share this object."""
+    """The log entry that is currently being applied. All row stores of a state machine share one instance."""
 
     __slots__ = ("change", "index")
 
     def __init__(self) -> None:
         self.index = 0
         self.change: int | None = None
-        """The value that changed rows get. None: no datacenter asks for changes, because this cluster has no links."""
+        """Change index to store in modified rows. None disables change tracking, because the cluster has no links."""
 
     def begin(self, index: int, *, asked: bool) -> None:
         self.index = index
@@ -190,38 +184,38 @@ class Entry:
 
 
 NO_ENTRY: Final = Entry()
-"""The entry for rows that belong to no replicated state."""
+"""Placeholder log entry for row stores that are not part of the replicated state."""
 
 
 def changed_since(changed: U32, place: int, index: int) -> NDArray[np.bool_]:
-    """Which of these rows changed after the log index `place`. `index` is the last applied one."""
-    entries_ago = np.uint32(index & _LOW) - changed  # wraps around, as the stored numbers do
+    """Returns a mask of the rows that changed after log index `since_index`. `index` is the last applied index."""
+    entries_ago = np.uint32(index & _LOW) - changed  # wraps around, like the stored indexes
     since: NDArray[np.bool_] = entries_ago < np.uint32(min(index - place, _LOW))
     return since
 
 
 _SMALL_BYTES: Final = 8 * MIB
-"""The first bytes of the index's array get pages of the usual size. So a table of up to 400,000 rows needs no huge
-page, which has 2 MiB."""
+"""Size of the initial part of the hash index that uses normal pages, so that a table of up to 400,000 rows needs no 2
+MiB huge page."""
 
 
 PAGE_ROWS: Final = 552
-"""The average number of rows for each page of the index. The fullest pages have 1 / ln 2 times as many on average,
-which is 78 % of their lanes."""
+"""Average number of rows per hash index page. The fullest pages average 1 / ln 2 times as many, which fills 78% of
+their slots."""
 PAGE_WORDS: Final = 2048
 _PAGES_MIN: Final = 64
-"""The index of a small table has room for at least this many pages."""
+"""Minimum page capacity of a hash index, which matters for small tables."""
 
 
 def words_for(capacity: int) -> int:
-    """The size of the index's array for this many rows. It has twice the usual size, in case that a page must be split
-    before its turn."""
+    """Returns the size in words of the hash index array for `capacity` rows. It is twice the expected size, in case
+    pages must be split early."""
     return 2 * (capacity // PAGE_ROWS + _PAGES_MIN) * PAGE_WORDS
 
 
 def make_index(keys: U64, capacity: int, reserve: Reserve, scalars: Sequence[int]) -> tuple[U32, native.compiled.Index]:
-    """An index, and its array. `keys` has the shape (capacity, words). `scalars` are the secrets of the hash, if
-    another index uses the same arrays."""
+    """Creates a hash index and returns (bucket array, index). `keys` has the shape (capacity, words). Pass
+    `hash_secrets` if another index shares the same arrays."""
     buckets: U32 = reserve(words_for(capacity), np.uint32)
     if reserve is OWN:
         large_pages(buckets, _SMALL_BYTES)
@@ -233,7 +227,8 @@ def make_index(keys: U64, capacity: int, reserve: Reserve, scalars: Sequence[int
 def index_over(
     arrays: tuple[NDArray[Any], NDArray[Any]], secret: bytes, counts: Sequence[int]
 ) -> native.compiled.Index:
-    """An index for look-ups over the arrays (keys, buckets) of another index that has these counts."""
+    """Returns a read-only hash index over the (keys, buckets) arrays of another index, given that index's secret and
+    counters."""
     index = native.compiled.Index(*arrays, len(secret) // 2, secret, read_only=True)
-    index.counts = tuple(counts)  # type: ignore[assignment]  # six numbers
+    index.counts = tuple(counts)  # type: ignore[assignment]  # a tuple of six integers
     return index

@@ -1,15 +1,15 @@
-"""A store for records of one layout. The records are rows in flat arrays, and are changed a batch at a time.
+"""A store for fixed-layout records, which are kept as rows in flat arrays and modified in batches.
 
-A row has a key, and a slot of fixed width for the value. The store knows only these two widths, and that a value begins
-with `u64 deadline_ms | u64 updated_ms`, big endian. `flow_rows.py` has everything else about flows. If a value is wider
-than the slot (because of a name or application data), it is stored outside, by the number of its row. The slot has its
-beginning then, so that a scan of many rows needs only the slots.
+Each row has a key and a fixed-size value slot. The store knows only these two sizes and that a value starts with `u64
+deadline_ms | u64 updated_ms`, big-endian. All other flow logic is in `flow_rows.py`. A value that is larger than its
+slot (because of a name or application data) is stored in an overflow dict keyed by row number. The slot then contains
+the value's prefix, so scans need only the slots.
 
-Only the commands decide which row a record gets: first the rows that were freed last, then new ones at the end. So a
-row's number means the same on every node, and cursors and expiry commands can use it.
+Row allocation depends only on the applied commands: the most recently freed rows are used first, then new rows at the
+end. Row numbers are therefore identical on all nodes and can be used in cursors and expiry commands.
 
-`rocinante.native` writes the values and finds the keys. If a row is given several times, its last value stays.
-"""
+`rocinante.native` writes the values and looks up the keys. If a batch writes a row more than once, the last value
+wins."""
 
 from __future__ import annotations
 
@@ -42,50 +42,51 @@ from rocinante.tables.mmap_array import (
 FREE: Final = 0
 HELD: Final = 1
 OUTSIDE: Final = 2
-"""The row has a flow whose value is wider than the slot."""
+"""Row state: the flow's value is larger than the slot and is stored out of line."""
 OVER: Final = 3
-"""The row is no longer found: its flow moved to another origin, or ended there. It is kept as long as its own
-datacenter may send the record again. A record that is not newer than the `updated_ms` in the slot is ignored then."""
+"""Row state: the flow moved to another origin or ended there, so lookups skip the row. The row is kept as long as its
+datacenter may resend the record. A resent record is ignored unless it is newer than the `updated_ms` in the slot."""
 
 NEVER: Final = np.uint64(0xFFFFFFFFFFFFFFFF)
-"""The deadline of a flow without one, and of a row without a flow."""
+"""Deadline of a flow that never expires, and of an empty row."""
 _PAST: Final = np.uint64(0)
-"""The deadline that is reported for an OVER row. Its slot has another one, until which the row is kept."""
+"""Deadline reported for a `SUPERSEDED` row. Its slot stores a different deadline, until which the row is kept."""
 _AHEAD_SHARE: Final = 16
-"""Memory is requested ahead of the used rows, for at most their number divided by this …"""
+"""Limits the number of rows that are prefaulted to the number of used rows divided by this value."""
 _AHEAD_ROWS_MIN: Final = 1024
-"""… if that is at least this many rows …"""
+"""Minimum number of rows for which prefaulting is worthwhile."""
 _AHEAD_ROWS_MAX: Final = 8192
-"""… and for no more than this many rows at a time (0.8 MB for IPv4, 0.3 ms)."""
+"""Maximum number of rows prefaulted at a time (0.8 MB for IPv4, 0.3 ms)."""
 _SMALL_ROWS: Final = 256
 _SMALL_BYTES: Final = 2 << 20
-"""The first bytes of each array of copies get pages of the usual size, the rest gets huge pages."""
+"""Size of the initial part of each copy-on-write array that uses normal pages. The rest uses huge pages."""
 
 ROW_BYTES_BESIDE: Final = 16
-"""The bytes of a row beside its key and slot: 15 for the hash index, 1 for the state."""
+"""Per-row overhead in addition to the key and slot: 15 bytes for the hash index and 1 for the state."""
 OUTSIDE_BYTES_BESIDE: Final = 150
-"""The bytes of a value outside its slot beside its own (measured: the bytes object, and its place in the dict)."""
+"""Measured overhead of each overflow value: the bytes object and its dict entry."""
 
 Raw = NDArray[Any]
-"""Keys or values as numpy arrays: `V16`, `V74`, …"""
+"""A NumPy array of opaque keys or values, with a dtype such as `V16` or `V74`."""
 States = NDArray[np.uint8]
 
 
 class Piece(NamedTuple):
-    """Rows `first` to `first + len(states)` - 1."""
+    """The contents of rows `first` to `first + len(states)` - 1, as stored in a snapshot."""
 
     first: int
     states: States
     keys: Raw
     slots: Raw
     outside: dict[int, bytes]
-    """Values that do not fit their slot, by row."""
+    """Values too large for their slot, by row number."""
     changed: U32 | None = None
-    """When each row changed last; None: unknown."""
+    """Log index of each row's last change, or None if unknown."""
 
 
 class RowStore:
-    """See the module. The callers check the input of all changes, so that no change can fail half-way."""
+    """A hash-indexed table of fixed-layout rows in flat arrays. Callers validate all input first, so a modification
+    cannot fail partway."""
 
     __slots__ = (
         "_buckets",
@@ -120,56 +121,57 @@ class RowStore:
         scalars: Sequence[int] = (),
         entry: Entry = NO_ENTRY,
     ) -> None:
-        """`key_bytes` is a multiple of 8. There is address space for `capacity` rows. `scalars` are explained in
-        `make_index`."""
+        """Reserves address space for `capacity` rows. `key_bytes` must be a multiple of 8. For `hash_secrets`, see
+        `create_hash_index`."""
         self.key_bytes, self.slot_bytes = key_bytes, slot_bytes
         words = key_bytes // 8
         numbers: U64 = reserve(capacity * words, np.uint64).reshape(capacity, words)
         self.keys: Raw = numbers.reshape(-1).view(f"V{key_bytes}")
         self.slots: Raw = reserve(capacity, f"V{slot_bytes}")
         self._earliest: U64 = reserve(blocks_of(capacity), np.uint64)
-        """For every block of 64 rows, a time before which none of them expires. A write with an earlier deadline moves
-        it back at once. It moves forward again when `due` has looked at the block."""
+        """Lower bound of the deadlines in each block of 64 rows. A write with an earlier deadline lowers it
+        immediately, and `find_expired` raises it when it scans the block."""
         self.states: States = reserve(capacity, np.uint8)
         self._entry = entry
         self.changed: U32 = reserve(capacity, np.uint32)
-        """When each row changed last (`mmap_array.py`). It is written only while datacenters are linked."""
+        """Low 32 bits of the log index of each row's last change (`mmap_array.py`). Maintained only while datacenters
+        are linked."""
         self._free = FreeRows(capacity, reserve)
         self.used = 0
-        """The rows from this number on were never used."""
+        """High-water mark: rows from this number onward have never been used."""
         self._paged = 0
-        """The memory of the rows up to this one was requested."""
+        """Number of rows whose memory has been prefaulted."""
         self._grown = 0
-        """The number of new rows at the end that the last batch took. The next batch is likely to take as many."""
+        """Number of rows that the last batch appended, used as an estimate for the next batch."""
         self.live = 0
         self.outside: MutableMapping[int, bytes] = {}
         self.outside_bytes = 0
-        """The size of the values in `outside`."""
+        """Total size of the values in `overflow`."""
         self._buckets, self._index = make_index(numbers, capacity, reserve, scalars)
         self.frozen: list[FrozenRows] = []
         self.marks: NDArray[np.bool_] | None = None
-        """While a whole table is being transferred from another datacenter: the rows that it has not had so far
-        (`mark`). In this datacenter's own table: the rows that came from a backup or a copy. Rows after the end of this
-        array are not marked."""
+        """Mark flag of each row. During a full sync from another datacenter, marks the rows that the sync has not sent
+        yet (`mark_all`). In this datacenter's own table, marks the rows that came from a backup or a replica. Rows
+        beyond the end of the array are unmarked."""
         self.over = 0
-        """The number of OVER rows."""
+        """Number of `SUPERSEDED` rows."""
         self.sooner: list[I64] | None = None
-        """While it is a list, and `changed` is written: the rows whose flow got an earlier deadline."""
+        """Rows whose deadline was moved earlier. Collected only if this is not None and change tracking is enabled."""
 
     @property
     def counts(self) -> tuple[int, ...]:
-        """The numbers that are not in the arrays. With them, another store can continue over the same arrays."""
+        """The counters that are not stored in the arrays. Another store needs them to attach to the same arrays."""
         return self.used, self.live, self._free.count, self.outside_bytes, *self._index.counts
 
     @counts.setter
     def counts(self, counts: Sequence[int]) -> None:
         self.used, self.live, self._free.count, self.outside_bytes, *index = counts
-        self._index.counts = tuple(index)  # type: ignore[assignment]  # six numbers
+        self._index.counts = tuple(index)  # type: ignore[assignment]  # a tuple of six integers
 
-    # --- look up
+    # --- lookups
 
     def find(self, keys: Raw) -> I64:
-        """The row of each key; -1 if there is none."""
+        """Returns the row number of each key, or -1 for a missing key."""
         rows: I64 = np.empty(len(keys), np.int64)
         self._index.find(keys, rows)
         return rows
@@ -191,24 +193,25 @@ class RowStore:
         return taken
 
     def updated_ms(self, rows: I64) -> Raw:
-        """The update times of these rows, big endian."""
+        """Returns the update timestamps of the rows as a big-endian array."""
         times: Raw = _times_of(self.slots)["updated_ms"][rows]
         return times
 
     def deadlines(self, rows: I64) -> U64:
-        """The deadlines of these rows, which must have a flow: Unix ms, or NEVER."""
+        """Returns the deadline of each row in Unix ms, or `NEVER`. Every row must contain a flow."""
         deadlines = _deadlines(_times_of(self.slots)["deadline_ms"][rows])
         if self.over:
             deadlines[self.states[rows] == OVER] = _PAST
         return deadlines
 
     def held(self, first: int, stop: int) -> I64:
-        """The rows from `first` to `stop` - 1 that have a flow."""
+        """Returns the rows from `first` to `stop` - 1 that contain a flow and are not superseded."""
         states = self.states[first : min(stop, self.used)]
         return np.flatnonzero((states != FREE) & (states != OVER) if self.over else states) + first
 
     def search(self, first: int, stop: int, patterns: bytes) -> I64:
-        """The rows from `first` to `stop` - 1 that have a flow whose key fits a pattern (`native.compiled.search`)."""
+        """Returns the live rows from `first` to `stop` - 1 whose key matches one of the patterns
+        (`native.compiled.search`)."""
         stop = max(first, min(stop, self.used))
         room: I64 = np.empty(stop - first, np.int64)
         found = room[: native.compiled.search(self.keys, self.key_bytes, first, stop, patterns, room)]
@@ -217,12 +220,12 @@ class RowStore:
         return held
 
     def ended_over(self, first: int, stop: int) -> I64:
-        """The rows from `first` to `stop` - 1 that are OVER."""
+        """Returns the `SUPERSEDED` rows from `first` to `stop` - 1."""
         return np.flatnonzero(self.states[first : min(stop, self.used)] == OVER) + first
 
     def due(self, first: int, stop: int, now_ms: int) -> I64:
-        """The rows from `first` to `stop` - 1 whose deadline has passed at `now_ms`. They include OVER rows that are no
-        longer needed."""
+        """Returns the rows from `first` to `stop` - 1 whose deadline has passed at `now_ms`, including superseded rows
+        that are no longer needed."""
         stop = min(stop, self.used)
         begin = first // BLOCK_ROWS
         blocks = np.flatnonzero(self._earliest[begin : blocks_of(stop)] <= np.uint64(now_ms)) + begin
@@ -236,14 +239,15 @@ class RowStore:
         due = rows[deadlines <= np.uint64(now_ms)]
         return due[(due >= first) & (due < stop)]
 
-    # --- change
+    # --- modifications
 
     def put(self, keys: Raw, slots: Raw) -> None:
-        """Writes flows whose values fit their slots. If a key occurs more than once, the last value counts."""
+        """Writes flows whose values fit in their slots. If a key occurs more than once, the last value wins."""
         self._write(native.compiled.write_values, keys, slots)
 
     def _write(self, write: Callable[..., bytes], keys: Raw, values: object) -> I64:
-        """Lets a function of `native.compiled` write the values of these keys. Returns their rows."""
+        """Allocates rows for the keys, writes the values with a function from `native.compiled`, and returns the
+        rows."""
         rows = self._rows_for(keys)
         if self.outside or self.over or self.marks is not None:
             self._leave(rows)
@@ -254,9 +258,10 @@ class RowStore:
         return rows
 
     def put_one(self, key: bytes, slot: bytes, deadline_ms: int) -> None:
-        """Writes one flow. `put` would need some forty operations of numpy for it, which takes five times as long. Do
-        not write a batch with it: if a key occurs twice there, `put` takes one more row for a moment, so the rows would
-        differ from those of other nodes."""
+        """Writes a single flow, five times as fast as `put`, which needs about forty NumPy operations.
+
+        Do not use it to write a batch. If a key occurs twice in a batch, `put` temporarily allocates an extra row, so
+        the row numbers would diverge from those on other nodes."""
         row = self._index.find_one(key)
         if row >= 0:
             if self.frozen:
@@ -277,13 +282,13 @@ class RowStore:
         self.states[row] = HELD
 
     def _deadline(self, row: int) -> int:
-        """The deadline of a row; 0 if it has no flow."""
+        """Returns the deadline of a row, or 0 if it contains no live flow."""
         if self.states[row] in {FREE, OVER}:
             return 0
         return int.from_bytes(self.slots[row].tobytes()[:8]) or int(NEVER)
 
     def _new_row(self) -> int:
-        """The row that was freed last, or a new one at the end."""
+        """Allocates the most recently freed row, or a new row at the end."""
         if not self._free.count:
             self.used += 1
             self._ahead(self.used)
@@ -295,7 +300,7 @@ class RowStore:
         return row
 
     def put_outside(self, values: Mapping[bytes, bytes]) -> None:
-        """Writes flows whose values do not fit their slots. `values` has them by key."""
+        """Writes flows whose values are too large for their slots. `values` maps keys to values."""
         starts = b"".join(value[: self.slot_bytes] for value in values.values())
         keys = np.frombuffer(b"".join(values), f"V{self.key_bytes}")
         rows = self._write(native.compiled.write_values, keys, np.frombuffer(starts, f"V{self.slot_bytes}"))
@@ -304,7 +309,7 @@ class RowStore:
         self.outside_bytes += sum(map(len, values.values()))
 
     def delete(self, rows: I64) -> None:
-        """Deletes rows with a flow, each given once."""
+        """Deletes rows, which must contain a flow and must not be repeated."""
         if self.frozen:
             self._remember(rows)
         self._leave(rows)
@@ -314,8 +319,8 @@ class RowStore:
         self.live -= len(rows)
 
     def _rows_for(self, keys: Raw) -> I64:
-        """The rows of these keys. Missing keys are added, first in the rows that were freed last, then in new ones at
-        the end."""
+        """Returns the row of each key, inserting missing keys first into the most recently freed rows and then into new
+        rows at the end."""
         rows: I64 = np.empty(len(keys), np.int64)
         free = self._free.last(len(keys))
         if self.frozen and free.size:
@@ -335,8 +340,8 @@ class RowStore:
         return rows
 
     def end_over(self, rows: I64, updated_ms: U64) -> None:
-        """Marks rows with a flow, each given once, as OVER. Their flows may be written again only by records that are
-        newer than these times."""
+        """Marks rows as `SUPERSEDED`, after which only records newer than `updated_ms` may overwrite them. The rows
+        must contain a flow and must not be repeated."""
         if self.frozen:
             self._remember(rows)
         self._forget_outside(rows)
@@ -347,7 +352,7 @@ class RowStore:
         _times_of(self.slots)["updated_ms"][rows] = updated_ms
 
     def map_times(self, rows: I64, deadlines: Callable[[U64], U64], updated: Callable[[U64], U64]) -> None:
-        """Replaces the two times of these rows by the results of the functions."""
+        """Transforms the deadlines and update timestamps of the rows with the two functions."""
         self._remember(rows)
         times = _times_of(self.slots)
         for name, change in (("deadline_ms", deadlines), ("updated_ms", updated)):
@@ -357,14 +362,14 @@ class RowStore:
             self.outside[row] = self.slots[row].tobytes()[:16] + self.outside[row][16:]
 
     def mark(self) -> None:
-        """Marks all rows. A row that is written or deleted loses its mark."""
+        """Marks all occupied rows for mark-and-sweep. Writing or deleting a row clears its mark."""
         self.marks = self.states[: self.used] != FREE
 
     def marked(self, first: int, stop: int) -> I64:
         return np.flatnonzero(() if self.marks is None else self.marks[first:stop]) + first
 
     def mark_rows(self, rows: I64) -> None:
-        """Marks rows that were just written."""
+        """Sets the mark on rows that were just written."""
         if self.marks is None or len(self.marks) < self.used:
             marks = np.zeros(self.used, np.bool_)
             if self.marks is not None:
@@ -384,7 +389,8 @@ class RowStore:
             self.marks[rows[rows < len(self.marks)]] = False
 
     def _leave(self, rows: I64) -> None:
-        """Removes what belongs to the old content of these rows. A row may be given twice."""
+        """Clears the overflow values, marks and superseded count of rows that are being overwritten or deleted. Rows
+        may be repeated."""
         self._forget_outside(rows)
         self._unmark(rows)
         if self.over:
@@ -393,12 +399,11 @@ class RowStore:
     def _forget_outside(self, rows: I64) -> None:
         if self.outside:
             for row in rows[self.states[rows] == OUTSIDE].tolist():
-                self.outside_bytes -= len(self.outside.pop(row, b""))  # a row may be given twice
+                self.outside_bytes -= len(self.outside.pop(row, b""))  # a row may be repeated
 
     def _ahead(self, stop: int) -> None:
-        """For a large table, asks the kernel for the memory of many further rows at once, before they are written.
-        Getting it page by page at the first access takes half as long again. The rows before `stop` are written
-        next."""
+        """Prefaults memory for upcoming rows of a large table in one call, because faulting page by page takes 50%
+        longer. The rows before `stop` are about to be written."""
         if stop <= self._paged or stop < _AHEAD_SHARE * _AHEAD_ROWS_MIN:
             return
         stop = min(stop + min(stop // _AHEAD_SHARE, _AHEAD_ROWS_MAX), len(self.states))
@@ -415,23 +420,23 @@ class RowStore:
 
     @property
     def live_bytes(self) -> int:
-        """The size of the flows, counted in the same way on every node (docs/internals/flow-format.md)."""
+        """Size of the stored flows, computed identically on every node (docs/internals/flow-format.md)."""
         row_bytes = self.key_bytes + self.slot_bytes + ROW_BYTES_BESIDE
         return self.live * row_bytes + len(self.outside) * OUTSIDE_BYTES_BESIDE + self.outside_bytes
 
     def regions(self) -> list[tuple[Raw, int]]:
-        """All arrays, each with the number of bytes that may have been written."""
+        """Returns every array with the number of bytes that may have been written to it."""
         return [*self.regions_of(self.used), (self._buckets, self._index.pages * PAGE_WORDS * self._buckets.itemsize)]
 
     def regions_of(self, rows: int) -> list[tuple[Raw, int]]:
-        """The arrays without the index, each with the number of bytes that this many rows take."""
+        """Returns every array except the hash index, with the number of bytes that `rows` rows occupy in it."""
         blocks = self._earliest, blocks_of(rows) * self._earliest.itemsize
         arrays: list[Raw] = [self.keys, self.slots, self.states, self.changed, self._free.places]
         return [*((array, rows * array.itemsize) for array in arrays), blocks]
 
     def give_back(self, step_bytes: int) -> Iterator[int]:
-        """Gives the memory of a store that is no longer used back to the kernel, in steps. Freeing a gigabyte at once
-        would stop all threads for a fifth of a second. Yields the bytes of each step."""
+        """Incrementally releases the memory of an unused store to the kernel, yielding the bytes released in each step.
+        Freeing a gigabyte at once would block all threads for 0.2 s."""
         self.outside = {}
         for array, written in self.regions():
             for first in range(0, written, step_bytes):
@@ -447,11 +452,12 @@ class RowStore:
         return frozen
 
     def load(self, piece: Piece) -> None:
-        """Adds rows of a snapshot, in order, to a store that is not used yet. Raises ValueError if they are invalid."""
+        """Appends a chunk of rows from a snapshot to a store that is not in use yet. Chunks must be loaded in order.
+        Raises ValueError if the rows are invalid."""
         count = len(piece.states)
         stop = piece.first + count
         if piece.first != self.used or stop > len(self.states):
-            raise ValueError(f"rows {piece.first} to {stop} do not follow row {self.used}")
+            raise ValueError(f"rows {piece.first} to {stop} are out of order or exceed the capacity: expected a chunk that starts at row {self.used}")
         rows = np.flatnonzero(piece.states) + piece.first
         self.used = stop
         self.states[piece.first : stop] = piece.states
@@ -463,40 +469,39 @@ class RowStore:
         self.outside_bytes += sum(map(len, piece.outside.values()))
         found: I64 = np.empty(len(rows), np.int64)
         if self._index.find(piece.keys, found) or self._index.add(piece.keys, found, rows, stop):
-            raise ValueError("a key stands twice")
+            raise ValueError("duplicate key in the loaded rows")
         self.live += len(rows)
 
     def load_free(self, rows: NDArray[np.uint32]) -> None:
-        """Adds the free rows of a snapshot. The row that was freed last is the last one. Raises ValueError if they are
+        """Loads the free list from a snapshot, with the most recently freed row last. Raises ValueError if it is
         invalid."""
         if (rows >= self.used).any() or self.states[rows].any():
-            raise ValueError("a row is said to be free that is not")
+            raise ValueError("the free list contains a row that is in use or out of range")
         self._free.put(rows)
 
     def load_marks(self, first: int, marks: NDArray[np.bool_]) -> None:
-        """Adds marks of a snapshot, from row `first` on. Raises ValueError if they are invalid."""
+        """Loads row marks from a snapshot, starting at row `first`. Raises ValueError if they are invalid."""
         if self.marks is None:
             self.marks = np.zeros(self.used, np.bool_)
         marked = np.flatnonzero(marks) + first
         if not marked.size or marked[-1] >= self.used or not self.states[marked].all():
-            raise ValueError("a row is said to be marked that has no flow")
+            raise ValueError("the row marks are empty or refer to a row without a flow")
         self.marks[marked] = True
 
     def check_loaded(self) -> None:
-        """Raises ValueError if the numbers of used and free rows do not add up."""
+        """Raises ValueError if the occupied and free rows of a loaded store do not add up to its row count."""
         free = self._free.all
         if self.live + len(free) != self.used or len(np.unique(free)) != len(free):
-            raise ValueError(f"{self.live} rows with flows and {len(free)} free ones are not {self.used}")
+            raise ValueError(f"row count mismatch: {self.live} occupied and {len(free)} free rows, expected {self.used} in total")
 
 
 class FrozenRows:
-    """The rows of a store as they were at one moment, for snapshots and digests. The caller of a method holds the
+    """A copy-on-write, point-in-time view of a row store, used for snapshots and digests. Callers must hold the state
     machine's lock.
 
-    A freeze copies nothing when it begins. Before a frozen row is written for the first time, its content is copied to
-    the end of separate arrays. At the row's own place in such an array, each copy could cost a whole page of memory
-    when rows all over a table are written. Nothing has to be merged when the freeze ends.
-    """
+    Creating the view copies no rows. Before a row is first modified, its content is appended to separate arrays.
+    Storing each copy at the row's own offset could cost a page of memory per row when writes are scattered. Closing the
+    view requires no merge."""
 
     __slots__ = (
         "_changed",
@@ -522,27 +527,27 @@ class FrozenRows:
         self.used, self.live, self.free = store.used, store.live, free
         self._store = store
         self._places: U32 = _room(store.used, np.uint32)
-        """For each row, the place of its copy in the arrays below, counted from 1; 0: the row has not changed."""
+        """For each row, the 1-based position of its saved copy in the arrays below, or 0 if the row is unchanged."""
         self._kept = 0
-        """The number of copies."""
+        """Number of saved row copies."""
         self._states: States = _room(store.used, np.uint8)
         self._keys: Raw = _room(store.used, store.keys.dtype)
         self._slots: Raw = _room(store.used, store.slots.dtype)
         self._changed: U32 = _room(store.used, np.uint32)
         self._outside: dict[int, bytes] = {}
         self._marks = store.marks
-        """The marks of the store, which change with its rows …"""
+        """The store's live marks, which change along with its rows."""
         self._marked: NDArray[np.bool_] = _room(0 if store.marks is None else store.used, np.bool_)
-        """… and the marks of the copied rows, as they were."""
+        """Original marks of the saved rows."""
         self.passed = 0
-        """Rows before this one are not read any more."""
+        """Rows before this one will not be read again."""
 
     @property
     def _copies(self) -> tuple[Raw, ...]:
         return self._states, self._keys, self._slots, self._changed
 
     def remember(self, rows: I64) -> None:
-        """Copies these rows, which are about to be written."""
+        """Saves copies of rows that are about to be modified."""
         store = self._store
         if self._marks is not None or store.outside:
             self._remember_beside(rows[(rows < self.used) & (rows >= self.passed)])
@@ -550,7 +555,7 @@ class FrozenRows:
         self._kept = native.compiled.save_rows(rows, self._places, self.passed, self._kept, arrays, self._copies)
 
     def _remember_beside(self, rows: I64) -> None:
-        """Remembers what these rows have beside the arrays, unless they were remembered before."""
+        """Saves the marks and overflow values of rows that have not been saved yet."""
         store, rows = self._store, rows[self._places[rows] == 0]
         if self._marks is not None:
             inside = rows[rows < len(self._marks)]
@@ -560,12 +565,12 @@ class FrozenRows:
                 self._outside[row] = store.outside[row]
 
     def _recall(self, places: U32, arrays: tuple[Raw, ...]) -> None:
-        """Puts the copies at `places` into `arrays`, over the present content."""
+        """Overwrites the current content in `arrays` with the saved copies at `positions`."""
         native.compiled.restore_rows(places, self._kept, self._copies, arrays)
 
     def piece(self, first: int, stop: int) -> Piece:
-        """Rows `first` to `stop` - 1, with keys and slots only for those that had a flow. The arrays may be the store's
-        own, so copy them before the lock is released."""
+        """Returns the frozen rows `first` to `stop` - 1, with keys and slots only for rows that contained a flow. The
+        arrays may alias the store's, so copy them before releasing the lock."""
         store, span = self._store, slice(first, min(stop, self.used))
         states, keys, slots, indexes = store.states[span], store.keys[span], store.slots[span], store.changed[span]
         places = self._places[span]
@@ -582,12 +587,12 @@ class FrozenRows:
         return Piece(first, states, keys, slots, outside, indexes)
 
     def leave(self, stop: int) -> None:
-        """The rows before `stop` were read for the last time, so changes to them need no copy any more."""
-        if self._marks is None:  # otherwise their marks are still to be read
+        """Declares that the rows before `stop` will not be read again, so they no longer need to be copied on write."""
+        if self._marks is None:  # otherwise their marks have yet to be read
             self.passed = stop
 
     def marks(self, first: int, stop: int) -> NDArray[np.bool_]:
-        """Which of the rows `first` to `stop` - 1 were marked."""
+        """Returns a mask of the rows `first` to `stop` - 1 that were marked when the view was created."""
         marks = np.zeros(min(stop, self.used) - first, np.bool_)
         if self._marks is not None:
             now = self._marks[first:stop]
@@ -597,13 +602,13 @@ class FrozenRows:
         return marks
 
     def close(self) -> None:
-        """Ends the freeze. The copies are freed with the last reference to this object."""
+        """Detaches the view from its store. The saved copies are freed with the last reference to the view."""
         self._store.frozen = [held for held in self._store.frozen if held is not self]
 
 
 def _room(rows: int, dtype: DTypeLike) -> NDArray[Any]:
-    """An array of zeros. A small one comes from numpy: there may be a thousand small tables, and asking the kernel for
-    memory takes longer than writing them."""
+    """Allocates a zero-filled array. Small arrays use NumPy's allocator, because there may be a thousand small tables
+    and mapping memory would take longer than writing them."""
     if rows <= _SMALL_ROWS:
         return np.zeros(rows, dtype)
     room = reserve(rows, dtype)
@@ -613,7 +618,7 @@ def _room(rows: int, dtype: DTypeLike) -> NDArray[Any]:
 
 @cache
 def _beginning(slot_bytes: int) -> np.dtype[Any]:
-    """The layout of the beginning of a slot of this width."""
+    """Returns a dtype that exposes the two timestamps at the start of a slot of this size."""
     names = ["deadline_ms", "updated_ms"]
     return np.dtype({"names": names, "formats": [">u8", ">u8"], "offsets": [0, 8], "itemsize": slot_bytes})
 
@@ -623,19 +628,19 @@ def _times_of(slots: Raw) -> Raw:
 
 
 def last_of(keys: Raw) -> I64:
-    """The number of the last occurrence of each key."""
-    # A dict keeps the last of equal keys, and is faster here than any way of sorting them.
+    """Returns the index of the last occurrence of each distinct key."""
+    # A dict keeps the last of equal keys and is faster here than any sort.
     return np.fromiter(dict(zip(keys.tolist(), range(len(keys)), strict=True)).values(), np.int64)
 
 
 def deadlines_of(slots: Raw) -> U64:
-    """The deadlines at the beginning of these values. A 0 becomes NEVER."""
+    """Returns the deadlines stored at the start of the slots, with 0 converted to `NEVER`."""
     return _deadlines(_times_of(slots)["deadline_ms"])
 
 
 def _deadlines(stated: NDArray[Any]) -> U64:
     deadlines: U64 = stated.astype(np.uint64)
-    deadlines -= np.uint64(1)  # 0, which means no deadline, wraps around to the greatest number
+    deadlines -= np.uint64(1)  # 0 (no deadline) wraps around to the maximum
     ended = deadlines != NEVER
     np.add(deadlines, np.uint64(1), out=deadlines, where=ended)
     return deadlines

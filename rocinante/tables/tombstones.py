@@ -1,15 +1,15 @@
-"""Remembers removed flows, for datacenters that were away.
+"""Tombstones of removed flows, retained for datacenters that reconnect after an outage.
 
-A datacenter that was away still has its old copies, and each of them expires by its own deadline. So it need not be
-told of expired flows. But it must be told of deleted flows, and of flows that got an earlier deadline and may have
-expired since. Both leave a *trace* here: the key, the update time of the record, and the log index of the change
-(`mmap_array.py`). The traces of one origin's flows with keys of one length are a *trail*.
+A disconnected datacenter keeps its replicated records, and each expires at its own deadline, so expirations need not be
+sent to it. It must be sent deletions, and flows whose deadline was moved earlier and that may have expired since. Both
+create a *tombstone*: the key, the record's update time and the log index of the change (`mmap_array.py`). The
+tombstones for one origin and key length form a *tombstone log*.
 
-From rules 5 on, traces also serve as tombstones (`state/flow_order.py`): they have the timestamp of the deletion.
+From cluster version 5 onward, the tombstone of a deleted flow stores the deletion timestamp, which is also used to
+order writes (`state/flow_order.py`).
 
-The number of traces is limited to a part of the number of flows, and the oldest are dropped first. A datacenter that
-was away for longer than the traces reach back gets the whole table, which costs no more then.
-"""
+The number of tombstones is limited to a fraction of the number of flows, and the oldest are discarded first. A
+datacenter that needs discarded tombstones gets a full sync, which is no more expensive at that point."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from rocinante.tables.mmap_array import ENTRIES_MAX, I64, U64, Entry, changed_si
 from rocinante.tables.rows import Raw, RowStore
 
 Name = tuple[str, int]
-"""The name of a trail: the origin, and the length of the keys."""
+"""Identifier of a tombstone log: (origin, key length)."""
 
 
 @cache
@@ -35,41 +35,42 @@ def _layout(key_bytes: int) -> np.dtype[Any]:
 
 
 _INDEXED: Final = np.dtype([("last_piece", ">u8"), ("updated_ms", ">u8")])
-"""The slot of a key in the index of a trail: the number of the piece with its last trace, and that trace's time."""
+"""Value layout in a tombstone log's index: the number of the chunk with the key's last tombstone, and that tombstone's
+timestamp."""
 
 
 class _Piece:
-    """A part of a trail. Only the last piece of a trail grows."""
+    """A chunk of a tombstone log. Only the last chunk of a log is appended to."""
 
     __slots__ = ("last", "records")
 
     def __init__(self, last: int, records: bytes = b"") -> None:
         self.last = last
-        """The log index of the last trace in the piece."""
+        """Log index of the last tombstone in the chunk."""
         self.records = bytearray(records)
 
 
 class _Trail:
-    """The traces of one origin's flows whose keys have the same length."""
+    """The tombstones for one origin and key length, in log order."""
 
     __slots__ = ("_index", "_indexed", "count", "dropped", "newest_ms", "pieces", "since")
 
     def __init__(self, since: int) -> None:
         self.since = since
-        """The trail has all traces after this log index."""
+        """Raft log index after which this tombstone log is complete."""
         self.count = 0
         self.dropped = 0
-        """The number of pieces that were dropped since this process has the trail."""
+        """Number of chunks discarded since this process created or loaded the tombstone log."""
         self.pieces: deque[_Piece] = deque()
         self.newest_ms = 0
-        """No trace has a later time."""
+        """Upper bound of the tombstones' timestamps."""
         self._index: RowStore | None = None
-        """The traces by key. It is derived from the pieces, and updated only when a look-up needs it."""
+        """Index of the tombstones by key. It is derived from the chunks and updated lazily on lookup."""
         self._indexed = (0, 0)
-        """The number of the piece and the offset in it up to which the index is complete."""
+        """The (chunk number, offset) up to which the index is up to date."""
 
     def find(self, keys: Raw) -> tuple[I64, U64]:
-        """Returns the positions of the keys that have a trace, and the time of the last trace of each."""
+        """Returns the positions of the keys that have a tombstone, and the timestamp of each key's last tombstone."""
         index = self._updated_index(keys.dtype.itemsize)
         rows = index.find(keys)
         found = np.flatnonzero(rows >= 0)
@@ -93,7 +94,7 @@ class _Trail:
 
 
 class TracePage(NamedTuple):
-    """`following` is the number of the next piece; 0: nothing follows."""
+    """One page of tombstones. `next_chunk` is the number of the next chunk, or 0 on the last page."""
 
     keys: Raw
     updated_ms: Raw
@@ -101,7 +102,7 @@ class TracePage(NamedTuple):
 
 
 class FrozenTrail(NamedTuple):
-    """A trail as it was. Each piece has its last log index and its records."""
+    """A point-in-time copy of a tombstone log. Each chunk is (last log index, records)."""
 
     name: Name
     since: int
@@ -109,35 +110,38 @@ class FrozenTrail(NamedTuple):
 
 
 class Traces:
-    """The trails of all origins."""
+    """The flow tombstones of all origins."""
 
     __slots__ = ("_trails", "ended_ms", "since")
 
     def __init__(self) -> None:
         self.since = 0
-        """Changes up to this log index are unknown."""
+        """Log index up to which changes are not recorded."""
         self.ended_ms = 0
-        """The latest timestamp of a tombstone. A trace with a later one only records an earlier deadline."""
+        """Latest deletion timestamp. A tombstone with a later timestamp only records that a deadline was moved
+        earlier."""
         self._trails: dict[Name, _Trail] = {}
 
     def clear(self) -> None:
-        """Drops everything. It is called when another cluster begins with this state, because no datacenter knows a
-        place in its log."""
+        """Discards all tombstones. Used when a new cluster starts from this state, because no datacenter has a position
+        in the new cluster's log."""
         self.since = self.ended_ms = 0
         self._trails = {}
 
     def reach(self, origin: str, place: int, index: int) -> bool:
-        """Whether all changes of an origin after the log index `place` are known. `index` is the last applied one."""
+        """Returns whether all of an origin's tombstones after log index `since_index` are still retained. `index` is
+        the last applied index."""
         trails = [trail for name, trail in self._trails.items() if name[0] == origin]
         since = max(self.since, *(trail.since for trail in trails), 0)
         return since <= place and index - place <= ENTRIES_MAX
 
     def add(self, origin: str, store: RowStore, rows: Raw, entry: Entry) -> None:
-        """Adds traces of rows that got an earlier deadline, or that are being removed before rules 5."""
+        """Adds tombstones for rows whose deadline was moved earlier or, before cluster version 5, for rows that are
+        being deleted."""
         self._append(origin, store.keys[rows], store.updated_ms(rows), entry, store.live)
 
     def add_tombstones(self, origin: str, keys: Raw, ended_ms: Raw, entry: Entry, flows: int) -> None:
-        """Adds traces of flows that have ended. `flows` is the number of the origin's flows with such keys."""
+        """Adds tombstones for deleted flows. `flow_count` is the number of the origin's flows with this key length."""
         self.ended_ms = max(self.ended_ms, int(ended_ms.max(initial=0)))
         self._append(origin, keys, ended_ms, entry, flows)
 
@@ -145,7 +149,7 @@ class Traces:
         name = origin, keys.dtype.itemsize
         trail = self._trails.get(name)
         if trail is None:
-            if len(self._trails) >= bounds.TRAILS_MAX:  # drop all, rather than guess which are obsolete
+            if len(self._trails) >= bounds.TRAILS_MAX:  # discard all logs rather than guess which are obsolete
                 self._trails, self.since = {}, entry.index
             trail = self._trails[name] = _Trail(0)
         records = np.empty(len(keys), _layout(keys.dtype.itemsize))
@@ -168,12 +172,13 @@ class Traces:
         return any(name[0] == origin for name in self._trails)
 
     def newest_ms(self, besides: str) -> int:
-        """Returns an upper bound of the times in the trails of all origins but one; 0: there are no traces."""
+        """Returns an upper bound of the tombstone timestamps of all origins except `excluded_origin`, or 0 if there are
+        no tombstones."""
         return max((trail.newest_ms for (origin, _), trail in self._trails.items() if origin != besides), default=0)
 
     def find(self, keys: Raw, after_ms: int, includes: Callable[[str], bool]) -> list[tuple[str, I64, U64]]:
-        """Looks keys up in the trails of the included origins. Returns (origin, positions of the keys, times) for the
-        traces whose time is later than `after_ms`."""
+        """Looks up keys in the tombstones of the origins selected by `includes`. Returns (origin, key positions,
+        timestamps) for tombstones later than `after_ms`."""
         result = []
         for (origin, key_bytes), trail in sorted(self._trails.items()):
             if key_bytes == keys.dtype.itemsize and trail.newest_ms > after_ms and includes(origin):
@@ -183,8 +188,8 @@ class Traces:
         return result
 
     def page(self, name: Name, place: int, index: int, number: int) -> TracePage:
-        """The traces after `place` in the next piece that has any, beginning with piece `number`. The caller has to ask
-        `reach` whether the traces reach back that far."""
+        """Returns the tombstones after `since_index` from the first chunk that has any, starting at chunk
+        `first_chunk`. The caller must check with `is_complete_since` that none have been discarded."""
         layout = _layout(name[1])
         trail = self._trails.get(name)
         if trail is not None:
@@ -201,18 +206,18 @@ class Traces:
     # --- snapshots
 
     def freeze(self) -> list[FrozenTrail]:
-        """The present trails. The cost is a copy of the last piece of each."""
+        """Returns point-in-time copies of all tombstone logs. Only the last chunk of each is actually copied."""
         return [
             FrozenTrail(name, trail.since, tuple(_kept(trail.pieces))) for name, trail in sorted(self._trails.items())
         ]
 
     def load(self, name: Name, since: int, pieces: Iterable[tuple[int, bytes]]) -> None:
-        """Adds a part of a trail after the parts that were loaded before. Raises ValueError."""
+        """Appends chunks from a snapshot to a tombstone log, after those already loaded. Raises ValueError."""
         trail = self._trails.setdefault(name, _Trail(since))
         for last, records in pieces:
             count, rest = divmod(len(records), _layout(name[1]).itemsize)
             if rest or not count or trail.since != since or last < (trail.pieces[-1].last if trail.pieces else since):
-                raise ValueError(f"traces of {name[0]!r} do not belong here")
+                raise ValueError(f"the tombstones of origin {name[0]!r} are malformed or out of order")
             trail.pieces.append(_Piece(last, records))
             trail.count += count
             trail.newest_ms = max(trail.newest_ms, int(np.frombuffer(records, _layout(name[1]))["updated_ms"].max()))
