@@ -1,4 +1,4 @@
-"""Rocinante: TCP/UDP flow state, agreed by Raft, shared between load balancers, firewalls and data centres."""
+"""Rocinante: a Raft-replicated store for TCP/UDP flow state, shared by load balancers, firewalls and datacenters."""
 
 from rocinante.version import __version__
 

@@ -1,4 +1,4 @@
-"""`python -m rocinante`: the `rocinante` command."""
+"""Entry point for `python -m rocinante`, which runs the `rocinante` command."""
 
 from rocinante.cli.main import main
 

@@ -1,4 +1,4 @@
-"""Numbers with names that also equal their names."""
+"""An integer enum whose members also compare equal to their names."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ from enum import IntEnum
 
 
 class NamedNumber(IntEnum):
-    """A number of a protocol or a format. It is printed as its name and equals both: `kind == "PUT"`, `kind == 0`.
+    """An integer enum for protocol and file format constants that equals both its name and its value.
 
-    As the key of a dict it is the number."""
+    For example, `kind == "PUT"` and `kind == 0` are both true. A member prints as its name and hashes as its integer
+    value."""
 
     def __str__(self) -> str:
         return self.name

@@ -1,9 +1,8 @@
-"""The errors that cross a boundary: one class, and one code, for each way in which a request can fail.
+"""The errors that cross API boundaries: one class and one code for each way in which a request can fail.
 
-`code` is the canonical gRPC name. `services/` answers with that status, `rest/` with the HTTP status of the table, the
-command line with the exit status. `message` is for a person; if a field of the request is wrong, it begins with that
-field's name.
-"""
+`code` is the canonical gRPC status name. The gRPC API responds with that status, the REST API with the matching
+`HTTP_STATUS`, and the CLI with an exit status. `message` is human-readable. If a request field is invalid, the message
+starts with the field's name."""
 
 from __future__ import annotations
 
@@ -13,6 +12,7 @@ from typing import Any, Final
 
 
 class Code(StrEnum):
+    """The canonical gRPC status names that identify a Rocinante error."""
     INVALID_ARGUMENT = "INVALID_ARGUMENT"
     OUT_OF_RANGE = "OUT_OF_RANGE"
     UNAUTHENTICATED = "UNAUTHENTICATED"
@@ -45,23 +45,24 @@ HTTP_STATUS: Final[dict[Code, int]] = {
     Code.DATA_LOSS: 503,
     Code.INTERNAL: 500,
 }
-"""413 is not in the table: it is only for the size of an HTTP body, and `rest/` sends it by itself."""
+"""Maps error codes to HTTP statuses. 413 is absent: the REST server sends it directly, only for an oversized body."""
 
 
 class _Portable(Exception):
-    """An error that can be copied and pickled, whatever the arguments of its class are: programs send errors from
-    worker processes to their parents."""
+    """An exception that can be copied and pickled regardless of its constructor's signature.
+
+    Applications need this to send errors from worker processes to the parent process."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return copyreg.__newobj__, (type(self), *self.args), self.__dict__  # type: ignore[attr-defined]
 
 
 class RocinanteError(_Portable):
-    """A request failed. `leader` is the leader's server id, if it is known and useful; otherwise 0."""
+    """Base class for request failures. `leader` is the leader's server ID if it is known and relevant, otherwise 0."""
 
     code: Code = Code.INTERNAL
     may_have_happened = False
-    """Whether the request may have been carried out, or may still be."""
+    """Whether the request may have been executed, or may still be executed."""
 
     def __init__(self, message: str, *, leader: int = 0) -> None:
         super().__init__(message)
@@ -70,7 +71,7 @@ class RocinanteError(_Portable):
 
 
 class InvalidArgument(RocinanteError):
-    """The request is malformed; the message begins with the name of the wrong field. Nothing was changed."""
+    """The request is malformed. The message starts with the name of the invalid field. Nothing was changed."""
 
     code = Code.INVALID_ARGUMENT
 
@@ -80,13 +81,13 @@ class InvalidArgument(RocinanteError):
 
 
 class OutOfRange(RocinanteError):
-    """A position that does not exist, or no longer exists: a compacted or a future revision or index."""
+    """The requested revision or log index has been compacted or does not exist yet."""
 
     code = Code.OUT_OF_RANGE
 
 
 class Unauthenticated(RocinanteError):
-    """The request has no token, or one that the node does not accept. Nothing was changed."""
+    """The request has no access token, or the node does not accept its token. Nothing was changed."""
 
     code = Code.UNAUTHENTICATED
 
@@ -100,47 +101,46 @@ class AlreadyExists(RocinanteError):
 
 
 class FailedPrecondition(RocinanteError):
-    """The request is not possible in the system's present state. A retry without a change will not help."""
+    """The request is not allowed in the system's current state. Retrying does not help until that state changes."""
 
     code = Code.FAILED_PRECONDITION
 
 
 class Closed(FailedPrecondition):
-    """This client or mirror was closed before the call. Nothing was sent; make another one."""
+    """The client or mirror was closed before the call, so nothing was sent. Create a new one."""
 
 
 class PermissionDenied(FailedPrecondition):
-    """The caller is known, but lacks the right that the message names. Nothing was changed."""
+    """The caller is authenticated but lacks the permission named in the message. Nothing was changed."""
 
     code = Code.PERMISSION_DENIED
 
 
 class ResourceExhausted(RocinanteError):
-    """A bounded queue, table or size is full. Nothing was changed; try again later."""
+    """A queue, table or size limit was reached. Nothing was changed. Retry later."""
 
     code = Code.RESOURCE_EXHAUSTED
 
 
 class Unavailable(RocinanteError):
-    """Not available now (no leader, not ready, stopping). Certain: the request has not been and will not be carried
-    out.
-    """
+    """The service is temporarily unavailable: there is no leader, or the node is not ready or is shutting down.
+
+    The request is guaranteed not to have been executed, and will not be executed later."""
 
     code = Code.UNAVAILABLE
 
 
 class OutcomeUnknown(RocinanteError):
-    """The wait ended before the answer came: the request may or may not be carried out. Retry with the same client
-    session.
-    """
+    """The request timed out, and it may or may not be executed. Retry it with the same client session."""
 
     code = Code.DEADLINE_EXCEEDED
     may_have_happened = True
 
 
 class NotApplied(RocinanteError):
-    """A write is committed at `index`, but the members or the datacenter in `missing` (name → reason) are not known to
-    have applied it."""
+    """A write is committed at `index`, but some members or a datacenter have not confirmed applying it.
+
+    `missing` maps their names to the reasons."""
 
     code = Code.UNAVAILABLE
 
@@ -152,13 +152,13 @@ class NotApplied(RocinanteError):
 
 
 class SessionExpired(RocinanteError):
-    """The client session is unknown or has expired, so the cluster cannot tell a retry from a new request."""
+    """The client session is unknown or has expired, so the cluster cannot distinguish a retry from a new request."""
 
     code = Code.ABORTED
 
 
 class DataLoss(RocinanteError):
-    """etcd's alarm CORRUPT is active, so keys cannot be written."""
+    """The etcd CORRUPT alarm is active, so keys cannot be written."""
 
     code = Code.DATA_LOSS
 
@@ -174,13 +174,12 @@ _KINDS: Final = {kind.code: kind for kind in (
 
 
 def error_of(code: Code, message: str) -> RocinanteError:
-    """The error that a node has reported by this code."""
+    """Returns the exception for an error code and message received from a node."""
     return InvalidArgument("", message) if code == Code.INVALID_ARGUMENT else _KINDS.get(code, Internal)(message)
 
 
 class ConfigError(_Portable):
-    """The configuration cannot be used. `problems` has one line for each mistake, with its line, key and the expected
-    value."""
+    """The configuration is invalid. `problems` has one entry per error, with its line, key and expected value."""
 
     def __init__(self, problems: list[str]) -> None:
         super().__init__("\n".join(problems))
@@ -188,18 +187,19 @@ class ConfigError(_Portable):
 
 
 class StorageError(Exception):
-    """A write or a sync of the data directory failed, or its data is damaged. This is fatal to the node (exit status
-    `EXIT_STORAGE`)."""
+    """A write or fsync in the data directory failed, or the data is corrupt. The node exits with `EXIT_STORAGE`."""
 
 
 class DataDirectoryError(Exception):
-    """The data directory cannot be used as it is: it belongs to another node, has a newer format, or is damaged. The
-    message says why, and what to do."""
+    """The data directory is unusable: it belongs to another node, has a newer format, or is corrupt.
+
+    The message gives the cause and the remedy."""
 
 
 class DirectoryUnavailableError(DataDirectoryError):
-    """The directory may be sound, but cannot be used now: it is in use, not writable, or full. A later attempt may
-    succeed (exit status `EXIT_TEMPORARY`)."""
+    """The data directory may be intact, but is in use, not writable or full.
+
+    A later attempt may succeed (exit status `EXIT_TEMPORARY`)."""
 
 
 EXIT_OK: Final = 0
@@ -207,12 +207,12 @@ EXIT_FAILED: Final = 1
 EXIT_USAGE: Final = 2
 EXIT_UNAVAILABLE: Final = 3
 EXIT_CONDITION: Final = 4
-"""The condition of a write did not hold."""
+"""Exit status for a conditional write whose condition was not met."""
 EXIT_STORAGE: Final = 74
-"""The disk failed (sysexits' EX_IOERR). systemd must not restart the node: `RestartPreventExitStatus=74`."""
+"""Exit status after a disk failure (EX_IOERR). systemd must not restart the node: `RestartPreventExitStatus=74`."""
 EXIT_DATA: Final = 65
-"""The data must not be used (EX_DATAERR): it is damaged, another node's, or of a newer format. systemd must not restart
-the node either."""
+"""Exit status if the data is corrupt, belongs to another node, or has a newer format (EX_DATAERR). systemd must not
+restart the node."""
 EXIT_TEMPORARY: Final = 75
-"""The data directory cannot be used now (EX_TEMPFAIL): another process uses it, or the disk is full. A restart may
+"""Exit status if the data directory is in use by another process or the disk is full (EX_TEMPFAIL). A restart may
 help."""

@@ -1,8 +1,7 @@
-"""Python's garbage collector, for processes that keep many objects for long.
+"""Tunes Python's garbage collector for processes with many long-lived objects.
 
-The collector stops all threads, for up to a microsecond for each object that it looks at. Almost none of ours are
-garbage that it alone could find.
-"""
+The collector pauses all threads for up to a microsecond per object that it scans. Almost none of Rocinante's objects
+are cyclic garbage that only the collector could free."""
 
 from __future__ import annotations
 
@@ -10,14 +9,15 @@ import gc
 from typing import Final
 
 _AFTER: Final = (2_000, 0, 2_400)
-"""It looks at the youngest objects whenever there are 2,000 more, and every second time also at those from the time
-before. So it stops the process for some milliseconds. It looks at all objects when there are 10 million more, so
-that garbage cannot pile up."""
+"""Garbage collector thresholds. The youngest generation is collected after every 2,000 new objects, and every second
+run also includes the previous run's survivors, so pauses last a few milliseconds. A full collection runs after 10
+million new objects, so that garbage cannot accumulate."""
 
 
 def spare_present_objects() -> None:
-    """The collector never again looks at the objects that there are now, and at others only a few at a time. Call it
-    when a process has loaded its data."""
+    """Excludes all existing objects from garbage collection, and makes later collections small.
+
+    Call this after the process has loaded its data."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(*_AFTER)

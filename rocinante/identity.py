@@ -1,8 +1,7 @@
-"""Server ids and cluster ids.
+"""Server IDs, cluster IDs, and the names and addresses from which they are derived.
 
-Their computation must never change. They are stored in data directories and sent between nodes, so with other ids a
-node would refuse its own data and its peers.
-"""
+The ID computation must never change. IDs are stored in data directories and sent between nodes, so a node with
+different IDs would reject its own data and its peers."""
 
 from __future__ import annotations
 
@@ -14,24 +13,25 @@ from typing import Final
 
 from rocinante.limits import HOST_CHARACTERS_MAX, NAME_BYTES_MAX
 
-NAME: Final = f"letters, digits, '.', '_' and '-', at most {NAME_BYTES_MAX} of them"
-"""The rules of `is_name`, for error messages."""
+NAME: Final = f"letters, digits, '.', '_' and '-' (at most {NAME_BYTES_MAX} characters)"
+"""A description of the names that `is_valid_name` accepts, for error messages."""
 _NAME: Final = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]*[A-Za-z0-9])?")
 _LABEL: Final = re.compile(r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?")
 _NUMBER: Final = re.compile(r"[0-9]+|0x[0-9a-f]*")
 EXACT_MAX: Final = 2**53
-"""The largest number that JavaScript and jq pass on unchanged in JSON."""
+"""The largest integer that JavaScript and jq read from JSON without rounding."""
 ServerId = int
-"""An unsigned 64-bit number; 0 stands for no server."""
+"""An unsigned 64-bit server ID. 0 means no server."""
 
 
 def is_name(text: str) -> bool:
-    """Whether this may be the name of a cluster, a datacenter or a node: safe as part of a path and as a label."""
+    """Returns whether a string is a valid cluster, datacenter or node name, which is safe in paths and metric
+    labels."""
     return len(text) <= NAME_BYTES_MAX and _NAME.fullmatch(text) is not None
 
 
 def is_ip(address: str) -> bool:
-    """Whether this is an IP address, and no host name."""
+    """Returns whether the address is an IP address rather than a host name."""
     try:
         ipaddress.ip_address(address)
     except ValueError:
@@ -40,13 +40,15 @@ def is_ip(address: str) -> bool:
 
 
 def is_loopback(address: str) -> bool:
-    """Whether only this host itself reaches the address."""
+    """Returns whether the address is a loopback IP address or `localhost`."""
     return ipaddress.ip_address(address).is_loopback if is_ip(address) else address == "localhost"
 
 
 def one_spelling(address: str) -> str:
-    """The address of a node as all nodes write it: an IP address compressed; a host name in lower case, without the dot
-    at its end. Raises ValueError, which says what is wrong."""
+    """Returns the canonical form of a node address.
+
+    An IP address is compressed. A host name is lowercased, and its trailing dot is removed. Raises ValueError with the
+    reason if the address is invalid."""
     try:
         return str(ipaddress.ip_address(address))
     except ValueError:
@@ -57,63 +59,64 @@ def one_spelling(address: str) -> str:
 
 
 def _wrong_in(name: str) -> str:
-    """Why this cannot be the name of a host; "" if it can."""
+    """Returns the reason why a string is not a valid host name, or "" if it is valid."""
     if "://" in name:
         return "has a scheme, expected only the host"
     if "/" in name:
         return "has a path or a prefix length, expected only the host"
     if ":" in name:
-        return "is no IPv6 address, and a port has no place here"
+        return "is not a valid IPv6 address, and must not include a port"
     if len(name) > HOST_CHARACTERS_MAX:
-        return f"is no host name: it is longer than {HOST_CHARACTERS_MAX} characters"
+        return f"is not a valid host name: it is longer than {HOST_CHARACTERS_MAX} characters"
     labels = name.split(".")
-    if _NUMBER.fullmatch(labels[-1]):  # the resolver would take 10.1 for 10.0.0.1
-        return "is not an IP address, and no host name ends with a number"
+    if _NUMBER.fullmatch(labels[-1]):  # the resolver would read 10.1 as 10.0.0.1
+        return "is not a valid IP address, and a host name must not end with a numeric label"
     if not all(map(_LABEL.fullmatch, labels)):
         return "is not an IP address or a host name (labels of 1 to 63 letters, digits, '-' and '_')"
     return ""
 
 
 def endpoint(address: str, port: int) -> str:
-    """`ADDRESS:PORT` in its one spelling; an IPv6 address in brackets. Raises ValueError."""
+    """Returns the canonical `ADDRESS:PORT` string, with an IPv6 address in brackets. Raises ValueError."""
     address = one_spelling(address)
     return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
 
 
 def split_endpoint(text: str) -> tuple[str, int]:
-    """The address and the port of an endpoint that `endpoint` has made."""
+    """Splits a canonical `ADDRESS:PORT` string into its address and port."""
     address, _, port = text.rpartition(":")
     return address.removeprefix("[").removesuffix("]"), int(port)
 
 
 @lru_cache(1024)
 def server_id(address: str, port: int) -> ServerId:
-    """The first 8 bytes, big endian, of BLAKE2b-64 over `ADDRESS:PORT` in its one spelling."""
+    """Returns a node's server ID: the 8-byte BLAKE2b hash of its canonical `ADDRESS:PORT`, as a big-endian integer."""
     return int.from_bytes(blake2b(endpoint(address, port).encode(), digest_size=8).digest(), "big")
 
 
 def cluster_id(name: str, datacenter: str, lineage: str = "") -> int:
-    """A 64-bit id of the cluster. A node refuses messages and data with another one.
+    """Returns the 64-bit cluster ID. A node rejects messages and data with a different ID.
 
-    `lineage` is the word that an operator gave when the cluster was restored from a snapshot ("": it began empty). So
-    nodes from before a restore and those from after it belong to different clusters, whatever their YAML says.
-    """
+    `lineage` is the label that an operator chose when restoring the cluster from a snapshot, or "" if the cluster
+    started empty. Nodes from before and after a restore therefore belong to different clusters, even with the same
+    configuration."""
     parts = (name, datacenter, lineage) if lineage else (name, datacenter)
     return int.from_bytes(blake2b("\0".join(parts).encode(), digest_size=8).digest(), "big")
 
 
 def format_id(identifier: int) -> str:
-    """An id as JSON and people see it: 16 hex digits."""
+    """Formats an ID as 16 hex digits, for JSON and for display."""
     return f"{identifier:016x}"
 
 
 def parse_id(text: str) -> int:
-    """The inverse of `format_id`; raises ValueError for anything that is not 1 to 16 hex digits."""
+    """Parses an ID of 1 to 16 hex digits, as produced by `format_id`. Raises ValueError for other input."""
     if not 1 <= len(text) <= 16:
         raise ValueError(f"expected 16 hex digits, got {text!r}")
     return int(text, 16)
 
 
 def exact(number: int) -> int | str:
-    """A number for JSON. Above `EXACT_MAX` it becomes text, because JavaScript and jq would round it."""
+    """Returns an integer for use in JSON, as a string if it exceeds `JSON_SAFE_INT_MAX`. JavaScript and jq would round
+    it."""
     return number if number <= EXACT_MAX else str(number)

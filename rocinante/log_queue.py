@@ -1,12 +1,11 @@
-"""Log output that never blocks the thread that logs: a bounded queue, which the thread `log` writes out.
+"""Non-blocking log output: a bounded queue that the background thread `log` writes out.
 
     with queued_output("stderr"):
         ...
 
 Inside the block, everything that Python writes to the stream goes through the queue, in order: log handlers, `print`,
-warnings and tracebacks. If the reader stops, the queue drops its *oldest* lines and counts them, so the last lines
-before an exit are the ones that remain. Leaving the block waits for the queue, for a limited time.
-"""
+warnings and tracebacks. If the reader stalls, the queue drops and counts its *oldest* lines, so the last lines before
+an exit are preserved. Leaving the block waits for the queue to drain, with a timeout."""
 
 from __future__ import annotations
 
@@ -25,19 +24,19 @@ from rocinante.limits import KIB, MIB
 
 QUEUE_BYTES_MAX: Final = 2 * MIB
 LINE_OVERHEAD_BYTES: Final = 256
-"""The memory that a queued line takes in addition to its text."""
+"""Memory used by a queued line in addition to its text."""
 WRITE_BYTES_MAX: Final = 64 * KIB
-"""Consecutive lines are written together, up to this size."""
+"""Consecutive lines are batched into one write, up to this size."""
 DRAIN_S: Final = 3.0
-"""How long an exiting process waits for the reader of its log."""
+"""Maximum time that an exiting process waits for its queued log output to be read."""
 FILE_WAIT_S: Final = 0.02
-"""A write to a regular file normally takes microseconds. The caller waits this long for it, unless there is a backlog,
-so that the file is complete if the process is killed."""
+"""Time that the caller waits for a write to a regular file, unless there is a backlog. Such a write normally takes
+microseconds, and waiting keeps the file complete if the process is killed."""
 
 
 class _Item(NamedTuple):
     content: bytes | Callable[[], None]
-    """Text for the descriptor, or a function that sends one line elsewhere."""
+    """Bytes to write to the descriptor, or a function that sends one line to another destination."""
     size_bytes: int
 
     @property
@@ -46,12 +45,12 @@ class _Item(NamedTuple):
 
 
 class LogQueue:
-    """Writes to a file descriptor in the background. For any thread, and for signal handlers."""
+    """A bounded queue that writes to a file descriptor in a background thread. Safe for threads and signal handlers."""
 
     def __init__(self, descriptor: int) -> None:
         self.descriptor = descriptor
         self.dropped = 0
-        """Lines that did not fit into the queue, or could not be written."""
+        """Number of lines that were dropped because the queue was full or a write failed."""
         self._reported = 0
         self._is_file = stat.S_ISREG(os.fstat(descriptor).st_mode)
         self._items: deque[_Item] = deque()
@@ -62,7 +61,7 @@ class LogQueue:
         self._thread.start()
 
     def put(self, content: bytes | Callable[[], None], size_bytes: int) -> None:
-        """Queues text, or a function that sends one line of this size."""
+        """Queues bytes to write, or a function that sends one log line of `size_bytes`."""
         with self._changed:
             may_wait = self._is_file and self._is_idle() and isinstance(content, bytes)
             self._items.append(_Item(content, size_bytes + LINE_OVERHEAD_BYTES))
@@ -74,12 +73,12 @@ class LogQueue:
                 self._changed.wait_for(self._is_idle, FILE_WAIT_S)
 
     def drain(self, timeout_s: float) -> bool:
-        """Waits until the queue is written. Returns whether it is."""
+        """Waits until all queued output has been written. Returns False on timeout."""
         with self._changed:
             return self._changed.wait_for(self._is_idle, timeout_s)
 
     def close(self, timeout_s: float) -> None:
-        """Ends the thread once the queue is written, and waits for that at most `timeout_s`."""
+        """Stops the writer thread after it has drained the queue, waiting at most `timeout_s`."""
         with self._changed:
             self._is_closed = True
             self._changed.notify_all()
@@ -101,12 +100,12 @@ class LogQueue:
                     self._write(item.content)
                 else:
                     item.content()
-            except (OSError, ValueError):  # the reader is gone, the disk is full, or the stream is closed
+            except (OSError, ValueError):  # the reader has exited, the disk is full, or the stream is closed
                 with self._changed:
                     self.dropped += item.lines
 
     def _take(self) -> _Item | None:
-        """Waits for the next item, and joins consecutive text. Returns None when the queue is closed and empty."""
+        """Waits for the next item, merging consecutive text. Returns None when the queue is closed and empty."""
         with self._changed:
             self._is_writing = False
             self._changed.notify_all()
@@ -128,7 +127,8 @@ class LogQueue:
             self._reported += count
 
     def _write(self, text: bytes) -> None:
-        """Writes without Python's buffered file, whose lock a blocked write would still hold at the exit."""
+        """Writes directly to the descriptor. A blocked write to Python's buffered file would still hold its lock at
+        exit."""
         left = memoryview(text)
         while left:
             try:
@@ -140,12 +140,12 @@ class LogQueue:
 
 
 class _QueuedFile(io.RawIOBase):
-    """The binary file below a queued text stream."""
+    """The raw binary file underneath a queued text stream."""
 
     def __init__(self, queue: LogQueue) -> None:
         self._queue = queue
         self.is_direct = False
-        """Whether the queue has ended. A log handler may still refer to the stream."""
+        """Whether writes bypass the queue because it was closed. A log handler may still refer to the stream."""
 
     def writable(self) -> bool:
         return True
@@ -169,7 +169,9 @@ _active: Final[list[LogQueue]] = []
 
 @contextmanager
 def queued_output(name: Literal["stdout", "stderr"]) -> Iterator[None]:
-    """Replaces a standard stream by a queued one. A stream without a file descriptor cannot block, and stays."""
+    """Routes stdout or stderr through a `LogQueue` for the duration of the block.
+
+    A stream without a file descriptor cannot block, and is left unchanged."""
     original = getattr(sys, name)
     try:
         original.flush()
@@ -189,14 +191,15 @@ def queued_output(name: Literal["stdout", "stderr"]) -> Iterator[None]:
         stream.flush()
         is_written = queue.drain(DRAIN_S)
         _active.remove(queue)
-        if is_written:  # otherwise a later line, such as the error that ends the process, would block its exit
+        if is_written:  # otherwise a later line, such as a fatal error, would block the exit
             file.is_direct = True
             setattr(sys, name, original)
             queue.close(DRAIN_S)
 
 
 def submit(send: Callable[[], None], size_bytes: int) -> None:
-    """Calls `send`, which sends one line of this size, on the thread `log`, or at once if no output is queued."""
+    """Runs `send`, which emits one log line of `size_bytes`, on the log thread. Runs it immediately if no queue is
+    active."""
     if _active:
         _active[-1].put(send, size_bytes)
     else:
@@ -204,11 +207,11 @@ def submit(send: Callable[[], None], size_bytes: int) -> None:
 
 
 def drain() -> None:
-    """Waits for the queued lines, for a limited time. Call it before `os._exit`."""
+    """Waits, with a timeout, until the queued log lines are written. Call this before `os._exit`."""
     for queue in _active:
         queue.drain(DRAIN_S)
 
 
 def dropped_lines() -> int:
-    """Returns the number of lines that this process has dropped."""
+    """Returns the number of log lines that this process has dropped."""
     return sum(queue.dropped for queue in _active)

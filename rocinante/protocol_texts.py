@@ -1,12 +1,11 @@
-"""Fragments of messages that programs match on.
+"""Message fragments that programs match on.
 
-Released clients and agents, the web page and the Ansible roles make decisions by these texts, so they are part of the
-protocol and must not change. The rest of each message is for people and may be reworded. New code should use an error
+Released clients and agents, the web UI and the Ansible roles base decisions on these strings, so they are part of the
+protocol and must not change. The rest of each message is for humans and may be reworded. New code should use an error
 code or a field instead. `tests/compatibility/test_protocol_texts.py` pins the values.
 
 The errors that the state machine raises while it applies a command must not change either. Client sessions store them,
-so their full text is part of the replicated state and of its digest.
-"""
+so their full text is part of the replicated state and of its digest."""
 
 from __future__ import annotations
 
@@ -17,13 +16,15 @@ from typing import Final
 
 NOT_READY: Final = "not ready"
 NO_LEADER: Final = "no leader"
-"""With either prefix, a client knows that the request was not executed, even if the response names no leader."""
+"""If an error starts with `NOT_READY` or `NO_LEADER`, the request was not executed, even if the response names no
+leader."""
 ETCD_TIMED_OUT: Final = "etcdserver: request timed out"
 """The outcome of a write without a session is unknown, although the status is UNAVAILABLE."""
 NO_SUCH_PATH: Final = "there is nothing at "
-"""Followed by the path. Distinguishes an unknown REST route from a missing key or flow."""
+"""Error prefix for an unknown REST route, followed by the path. Distinguishes it from a missing key or flow."""
 STICK_QUOTA: Final = ("table:", "batch:")
-"""RESOURCE_EXHAUSTED because of the stick table limits, not because of load. The HAProxy agent does not retry."""
+"""Prefixes of RESOURCE_EXHAUSTED errors caused by stick table limits rather than load. The HAProxy agent does not
+retry."""
 
 # Substrings of error messages
 
@@ -41,7 +42,7 @@ ALREADY_VOTER: Final = "is a voter already"
 # Parts of `not_ready_reason` in a node's status
 
 STARTING: Final = "starting"
-"""A prefix. The health check reports a warning instead of a failure."""
+"""Prefix of the reason while a node is starting. The health check reports a warning instead of a failure."""
 GRPC_DISABLED: Final = "gRPC is switched off"
 REMOVED: Final = "removed from the cluster"
 """The Kubernetes pod supervisor detects the removal of its node by this substring."""

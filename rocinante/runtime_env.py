@@ -1,4 +1,4 @@
-"""Clocks and random numbers for everything that lives in a node. A simulation replaces them."""
+"""The clocks and random number generator used by a node's components. Simulations replace them."""
 
 from __future__ import annotations
 
@@ -15,12 +15,14 @@ def _wall_ms() -> int:
 
 @dataclass(frozen=True, slots=True)
 class Surroundings:
+    """The injectable sources of time and randomness."""
     monotonic: Callable[[], float] = time.monotonic
-    """Seconds."""
+    """Returns the monotonic time in seconds."""
     wall_ms: Callable[[], int] = _wall_ms
-    """Unix time."""
+    """Returns the Unix time in milliseconds."""
     chance: Random = field(default_factory=SystemRandom)
-    """The operating system's generator: two nodes, or two runs of one node, never draw the same numbers."""
+    """Defaults to the OS random source, so that two nodes, or two runs of one node, never generate the same
+    sequence."""
 
 
 REAL: Final = Surroundings()

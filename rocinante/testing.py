@@ -1,15 +1,15 @@
-"""For tests of programs that use the client, with pytest:
+"""pytest fixtures for testing applications that use the Rocinante client.
 
-    def test_a_flag(rocinante_client):
+    def test_feature_flag(rocinante_client):
         rocinante_client.kv.put("flags/new", "on")
-        assert is_on("new")  # a function of the tested program
+        assert is_on("new")  # a function of the application under test
 
-`rocinante_client` is a `Client` of a real cluster, with one node that keeps its data in memory. The cluster is empty at
-the beginning of each test. `Client()` in the tested program uses it, too, because ROCINANTE_CLUSTER names it meanwhile.
-The node starts before the first test that needs it, in some seconds, and ends with pytest.
+`rocinante_client` is a `Client` connected to a real single-node cluster with in-memory storage. The cluster is empty at
+the start of each test. `Client()` in the application also connects to it, because the fixture sets ROCINANTE_CLUSTER.
+The node starts before the first test that needs it, which takes a few seconds, and stops when pytest exits.
 
-pytest loads this module by itself, as a plugin of the installed package. So it imports the rest only when it is needed.
-"""
+pytest loads this module automatically as a plugin of the installed package, so the rest of Rocinante is imported
+lazily."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ _START_S: Final = 60.0
 _STOP_S: Final = 10.0
 _TRIES: Final = 5
 _PORTS: Final = range(20_000, 32_000)
-"""Below those that the kernel gives to outgoing connections."""
+"""Candidate ports, below the kernel's ephemeral port range."""
 
 
 @pytest.fixture(scope="session")
 def rocinante_endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """The gRPC address of the node, as HOST:PORT. Its data stays from test to test."""
+    """Starts a test node and yields its gRPC address as HOST:PORT. Its data persists between tests."""
     from rocinante.client import Client
     from rocinante.config import StorageEngine
     from rocinante.errors import RocinanteError
     from rocinante.tools.dev import layout
 
-    for _ in range(_TRIES):  # another run of pytest may take the same port at the same moment
+    for _ in range(_TRIES):  # a concurrent pytest run may pick the same port
         directory = tmp_path_factory.mktemp("rocinante")
         (place,), _ = layout.lay_out(directory, 1, 1, StorageEngine.MEMORY, random.choice(_PORTS))
         node = place.child()
@@ -55,12 +55,12 @@ def rocinante_endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str
             node.terminate()
             if not node.wait(_STOP_S):
                 node.kill()
-    raise RuntimeError(f"no node could start: {node.last_line()}")
+    raise RuntimeError(f"failed to start a test node: {node.last_line()}")
 
 
 @pytest.fixture
 def rocinante_client(rocinante_endpoint: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
-    """A client of an empty cluster."""
+    """Yields a client connected to an empty test cluster."""
     from rocinante.client import Client
 
     monkeypatch.setenv("ROCINANTE_CLUSTER", rocinante_endpoint)

@@ -1,20 +1,20 @@
-"""Version numbers: of the software, of the protocol between nodes, of the data directory."""
+"""Version numbers of the release, the peer protocol and the data directory format."""
 
 from typing import Final
 
 __version__: Final = "0.5.0.dev0"
 PROTOCOL_VERSION: Final = 2
 PROTOCOL_VERSION_OLDEST: Final = 1
-"""The oldest protocol that a node accepts. Nodes of protocols one apart work in one cluster, so that an upgrade goes
-one node at a time."""
+"""The oldest peer protocol version that a node accepts. Adjacent versions interoperate, which allows rolling
+upgrades."""
 PROTOCOL_VERSION_NEWEST: Final = PROTOCOL_VERSION + 4
-"""The newest protocol that a node accepts. Nodes of the next version send nothing that this one does not understand;
-the version after that may. In a cluster that applies by rules N, nodes speak protocol N + 1 (`server/node/consensus/cluster_version.py`):
-versions that do not know these rules refuse it."""
+"""The newest peer protocol version that a node accepts. Nodes of the next release send nothing that this one cannot
+understand, but later releases may. At cluster version N, nodes use protocol N + 1
+(`server/node/consensus/cluster_version.py`), so releases that do not support that cluster version reject it."""
 DATA_FORMAT: Final = 7
-"""The newest data format that a node opens."""
+"""The newest data directory format that a node can open."""
 DATA_FORMAT_OLDEST: Final = 2
-"""The oldest data format that a node opens."""
+"""The oldest data directory format that a node can open."""
 ETCD_VERSION: Final = "3.5.33"
-"""The version of etcd that answers as a node does. Clients choose by it what they ask: from 3.5.13 on Kubernetes reads
-from its cache, and asks watches how far they are."""
+"""The etcd version whose behavior a node matches. Clients select features by it: from 3.5.13 on, Kubernetes serves
+reads from its cache and sends watch progress requests."""

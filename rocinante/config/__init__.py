@@ -1,5 +1,5 @@
-"""The cluster YAML: its options (`model`), reading and checking it (`load`), and which of its controllers this process
-is (`claim`)."""
+"""The cluster YAML file: its options (`model`), parsing and validation (`load`), and the selection of the node that
+this process runs as (`node_lock`)."""
 
 from rocinante.config.external_checks import check_named_file, check_token_file
 from rocinante.config.load import load_config

@@ -1,4 +1,4 @@
-"""Limits of a configuration file, each with its unit. `model.py` has those of the options, with their defaults."""
+"""Size limits for a configuration file. The ranges and defaults of individual options are in `model.py`."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from rocinante.limits import KIB
 
 CONFIG_FILE_BYTES_MAX: Final = 256 * KIB
 CONFIG_NODES_MAX: Final = 20_000
-"""YAML values in one file. An alias counts once, because only values that an option asks for are looked at. A merge
-key counts the keys that it copies."""
+"""Maximum number of YAML values in one file. An alias counts once, because only values that belong to an option are
+read. A merge key counts each key that it copies."""
 CONFIG_DEPTH_MAX: Final = 16
 CONFIG_CONTROLLERS_MAX: Final = 64
 CONFIG_DATACENTERS_MAX: Final = 63
-"""Other datacenters, beside the one that the file describes."""
+"""Maximum number of remote datacenters, not counting the one that the file describes."""
 CONFIG_PROBLEMS_MAX: Final = 100
-"""Mistakes that are listed; the others are counted."""
+"""Maximum number of configuration errors that are listed. Further errors are only counted."""
 LISTEN_MAX: Final = 8
-"""Addresses on which one node listens."""
+"""Maximum number of listen addresses per node."""
 RESOLVE_S: Final = 3.0
-"""How long a start and `config check` wait for the resolver's answer about a host name."""
+"""Timeout for resolving a host name at startup and in `config check`."""
 FLOW_ZONES_MAX: Final = 1_024
-"""Zones with timeouts of their own (40 KiB of memory each)."""
+"""Maximum number of zones with custom timeouts. Each uses 40 KiB of memory."""

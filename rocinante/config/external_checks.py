@@ -1,10 +1,10 @@
-"""Checks what the YAML names: files (tokens, rights, TLS) and hosts. Mistakes are reported with line and key, like the
-YAML's own.
+"""Checks the files (tokens, permissions, TLS) and host names that the cluster YAML refers to.
 
-All hosts share the YAML. So a missing file is no mistake on a host without a node, nor an unreadable one for a user who
-may not read it. Nor is a host name without an address: nodes wait for it, and its record may appear when the node
-starts.
-"""
+Errors are reported with line and key, like errors in the YAML itself.
+
+All hosts share one YAML file. A missing file is therefore not an error on a host without a node, and neither is a file
+that the current user may not read. An unresolvable host name is also only a warning: nodes wait for it, and its DNS
+record may appear when the node starts."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ from rocinante.net.tls import Tls
 from rocinante.net.tokens import read_tokens
 
 NODE_USER: Final = "rocinante"
-"""The user of the systemd unit."""
+"""The user that the systemd unit runs as."""
 
 
 def check_token_file(path: Path, config: ClusterConfig) -> list[str]:
-    """As `check_named_file`, for the token file."""
+    """Checks the configured token file, if any, with `check_referenced_file`. Returns warnings."""
     if config.auth.token_file == NO_FILE:
         return []
     return check_named_file(path, config, "tokenFile", config.auth.token_file, read_tokens)
@@ -40,12 +40,13 @@ def check_token_file(path: Path, config: ClusterConfig) -> list[str]:
 def check_named_file(
     path: Path, config: ClusterConfig, key: str, file: Path, read: Callable[[Path], object]
 ) -> list[str]:
-    """Returns warnings about a file that an option of `auth` names. Raises ConfigError where a node on this host would
-    not start."""
+    """Checks a file that an `auth` option refers to, and returns warnings.
+
+    Raises ConfigError if a node on this host would fail to start."""
     where = place_of(path, "auth", key)
     error = _opened(file)
     if isinstance(error, PermissionError):
-        return [f"{where}: {file} cannot be read by this user, so it was not checked"]
+        return [f"{where}: {file} is not readable by the current user, so it was not checked"]
     if error is not None:
         said = f"{where}: {file} cannot be read on this host: {error.strerror}"
         if addresses_here(config):
@@ -59,8 +60,10 @@ def check_named_file(
 
 
 def check_tls_files(path: Path, config: ClusterConfig) -> list[str]:
-    """The same for the TLS files, and whether the node's peers would trust it. Each host has its own certificate under
-    the same path."""
+    """Checks the TLS files, including whether peers would trust this node, and returns warnings.
+
+    Raises ConfigError if a node on this host would fail to start. Each host has its own certificate at the same
+    path."""
     files = config.tls.files
     if files is None:
         return _warn_plain(path, config)
@@ -68,7 +71,7 @@ def check_tls_files(path: Path, config: ClusterConfig) -> list[str]:
     own = addresses_here(config)
     for each in (files.authority, files.certificate, files.key):
         if each is not None and isinstance(_opened(each), PermissionError):
-            return [f"{where}: {each} cannot be read by this user, so it was not checked"]
+            return [f"{where}: {each} is not readable by the current user, so it was not checked"]
     try:
         tls = Tls(files, address=own[0] if own else "")
     except ConfigError as error:
@@ -85,35 +88,36 @@ def check_tls_files(path: Path, config: ClusterConfig) -> list[str]:
 
 
 def _hidden_from_node(where: str, *files: Path | None) -> list[str]:
-    """Warns root, who can read every file, of those that a node of the systemd unit could not read."""
+    """Returns a warning about files that the service user cannot read. Applies only to root, who can read every
+    file."""
     if os.geteuid() != 0:
         return []
     try:
         user = pwd.getpwnam(NODE_USER)
     except KeyError:
-        return []  # the package is not installed here
+        return []  # the package is not installed on this host
     hidden = " ".join(str(file) for file in files if file is not None and not _may_read(file, user))
     if not hidden:
         return []
     return [
-        f"{where}: the user {NODE_USER}, as which nodes run, cannot read {hidden}: chgrp {NODE_USER}, chmod g+r, and "
-        "g+x for the directories above"
+        f"{where}: the service user {NODE_USER} cannot read {hidden}: run chgrp {NODE_USER} and chmod g+r, and chmod g+x on the parent directories"
     ]
 
 
 def _may_read(file: Path, user: pwd.struct_passwd) -> bool:
-    """Whether a user can read a file. The kernel decides, because directories and access lists count, too."""
+    """Returns whether a user can read a file. Runs a test as that user, so that parent directories and ACLs count
+    too."""
     groups = os.getgrouplist(user.pw_name, user.pw_gid)
     command = ["test", "-r", str(file.absolute())]
     try:
         done = subprocess.run(command, user=user.pw_uid, group=user.pw_gid, extra_groups=groups, cwd="/", check=False)
     except OSError:
-        return True  # this root may not become another user, as in some containers
+        return True  # root cannot switch users here, as in some containers
     return done.returncode == 0
 
 
 def _opened(file: Path) -> OSError | None:
-    """Opens a file. Returns the error, if any."""
+    """Tries to open a file for reading. Returns the error, or None on success."""
     try:
         file.open("rb").close()
     except OSError as error:
@@ -126,11 +130,11 @@ def _warn_plain(path: Path, config: ClusterConfig) -> list[str]:
     if not reached:
         return []
     where = place_of(path, "controllers")
-    return [f"{where}: all that goes to and from {reached[0]} can be read on the way: name certificates (tls)"]
+    return [f"{where}: traffic to and from {reached[0]} is not encrypted: configure certificates (tls)"]
 
 
 def look_names_up(path: Path, config: ClusterConfig) -> tuple[dict[str, Addresses], list[str]]:
-    """The addresses that each host name of the file gives now, and warnings."""
+    """Resolves all host names in the configuration. Returns the addresses by name, and warnings."""
     own = [controller.address for controller in config.controllers]
     others = [split_endpoint(place)[0] for each in config.datacenters for place in each.endpoints]
     looked = RESOLVER.resolve_all((name for name in (*own, *others) if not is_ip(name)), bounds.RESOLVE_S)
@@ -139,31 +143,30 @@ def look_names_up(path: Path, config: ClusterConfig) -> tuple[dict[str, Addresse
     for name, gives in looked.items():
         if isinstance(gives, OSError):
             where = place_of(path, "controllers" if name in own else "datacenters")
-            said.append(f"{where}: {name} has no address now ({why_unknown(gives)}): the nodes will wait for it")
+            said.append(f"{where}: {name} cannot be resolved ({why_unknown(gives)}): the nodes will wait for it")
     where = place_of(path, "controllers")
     said += [f"{where}: {text}" for text in (*_twice(config, found), *_unreachable(config, found))]
     return found, said
 
 
 def _twice(config: ClusterConfig, found: dict[str, Addresses]) -> list[str]:
-    """Finds controllers that are one node under two names: both would be members, and only one could run."""
+    """Returns warnings about nodes that resolve to the same endpoint. Both would be members, but only one could run."""
     places: dict[str, list[Controller]] = defaultdict(list)
     for controller in config.controllers:
         for address in found.get(controller.address, (controller.address,)):
             places[endpoint(address, controller.port)].append(controller)
     return [
-        f"{' and '.join(each.name for each in same)} are both {place}: each node must be here once"
+        f"{' and '.join(each.name for each in same)} both resolve to {place}: each node must be listed only once"
         for place, same in places.items()
         if len(same) > 1
     ]
 
 
 def _unreachable(config: ClusterConfig, found: dict[str, Addresses]) -> list[str]:
-    """Finds controllers of this host that would listen where no other host reaches them, as Debian's /etc/hosts has
-    it."""
+    """Returns warnings about local nodes whose host name resolves only to loopback, as with Debian's default
+    /etc/hosts."""
     return [
-        f"{each.address} is {' and '.join(gives)} on this host, where other hosts cannot reach it: correct /etc/hosts, "
-        f"or say where {each.name} listens (`listen`)"
+        f"{each.address} resolves to {' and '.join(gives)} on this host, which other hosts cannot reach: correct /etc/hosts, or set `listen` for {each.name}"
         for each in config.controllers
         if (gives := found.get(each.address))
         and len(config.controllers) > 1

@@ -1,10 +1,11 @@
-"""Reads the cluster YAML and reports all of its mistakes at once.
+"""Parses and validates the cluster YAML, reporting all errors at once.
 
-`load_config` returns a valid `ClusterConfig` or raises `ConfigError` with one line for each mistake: `FILE:LINE:
-key.path: the problem, the expected value`. An untrusted file costs a bounded amount of work: only values that an option
-of `model.py` asks for are looked at, the size and the nesting of a file are limited, and no YAML tag constructs an
-object. Texts are taken as written (`mode: off` is the word, not YAML 1.1's false).
-"""
+`load_config` returns a valid `ClusterConfig`, or raises `ConfigError` with one line per error: `FILE:LINE: key.path:
+the problem, the expected value`.
+
+The work for an untrusted file is bounded: only values that belong to an option in `model.py` are read, size and nesting
+depth are limited, and YAML tags never construct objects. Strings are taken literally, so `mode: off` is the string
+"off", not YAML 1.1's false."""
 
 from __future__ import annotations
 
@@ -46,10 +47,9 @@ _MERGE: Final = "tag:yaml.org,2002:merge"
 
 
 def load_config(path: str | Path) -> tuple[model.ClusterConfig, list[str]]:
-    """The configuration in the file, and one-line warnings about options that work, but not as written.
+    """Loads a cluster configuration file. Returns the configuration and one-line warnings about questionable options.
 
-    Raises ConfigError, whose `problems` list all mistakes in the order of the lines.
-    """
+    Raises ConfigError, whose `problems` lists all errors in line order."""
     problems = Problems(str(path))
     root = compose(Path(path), problems)
     problems.stop_if_any()
@@ -61,15 +61,16 @@ def load_config(path: str | Path) -> tuple[model.ClusterConfig, list[str]]:
 
 
 class _BoundedComposer(Composer):
-    """Composes nodes without constructing objects, and limits their number and depth. Resolves merge keys (`<<`),
-    and ignores empty documents, such as the one after a trailing `---`."""
+    """A YAML composer that limits the number and depth of nodes and never constructs objects.
+
+    It resolves merge keys (`<<`) and ignores empty documents, such as the one after a trailing `---`."""
 
     nodes_max = bounds.CONFIG_NODES_MAX
     nodes = 0
     depth = 0
 
     def compose_node(self, parent: yaml.Node | None, index: Any) -> yaml.Node | None:
-        mark = self.peek_event().start_mark  # type: ignore[attr-defined]  # of the parser
+        mark = self.peek_event().start_mark  # type: ignore[attr-defined]  # provided by the parser
         self._count(1, mark)
         self.depth += 1
         if self.depth > bounds.CONFIG_DEPTH_MAX:
@@ -87,8 +88,10 @@ class _BoundedComposer(Composer):
             raise yaml.MarkedYAMLError(problem=f"more than {self.nodes_max} values", problem_mark=mark)
 
     def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:
-        """A mapping's own keys take precedence over merged ones, and earlier merged mappings over later ones. A merge
-        key with another kind of value is kept, so that it is reported as an unknown key."""
+        """Composes a mapping and resolves its merge keys.
+
+        The mapping's own keys take precedence over merged ones, and earlier merged mappings over later ones. A merge
+        key whose value is not a mapping is kept, so that it is reported as an unknown key."""
         node = super().compose_mapping_node(anchor)
         if all(key.tag != _MERGE for key, _ in node.value):
             return node
@@ -113,7 +116,7 @@ class _BoundedComposer(Composer):
     def get_single_node(self) -> yaml.Node | None:
         root = None
         while self.check_node():
-            mark = self.peek_event().start_mark  # type: ignore[attr-defined]  # of the parser
+            mark = self.peek_event().start_mark  # type: ignore[attr-defined]  # provided by the parser
             node = self.get_node()
             if root is None or is_nothing(root):
                 root = node
@@ -128,7 +131,7 @@ class _BoundedLoader(_BoundedComposer, yaml.SafeLoader):
 
 
 def _compose(text: str, values_max: int) -> yaml.Node | None:
-    """Parses a text by PyYAML's own parser, whose errors say best what is wrong. Raises YAMLError."""
+    """Parses YAML with PyYAML's pure Python parser, which has the most helpful error messages. Raises YAMLError."""
     loader = _BoundedLoader(text)
     loader.nodes_max = values_max
     try:
@@ -138,10 +141,11 @@ def _compose(text: str, values_max: int) -> yaml.Node | None:
 
 
 def _compose_quickly(text: str, values_max: int) -> yaml.Node | None:
-    """By libyaml, where PyYAML has it. Raises YAMLError, with another text than `_compose`."""
+    """Parses YAML with libyaml if it is available. Raises YAMLError, with different messages than
+    `_compose_with_pyyaml`."""
     if not yaml.__with_libyaml__:
         return _compose(text, values_max)
-    from yaml.cyaml import CParser  # type: ignore[attr-defined]  # it is there with libyaml
+    from yaml.cyaml import CParser  # type: ignore[attr-defined]  # exists if libyaml does
 
     class Loader(_BoundedComposer, CParser, Resolver):
         def __init__(self) -> None:
@@ -151,7 +155,7 @@ def _compose_quickly(text: str, values_max: int) -> yaml.Node | None:
 
         def compose_scalar_node(self, anchor: Any) -> yaml.ScalarNode:
             node = super().compose_scalar_node(anchor)
-            node.style = node.style or None  # without quotes: '' here, None in PyYAML's own parser
+            node.style = node.style or None  # unquoted is '' in libyaml but None in PyYAML's parser
             return node
 
     loader = Loader()
@@ -167,8 +171,9 @@ def compose(
     values_max: int = bounds.CONFIG_NODES_MAX,
     is_long: bool = False,
 ) -> yaml.Node | None:
-    """Returns the file's one document as nodes with line marks; None when it has none. `is_long`: the file may have
-    thousands of lines, for which PyYAML's own parser needs many seconds."""
+    """Parses a single-document YAML file into nodes with line numbers. Returns None if it is empty or invalid.
+
+    Set `is_large` if the file may have thousands of lines, which PyYAML's pure Python parser needs many seconds for."""
     try:
         with path.open("rb") as file:
             content = file.read(bytes_max + 1)
@@ -176,24 +181,24 @@ def compose(
         problems.add(0, "", f"cannot be read: {error.strerror}")
         return None
     if len(content) > bytes_max:
-        problems.add(0, "", f"is larger than {bytes_max} bytes: not a configuration")
+        problems.add(0, "", f"is larger than {bytes_max} bytes, the limit for a configuration file")
         return None
     try:
         text = decode_text(content)
         if is_long:
             with suppress(yaml.YAMLError):
                 return _compose_quickly(text, values_max)
-        return _compose(text, values_max)  # it says best what is wrong
+        return _compose(text, values_max)  # gives the most helpful error message
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
         problems.add(line, "", "is not UTF-8 text: save it as UTF-8")
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         line = mark.line + 1 if mark else 0
-        problems.add(line, "", f"not YAML: {_reason(error)}{_odd_space(text, line)}")
-    except yaml.YAMLError as error:  # of the reader: a character that no YAML has
+        problems.add(line, "", f"invalid YAML: {_reason(error)}{_odd_space(text, line)}")
+    except yaml.YAMLError as error:  # from the reader: a character that YAML does not allow
         line = text.count("\n", 0, getattr(error, "position", 0)) + 1
-        problems.add(line, "", f"not YAML: {' '.join(str(error).split())}")
+        problems.add(line, "", f"invalid YAML: {' '.join(str(error).split())}")
     return None
 
 
@@ -202,21 +207,23 @@ def _reason(error: yaml.MarkedYAMLError) -> str:
 
 
 def _odd_space(text: str, line: int) -> str:
-    """Describes an invisible character that YAML refuses in this line, or in the one before, which YAML then took for
-    more text."""
+    """Returns a hint about invalid whitespace in the given line, or "" if there is none.
+
+    The previous line is also checked, because YAML may have parsed it as the start of a multiline string."""
     lines = text.split("\n")
     for written in reversed(lines[max(line - 2, 0) : line]):
         if "\t" in written[: len(written) - len(written.lstrip())]:
-            return " (YAML is indented by spaces, not by tabs)"
+            return " (YAML must be indented with spaces, not tabs)"
         odd = next((c for c in written.rstrip("\r") if c.isspace() and c not in " \t"), None)
         if odd is not None:
-            return f" (there is a {unicodedata.name(odd, f'U+{ord(odd):04X}')} in place of a space)"
+            return f" (found {unicodedata.name(odd, f'U+{ord(odd):04X}')} instead of a space)"
     return ""
 
 
 def place_of(path: Path, *keys: str) -> str:
-    """`FILE:LINE: artifact.cluster.KEY…`: how messages name an option of the cluster in a file that was loaded. The
-    line is 0 where the option is absent."""
+    """Returns the location of a cluster option for use in messages, as `FILE:LINE: artifact.cluster.KEY…`.
+
+    The file must already have been loaded successfully. The line is 0 if the option is absent."""
     node, line, keys = compose(path, Problems(str(path))), 0, ("artifact", "cluster", *keys)
     for key in keys:
         pairs = node.value if isinstance(node, yaml.MappingNode) else ()
@@ -251,10 +258,10 @@ def _artifact(top: Section) -> model.ClusterConfig | None:
 
 
 def _options(cluster: Section, key: str, kind: type) -> Any:
-    """An instance of one of the option dataclasses. An option that is absent or wrong gets its default; a wrong one is
-    also reported."""
+    """Parses one section into its options dataclass. Missing and invalid options get their defaults; invalid ones are
+    reported."""
     if key == "storage" and (word := cluster.word(key)) is not None:
-        # The short form, `storage: memory`: the memory engine needs no other option.
+        # Short form, such as `storage: memory`. The memory engine needs no other options.
         engine = cluster.choice_of(key, word, model.StorageEngine)
         return model.StorageOptions(engine=model.StorageEngine(engine)) if engine else model.StorageOptions()
     section = cluster.section(key)
@@ -264,7 +271,7 @@ def _options(cluster: Section, key: str, kind: type) -> Any:
 
 
 def _flow_options(section: Section) -> model.FlowOptions:
-    """An option that is absent or wrong gets its default; a wrong one is also reported."""
+    """Parses the `flows` section. Missing and invalid options get their defaults; invalid ones are reported."""
     declared = {field.name: field for field in dataclasses.fields(model.FlowOptions)}
     section.only(field.metadata[META].key for field in declared.values())
     limits = {
@@ -292,16 +299,16 @@ def _zones(section: Section, timeouts: model.FlowTimeouts | None) -> tuple[tuple
         return ()
     keys = zones.keys()
     if timeouts is None:
-        section.complain("zones", f"zones have time-outs of their own, but timeouts is {_OFF}")
+        section.complain("zones", f"per-zone timeouts cannot be used while timeouts is {_OFF}")
     if len(keys) > bounds.FLOW_ZONES_MAX:
         section.complain("zones", f"expected at most {bounds.FLOW_ZONES_MAX} zones, got {len(keys)}")
         return ()
     found = {}
     for key in keys:
         if not (key.isascii() and key.isdigit()) or int(key[:6]) > 0xFFFF:
-            zones.complain(key, "expected the number of a zone from 0 to 65535")
+            zones.complain(key, "expected a zone number from 0 to 65535")
         elif int(key) in found:
-            zones.complain(key, f"zone {int(key)} is given twice")
+            zones.complain(key, f"duplicate zone {int(key)}")
         elif (zone := zones.section(key)) is not None:
             found[int(key)] = zone.options(timeouts or model.FlowTimeouts())
     return tuple(found.items())
@@ -348,7 +355,7 @@ def _controller(
 
 
 def _datacenters(cluster: Section, own: str | None, uses: validation.Uniqueness) -> tuple[model.Datacenter, ...]:
-    """The other datacenters. Names and addresses must be unique, also beside this cluster's."""
+    """Parses the remote datacenters. Their names and endpoints must be unique and differ from this cluster's."""
     if is_nothing(cluster.value("datacenters")):
         return ()
     names = validation.Uniqueness(cluster.problems)
@@ -359,7 +366,7 @@ def _datacenters(cluster: Section, own: str | None, uses: validation.Uniqueness)
         item.only(_DATACENTER_KEYS)
         name = item.name("name")
         if name is not None and name == own:
-            item.complain("name", f"{name!r} is this datacenter, expected another")
+            item.complain("name", f"{name!r} is the local datacenter, expected a remote one")
         elif name is not None:
             names.name(item, name)
         places = [_place(it, uses) for it in item.items("controllers", maximum=bounds.CONFIG_CONTROLLERS_MAX)]
@@ -369,7 +376,7 @@ def _datacenters(cluster: Section, own: str | None, uses: validation.Uniqueness)
 
 
 def _place(item: Section, uses: validation.Uniqueness) -> str:
-    """The endpoint of a controller of another datacenter; "" after a complaint."""
+    """Parses the endpoint of a node in a remote datacenter. Returns "" after reporting an error."""
     if not item.is_mapping("address and port"):
         return ""
     item.only(_ENDPOINT_KEYS)

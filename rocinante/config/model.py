@@ -1,9 +1,8 @@
-"""The cluster configuration as plain data, and the list of all options.
+"""Dataclasses for the cluster configuration, which also define all of its options.
 
-Every option is a dataclass field, declared by `option(KEY IN THE YAML, DEFAULT, MINIMUM, MAXIMUM, UNIT)`. `load.py`
-reads them from there, and a test compares them with `packaging/rocinante.example.yaml`. An instance that
-`load_config` returned is valid and needs no further check.
-"""
+Each option is a field declared as `option(YAML_KEY, DEFAULT, MINIMUM, MAXIMUM, UNIT)`. `load.py` reads these
+declarations, and a test compares them with `packaging/rocinante.example.yaml`. An instance returned by `load_config` is
+valid and needs no further checks."""
 
 from __future__ import annotations
 
@@ -25,23 +24,24 @@ NO_FILE: Final = Path()
 class RotationMode(StrEnum):
     OFF = "off"
     DELAY_HEARTBEATS = "delay_heartbeats"
-    """The leader sends nothing for longer than the longest election timeout, so that the others elect a new one."""
+    """The leader pauses its messages for longer than the maximum election timeout, so that the followers elect a new
+    one."""
     TRANSFER = "transfer"
-    """The leader hands leadership over, without a gap in service."""
+    """The leader transfers leadership without interrupting service."""
 
 
 class StorageEngine(StrEnum):
     LEVELDB = "leveldb"
     MEMORY = "memory"
-    """Nothing is kept on disk. A node that restarts has lost everything, its vote too. For tests and throw-away
+    """Stores nothing on disk. A restarted node loses all state, including its vote. For tests and disposable
     clusters."""
 
 
 class GrpcTransport(StrEnum):
     LEAN = "lean"
-    """Rocinante's own gRPC server."""
+    """Rocinante's built-in gRPC server."""
     GRPCIO = "grpcio"
-    """The server of gRPC's own library, which costs several times the processor time. For clusters where the own one
+    """The grpcio server, which uses several times as much CPU. A fallback for clusters where the built-in server
     fails."""
 
 
@@ -59,8 +59,10 @@ class LogLevel(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Timers:
-    """The timers of Raft. A follower campaigns after `election_ms` to twice that without a message from a leader (raft
-    paper, sections 5.2 and 5.6)."""
+    """Raft timing options.
+
+    A follower starts an election after one to two times `election_ms` without a message from the leader (Raft paper,
+    sections 5.2 and 5.6)."""
 
     tick_ms: int = option("tickMs", 20, 1, 1_000, "ms")
     heartbeat_ms: int = option("heartbeatMs", 100, 5, 60_000, "ms")
@@ -68,12 +70,12 @@ class Timers:
     request_timeout_ms: int = option(
         "requestTimeoutMs", int(limits.REQUEST_TIMEOUT_S * 1_000), 100, int(limits.REQUEST_TIMEOUT_S_MAX * 1_000), "ms"
     )
-    """How long a request waits for its commit or read point when the client sets no deadline."""
+    """Time that a request waits for its commit or read index if the client sets no deadline."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rotation:
-    """Leader rotation at random intervals between the two limits."""
+    """Options for rotating the leader at random intervals between `min_seconds` and `max_seconds`."""
 
     mode: RotationMode = option("mode", RotationMode.OFF)
     min_seconds: int = option("minSeconds", 60, 1, 604_800, "s")
@@ -82,38 +84,39 @@ class Rotation:
 
 @dataclass(frozen=True, slots=True)
 class StorageOptions:
-    """Where the log and the snapshots are kept, and how much of them."""
+    """Options for the location and retention of the Raft log and snapshots."""
 
     engine: StorageEngine = option("engine", StorageEngine.LEVELDB)
     data_dir: Path = option("dataDir", Path("/var/lib/rocinante"))
-    """The base directory, in which each node has one of its own (server/node/persistence/data_directory.py)."""
+    """The base directory, with one subdirectory per node (server/node/persistence/data_directory.py)."""
     compact_entries: int = option("compactEntries", 20_000, 100, 10_000_000, "entries")
-    """A snapshot is taken, and the log compacted behind it, after this many entries since the last one …"""
+    """Number of entries since the last snapshot after which a new one is taken and the log is compacted."""
     compact_bytes: int = option("compactBytes", 256 * limits.MIB, limits.MIB, 64 * 1024 * limits.MIB, "bytes")
-    """… or this many bytes of them."""
+    """Bytes of entries since the last snapshot after which a new one is taken and the log is compacted."""
     keep_entries: int = option("keepEntries", 5_000, 0, 10_000_000, "entries")
-    """Entries that are kept behind a snapshot, so that a slow follower does not need all of it."""
+    """Number of log entries retained before a snapshot, so that a slow follower can catch up without the snapshot."""
     keep_revisions: int = option("keepRevisions", 100_000, 0, 1_000_000_000, "revisions")
-    """Revisions of the keys that are kept. The leader compacts older ones regularly; 0: only a client's request
-    compacts."""
+    """Number of key revisions to retain. The leader periodically compacts older ones. With 0, only clients trigger
+    compaction."""
     cache_bytes: int = option("cacheBytes", 384 * limits.MIB, limits.MIB, 1024 * 1024 * limits.MIB, "bytes")
-    """Memory for keys that are on the disk: a third of it for all of them while they fit; after that, half of it to
-    know where they are, a sixth for the latest changes, and a third for what was read."""
+    """Cache size for keys that are stored on disk. While all keys fit into a third of it, they are all cached. Beyond
+    that, half holds their locations, a sixth holds recent changes, and a third is a read cache."""
     disk_reserve_bytes: int = option("diskReserveBytes", 512 * limits.MIB, 0, 1024 * 1024 * limits.MIB, "bytes")
-    """With less free space than this on the data directory's file system, an alarm is raised and writes are refused;
-    reads go on."""
+    """Minimum free space on the data directory's file system. Below it, an alarm is raised and writes are rejected, but
+    reads continue."""
 
 
 @dataclass(frozen=True, slots=True)
 class IngressLimits:
-    """Limits of the buffer in front of the driver, and of the state. When one is reached the client gets
-    RESOURCE_EXHAUSTED (HTTP 429)."""
+    """Limits for the driver's proposal queue and for the size of the state.
+
+    When a limit is reached, clients get RESOURCE_EXHAUSTED (HTTP 429)."""
 
     ingress_proposals: int = option("ingressProposals", 8_192, 16, 1_000_000, "proposals")
     ingress_bytes: int = option("ingressBytes", 64 * limits.MIB, 4 * limits.MIB, 16 * 1024 * limits.MIB, "bytes")
     key_bytes: int = option("keyBytes", 2 * 1024 * limits.MIB, limits.MIB, 256 * 1024 * limits.MIB, "bytes")
-    """Keys and values with their kept history, in memory; the default is etcd's. At 90 % an alarm is raised. Beyond it
-    puts are refused; deletes and compactions are not."""
+    """Quota for keys, values and their retained history in memory. The default is etcd's. An alarm is raised at 90 %.
+    Above the quota, puts are rejected, but deletes and compactions are allowed."""
 
 
 def _seconds(key: str, default: int) -> Any:
@@ -122,12 +125,14 @@ def _seconds(key: str, default: int) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class FlowTimeouts:
-    """In seconds. The names (but for their spelling) and the defaults are conntrack's: Linux's
-    Documentation/networking/nf_conntrack-sysctl.rst, and net/netfilter/nf_conntrack_proto_*.c for those without a
-    sysctl. A record that is written without a deadline gets one from these."""
+    """Flow timeouts in seconds, applied to records that are written without a deadline.
+
+    The names (apart from spelling) and defaults are those of conntrack. See
+    Documentation/networking/nf_conntrack-sysctl.rst in Linux, and net/netfilter/nf_conntrack_proto_*.c for timeouts
+    without a sysctl."""
 
     tcp_none: int = _seconds("tcpNone", 600)
-    """For writers that do not track the states of TCP. conntrack has no such flow; this is its generic timeout."""
+    """For writers that do not track TCP states. conntrack has no such flows, so the default is its generic timeout."""
     tcp_syn_sent: int = _seconds("tcpSynSent", 120)
     tcp_syn_recv: int = _seconds("tcpSynRecv", 60)
     tcp_established: int = _seconds("tcpEstablished", 432_000)
@@ -138,33 +143,35 @@ class FlowTimeouts:
     tcp_close: int = _seconds("tcpClose", 10)
     tcp_syn_sent2: int = _seconds("tcpSynSent2", 120)
     udp: int = _seconds("udp", 30)
-    """A flow without an answer; for UDP-Lite too."""
+    """Timeout of a UDP or UDP-Lite flow that has seen no reply."""
     udp_stream: int = _seconds("udpStream", 120)
-    """A flow with answers."""
+    """Timeout of a UDP flow that has seen replies."""
     gre: int = _seconds("gre", 30)
     gre_stream: int = _seconds("greStream", 180)
     sctp: int = _seconds("sctp", 210)
-    """An established association: records have no states of SCTP."""
+    """The timeout of an established SCTP association. Records do not track SCTP states."""
     dccp: int = _seconds("dccp", 43_200)
-    """As sctp."""
+    """The timeout of an established DCCP connection. Records do not track DCCP states."""
     icmp: int = _seconds("icmp", 30)
     icmpv6: int = _seconds("icmpv6", 30)
     generic: int = _seconds("generic", 600)
-    """Any other protocol."""
+    """Timeout for all other protocols."""
 
 
 @dataclass(frozen=True, slots=True)
 class FlowOptions:
-    """The limits are for the flows of all origins together. At nine tenths an alarm is raised. Beyond the limit,
-    batches with new flows are refused; updates, deletes and expiry go on."""
+    """Limits and timeouts of the flow table.
+
+    The limits apply to the flows of all origins combined. An alarm is raised at 90 %. Above a limit, batches with new
+    flows are rejected, but updates, deletes and expiry continue."""
 
     max_records: int = option("max", 10_000_000, 1_000, limits.FLOW_RECORDS_MAX, "records")
     max_bytes: int = option("maxBytes", 4 * 1024 * limits.MIB, limits.MIB, 1024 * 1024 * limits.MIB, "bytes")
-    """Counted as in docs/internals/flow-format.md."""
+    """Size limit of all flow records, counted as described in docs/internals/flow-format.md."""
     timeouts: FlowTimeouts | None = option("timeouts", FlowTimeouts())
-    """None (`off`): a record without a deadline stays until it is deleted."""
+    """With None (`off`), a record without a deadline is kept until it is deleted."""
     zones: tuple[tuple[int, FlowTimeouts], ...] = option("zones", ())
-    """Timeouts for single zones. A timeout that a zone does not set is as in `timeouts`."""
+    """Per-zone timeout overrides. Timeouts that a zone does not set are inherited from `timeouts`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,32 +187,34 @@ class GrpcOptions:
 @dataclass(frozen=True, slots=True)
 class RestOptions:
     allowed_hosts: tuple[str, ...] = option("allowedHosts", ())
-    """Names that a request's Host header may have beside the addresses and names of this host (against DNS rebinding,
-    CVE-2018-1098)."""
+    """Names allowed in the Host header in addition to this host's own addresses and names. The check prevents DNS
+    rebinding (CVE-2018-1098)."""
     threads: int = option("threads", limits.REST_THREADS, 1, 256, "threads")
 
 
 @dataclass(frozen=True, slots=True)
 class AuthOptions:
     token_file: Path = option("tokenFile", NO_FILE)
-    """The file with the access tokens (net/tokens.py) on each host; without one, every caller is let in."""
+    """Path of the access token file (net/tokens.py) on each host. Without it, all callers are admitted."""
     access_file: Path = option("accessFile", NO_FILE)
-    """The file with the callers' rights (access/) on each host. The tokens of `token_file` may do everything."""
+    """Path of the file with the callers' permissions on each host. The tokens in `token_file` have all permissions."""
     audit: AuditTarget = option("audit", AuditTarget.OFF)
-    """Whether the node's log names the caller of each change."""
+    """Whether the node's log records the caller of each change."""
     audit_file: Path = option("auditFile", NO_FILE)
-    """A file on each host that gets the audit's lines."""
+    """Path of the audit log file on each host."""
 
 
 @dataclass(frozen=True, slots=True)
 class TlsOptions:
-    """With the three files, all ports and all connections to other nodes use TLS (net/tls.py)."""
+    """Paths of the TLS files. If all three are set, all ports and all connections to other nodes use TLS
+    (net/tls.py)."""
 
     authority: Path = option("authority", NO_FILE)
     certificate: Path = option("certificate", NO_FILE)
     key: Path = option("key", NO_FILE)
     plain: bool = option("plain", False)
-    """Accept plain text beside TLS, and speak it with nodes that have no TLS yet: while a cluster changes over."""
+    """Also accept plaintext, and use it with nodes that have no TLS yet. Intended for migrating a cluster to or from
+    TLS."""
 
     @property
     def files(self) -> TlsFiles | None:
@@ -214,47 +223,47 @@ class TlsOptions:
 
 @dataclass(frozen=True, slots=True)
 class LinkOptions:
-    """This cluster's side of the links to `ClusterConfig.datacenters`."""
+    """This cluster's options for its links to `ClusterConfig.datacenters`."""
 
     hold_seconds: int = option("holdSeconds", 120, 0, 604_800, "s")
-    """How long the clock of another datacenter's flows stands still while nothing is heard from it. None of its flows
-    end meanwhile."""
+    """Time for which the expiry clock of a remote datacenter's flows is paused after contact is lost. None of its flows
+    expire during that time."""
     bytes_per_second: int = option("bytesPerSecond", 0, 0, 1024 * 1024 * limits.MIB, "bytes")
-    """The most that each link may receive; 0: no limit."""
+    """Maximum receive rate of each link. 0 means unlimited."""
     verify_seconds: int = option("verifySeconds", 60, 0, 86_400, "s")
-    """The interval at which each copy is compared with its source by digest; 0: never."""
+    """Interval at which each replica's digest is compared with that of its origin. 0 disables the check."""
     via: str = option("via", "")
-    """The datacenter through which the flows of all others come; "": directly from each."""
+    """The datacenter that relays the flows of all others. If empty, flows come directly from each datacenter."""
     keys: tuple[str, ...] = option("keys", (), prefixes=True)
-    """Prefixes of the keys that are exchanged with all datacenters that name the same prefix; "": all keys. Sorted, and
-    none within another."""
+    """Prefixes of the keys that are replicated with all datacenters that list the same prefix. "" matches all keys. The
+    prefixes are sorted and do not overlap."""
 
 
 @dataclass(frozen=True, slots=True)
 class Controller:
-    """One node of the cluster."""
+    """The configuration of one node: an entry of the `controllers` list."""
 
     name: str
     address: str
-    """An IP address or a host name, in its one spelling (identity.py)."""
+    """An IP address or a host name, in canonical form (identity.py)."""
     port: int
-    """gRPC, for clients and peers."""
+    """The gRPC port for clients and peers."""
     rest: int
-    """HTTP: REST, metrics and the page."""
+    """The HTTP port for the REST API, metrics and the web UI."""
     wwwroot: Path | None = None
-    """The directory with the files of the web page. None: the packaged files, also when the configured directory does
-    not exist (with a warning)."""
+    """The directory with the web UI's files. None selects the packaged files, which are also used, with a warning, if
+    the configured directory does not exist."""
     listen: tuple[str, ...] = ()
-    """The IP addresses on which the node listens; empty: on its own."""
+    """The IP addresses to listen on. If empty, the node listens on `address`."""
 
     @property
     def id(self) -> int:
-        """The server id. It follows from the address and the port, so that a new name makes no new member."""
+        """The server ID. It is derived from the address and port, so renaming a node does not create a new member."""
         return server_id(self.address, self.port)
 
     @property
     def endpoint(self) -> str:
-        """`ADDRESS:PORT` of gRPC; an IPv6 address in brackets."""
+        """The gRPC endpoint as `ADDRESS:PORT`, with an IPv6 address in brackets."""
         return endpoint(self.address, self.port)
 
     @property
@@ -264,24 +273,24 @@ class Controller:
 
 @dataclass(frozen=True, slots=True)
 class Datacenter:
-    """Another datacenter, which is a cluster of its own."""
+    """The configuration of a remote datacenter, which is a separate cluster."""
 
     name: str
     endpoints: tuple[str, ...]
-    """`ADDRESS:PORT` of its controllers' gRPC ports."""
+    """The gRPC endpoints of its nodes, as `ADDRESS:PORT`."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterConfig:
-    """The section `artifact`."""
+    """The complete cluster configuration, parsed from the `artifact` section of the YAML file."""
 
     name: str
     controllers: tuple[Controller, ...]
     datacenter: str = "dc1"
     cleanup_on_failure: bool = False
-    """Remove a node's incomplete data directory when its first start fails."""
+    """Whether to remove a node's incomplete data directory if its first start fails."""
     datacenters: tuple[Datacenter, ...] = ()
-    """The other datacenters, with a link to each."""
+    """The remote datacenters. The cluster has a link to each one."""
     timers: Timers = Timers()
     rotation: Rotation = Rotation()
     storage: StorageOptions = StorageOptions()
@@ -295,11 +304,13 @@ class ClusterConfig:
     links: LinkOptions = LinkOptions()
 
     def cluster_id(self, lineage: str = "") -> int:
-        """The id of this cluster; `lineage` tells clusters apart that were restored under its name (identity.py)."""
+        """Returns the cluster ID. `lineage` distinguishes clusters that were restored under the same name
+        (identity.py)."""
         return cluster_id(self.name, self.datacenter, lineage)
 
     def data_directory(self, controller: Controller) -> Path:
-        """The directory in which this controller begins if it has no data yet (server/node/persistence/data_directory.py)."""
+        """Returns the data directory that a node uses if it has no data yet
+        (server/node/persistence/data_directory.py)."""
         return self.storage.data_dir / f"{self.name}-{controller.name}"
 
     def controller(self, name: str) -> Controller | None:

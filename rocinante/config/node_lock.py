@@ -1,14 +1,14 @@
-"""Claims one controller of the file for this process, so that no two processes run as the same one.
+"""Claims one of the configured nodes for this process, so that no two processes run as the same node.
 
-A claim has two parts. The names of both endpoints are bound in Linux's abstract socket namespace: this is atomic, ends
-with the process however it ends, leaves no file behind, works the same for root and other users, and spans the same
-network namespace as the ports. And both ports are tested: they can be bound. The process holds the claim for its life.
-The servers bind the ports themselves afterwards, without SO_REUSEPORT, so that another program's listener is still
-noticed.
+A claim has two parts. First, the names of both endpoints are bound in Linux's abstract socket namespace. This is
+atomic, is released however the process exits, leaves no file behind, works the same for root and other users, and is
+scoped to the same network namespace as the ports. Second, both ports are tested by binding them. The process holds the
+claim for its lifetime. The servers later bind the ports themselves, without SO_REUSEPORT, so that another program's
+listener is still detected.
 
-A node listens on its own address, or on those that `listen` says. If its own address is a host name, that must give an
-address of this host by then. It may do so a moment later, when the network or the resolver is ready, so the caller may
-try again (`ClaimError.may_pass`)."""
+A node listens on its own address, or on those in `listen`. If its address is a host name, that name must resolve to a
+local address. This may only happen once the network or the resolver is ready, so the caller may retry
+(`ClaimError.is_transient`)."""
 
 from __future__ import annotations
 
@@ -31,16 +31,19 @@ _NAMESPACE: Final = "\0rocinante/claim/"
 
 
 class ClaimError(Exception):
-    """No controller can be claimed. The message has one line with the reason for each that was tried."""
+    """No node could be claimed for this process. The one-line message gives the reason for each node that was tried."""
 
     def __init__(self, message: str, *, may_pass: bool = False) -> None:
-        """`may_pass`: only the name of a controller gives no address of this host yet."""
+        """Creates the error. `is_transient` means that a node's host name merely does not resolve to a local address
+        yet."""
         super().__init__(message)
         self.may_pass = may_pass
 
 
 class Claim:
-    """This process is `controller` until `close`, or until it ends, and listens on the addresses `listen`."""
+    """An exclusive claim to run as `node`, held until `close` is called or the process exits.
+
+    `listen` holds the addresses to listen on."""
 
     def __init__(
         self,
@@ -53,11 +56,11 @@ class Claim:
         self.controller = controller
         self.listen = listen or (controller.address,)
         self.follows_name = follows_name
-        """It listens where its own host name leads, which may change."""
+        """Whether the node listens on the addresses that its host name resolves to, which may change."""
         self._holds = holds
 
     def close(self) -> None:
-        """Ends the claim, so that another process may have the controller."""
+        """Releases the claim, so that another process can run as this node."""
         for hold in self._holds:
             hold.close()
 
@@ -69,15 +72,15 @@ class Claim:
 
 
 class _TakenError(Exception):
-    """This controller cannot be claimed; the message says why."""
+    """A specific node cannot be claimed. The message gives the reason."""
 
 
 class _AwayError(_TakenError):
-    """The controller's name gives no address of this host now."""
+    """The node's host name does not currently resolve to an address of this host."""
 
 
 class _UnknownError(_AwayError):
-    """The controller's name gives no address at all now."""
+    """The node's host name does not currently resolve at all."""
 
 
 def claim(
@@ -87,43 +90,45 @@ def claim(
     *,
     free: Callable[[], object] = lambda: None,
 ) -> Claim:
-    """Claims the controller `name`, or without a name the first one whose address is on this host and whose ports are
-    free. `listen` stands instead of the addresses that the file says. Where either is given, a node with a host name
-    among several needs `name`. `free` is called before the ports are tested, and frees those that this process uses.
+    """Claims the node `name`, or by default the first node whose address is local and whose ports are free.
 
-    Raises ClaimError.
-    """
+    `listen` overrides the listen addresses in the file. If listen addresses are set in either place, and the cluster
+    has several nodes, a node with a host name must be selected by `name`. `release_ports` is called before the ports
+    are tested, to free those that this process uses.
+
+    Raises ClaimError."""
     if name is not None:
         controller = config.controller(name)
         if controller is None:
             names = [known.name for known in config.controllers]
             raise ClaimError(
-                f"no controller is named {name!r}{did_you_mean(name, names)}: there are {', '.join(names)}"
+                f"no node is named {name!r}{did_you_mean(name, names)}: the configured nodes are {', '.join(names)}"
             )
         try:
             return _claim(controller, listen or controller.listen, free)
         except _TakenError as reason:
             may_pass = isinstance(reason, _AwayError)
-            raise ClaimError(f"cannot be {name}: {reason}", may_pass=may_pass) from None
+            raise ClaimError(f"cannot run as {name}: {reason}", may_pass=may_pass) from None
     reasons, may_pass = [], False
     for controller in config.controllers:
         places = listen or controller.listen
         try:
             if places and len(config.controllers) > 1 and not is_ip(controller.address):
-                # Addresses change there. An old record may lead to this host, and two nodes would be the same one.
-                raise _TakenError("a name that may lead elsewhere does not tell which node this is: say it by --name")
+                # Addresses change in such setups. A stale DNS record may point to this host, and two processes would
+                # then run as the same node.
+                raise _TakenError("cannot identify this node by its host name, which may resolve to another host: use --name")
             if places:
-                _own(controller.address)  # another host's controller is not this one
+                _own(controller.address)  # skips the nodes of other hosts
             return _claim(controller, places, free)
         except _TakenError as reason:
             reasons.append(f"{controller.name}: {reason}")
             may_pass = may_pass or isinstance(reason, _UnknownError)
-    said = f"no controller of cluster {config.name} is free on this host ({'; '.join(reasons)})"
+    said = f"no node of cluster {config.name} is available on this host ({'; '.join(reasons)})"
     raise ClaimError(said, may_pass=may_pass)
 
 
 def _claim(controller: Controller, listen: tuple[str, ...], free: Callable[[], object]) -> Claim:
-    """`listen` is empty if the node listens on its own address."""
+    """Locks a node's endpoints and tests its ports. `listen` is empty if the node listens on its own address."""
     holds: list[socket.socket] = []
     follows_name = not listen and not is_ip(controller.address)
     try:
@@ -145,17 +150,18 @@ def _claim(controller: Controller, listen: tuple[str, ...], free: Callable[[], o
 
 
 def _own(address: str) -> tuple[str, ...]:
-    """The IP addresses that a node's address gives on this host."""
+    """Returns the local IP addresses that a node's address resolves to. Raises `_NodeUnavailableError` if there are
+    none."""
     if is_ip(address):
         _test_address(address)
         return (address,)
     try:
         found = RESOLVER.resolve_now(address, bounds.RESOLVE_S)
     except OSError as error:
-        raise _UnknownError(f"{address} has no address yet: {why_unknown(error)}") from None
+        raise _UnknownError(f"{address} cannot be resolved yet: {why_unknown(error)}") from None
     own = tuple(each for each in found if is_of_this_host(each))
     if not own:
-        raise _AwayError(f"{address} is {' and '.join(found)}, which is not an address of this host")
+        raise _AwayError(f"{address} resolves to {' and '.join(found)}, which is not an address of this host")
     return own
 
 
@@ -182,7 +188,7 @@ def _test_address(address: str) -> None:
 
 
 def is_of_this_host(address: str) -> bool:
-    """Whether a node with this address can run here. A host name is looked up."""
+    """Returns whether an IP address or host name refers to this host, so that a node with that address can run here."""
     try:
         _own(address)
     except _TakenError:
@@ -191,8 +197,9 @@ def is_of_this_host(address: str) -> bool:
 
 
 def addresses_here(config: ClusterConfig) -> list[str]:
-    """The addresses of the controllers that can run on this host. All names are looked up at the same time, so that a
-    resolver that does not answer is waited for once."""
+    """Returns the addresses of the configured nodes that can run on this host.
+
+    All host names are resolved concurrently, so that an unresponsive resolver causes only one timeout."""
     own = [controller.address for controller in config.controllers]
     looked = RESOLVER.resolve_all((address for address in own if not is_ip(address)), bounds.RESOLVE_S)
     found = []
@@ -211,28 +218,28 @@ def _test_port(address: str, port: int) -> None:
         if error.errno == errno.EADDRINUSE:
             raise _TakenError(f"{place} is in use{_user(address, port)}") from None
         if error.errno == errno.EACCES:
-            raise _TakenError(f"{place} needs a privilege that this process does not have (ports below 1024)") from None
+            raise _TakenError(f"{place} is a privileged port (below 1024), which this process may not bind") from None
         raise _TakenError(f"{place} cannot be used: {error.strerror}") from None
 
 
 def _bind(address: str, port: int) -> None:
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as test:
-        # As gRPC and waitress do: connections in TIME_WAIT of an earlier process do not count, a listener does.
+        # As in gRPC and waitress: an earlier process's connections in TIME_WAIT are ignored, but a listener is not.
         test.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == socket.AF_INET6:
-            test.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, int(address != "::"))  # `::` is every address
+            test.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, int(address != "::"))  # `::` also covers IPv4
         test.bind((address, port))
 
 
 def _holder(place: str) -> str:
-    """The process that claimed it, as far as /proc tells."""
+    """Returns a message suffix that names the process holding an endpoint's lock, as far as /proc reveals it."""
     name = "@" + _NAMESPACE[1:] + place
     return _process(next((c.pid for c in _connections("unix") if str(c.laddr) == name), None))
 
 
 def _user(address: str, port: int) -> str:
-    """The process that uses the port, as far as /proc tells."""
+    """Returns a message suffix that names the process using a port, as far as /proc reveals it."""
     wildcards = {"0.0.0.0", "::"}
     pids = (
         c.pid
@@ -261,12 +268,13 @@ def _process(pid: int | None) -> str:
 
 
 _UP: Final = 1
-"""RTF_UP of linux/route.h"""
+"""The route flag RTF_UP from linux/route.h."""
 
 
 def default_interface(ipv4: str | None = None, ipv6: str | None = None) -> str:
-    """The interface of the default route, IPv4 before IPv6 (the texts of /proc/net/route and ipv6_route); "" when
-    there is none."""
+    """Returns the interface of the default route, preferring IPv4, or "" if there is none.
+
+    `ipv4` and `ipv6` override the contents of /proc/net/route and /proc/net/ipv6_route."""
     ipv4 = _read("/proc/net/route") if ipv4 is None else ipv4
     best: tuple[int, str] | None = None
     for line in ipv4.splitlines()[1:]:

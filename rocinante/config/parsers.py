@@ -1,7 +1,6 @@
-"""Turns YAML nodes into values, and reports each that does not fit: line, key, expected value.
+"""Converts YAML nodes to typed values, and reports each invalid one with its line, key and expected value.
 
-`option` marks a dataclass field as an option of the cluster YAML.
-"""
+`option` declares a dataclass field as an option of the cluster YAML."""
 
 from __future__ import annotations
 
@@ -29,7 +28,7 @@ _SHOWN_CHARACTERS_MAX: Final = 60
 
 
 class Problems:
-    """The mistakes that were found in one file."""
+    """Collects the errors and warnings found in one configuration file."""
 
     def __init__(self, file: str) -> None:
         self.file = file
@@ -47,23 +46,23 @@ class Problems:
         return f"{where}{path}: {text}" if path else f"{where}{text}"
 
     def stop_if_any(self) -> None:
-        """Raises ConfigError with all mistakes so far, in the order of the lines."""
+        """Raises ConfigError with all errors so far, in line order, if there are any."""
         if not self.found:
             return
         lines = [text for _, text in sorted(self.found, key=lambda found: found[0])]
         beyond = len(lines) - bounds.CONFIG_PROBLEMS_MAX
         if beyond > 0:
-            lines[bounds.CONFIG_PROBLEMS_MAX :] = [f"{self.file}: and {beyond} more mistakes"]
+            lines[bounds.CONFIG_PROBLEMS_MAX :] = [f"{self.file}: and {beyond} more errors"]
         raise ConfigError(lines)
 
 
 def shown(text: str) -> str:
-    """A value as messages quote it: on one line, and shortened."""
+    """Quotes a value for an error message, on one line and truncated."""
     return repr(text if len(text) <= _SHOWN_CHARACTERS_MAX else text[:_SHOWN_CHARACTERS_MAX] + "…")
 
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:
-    """` (did you mean X?)`, or "" where no known word is similar."""
+    """Returns the hint ` (did you mean X?)`, or "" if no known word is similar."""
     by_lower = {name.lower(): name for name in known}
     plain = word.replace("_", "").replace("-", "").lower()
     close = difflib.get_close_matches(plain, by_lower, 1, 0.7) or difflib.get_close_matches(
@@ -73,7 +72,7 @@ def did_you_mean(word: str, known: Iterable[str]) -> str:
 
 
 def kind(node: yaml.Node) -> str:
-    """The kind of a node, as people call it."""
+    """Describes a YAML node for an error message: its type, or its quoted value if it is a scalar."""
     if isinstance(node, yaml.MappingNode):
         return "a mapping"
     if isinstance(node, yaml.SequenceNode):
@@ -84,7 +83,7 @@ def kind(node: yaml.Node) -> str:
 
 
 class Section:
-    """One mapping of the file. Its methods return a value, or report a mistake and return the default."""
+    """Typed access to one YAML mapping. Each getter returns a value, or reports an error and returns the default."""
 
     def __init__(self, node: yaml.Node, path: str, problems: Problems) -> None:
         self.node = node
@@ -106,11 +105,11 @@ class Section:
         for key_node, value in node.value:
             line = key_node.start_mark.line + 1
             if not isinstance(key_node, yaml.ScalarNode):
-                self.problems.add(line, self.path, f"a key must be a word, got {kind(key_node)}")
+                self.problems.add(line, self.path, f"a key must be a string, got {kind(key_node)}")
                 continue
             key = key_node.value
             if key in self._values:
-                self.problems.add(line, self.path_of(key), f"given twice, first on line {self._lines[key]}")
+                self.problems.add(line, self.path_of(key), f"duplicate key, first defined on line {self._lines[key]}")
                 continue
             self._values[key] = value
             self._lines[key] = line
@@ -119,7 +118,7 @@ class Section:
         return tuple(self._values)
 
     def value(self, key: str) -> yaml.Node | None:
-        """The value as a node; None where the key is absent."""
+        """Returns the YAML node for a key, or None if the key is absent."""
         return self._values.get(key)
 
     def path_of(self, key: str) -> str:
@@ -132,7 +131,7 @@ class Section:
         self.problems.add(self.line_of(key), self.path_of(key), text)
 
     def only(self, known: Iterable[str]) -> None:
-        """Reports every other key as unknown."""
+        """Reports every key that is not in `known` as an error."""
         known = tuple(known)
         for key in self._values:
             if key not in known:
@@ -146,8 +145,10 @@ class Section:
         return False
 
     def section(self, key: str, *, required: bool = False) -> Section | None:
-        """The mapping under `key`. A missing one is reported once, however often it is asked for. An optional
-        one may be empty, for example if all of its keys are commented out."""
+        """Returns the nested mapping under `key`, or None.
+
+        A missing required mapping is reported only once. An optional mapping may be empty, for example if all of its
+        keys are commented out."""
         if key not in self._sections:
             self._sections[key] = self._section(key, required)
         return self._sections[key]
@@ -164,9 +165,9 @@ class Section:
         return Section(node, self.path_of(key), self.problems)
 
     def items(self, key: str, *, minimum: int = 1, maximum: int) -> list[Section]:
-        """The elements of a list. A list that may be empty may also be absent."""
+        """Returns the elements of the list under `key`. If `minimum` is 0, the key may be absent."""
         node = self._values.get(key)
-        expected = f"expected a list of {minimum} to {maximum}"
+        expected = f"expected a list of {minimum} to {maximum} items"
         if node is None:
             if minimum:
                 self.complain(key, f"missing, {expected}")
@@ -178,12 +179,12 @@ class Section:
         return [Section(item, f"{self.path_of(key)}[{at}]", self.problems) for at, item in enumerate(node.value)]
 
     def word(self, key: str) -> str | None:
-        """The text of a scalar; None for anything else, without a complaint."""
+        """Returns the string value of a scalar, or None for anything else. Reports no error."""
         node = self._values.get(key)
         return str(node.value) if isinstance(node, yaml.ScalarNode) and node.value and not is_nothing(node) else None
 
     def text(self, key: str, expected: str) -> str | None:
-        """The text as written; None where the key is absent, or after a complaint."""
+        """Returns a scalar's literal string value, or None if the key is absent or an error was reported."""
         node = self._values.get(key)
         if node is None:
             return None
@@ -193,8 +194,8 @@ class Section:
         return str(node.value)
 
     def name(self, key: str, default: str | None = None) -> str | None:
-        """A name that is safe as part of a path and as a label."""
-        expected = f"a name of {NAME}"
+        """Returns a validated name that is safe in paths and metric labels."""
+        expected = f"a name consisting of {NAME}"
         if key not in self._values:
             if default is None:
                 self.complain(key, f"missing, expected {expected}")
@@ -206,8 +207,9 @@ class Section:
         return text
 
     def address(self, key: str) -> str | None:
-        """An IP address or a host name in its one spelling. An IP address must be one that a socket can bind and that
-        means the same on every host."""
+        """Returns an IP address or host name in canonical form.
+
+        An IP address must be bindable and must refer to the same host everywhere."""
         expected = "an IP address or a host name"
         if key not in self._values:
             self.complain(key, f"missing, expected {expected}")
@@ -226,7 +228,7 @@ class Section:
         return address
 
     def listen(self, key: str) -> tuple[str, ...]:
-        """The IP addresses on which a node listens: one, or a list of them. Empty where the key is absent."""
+        """Returns a node's listen addresses, given as one IP address or a list. Empty if the key is absent."""
         texts = self.several(key, LISTEN, str, most=bounds.LISTEN_MAX)
         try:
             return listen_addresses(texts) if texts else ()
@@ -235,7 +237,7 @@ class Section:
             return ()
 
     def integer(self, key: str, default: int | None, minimum: int, maximum: int, what: str) -> int | None:
-        """A whole number between the limits. With `default` None the key is required."""
+        """Returns an integer within the given range. The key is required if `default` is None."""
         expected = f"expected {what} from {minimum} to {maximum}"
         node = self._values.get(key)
         if node is None:
@@ -245,7 +247,7 @@ class Section:
         plain = isinstance(node, yaml.ScalarNode) and node.style is None and _INTEGER.fullmatch(node.value)
         if not plain:
             quoted = isinstance(node, yaml.ScalarNode) and node.style is not None and _INTEGER.fullmatch(node.value)
-            self.complain(key, f"{expected}, got {kind(node)}{' (without the quotes)' if quoted else ''}")
+            self.complain(key, f"{expected}, got {kind(node)}{' (remove the quotes)' if quoted else ''}")
             return default
         number = int(node.value)
         if not minimum <= number <= maximum:
@@ -282,15 +284,17 @@ class Section:
     def several(
         self, key: str, expected: str, parse: Callable[[str], T], *, least: int = 1, most: int, secret: bool = False
     ) -> tuple[T, ...]:
-        """One value, or a list of values. `parse` raises ValueError, perhaps with a text that says what it expected.
-        `secret` values are not shown. Empty where the key is absent."""
+        """Parses a single value or a list of values. Returns an empty tuple if the key is absent.
+
+        `parse` raises ValueError for invalid input, optionally with a message that describes the expected format. With
+        `secret`, values are omitted from error messages."""
         node = self._values.get(key)
         if node is None:
             return ()
         is_list = isinstance(node, yaml.SequenceNode)
         nodes = node.value if is_list else [node]
         if not least <= len(nodes) <= most:
-            self.complain(key, f"expected {least} to {most}, got {len(nodes)}")
+            self.complain(key, f"expected {least} to {most} values, got {len(nodes)}")
             return ()
         found = []
         for at, each in enumerate(nodes):
@@ -306,22 +310,24 @@ class Section:
         return tuple(found)
 
     def prefixes(self, key: str) -> tuple[str, ...]:
-        """Prefixes of keys, sorted, without those that lie within another. `orders/*` means `orders/`."""
+        """Returns sorted key prefixes, omitting those covered by a shorter one. `orders/*` is equivalent to
+        `orders/`."""
         if is_nothing(self._values.get(key)):
             return ()
-        expected = 'a prefix of keys ("": all of them)'
+        expected = 'a key prefix ("" for all keys)'
         names = set(self.several(key, expected, _prefix, least=0, most=limits.LINK_PREFIXES_MAX))
         return tuple(sorted(name for name in names if not any(name.startswith(other) for other in names - {name})))
 
     def options(self, defaults: Any) -> Any:
-        """An instance of an option dataclass of `model.py`, from this mapping. An option that is absent or wrong is as
-        in `defaults`, an instance of the same class."""
+        """Parses this mapping into an options dataclass from `model.py`.
+
+        Missing and invalid options are taken from `defaults`, an instance of the same class."""
         declared = {field.name: field.metadata[META] for field in dataclasses.fields(defaults)}
         self.only([option.key for option in declared.values()])
         return type(defaults)(**{name: self.option(getattr(defaults, name), declared[name]) for name in declared})
 
     def option(self, default: Any, declared: Option) -> Any:
-        """The value of one option, of the same type as its default."""
+        """Parses one option. Its type is determined by its default value."""
         key = declared.key
         if declared.prefixes:
             return self.prefixes(key)
@@ -334,12 +340,12 @@ class Section:
         if isinstance(default, Path):
             node = self._values.get(key)
             if default == Path() and isinstance(node, yaml.ScalarNode) and not node.value:
-                return default  # the option is `off`
+                return default  # an empty value disables the option
             return self.path_value(key, "an absolute path") or default
         if isinstance(default, str):
             node = self._values.get(key)
             if isinstance(node, yaml.ScalarNode) and not node.value:
-                return default  # the key is absent
+                return default  # same as an absent key
             return self.name(key, default) or default
         if isinstance(default, tuple):
             expected = "a host name or address without a port"
@@ -350,19 +356,21 @@ class Section:
 
 
 def _is_nowhere(address: str) -> bool:
-    """Whether no other host can reach an IP address, or each host takes it for another one."""
+    """Returns whether an IP address is unreachable from other hosts, or means something different on each host."""
     ip = ipaddress.ip_address(address)
     scoped = isinstance(ip, ipaddress.IPv6Address) and ip.scope_id is not None
     return ip.is_unspecified or ip.is_multicast or scoped or address == "255.255.255.255"
 
 
 def is_nothing(node: yaml.Node | None) -> bool:
-    """Returns whether the node is YAML's null: no value, `~` or `null`."""
+    """Returns whether the node is a YAML null: an empty value, `~` or `null`."""
     return isinstance(node, yaml.ScalarNode) and node.tag == "tag:yaml.org,2002:null"
 
 
 def _text(node: yaml.Node) -> str | None:
-    """The text of a scalar, or of `flows: read` without quotes, which is a mapping for YAML. None for anything else."""
+    """Returns the string value of a scalar, or None for other nodes.
+
+    An unquoted `flows: read`, which YAML parses as a one-entry mapping, is also treated as a string."""
     if isinstance(node, yaml.MappingNode) and len(node.value) == 1:
         key, value = map(_text, node.value[0])
         return None if key is None or value is None else f"{key}: {value}"
@@ -370,34 +378,34 @@ def _text(node: yaml.Node) -> str | None:
 
 
 def _host(text: str) -> str:
-    """Raises ValueError."""
+    """Validates and lowercases a host name or IP address. Raises ValueError."""
     if not (is_ip(text) or _HOST.fullmatch(text)):
         raise ValueError
     return text.lower()
 
 
 def _prefix(text: str) -> str:
-    """Raises ValueError."""
+    """Validates a key prefix and strips a trailing `*`. Raises ValueError."""
     if len(text.encode(errors="replace")) > limits.KEY_BYTES_MAX:
         raise ValueError(f"expected a prefix of at most {limits.KEY_BYTES_MAX} bytes")
     return text.removesuffix("*")
 
 
 META: Final = "rocinante.option"
-"""The key of an `Option` in a field's metadata."""
+"""The key under which a dataclass field's metadata stores its `OptionSpec`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Option:
-    """One option, as `load.py` and the documentation need it."""
+    """The declaration of one configuration option, used by `load.py` and the documentation."""
 
     key: str
-    """The option's key in the YAML, in camelCase."""
+    """The option's YAML key, in camelCase."""
     minimum: int | None = None
     maximum: int | None = None
     unit: str = ""
     prefixes: bool = False
-    """The value is one prefix of keys, or a list of them."""
+    """Whether the value is a key prefix or a list of key prefixes."""
 
 
 def option(
@@ -409,7 +417,7 @@ def option(
     *,
     prefixes: bool = False,
 ) -> Any:
-    """A dataclass field that is an option. `default` is the value of an absent key."""
+    """Declares a dataclass field as a configuration option. `default` applies if the key is absent."""
     return field(default=default, metadata={META: Option(key, minimum, maximum, unit, prefixes)})
 
 
@@ -419,8 +427,9 @@ _ALL_IPV4: Final = "0.0.0.0"
 
 
 def listen_addresses(texts: Iterable[str]) -> tuple[str, ...]:
-    """The addresses, each once. One that stands for all takes the place of those that it covers, since a port can be
-    opened only once. Raises ValueError."""
+    """Validates and deduplicates listen addresses. Raises ValueError.
+
+    A wildcard address replaces the addresses that it covers, because a port can be bound only once."""
     found = []
     for text in texts:
         try:
@@ -431,7 +440,7 @@ def listen_addresses(texts: Iterable[str]) -> tuple[str, ...]:
             raise ValueError(f"{ip} is a multicast address, expected {LISTEN}")
         found.append(str(ip))
     if not 1 <= len(found) <= bounds.LISTEN_MAX:
-        raise ValueError(f"{len(found)} addresses, expected {LISTEN}")
+        raise ValueError(f"got {len(found)} addresses, expected {LISTEN}")
     if _ALL in found:
         return (_ALL,)
     if _ALL_IPV4 in found:

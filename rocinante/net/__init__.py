@@ -1,35 +1,36 @@
-"""gRPC over a lean HTTP/2, for both ends: bytes in, events and bytes out.
+"""A minimal gRPC implementation on HTTP/2, for clients and servers, with a sans-I/O core.
 
-`ServerConnection` and `ClientConnection` have no socket, no clock and no task: the caller passes received bytes and
-the time, and sends the bytes that it gets back. A unary call, as a client drives it:
+`ServerConnection` and `ClientConnection` use no socket, clock or task. The caller passes in received bytes and the
+current time, and writes the returned bytes to the transport. A client drives a unary call like this:
 
-    connection = ClientConnection(now_s, "10.0.0.1:35001")      # one for each transport
+    connection = ClientConnection(now_s, "10.0.0.1:35001")      # one per transport
     stream = connection.call("/etcdserverpb.KV/Put", (("authorization", "Bearer …"),), timeout_s=5)
-    connection.send(stream, request, last=True)                 # bytes of the message; more of them for a stream
-    transport.write(connection.take())                          # until it gives nothing
+    connection.send(stream, request, last=True)                 # serialized message; repeat for a streaming call
+    transport.write(connection.data_to_send())                  # repeat until empty
 
-    connection.receive(data, now_s)                             # whenever something came; Broken: see below
-    for event in connection.events():
+    connection.receive(data, now_s)                             # on incoming data; see below for errors
+    for event in connection.pop_events():
         match event:
-            case AnswerBegan(stream, metadata): ...             # not where a call ends without a message
-            case MessageCame(stream, message, held, last):
-                connection.release(stream, held)                # once it is made use of: the sender gets new room
-            case CallEnded(stream, status, text, metadata, unseen): ...  # once for each call, the last of it
-            case Leaving(text): ...                             # no more calls here; those that are open go on
-    transport.write(connection.take())
-    handle(connection.events())                                 # sending may end calls, too
+            case ResponseStarted(stream, metadata): ...         # omitted if the call ends without a message
+            case MessageReceived(stream, message, held_bytes, last):
+                connection.release_window(stream, held_bytes)   # after processing: grants flow-control credit
+            case CallEnded(stream, status, text, metadata, unprocessed): ...  # once per call, always last
+            case ConnectionDraining(text): ...                  # no new calls; open calls continue
+    transport.write(connection.data_to_send())
+    handle(connection.pop_events())                             # sending can also end calls
 
-- After anything was sent or received: `take` until it gives nothing, as long as the transport is not full
-  (`pause_writing`), and always go on reading.
-- `unsent(stream)`: bytes that wait until the other end has room. The sender of a stream waits while they are many.
-- `StreamGone`: the call, or the connection for new calls, has ended; its `CallEnded` says why. Nothing was sent.
-- `CallEnded.unseen`: the server did not look at the call, it may be sent again whatever it does.
-- `look(now_s)` about once a second: it asks a silent connection for a sign of life.
-- `Broken`, of `receive` and `look`: write what `take` gives, and close. The same when `is_over` is true after `take`.
-- When the transport has closed: `lose(why)`, then the last `events`.
-- A time limit is told to the server; the client watches its own clock, and does `cancel(stream)`.
+- After sending or receiving, call `data_to_send` until it returns nothing or the transport is full (`pause_writing`).
+  Never stop reading.
+- `stream_unsent_bytes(stream)` returns the bytes blocked by flow control. A streaming sender waits while it is high.
+- `StreamClosed` means that the call has ended (its `CallEnded` has the reason) or that the connection accepts no new
+  calls. Nothing was sent.
+- `CallEnded.unprocessed` means that the server did not process the call, so even a non-idempotent call can be retried.
+- Call `check_keepalive(now_s)` about once a second. It pings an idle connection.
+- If `receive` or `check_keepalive` raises `FatalConnectionError`, write the output of `data_to_send` and close the
+  transport. Also close it if `is_finished` is true after `data_to_send`.
+- After the transport has closed, call `handle_disconnect(reason)` and process the remaining events.
+- A timeout is only sent to the server. The client must track the deadline itself and call `cancel(stream)`.
 
-`messages` and `metadata` are the formats, `http2` is the only module that knows the library behind it.
-"""
+`messages` and `metadata` implement the wire formats. Only `http2` knows which HTTP/2 library is in use."""
 
 __all__: list[str] = []

@@ -1,4 +1,4 @@
-"""The bounds of a connection, with their units as the last word of their names. Those of a call are in `limits.py`."""
+"""Limits and timeouts for network connections. Names include the unit. Per-call limits are in `limits.py`."""
 
 from __future__ import annotations
 
@@ -7,72 +7,76 @@ from typing import Final
 from rocinante import limits
 
 CALLS_MAX: Final = 4_096
-"""Calls that a server handles at the same time."""
+"""Maximum number of concurrent calls on a server."""
 METADATA_BYTES_MAX: Final = limits.GRPC_METADATA_BYTES_MAX
 LIBRARY_HEADERS_BYTES: Final = METADATA_BYTES_MAX * 5 // 4
-"""The longest header list that gRPC's own library announces if its option `grpc.max_metadata_size` is
-`METADATA_BYTES_MAX`. Without the option it announces another number."""
+"""The SETTINGS_MAX_HEADER_LIST_SIZE that grpcio advertises when its option `grpc.max_metadata_size` is
+`METADATA_BYTES_MAX`. Without the option, it advertises a different value."""
 WAITING_BYTES_MAX: Final = 64 * limits.KIB
-"""Bytes that a client may send while it waits for a server that starts. gRPC's clients send less than 100."""
+"""Maximum bytes that a client may send while its connection is deferred during server startup. gRPC clients send fewer
+than 100."""
 KEEPALIVE_AFTER_S: Final = 10.0
-"""A silent client is pinged after this time, …"""
+"""Idle time after which the server sends a keepalive ping to a client."""
 KEEPALIVE_TIMEOUT_S: Final = 5.0
-"""… and its connection is closed when it does not answer within this."""
+"""Time to wait for the response to a keepalive ping before closing the connection."""
 THIRD_PARTY_KEEPALIVE_TIMEOUT_S: Final = 110.0
-"""The same for third-party clients. They may not respond while their event loop is blocked, and do not retry a call."""
+"""Keepalive timeout for third-party clients. They may not respond while their event loop is blocked, and they do not
+retry calls."""
 TCP_KEEPALIVE_IDLE_S: Final = 30
-"""The kernel probes an accepted connection after this time without traffic, as in etcd."""
+"""Idle time after which the kernel sends TCP keepalive probes on an accepted connection, as in etcd."""
 TCP_KEEPALIVE_INTERVAL_S: Final = 10
 TCP_KEEPALIVE_PROBES: Final = 3
-"""Unanswered probes after which the kernel closes the connection."""
+"""Number of unanswered TCP keepalive probes after which the kernel closes the connection."""
 PINGED_EVERY_S_MIN: Final = 1.0
-"""A client that pings more often is told to calm down (etcd: 5 s; the peers' channels ping every
-`peers.bounds.PEER_KEEPALIVE_S`)."""
+"""Minimum interval between a client's pings. A client that pings more often gets ENHANCE_YOUR_CALM. etcd uses 5 s; peer
+channels ping every `peers.bounds.PEER_KEEPALIVE_S`."""
 STREAM_WINDOW_BYTES: Final = 4 * limits.MIB
-"""Flow control: the most that a sender may have in flight in one stream, …"""
+"""HTTP/2 flow-control window of one stream: the maximum bytes that a sender may have in flight."""
 CONNECTION_WINDOW_BYTES: Final = 16 * limits.MIB
-"""… and in all streams of a connection."""
+"""HTTP/2 flow-control window shared by all streams of a connection."""
 UNFINISHED_BYTES_MAX: Final = 64 * limits.MIB
-"""Bytes of incomplete messages, in all streams of a connection."""
+"""Maximum bytes of partially received messages across all streams of a connection."""
 UNSENT_BYTES: Final = 64 * limits.KIB
-"""The writer of a stream waits while more than this of it is unsent, …"""
+"""A stream's writer waits while more than this many bytes of the stream are unsent."""
 SOCKET_BYTES: Final = 256 * limits.KIB
-"""… or more than this waits in the connection's socket."""
+"""Writers wait while the socket's write buffer holds more than this many bytes."""
 RECEIVED_BYTES: Final = 272 * limits.KIB
-"""The buffer for one read of a socket. With TLS the event loop gives up to 256 KB and the rest of a record."""
+"""Buffer size for one socket read. With TLS, the event loop delivers up to 256 KB plus the rest of a record."""
 UNREAD_BYTES_MAX: Final = 32 * limits.MIB
-"""Bytes of answers that wait for a client whose socket takes no more. Beyond this the server reads nothing more from
-the client."""
+"""Maximum response bytes queued for a client whose socket is full. Above this limit, the server stops reading from the
+client."""
 UNSENT_BYTES_MAX: Final = 256 * limits.MIB
-"""Bytes of answers that wait for a client that gives no room, but goes on asking. Beyond this new calls are refused."""
+"""Maximum response bytes queued for a client that keeps sending requests but grants no flow-control credit. Above this
+limit, new calls are rejected."""
 CONNECTIONS_MAX: Final = 8_192
 FILES_RESERVED: Final = 40
-"""File descriptors that no connection of a client may take: for the log, snapshots, LevelDB's new tables, and the
-connections that the node itself makes to other nodes and datacenters …"""
+"""File descriptors that client connections may not use. They are reserved for the WAL, snapshots, new LevelDB tables,
+and outgoing connections to other nodes and datacenters."""
 TABLES_SHARE: Final = 5
-"""… and beside them the limit of open files divided by this, which LevelDB may use for its tables."""
+"""The open file limit divided by this value is reserved for LevelDB tables, in addition to `FILES_RESERVED`."""
 CONNECTIONS_RESERVED: Final = 32
-"""File descriptors for other nodes, for clients of Rocinante, which operators use, and for requests for health and
-status by HTTP. Such a request takes up to 3. The last half is not for clients of Rocinante."""
+"""File descriptors reserved for other nodes, Rocinante's own clients (which operators use), and HTTP health and status
+requests. Each such request uses up to 3. Rocinante's clients cannot use the upper half."""
 DESCRIPTORS_MIN: Final = 256
-"""The lowest limit of open files at which a node starts. The reserves and its own files take about half of it."""
+"""Minimum open file limit at which a node starts. The reserves and the node's own files use about half of it."""
 DESCRIPTORS_MAX: Final = 1_048_576
-"""Taken as the limit of open files where the system names none."""
+"""Open file limit to assume if the system reports it as unlimited."""
 COMPLAIN_EVERY_S: Final = 10.0
-"""The log gets at most one line about bad clients in this time."""
+"""Minimum interval between log messages about misbehaving clients."""
 CLOSE_S: Final = 0.5
-"""When a server ends, a client has this time to take the last bytes."""
+"""Time that a client gets to read the remaining bytes during server shutdown."""
 LINGER_S: Final = 6.0
-"""HTTP/1: the time for which a client that was refused may go on sending. REST ends it earlier (`REST_LINGER_S`)."""
+"""Time for which an HTTP/1 client may keep sending after its request was rejected. The REST server closes the
+connection earlier (`REST_LINGER_S`)."""
 HEADERS_BYTES_MAX: Final = 256 * limits.KIB
-"""A longer header list ends the connection. One that is longer than `METADATA_BYTES_MAX` ends the call."""
+"""A header list above this size closes the connection. A list above `METADATA_BYTES_MAX` only fails the call."""
 HEADERS_MAX: Final = 256
 RESETS_BURST: Final = 4_096
 RESETS_PER_S: Final = 1_000
-"""Streams that the other end may open and reset, which costs it next to nothing."""
+"""Rate limit for streams that the peer opens and resets, which costs the peer almost nothing."""
 IDLE_FRAMES_BURST: Final = 200
 IDLE_FRAMES_PER_S: Final = 20
-"""Settings and empty frames, which have to be looked at and bring nothing. gRPC's own clients change their settings
-some times a second when the speed of the line changes."""
+"""Rate limit for SETTINGS and empty frames, which cost CPU time but carry no payload. Standard gRPC clients change
+their settings several times per second when the bandwidth changes."""
 PING_STRIKES_MAX: Final = 2
-"""Pings that come too early before the connection ends (gRPC's own: 2)."""
+"""Number of too frequent pings that are tolerated before the connection is closed. gRPC's default is also 2."""

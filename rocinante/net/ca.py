@@ -1,7 +1,6 @@
-"""Makes a certificate authority, and certificates for nodes and clients that it signs.
+"""Creates a certificate authority (CA) and issues node and client certificates.
 
-All keys are of the curve P-256. Files are written whole or not at all, and only their owner can read the keys.
-"""
+All keys use the P-256 curve. Files are written atomically, and private keys are readable only by their owner."""
 
 from __future__ import annotations
 
@@ -23,26 +22,29 @@ from rocinante.identity import is_ip
 AUTHORITY: Final = "authority"
 AUTHORITY_DAYS: Final = 3_650
 DAYS: Final = 397
-"""Browsers refuse certificates that last longer."""
+"""Default validity of a certificate. Browsers reject longer periods."""
 _EARLIER: Final = timedelta(hours=1)
-"""A certificate is valid from this long before it is made, because the clocks of two hosts differ."""
+"""Certificates are backdated by this amount to tolerate clock skew between hosts."""
 
 
 class FileExists(AlreadyExists):
-    """A certificate or authority with this name exists. It is kept, because other hosts rely on it."""
+    """A certificate or CA with this name already exists. It is not overwritten, because other hosts rely on it."""
 
 
 class Pair(NamedTuple):
+    """An X.509 certificate and its private key."""
     certificate: x509.Certificate
     key: ec.EllipticCurvePrivateKey
 
 
 def make_authority(directory: Path, name: str, days: int = AUTHORITY_DAYS) -> Path:
-    """Makes a new authority in `authority.crt` and `authority.key`, and returns the path of the first. Raises OSError,
-    and AlreadyExists if there is one: the certificates that the old one has signed would no longer be trusted."""
+    """Creates a CA in `authority.crt` and `authority.key`, and returns the certificate's path.
+
+    Raises OSError, or AlreadyExists if a CA exists, since replacing it would invalidate the certificates that it
+    signed."""
     path = directory / f"{AUTHORITY}.crt"
     if path.exists():
-        raise FileExists(f"{path} is there: who believes it would believe no certificate of a new one")
+        raise FileExists(f"{path} already exists: hosts that trust this CA would reject certificates from a new one")
     key = ec.generate_private_key(ec.SECP256R1())
     subject = _named(name)
     builder = _begun(subject, subject, key, days, signs=True)
@@ -51,26 +53,28 @@ def make_authority(directory: Path, name: str, days: int = AUTHORITY_DAYS) -> Pa
 
 
 def read_authority(directory: Path) -> Pair:
-    """Reads the authority's certificate and key. Raises OSError, InvalidArgument."""
+    """Reads the CA's certificate and private key. Raises OSError or InvalidArgument."""
     certificate, key = ((directory / f"{AUTHORITY}.{end}").read_bytes() for end in ("crt", "key"))
     try:
         loaded = serialization.load_pem_private_key(key, None)
         found = Pair(x509.load_pem_x509_certificate(certificate), loaded)  # type: ignore[arg-type]  # checked below
     except (ValueError, TypeError) as error:
-        raise InvalidArgument("authority", f"{directory}: cannot be used: {error}") from None
+        raise InvalidArgument("authority", f"{directory}: cannot load the CA: {error}") from None
     if not isinstance(loaded, ec.EllipticCurvePrivateKey):
-        raise InvalidArgument("authority", f"{directory}: its key is none of an elliptic curve")
+        raise InvalidArgument("authority", f"{directory}: the CA key is not an elliptic curve key")
     return found
 
 
 def make_certificate(
     directory: Path, name: str, addresses: Iterable[str] = (), days: int = DAYS, *, renew: bool = False
 ) -> Path:
-    """Makes a certificate for a node (which has IP addresses or host names) or a client, signed by the authority in
-    `directory`, and returns its path. Raises AlreadyExists, InvalidArgument, OSError."""
+    """Issues a certificate signed by the CA in `directory`, and returns its path.
+
+    `addresses` are a node's IP addresses or host names; a client has none. Raises AlreadyExists, InvalidArgument or
+    OSError."""
     path = directory / f"{name}.crt"
     if path.exists() and not renew:
-        raise FileExists(f"{path} is there: give --renew to replace it")
+        raise FileExists(f"{path} already exists: use --renew to replace it")
     authority = read_authority(directory)
     key = ec.generate_private_key(ec.SECP256R1())
     addresses = tuple(addresses)
@@ -120,7 +124,7 @@ def _begun(subject: x509.Name, issuer: x509.Name, key: Any, days: int, *, signs:
 
 
 def _write(directory: Path, name: str, pair: Pair) -> None:
-    """Writes the key before the certificate, so that every certificate that exists has its key."""
+    """Writes a key and then its certificate, so that a certificate never exists without its key."""
     directory.mkdir(parents=True, exist_ok=True)
     key = pair.key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()

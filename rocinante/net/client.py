@@ -1,14 +1,14 @@
-"""A gRPC client on an event loop: one connection, and calls of all kinds on it.
+"""An asyncio gRPC client that runs unary and streaming calls over one connection.
 
     channel = await dial("10.0.0.1:35001")                   # `dial.py`; raises OSError
-    answer = await channel.ask("/a.B/C", request, timeout_s=5)
-    call = channel.call("/a.B/D")                            # a stream
-    await call.write(message)                                # waits while the server has no room
+    response = await channel.unary_call("/a.B/C", request, timeout_s=5)
+    call = channel.call("/a.B/D")                            # a streaming call
+    await call.write(message)                                # waits for flow control
     call.end()
     while (message := await call.read()) is not None: ...
-    channel.close()                                          # ends what is open
+    channel.close()                                          # cancels open calls
 
-Every failure of a call is a `CallFailed`. The methods that wait for the call raise it."""
+Methods that wait for a call raise `CallFailed` for every kind of failure."""
 
 from __future__ import annotations
 
@@ -35,8 +35,9 @@ _NOTHING: Final[Metadata] = ()
 
 
 class CallFailed(Exception):
-    """A call ended with another status than OK. `metadata`: the server's trailing metadata. If there is none, the
-    status may come from this end."""
+    """A call ended with a status other than OK.
+
+    `metadata` is the server's trailing metadata. If it is empty, the status may have been generated locally."""
 
     def __init__(self, status: Status, text: str, metadata: Metadata = _NOTHING) -> None:
         super().__init__(f"{status.name}: {text}")
@@ -46,7 +47,7 @@ class CallFailed(Exception):
 
 
 class OutgoingCall:
-    """A call to the server. One task may write while another one reads."""
+    """The client side of one gRPC call. One task may write while another reads."""
 
     __slots__ = ("_carrier", "_inbox", "_stream", "began", "direct_bytes_max", "ended")
 
@@ -55,15 +56,18 @@ class OutgoingCall:
         self._stream = stream
         self._inbox = Inbox(carrier.release)
         self.began: Metadata = _NOTHING
-        """The server's initial metadata, which come before its first message."""
+        """The server's initial metadata, which arrives before its first message."""
         self.ended: CallEnded | None = None
-        """The outcome, once all messages have come."""
+        """The call's final status, set after all messages have arrived."""
         self.direct_bytes_max = 0
-        """The longest message that the server takes as a direct frame (`direct_frames.py`); 0: it takes none."""
+        """Maximum message size that the server accepts as a direct frame (`direct_frames.py`), or 0 if it accepts
+        none."""
 
     async def write(self, *message: bytes) -> None:
-        """Send a message, which may be in pieces. Raises CallFailed, even if the call has ended well, because the
-        server takes no more messages then."""
+        """Sends a message, optionally given in chunks, and waits for flow control.
+
+        Raises CallFailed if the call has ended, even with status OK, because the server then accepts no more
+        messages."""
         carrier = self._carrier
         try:
             carrier.connection.send(self._stream, *message)
@@ -74,16 +78,17 @@ class OutgoingCall:
 
     @property
     def has_room(self) -> bool:
-        """Whether `write` would not wait."""
+        """Whether `write` would return without waiting."""
         return self._carrier.has_room(self._stream)
 
     def room(self) -> asyncio.Future[None]:
-        """Done when `write` would not wait."""
+        """Returns a future that resolves when `write` would return without waiting."""
         return self._carrier.room(self._stream)
 
     def push(self, *message: bytes, last: bool = False) -> None:
-        """Send a message without waiting, for callers that have checked `has_room`, or send nothing else. No effect if
-        the call has ended."""
+        """Sends a message without waiting for flow control. Does nothing if the call has ended.
+
+        The caller must check `is_writable` first, unless this is its only message."""
         try:
             self._carrier.connection.send(self._stream, *message, last=last)
         except StreamGone:
@@ -91,8 +96,10 @@ class OutgoingCall:
         self._carrier.flush_soon()
 
     def push_small(self, message: bytes) -> bool:
-        """Send a message as a direct frame. Returns False, and sends nothing, if it has to go the usual way: because
-        other messages of its call may wait there, the socket takes no more, or the library has more to send."""
+        """Sends a message as a direct frame, if possible, and returns whether it did.
+
+        On False, nothing was sent and the caller must use a regular write. This happens if earlier messages of the call
+        may still be queued, the socket is full, or the HTTP/2 library has pending data."""
         carrier = self._carrier
         if self.ended is not None or not 0 < len(message) <= self.direct_bytes_max:
             return False
@@ -104,15 +111,16 @@ class OutgoingCall:
         return True
 
     def prepare_small(self, message: bytes) -> Callable[[], bool] | None:
-        """A function that sends the message as a direct frame, from any thread, and returns whether it did. None: that
-        is not possible on this connection."""
+        """Returns a thread-safe function that sends the message as a direct frame and returns whether it succeeded.
+
+        Returns None if the message cannot be sent that way on this connection."""
         line = self._carrier.line
         if line is None or not 0 < len(message) <= self.direct_bytes_max:
             return None
         return partial(line.write_frame, direct_frames.framed(self._stream, message))
 
     def end(self) -> None:
-        """Tell the server that there are no more messages. No effect if the call has ended."""
+        """Half-closes the call to signal that no more messages follow. Does nothing if the call has ended."""
         try:
             self._carrier.connection.end(self._stream)
         except StreamGone:
@@ -121,18 +129,19 @@ class OutgoingCall:
 
     @property
     def unfinished_bytes(self) -> int:
-        """The bytes received of the connection's incomplete messages. They distinguish a slow line from silence."""
+        """Bytes received of the connection's incomplete messages. They distinguish a slow link from an unresponsive
+        peer."""
         return self._carrier.connection.unfinished_bytes
 
     async def read(self) -> bytes | None:
-        """The next message; None: the call has ended well. Raises CallFailed."""
+        """Returns the next message, or None if the call has ended with status OK. Raises CallFailed."""
         message = await self._inbox.next()
         if message is None and (self.ended is None or self.ended.status is not Status.OK):
             raise self._failure("the call was cancelled")
         return message
 
     def cancel(self) -> None:
-        """Give the call up. No effect if it has ended."""
+        """Cancels the call. Does nothing if it has already ended."""
         if self.ended is None:
             self._carrier.cancel(self._stream)
             self._inbox.end()
@@ -141,9 +150,9 @@ class OutgoingCall:
         ended = self.ended
         if ended is None:
             return CallFailed(Status.CANCELLED, otherwise)
-        return CallFailed(ended.status, ended.text or "the server has ended the call", ended.metadata)
+        return CallFailed(ended.status, ended.text or "the server ended the call", ended.metadata)
 
-    # --- called by the connection
+    # --- callbacks from the connection
 
     def take(self, event: MessageCame) -> None:
         self._inbox.put(event)
@@ -154,7 +163,7 @@ class OutgoingCall:
 
 
 class ClientCarrier(Carrier[ClientConnection]):
-    """The client's end of a connection, with the calls on it."""
+    """The asyncio protocol for the client side of a gRPC connection. Tracks the connection's open calls."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, connection: ClientConnection) -> None:
         super().__init__(loop, connection)
@@ -162,18 +171,20 @@ class ClientCarrier(Carrier[ClientConnection]):
         self._looking: asyncio.TimerHandle | None = None
         self._problem = "the connection is closed"
         self.line: Line | None = None
-        """The socket, once the server has allowed direct frames. None also if they cannot be written straight into
-        it."""
+        """The socket for direct frames. None until the server allows them, or if the socket cannot be written
+        directly."""
 
     @property
     def is_usable(self) -> bool:
-        """Whether the connection takes new calls, as far as this end knows."""
+        """Whether the connection accepts new calls, as far as the client knows."""
         return self.transport is not None and self._closed_at_s is None and not self.connection.is_leaving
 
     def call(
         self, path: str, metadata: Iterable[tuple[str, str | bytes]] = (), *, timeout_s: float | None = None
     ) -> OutgoingCall:
-        """Begin a call. `timeout_s` is sent to the server; the caller watches its own clock. Raises CallFailed."""
+        """Starts a call. Raises CallFailed.
+
+        `timeout_s` is only sent to the server. The caller must enforce the deadline itself."""
         if not self.is_usable:
             raise CallFailed(Status.UNAVAILABLE, self._problem)
         try:
@@ -187,17 +198,17 @@ class ClientCarrier(Carrier[ClientConnection]):
     async def ask(
         self, path: str, request: bytes, metadata: Iterable[tuple[str, str | bytes]] = (), *, timeout_s: float
     ) -> bytes:
-        """Send one request, and wait for its one answer. Raises CallFailed."""
+        """Sends one request and returns its response. Raises CallFailed."""
         call = self.call(path, metadata, timeout_s=timeout_s)
         try:
             async with asyncio.timeout(timeout_s):
                 call.push(request, last=True)
                 answer = await call.read()
                 if answer is None:
-                    raise CallFailed(Status.UNIMPLEMENTED, "no answer, expected one")
+                    raise CallFailed(Status.UNIMPLEMENTED, "expected one response message, received none")
                 await call.read()
         except TimeoutError:
-            raise CallFailed(Status.DEADLINE_EXCEEDED, "no answer in time") from None
+            raise CallFailed(Status.DEADLINE_EXCEEDED, "timed out waiting for the response") from None
         finally:
             call.cancel()
         return answer
@@ -209,7 +220,7 @@ class ClientCarrier(Carrier[ClientConnection]):
             self.line.write(data, is_cut=is_cut)
 
     def allow_frames(self) -> None:
-        """Note that the server takes direct frames."""
+        """Sets up the shared socket after the server has allowed direct frames."""
         if self.line is None and self.transport is not None:
             self.line = line_of(self.loop, self.transport)
 
@@ -219,13 +230,13 @@ class ClientCarrier(Carrier[ClientConnection]):
             self.flush_soon()
 
     def close(self) -> None:
-        """End the open calls, and close the connection."""
+        """Cancels all open calls and closes the connection."""
         for call in list(self._calls.values()):
             call.cancel()
         self.flush()
         self.shut()
 
-    # --- called by the event loop and the connection
+    # --- callbacks from the event loop and the connection
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -243,21 +254,23 @@ class ClientCarrier(Carrier[ClientConnection]):
         super().connection_lost(error)
 
     def forsake(self, error: BaseException) -> None:
-        """Give up a connection that nobody waits for any more. If it was made at that very moment, uvloop closes its
-        transport without a call of `connection_lost`."""
+        """Cleans up after a failed or canceled connection attempt.
+
+        If the connection was established at the same moment, uvloop closes its transport without calling
+        `connection_lost`."""
         if self.transport is not None:
             self.connection_lost(error if isinstance(error, Exception) else None)
 
     def complain(self, problem: str) -> None:
-        self._problem = f"the connection has ended: {problem}"
+        self._problem = f"the connection failed: {problem}"
 
     def tell(self, events: list[Event]) -> None:
         for event in events:
             kind = type(event)
             if kind is Leaving:
-                self._problem = f"the server takes no more calls: {event.text}"  # type: ignore[union-attr]
+                self._problem = f"the server is not accepting new calls: {event.text}"  # type: ignore[union-attr]
                 continue
-            call = self._calls.get(event.stream)  # type: ignore[union-attr]  # all others are of a call
+            call = self._calls.get(event.stream)  # type: ignore[union-attr]  # all other events belong to a call
             if call is None:
                 continue
             if kind is MessageCame:
@@ -273,31 +286,32 @@ class ClientCarrier(Carrier[ClientConnection]):
 
 
 class Line:
-    """The socket under a connection to a peer. The event loop's thread and one other thread write to it.
+    """A peer connection's socket that both the event loop thread and one other thread can write to.
 
-    The event loop's transport may only be used on its own thread. A thread that has just synced something to the disk
-    would have to wake the loop to send news of it to a peer, so it writes to the socket itself. A lock keeps the writes
-    of the two threads apart. If the socket does not take all of a write, the loop sends the rest before anything else.
+    An asyncio transport may only be used on its loop's thread. A thread that has just synced data to disk would have to
+    wake the loop to notify a peer, so it writes to the socket directly instead. A lock serializes the writes of both
+    threads. After a partial write, the loop sends the remainder before anything else.
 
-    A line has a descriptor of its own, since the event loop may close the transport's at any moment."""
+    The file descriptor is duplicated, because the event loop may close the transport's descriptor at any time."""
 
     __slots__ = ("_descriptor", "_is_between", "_lock", "_loop", "_rest", "_transport")
 
     def __init__(self, loop: asyncio.AbstractEventLoop, transport: asyncio.Transport, descriptor: int) -> None:
-        """Raises OSError if the process has no descriptor to spare."""
+        """Duplicates `descriptor`. Raises OSError if the process is out of file descriptors."""
         self._loop = loop
         self._transport = transport
         self._descriptor = os.dup(descriptor)
         self._lock = Lock()
         self._is_between = False
-        """Whether the socket has everything that the loop wrote, up to the end of a frame. Only the loop's thread knows
-        that: the transport may have nothing left for a moment although its next write continues a frame."""
+        """Whether all data from the loop has reached the socket and ends at a frame boundary. Only the loop thread can
+        know this: the transport's buffer may be briefly empty in the middle of a frame."""
         self._rest = b""
-        """The end of a frame that the other thread wrote in part."""
+        """The remainder of a frame that the other thread wrote only partially."""
 
     def write(self, data: bytes, *, is_cut: bool = False) -> None:
-        """Write on the loop's thread, at least the rest of the other thread's frame. `is_cut`: the next write continues
-        the last frame of this one."""
+        """Writes data from the loop thread, after any remainder of the other thread's frame.
+
+        `ends_mid_frame` means that the next write continues the last frame of this one."""
         with self._lock:
             if not (data or is_cut or self._rest):
                 return
@@ -310,14 +324,14 @@ class Line:
                 self._transport.write(data)
 
     def write_frame(self, frame: bytes) -> bool:
-        """Write a frame on any thread. Returns False if nothing was written, because something waits before it or the
-        connection has ended."""
+        """Writes a frame from any thread. Returns False, without writing, if earlier data is pending or the connection
+        is closed."""
         with self._lock:
             if not self._is_between or self._rest or self._descriptor < 0 or not (written := self._write(frame)):
                 return False
             if written < len(frame):
                 self._rest = frame[written:]
-                with suppress(RuntimeError):  # the loop has ended, and the connection with it
+                with suppress(RuntimeError):  # the loop has stopped, so the connection is closed
                     self._loop.call_soon_threadsafe(self.write, b"")
         return True
 
@@ -325,10 +339,10 @@ class Line:
         try:
             return os.write(self._descriptor, data)
         except OSError:
-            return 0  # it is full; or broken, which the transport finds out
+            return 0  # the socket is full, or has an error that the transport will detect
 
     def close(self) -> None:
-        """Close the descriptor, when the transport closes or has closed."""
+        """Closes the duplicated descriptor. Call this when the transport closes."""
         with self._lock:
             descriptor, self._descriptor = self._descriptor, -1
             self._rest = b""
@@ -337,8 +351,7 @@ class Line:
 
 
 def line_of(loop: asyncio.AbstractEventLoop, transport: asyncio.Transport) -> Line | None:
-    """The line under a transport. None if the transport does not send data as it is, which is so with TLS, or if the
-    process has no descriptor to spare."""
+    """Returns a `SharedSocket` for a transport, or None if it uses TLS or the process is out of file descriptors."""
     own: socket.socket | None = transport.get_extra_info("socket")
     if own is None or transport.get_extra_info("sslcontext") is not None:
         return None

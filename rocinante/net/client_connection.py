@@ -1,4 +1,4 @@
-"""The client's end of a gRPC connection, without I/O."""
+"""The client side of a gRPC connection. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -23,11 +23,13 @@ _ALWAYS: Final = (
 
 
 class ClientConnection(Connection):
-    """Events: `AnswerBegan`, `MessageCame`, `CallEnded`, `Leaving`.
+    """The sans-I/O client side of a gRPC connection.
 
-    For each call: `call`, `send` (`last=True` with the last message) or `end`; `cancel` at any moment. All but `cancel`
-    raise StreamGone when the call has ended, whose `CallEnded` says why.
-    """
+    Emits `ResponseStarted`, `MessageReceived`, `CallEnded` and `ConnectionDraining` events.
+
+    Start each call with `call` and send messages with `send`. Half-close it with `last=True` or `end`, or `cancel` it
+    at any time. All methods except `cancel` raise `StreamClosed` if the call has ended; its `CallEnded` event has the
+    reason."""
 
     def __init__(
         self,
@@ -39,8 +41,9 @@ class ClientConnection(Connection):
         message_bytes_max: int = limits.GRPC_MESSAGE_BYTES_MAX,
         has_direct_frames: bool = False,
     ) -> None:
-        """`authority`: the server's `HOST:PORT`, as requests name it. `has_direct_frames`: the transport's owner may
-        send direct frames (`direct_frames.py`)."""
+        """Creates a connection to `authority`, the server's `HOST:PORT` as sent in requests.
+
+        Set `has_direct_frames` if the owner of the transport may send direct frames (`direct_frames.py`)."""
         super().__init__(
             is_client=True,
             now_s=now_s,
@@ -55,13 +58,15 @@ class ClientConnection(Connection):
             (b":authority", authority.encode()),
         )
         self.is_leaving = False
-        """The server takes no more calls on this connection."""
+        """Whether the server has stopped accepting new calls on this connection."""
 
     def call(
         self, path: str, metadata: Iterable[tuple[str, str | bytes]] = (), *, timeout_s: float | None = None
     ) -> int:
-        """Begin a call, and return its number. `timeout_s` is sent to the server; the caller watches its own clock
-        itself. Raises StreamGone, and sends nothing, if this connection takes no more calls."""
+        """Starts a call and returns its stream ID.
+
+        `timeout_s` is only sent to the server. The caller must enforce the deadline itself. Raises `StreamClosed`,
+        without sending anything, if the connection accepts no new calls."""
         headers = (*self._begin, (b":path", path.encode()), *_ALWAYS)
         if timeout_s is not None:
             headers += ((b"grpc-timeout", timeout_of(timeout_s)),)
@@ -71,26 +76,26 @@ class ClientConnection(Connection):
         return number
 
     def send(self, stream: int, *message: bytes, last: bool = False) -> None:
-        """Send a message, which may be in pieces."""
-        state = self._stream(stream)  # HTTP/2 does not know that the transport is gone, and would take it
+        """Sends a message, optionally given in chunks."""
+        state = self._stream(stream)  # the HTTP/2 layer would accept data even after a disconnect
         self._http2.data(stream, *framed(*message), ended=last)
         self._pulse.sent()
         state.said_all |= last
 
     def end(self, stream: int) -> None:
-        """Tell the server that there are no more messages."""
+        """Half-closes the stream to signal that no more messages follow."""
         state = self._stream(stream)
         self._http2.data(stream, b"", ended=True)
         state.said_all = True
 
     def cancel(self, stream: int) -> None:
-        """Give the call up. There is no `CallEnded` for it then."""
+        """Cancels the call. No `CallEnded` event is emitted for it."""
         if (state := self._streams.get(stream)) is not None:
             state.told = False
             state.heard_all = True
             self._http2.reset(stream, Reset.CANCEL)
 
-    # --- called by HTTP/2
+    # --- HTTP/2 callbacks
 
     def on_headers(self, number: int, headers: Headers, ended: bool) -> None:
         stream = self._streams.get(number)
@@ -114,7 +119,7 @@ class ClientConnection(Connection):
             return
         try:
             if stream.reader is not None and not stream.reader.is_between:
-                raise CallFault(Status.INTERNAL, "the last message is cut off")
+                raise CallFault(Status.INTERNAL, "the last message is truncated")
             self._finish(number, stream, headers)
         except CallFault as fault:
             self._fail(number, stream, fault)
@@ -133,14 +138,14 @@ class ClientConnection(Connection):
             stream.heard_all = True
             self._events.append(event)
             if not stream.said_all:
-                self._http2.reset(number, Reset.CANCEL)  # the server has answered, and needs no more messages
+                self._http2.reset(number, Reset.CANCEL)  # the server has responded and needs no more messages
 
     def _fail(self, number: int, stream: Stream, fault: CallFault) -> None:
         self._end(number, stream, CallEnded(number, fault.status, fault.text, ()))
         self._http2.reset(number, Reset.CANCEL)
 
     def _ended(self, number: int, stream: Stream) -> None:
-        self._fail(number, stream, CallFault(Status.INTERNAL, "the answer has no status"))
+        self._fail(number, stream, CallFault(Status.INTERNAL, "the response has no grpc-status"))
 
     def _over(self, number: int, stream: Stream, code: int, text: str, *, lost: bool = False) -> None:
         if not stream.told:
@@ -153,20 +158,21 @@ class ClientConnection(Connection):
         )
 
     def on_ping(self) -> None:
-        """Some servers send a ping whenever they get something, to measure the connection."""
+        """Counts repeated pings toward the flood limit. Some servers ping whenever they receive data, to estimate
+        bandwidth."""
         if self._pulse.is_pinged_again(self._now_s):
             self._count_idle("pings")
 
     def on_pong(self) -> None:
-        """Does nothing: `receive` has noted the sign of life already."""
+        """Does nothing, because `receive` has already recorded the activity."""
 
     def on_goaway(self, code: int, text: str) -> None:
         if not self.is_leaving or code != Reset.NO_ERROR:
-            self._events.append(Leaving(text or ("it ends" if code == Reset.NO_ERROR else f"HTTP/2 code {code}")))
+            self._events.append(Leaving(text or ("graceful shutdown" if code == Reset.NO_ERROR else f"HTTP/2 code {code}")))
         self.is_leaving = True
 
 
 def _not_grpc(fields: dict[bytes, bytes]) -> CallFault:
     status = text_of(fields.get(b":status", b""))
     known = status_of_http(int(status)) if status.isdigit() else Status.UNKNOWN
-    return CallFault(known, f"no answer of a gRPC server: HTTP status {status or 'missing'}, no grpc-status")
+    return CallFault(known, f"received a non-gRPC response: HTTP status {status or 'missing'}, no grpc-status")

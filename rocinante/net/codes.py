@@ -1,5 +1,6 @@
-"""gRPC's status codes, and which of them stand for the codes of HTTP and HTTP/2 (gRPC's doc/http-grpc-status-mapping.md
-and doc/PROTOCOL-HTTP2.md)."""
+"""gRPC status codes, and their mapping from HTTP status codes and HTTP/2 error codes.
+
+See doc/http-grpc-status-mapping.md and doc/PROTOCOL-HTTP2.md in the gRPC repository."""
 
 from __future__ import annotations
 
@@ -8,7 +9,7 @@ from typing import Final
 
 
 class Status(IntEnum):
-    """The numbers of `grpc-status`. The names are those of `grpc.StatusCode` and `rocinante.errors.Code`."""
+    """The values of the `grpc-status` header. The names match `grpc.StatusCode` and `rocinante.errors.Code`."""
 
     OK = 0
     CANCELLED = 1
@@ -30,7 +31,7 @@ class Status(IntEnum):
 
 
 class Reset(IntEnum):
-    """HTTP/2's codes for the reason why a stream or a connection ends."""
+    """HTTP/2 error codes, which give the reason for closing a stream or connection."""
 
     NO_ERROR = 0
     PROTOCOL_ERROR = 1
@@ -61,17 +62,17 @@ _OF_HTTP: Final = {
 
 
 def status_of_reset(code: int) -> Status:
-    """The status of a stream that was reset before it had one."""
-    return _OF_RESET.get(code, Status.INTERNAL)  # type: ignore[call-overload, no-any-return]  # an IntEnum's key
+    """Returns the gRPC status for a stream that was reset before a status arrived."""
+    return _OF_RESET.get(code, Status.INTERNAL)  # type: ignore[call-overload, no-any-return]  # the keys are IntEnums
 
 
 def status_of_http(code: int) -> Status:
-    """The status of an answer without `grpc-status`. Such an answer does not come from a gRPC server."""
+    """Returns the gRPC status for an HTTP response without `grpc-status`, which did not come from a gRPC server."""
     return _OF_HTTP.get(code, Status.UNKNOWN)
 
 
 def status_of_number(text: str) -> Status:
-    """The status in a `grpc-status` header. Anything but a number that gRPC knows is UNKNOWN."""
+    """Parses a `grpc-status` header. Returns UNKNOWN for anything other than a defined status code."""
     try:
         return Status(int(text))
     except ValueError:

@@ -1,7 +1,7 @@
-"""The part of a gRPC connection that both ends share: messages, flow control, keepalive, protection from floods.
+"""gRPC connection logic shared by client and server: message framing, flow control, keepalive and flood protection.
 
-`ServerConnection` and `ClientConnection` add the parts that only one end has. The owner of a connection gets events of
-its calls, in their order; `stream` is the number of the call."""
+`ServerConnection` and `ClientConnection` add the logic for each side. The owner of a connection receives the events of
+its calls in order. `stream` is the HTTP/2 stream ID of a call."""
 
 from __future__ import annotations
 
@@ -18,35 +18,36 @@ from rocinante.net.metadata import Metadata
 
 
 class Stream:
-    """One call, as long as something may come or go in it."""
+    """The state of one call, kept while its stream is open in either direction."""
 
     __slots__ = ("encoding", "heard_all", "held", "owed", "reader", "said_all", "said_headers", "told", "unread")
 
     def __init__(self) -> None:
         self.encoding = "identity"
-        """The compression of incoming messages."""
+        """The compression algorithm of incoming messages."""
         self.reader: MessageReader | None = None
-        """Holds the beginning of a message until its end has come."""
+        """Buffers a partially received message until it is complete."""
         self.told = False
-        """This end's application knows of the call, and has not been told its end."""
+        """Whether the local application knows about the call and has not been notified of its end."""
         self.heard_all = False
         self.said_headers = False
         self.said_all = False
         self.unread = 0
-        """Times that messages were handed over and not released."""
+        """Number of message batches that were delivered to the application and not yet released."""
         self.held = 0
-        """Bytes for which the sender has not got new room, …"""
+        """Received bytes for which the sender has not yet been granted new flow-control credit."""
         self.owed = 0
-        """… and those of them that do not belong to messages handed over."""
+        """The part of `held_bytes` that does not belong to a delivered message."""
 
 
 class Connection(Listener):
-    """A connection without I/O, for one thread. The owner passes received data to `receive`, handles the `events`,
-    sends messages, and writes the data from `take` to the transport.
+    """Base class for a sans-I/O gRPC connection. Not thread-safe.
 
-    `look` is to be called about once a second. If it or `receive` raises Broken, write the data from `take`, and close.
-    When the transport has closed, `lose` ends the calls that are open.
-    """
+    The owner passes incoming data to `receive`, handles the result of `pop_events`, sends messages, and writes the
+    output of `data_to_send` to the transport.
+
+    Call `check_keepalive` about once a second. If it or `receive` raises `FatalConnectionError`, write the output of
+    `data_to_send` and close the transport. After the transport has closed, `handle_disconnect` ends the open calls."""
 
     def __init__(
         self,
@@ -63,22 +64,22 @@ class Connection(Listener):
         self._now_s = now_s
         self._pulse = Pulse(keepalive, now_s)
         self.moved = self._pulse.heard
-        """To be called with the time when the other end takes data. This shows that it lives, even if nothing comes
-        from it for long over a slow line."""
+        """Call this with the current time when the peer consumes data. It proves that the peer is alive, even if
+        nothing arrives from it for a long time over a slow link."""
         self._streams: dict[int, Stream] = {}
         self._events: list[Event] = []
         self.unfinished_bytes = 0
-        """Bytes of messages whose end has not come."""
+        """Bytes of partially received messages."""
         self._broken = ""
         self._has_said = False
-        """This end has sent something since the last `look`."""
+        """Whether any data was sent since the last `check_keepalive`."""
         self.left_bytes = 0
-        """Unsent bytes of messages after the last `take`."""
+        """Message bytes that remained unsent after the last `data_to_send`."""
 
-    # --- bytes
+    # --- byte stream
 
     def receive(self, data: bytes | memoryview, now_s: float) -> None:
-        """Take data that came from the other end. Raises Broken."""
+        """Processes data received from the peer. Raises `FatalConnectionError`."""
         self._now_s = now_s
         self._pulse.heard(now_s)
         self._http2.receive(data)
@@ -86,40 +87,44 @@ class Connection(Listener):
             raise Broken(self._broken)
 
     def events(self) -> list[Event]:
-        """The events since the last call. Ask after `receive`, `take` and `lose`."""
+        """Returns and clears the pending events. Call this after `receive`, `data_to_send` and `handle_disconnect`."""
         events, self._events = self._events, []
         return events
 
     def take(self) -> bytes:
-        """The data to send now, about `bounds.SOCKET_BYTES` at a time; empty: that was all. Call this only while the
-        transport takes data. Otherwise the data would wait there without a limit, and pings would wait behind it."""
+        """Returns the next chunk of outgoing data, up to about `bounds.SOCKET_HIGH_WATER_BYTES`, or b"" if there is
+        none.
+
+        Call this only while the transport is writable. Otherwise its buffer would grow without limit and delay
+        pings."""
         data = self._http2.take()
         if data:
             self._has_said = True
         left_bytes = self._http2.unsent_bytes
         if left_bytes < self.left_bytes:
-            self._pulse.sent()  # one large message is many frames, and some clients ping for each of them
+            self._pulse.sent()  # a large message spans many frames, and some clients ping after each one
         self.left_bytes = left_bytes
         return data
 
     @property
     def wants_take(self) -> bool:
-        """Whether `take` has anything to do."""
+        """Whether `data_to_send` should be called."""
         return self._http2.wants_write or self.is_over
 
     @property
     def is_over(self) -> bool:
-        """Whether the transport is to be closed, because `take` has just returned the last data: after an error, or
-        when one end leaves and all calls have ended."""
+        """Whether `data_to_send` has returned the final data, so that the transport should be closed.
+
+        This happens after an error, or after a GOAWAY when all calls have ended."""
         return self._http2.is_over
 
     def look(self, now_s: float) -> None:
-        """Ask a silent connection for a sign of life, and give one; raises Broken when none comes."""
+        """Sends a keepalive ping if the connection is idle. Raises `FatalConnectionError` if a ping has timed out."""
         sign, self._has_said = self._pulse.look(now_s, has_said=self._has_said), False
         if sign is Sign.ASK:
             self._http2.ping()
         elif sign is Sign.DEAD:
-            raise Broken("no answer to a ping")
+            raise Broken("keepalive ping timed out")
 
     # --- calls
 
@@ -129,8 +134,9 @@ class Connection(Listener):
         return len(self._streams)
 
     def release(self, stream: int, held: int) -> None:
-        """Give the sender new room after a message was used (`MessageCame.held`). When a call ends, the bytes that it
-        still held are released by themselves."""
+        """Grants the sender flow-control credit after a message was processed (`MessageReceived.held_bytes`).
+
+        Bytes that a call still holds when it ends are released automatically."""
         state = self._streams.get(stream)
         if not held or state is None:
             return
@@ -142,17 +148,17 @@ class Connection(Listener):
         self._http2.release(stream, held)
 
     def unsent(self, stream: int) -> int:
-        """Bytes of the call that wait until the other end has room. A caller that sends much should wait while they are
-        many."""
+        """Returns the bytes of a call that are blocked by flow control. A bulk sender should wait while this is
+        high."""
         return self._http2.unsent(stream)
 
     @property
     def unsent_bytes(self) -> int:
-        """Bytes of all calls that wait until the other end has room."""
+        """Bytes of all calls that are blocked by flow control."""
         return self._http2.unsent_bytes
 
     def lose(self, text: str) -> None:
-        """The transport is gone: every call that is open ends."""
+        """Ends all open calls after the transport has closed."""
         for number, stream in list(self._streams.items()):
             self._forget(number)
             self._over(number, stream, Reset.INTERNAL_ERROR, text, lost=True)
@@ -160,15 +166,15 @@ class Connection(Listener):
 
     @abstractmethod
     def _fail(self, number: int, stream: Stream, fault: CallFault) -> None:
-        """End a call whose incoming data cannot be used."""
+        """Fails a call whose incoming data is invalid."""
 
     @abstractmethod
     def _ended(self, number: int, stream: Stream) -> None:
-        """The other end has sent everything, and has not said so with its last message."""
+        """Handles a half-close by the peer that arrived separately from its last message."""
 
     @abstractmethod
     def _over(self, number: int, stream: Stream, code: int, text: str, *, lost: bool = False) -> None:
-        """The stream has ended. `lost`: the connection has, too."""
+        """Handles the closing of a stream. `lost` means that the connection was lost too."""
 
     def _stream(self, number: int) -> Stream:
         try:
@@ -185,12 +191,12 @@ class Connection(Listener):
                 self._http2.release(number, stream.held)
         return stream
 
-    # --- called by HTTP/2 (`Listener`)
+    # --- HTTP/2 callbacks (`Http2Listener`)
 
     def on_data(self, number: int, parts: Sequence[bytes], ended: bool) -> None:
         stream = self._streams.get(number)
         size = len(parts[0]) if len(parts) == 1 else sum(map(len, parts))
-        if stream is None or not stream.told:  # it has ended for this end's application
+        if stream is None or not stream.told:  # the call has ended for the local application
             self._http2.release(number, size)
             if stream is not None:
                 stream.heard_all |= ended
@@ -219,7 +225,7 @@ class Connection(Listener):
             self._ended(number, stream)
 
     def _read(self, stream: Stream, parts: Sequence[bytes], ended: bool) -> list[bytes]:
-        """The messages that are complete now. Raises CallFault."""
+        """Buffers received data and returns the messages that it completes. Raises `CallFault`."""
         reader = stream.reader
         if reader is None:
             reader = stream.reader = MessageReader(self._message_bytes_max, stream.encoding)
@@ -227,22 +233,23 @@ class Connection(Listener):
         try:
             messages = reader.feed(*parts)
             if self.unfinished_bytes + reader.unfinished > bounds.UNFINISHED_BYTES_MAX:
-                raise CallFault(Status.RESOURCE_EXHAUSTED, "too many messages at once that do not come to their end")
+                raise CallFault(Status.RESOURCE_EXHAUSTED, "too much data in partially received messages")
             if ended and not reader.is_between:
-                raise CallFault(Status.INTERNAL, "the last message is cut off")
+                raise CallFault(Status.INTERNAL, "the last message is truncated")
         except CallFault:
-            stream.reader = None  # nothing more of it is read
+            stream.reader = None  # the rest of the stream is discarded
             raise
         self.unfinished_bytes += reader.unfinished
         if reader.is_between:
-            stream.reader = None  # the next message may come as one piece again
+            stream.reader = None  # re-enables the fast path for unfragmented messages
         return messages
 
     def _hold(self, number: int, stream: Stream, size: int, *, has_messages: bool) -> int:
-        """Note the bytes of new data. Returns how many are held until the messages that have just come are released."""
+        """Accounts for received data in flow control. Returns the bytes that are held until the new messages are
+        released."""
         if stream.heard_all or not (has_messages or stream.unread):
-            # After the last message there is nothing to hold back. A message may also be larger than the window. So if
-            # none waits before it, all of it must be let in.
+            # Backpressure is pointless after the last message. Also, a message may be larger than the window, so it
+            # must be received in full if no earlier message is pending.
             self._http2.release(number, size)
             return 0
         stream.held += size
@@ -271,8 +278,10 @@ class Connection(Listener):
 
 @dataclass(slots=True)
 class MessageCame:
-    """A message has come, at either end. Give `held` to `release` when the message has been used: only then does the
-    sender get room for as many new bytes. `last`: nothing else comes in this direction."""
+    """Client or server event: a message was received.
+
+    Pass `held_bytes` to `release_window` after processing the message. Only then does the sender get new flow-control
+    credit. `last` means that the sender has half-closed the stream."""
 
     stream: int
     message: bytes
@@ -282,8 +291,9 @@ class MessageCame:
 
 @dataclass(slots=True)
 class CallBegan:
-    """For a server: a client begins a call. `path` is `/package.Service/Method`. `timeout_s` is the client's time
-    limit; None: it has none."""
+    """Server event: a client started a call.
+
+    `path` is `/package.Service/Method`. `timeout_s` is the client's timeout, or None if it set none."""
 
     stream: int
     path: str
@@ -293,22 +303,22 @@ class CallBegan:
 
 @dataclass(slots=True)
 class MessagesEnded:
-    """For a server: the client has no more messages, and did not say so with the last one."""
+    """Server event: the client half-closed the stream separately from its last message."""
 
     stream: int
 
 
 @dataclass(slots=True)
 class CallGone:
-    """For a server: the client has given the call up. This comes only after `CallBegan`, and before the server has sent
-    a status."""
+    """Server event: the client canceled the call. Emitted only after `CallStarted` and before the server sends a
+    status."""
 
     stream: int
 
 
 @dataclass(slots=True)
 class AnswerBegan:
-    """For a client: the initial metadata. This does not come if a call ends without a message."""
+    """Client event: the initial metadata arrived. Not emitted if the call ends without a message."""
 
     stream: int
     metadata: Metadata
@@ -316,8 +326,10 @@ class AnswerBegan:
 
 @dataclass(slots=True)
 class CallEnded:
-    """For a client, once for each call: its status. `unseen`: the server did not look at the call, so it may be sent
-    again, whatever it does."""
+    """Client event: the final status of a call, emitted once per call.
+
+    `unprocessed` means that the server did not process the call, so it is safe to retry even if it is not
+    idempotent."""
 
     stream: int
     status: Status
@@ -328,8 +340,10 @@ class CallEnded:
 
 @dataclass(slots=True)
 class Leaving:
-    """For a client: the server takes no more calls on this connection. For a server that leaves: the client knows it.
-    Calls that the server has seen go on."""
+    """Event: no new calls will start on this connection. Calls that the server has already received continue.
+
+    On a client, it means that the server sent GOAWAY. On a draining server, it means that the client has received
+    it."""
 
     text: str
 

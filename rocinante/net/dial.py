@@ -1,8 +1,8 @@
-"""The one place that opens a channel to another node.
+"""Opens gRPC channels to other nodes. All outgoing node connections are created here.
 
-All addresses of a host name are tried until one answers (`Race`). A silent address holds up the others only for
-`NEXT_S` (RFC 8305, section 5, has the same delay). While no address answers, the name is looked up again, so that a
-node that has just moved is found although the first answer was old."""
+The addresses of a host name are tried until one connects (`AddressRace`). An unresponsive address delays the next
+attempt only by `ATTEMPT_DELAY_S`, as in RFC 8305, section 5. While no address responds, the name is resolved again, so
+that a node that has just moved is found despite a stale DNS response."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ from rocinante.net.tls import Tls, problem_of
 __all__ = ["SILENT", "CallFailed", "Dial", "address_of", "dial", "of_it", "why"]
 
 Dial = Callable[..., Awaitable[ClientCarrier]]
-"""`dial`, or a function in its place. Its TLS is set already, the endpoint is not."""
+"""The type of `dial` or a replacement for it, with the TLS settings already bound. Takes the endpoint."""
 _KEEPALIVE = Keepalive()
 SILENT: Final = "cannot be reached"
-"""The answer of `why` where nothing more is known."""
+"""The result of `describe_dial_error` if no specific cause is known."""
 
 
 async def dial(
@@ -40,8 +40,9 @@ async def dial(
     tls: Tls | None = None,
     resolver: Resolver = RESOLVER,
 ) -> ClientCarrier:
-    """Connect to `ADDRESS:PORT`. A host name is looked up, and all of its addresses are tried. Raises OSError, which
-    `why` describes, also for errors of TLS."""
+    """Connects to `ADDRESS:PORT`. A host name is resolved, and all of its addresses are tried.
+
+    Raises OSError, also for TLS errors. Use `describe_dial_error` to format it."""
     host, port = split_endpoint(endpoint)
     connect = partial(_connect, endpoint, port, keepalive, message_bytes_max, tls)
     if is_ip(host):
@@ -52,7 +53,7 @@ async def dial(
 async def _connect(
     endpoint: str, port: int, keepalive: Keepalive, message_bytes_max: int, tls: Tls | None, address: str
 ) -> ClientCarrier:
-    """Connects to an IP address of the endpoint."""
+    """Connects to one IP address of the endpoint."""
     loop = asyncio.get_running_loop()
 
     async def connect(scheme: str, **options: Any) -> ClientCarrier:
@@ -80,53 +81,56 @@ async def _connect(
     except (ssl.SSLError, ConnectionResetError, ConnectionAbortedError) as error:
         if not tls.plain or isinstance(error, ssl.SSLCertVerificationError):
             raise
-    return await connect("http")  # the other node has not changed over to TLS yet
+    return await connect("http")  # the peer has not enabled TLS yet
 
 
 def address_of(channel: ClientCarrier) -> str:
-    """The IP address to which a new channel leads; "" if it is closed already."""
+    """Returns the remote IP address of a new channel, or "" if it is already closed."""
     place = channel.transport.get_extra_info("peername") if channel.transport is not None else None
     return str(place[0]) if place else ""
 
 
 def leave_port_to_servers(made: ClientCarrier) -> None:
-    """Let a node of this host listen on the port that the kernel chose for this end. Otherwise the node could not start
-    until the kernel has forgotten the connection. Raises ConnectionRefusedError if the kernel connected the port to
-    itself, because nobody listened there."""
+    """Sets SO_REUSEADDR so that a node on this host can listen on the connection's ephemeral port.
+
+    Otherwise, that node could not start until the kernel has dropped the connection's state. Raises
+    ConnectionRefusedError after a TCP self-connect, which means that nothing was listening on the port."""
     transport = made.transport
     if transport is None:
-        return  # it is closed already
+        return  # already closed
     own = transport.get_extra_info("socket")
     own.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     if transport.get_extra_info("sockname") == transport.get_extra_info("peername"):
         transport.abort()
-        raise ConnectionRefusedError(errno.ECONNREFUSED, "nobody listens there")
+        raise ConnectionRefusedError(errno.ECONNREFUSED, "no process is listening on the port")
 
 
 def why(error: OSError, endpoint: str = "", resolver: Resolver = RESOLVER) -> str:
-    """Why `dial` to this endpoint failed, for people."""
+    """Returns a human-readable reason why `dial` failed for the endpoint."""
     if isinstance(error, socket.gaierror):
-        return f"has no address yet ({why_unknown(error)})"
+        return f"cannot be resolved yet ({why_unknown(error)})"
     if isinstance(error, TimeoutError) and endpoint and resolver.is_asking(split_endpoint(endpoint)[0]):
-        return "has no address yet (the resolver does not answer)"
+        return "cannot be resolved yet (the DNS resolver is not responding)"
     return problem_of(error) or SILENT
 
 
 def of_it(error: OSError, said: str) -> str:
-    """What `why` said, as a clause: `it cannot be reached`."""
+    """Turns the result of `describe_dial_error` into a full clause, such as `it cannot be reached`."""
     return said if problem_of(error) else f"it {said}"
 
 
 C = TypeVar("C")
 
 NEXT_S: Final = 0.25
-"""After this time without an answer the next address is tried, too."""
+"""Time to wait for a connection attempt before also trying the next address."""
 AGAIN_S: Final = 0.5
-"""After this time without an answer from any address the name is looked up again."""
+"""Time without a response from any address after which the host name is resolved again."""
 
 
 class Race(Generic[C]):
-    """One dial. `connect` connects to an IP address, and `close` closes a connection that came too late."""
+    """Connects to a host name by racing its IP addresses (Happy Eyeballs). Each instance is used once.
+
+    `connect` connects to an IP address. `close` closes a connection that lost the race."""
 
     def __init__(
         self, host: str, resolver: Resolver, connect: Callable[[str], Awaitable[C]], close: Callable[[C], object]
@@ -136,12 +140,12 @@ class Race(Generic[C]):
         self._tries: set[asyncio.Task[C]] = set()
         self._looking: asyncio.Task[Addresses] | None = None
         self._waiting: list[str] = []
-        """Addresses that were not tried yet."""
+        """Addresses that have not been tried yet."""
         self._known: set[str] = set()
         self._problem: OSError | None = None
 
     async def run(self) -> C:
-        """The first connection that comes about. Raises OSError when no address is left."""
+        """Returns the first connection that succeeds. Raises OSError if all addresses fail."""
         try:
             self._look()
             while True:
@@ -160,14 +164,15 @@ class Race(Generic[C]):
         self._looking = asyncio.ensure_future(self._resolver.resolve(self._host))
 
     async def _wait(self) -> C | None:
-        """Waits until something has ended, or it is time for the next step. Returns a connection if there is one."""
+        """Waits until an attempt or lookup completes or the next step is due. Returns the connection if one
+        succeeded."""
         running: set[asyncio.Task[C] | asyncio.Task[Addresses]] = {*self._tries}
         if self._looking is not None:
             running.add(self._looking)
         if not running:
             if self._waiting:
                 return None
-            raise self._problem or OSError(f"{self._host} has no address")
+            raise self._problem or OSError(f"host name {self._host} has no IP address")
         pause_s = NEXT_S if self._waiting else AGAIN_S
         done, _ = await asyncio.wait(running, timeout=pause_s, return_when=asyncio.FIRST_COMPLETED)
         if self._looking in done:
@@ -183,7 +188,7 @@ class Race(Generic[C]):
         return None
 
     def _learn(self) -> None:
-        """Takes the result of a lookup."""
+        """Queues the new addresses from a completed DNS lookup."""
         assert self._looking is not None
         looked, self._looking = self._looking, None
         try:
@@ -193,11 +198,11 @@ class Race(Generic[C]):
             return
         new = [address for address in found if address not in self._known]
         self._known.update(new)
-        # In any order: a wrong address that takes connections must not come first at every dial.
+        # Shuffle, so that a stale address that accepts connections is not tried first on every dial.
         self._waiting += random.sample(new, len(new))
 
     def _end(self) -> None:
-        """Gives up what is under way. Connections that came at the same moment as the first one are closed."""
+        """Cancels the pending lookup and attempts, and closes connections that completed together with the winner."""
         if self._looking is not None:
             self._looking.cancel()
             self._looking.add_done_callback(_seen)
@@ -211,6 +216,6 @@ class Race(Generic[C]):
 
 
 def _seen(looked: asyncio.Task[Addresses]) -> None:
-    """Otherwise asyncio complains that nobody has looked at an error."""
+    """Retrieves a lookup's exception so that asyncio does not log it as never retrieved."""
     if not looked.cancelled():
         looked.exception()

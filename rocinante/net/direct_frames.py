@@ -1,20 +1,20 @@
-"""Direct frames: small messages of a call that go past the HTTP/2 library.
+"""Direct frames: an HTTP/2 extension that sends small gRPC messages without going through the HTTP/2 library.
 
-The library takes 20 µs for a message at each end, and flow control needs further frames. HTTP/2 lets both ends agree on
-frames of another type (RFC 9113, section 5.5), which it neither looks at nor counts:
+The library costs 20 µs per message on each side, and flow control requires additional frames. HTTP/2 lets both
+endpoints agree on extension frame types (RFC 9113, section 5.5), which it neither interprets nor counts for flow
+control:
 
-    length of the message (3 bytes), TYPE, flags (0), number of the call (4 bytes), the message
+    message length (3 bytes), FRAME_TYPE, flags (0), stream ID (4 bytes), message
 
-1. The client says in its first SETTINGS that it may send such frames (SETTING is 1). So the server looks for them
-   (`Cutter`) on this connection.
-2. The server allows them for one call, by the metadata ALLOWED at its beginning. It does so only where it uses each
-   message at once: nothing that flow control does not count ever waits there.
-3. The client sends a small message in this way while its socket takes what it is given, and no other message of the
-   call waits. So messages keep their order, and a slow server has them wait at the client, as all others.
+- The client sets `SETTING_ID` to 1 in its first SETTINGS frame if it may send direct frames. The server then scans the
+  connection for them (`FrameSplitter`).
+- The server allows them per call by sending `ALLOWED_METADATA` in the initial metadata. It does so only if it processes
+  each message immediately, so data that is exempt from flow control is never queued.
+- The client sends a small message as a direct frame only while its socket is writable and no other message of the call
+  is queued. This preserves message order, and a slow server causes the usual backpressure on the client.
 
-A message has at most MESSAGE_BYTES_MAX, or LONG_BYTES_MAX if the server's metadata has LONG, too. Where either end
-does not know of direct frames, all messages take the usual way.
-"""
+A message is limited to `MESSAGE_BYTES_MAX`, or to `LARGE_MESSAGE_BYTES_MAX` if the server also sends
+`LARGE_FRAMES_METADATA`. If either side does not support direct frames, all messages use DATA frames."""
 
 from __future__ import annotations
 
@@ -25,27 +25,27 @@ from typing import Final
 from rocinante.limits import KIB
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-"""A client's first bytes."""
+"""The HTTP/2 client connection preface."""
 ALLOWED: Final = ("rocinante-direct-frames", "1")
 SETTING: Final = 0xF7F7
-"""A number from the range for experiments, like TYPE. Each client with our own HTTP/2 sends this setting: 1 if it may
-send direct frames, otherwise 0."""
+"""An HTTP/2 setting ID from the experimental range, like `FRAME_TYPE`. Every client built on this package sends it: 1
+if it may send direct frames, otherwise 0."""
 TYPE: Final = 0xF7
 MESSAGE_BYTES_MAX: Final = 16 * KIB
-"""HTTP/2's limit for the length of a frame, unless the other end allows more."""
+"""The default maximum frame size of HTTP/2, which applies unless the peer raises it."""
 LONG_BYTES_MAX: Final = 128 * KIB
-"""The limit for direct frames of a call that has the metadata LONG, too. Version 0.3.0 does not send that."""
+"""Maximum direct frame payload for a call with `LARGE_FRAMES_METADATA`. Version 0.3.0 does not send that metadata."""
 LONG: Final = ("rocinante-direct-frames-long", "1")
 HEADER_BYTES: Final = 9
 _SETTINGS_TYPE: Final = 4
 _SETTING: Final = Struct(">HI")
 
 _HEADER: Final = Struct(">IBI")
-"""The length of the message and the type together, the flags, and the number of the call."""
+"""The frame header: length and type in one word, flags, and stream ID."""
 
 
 class Broken(Exception):
-    """The other end breaks the rules of HTTP/2, or asks too much of this end. The connection is to be closed."""
+    """The peer violated the HTTP/2 protocol or exceeded a limit. The connection must be closed."""
 
 
 def framed(stream: int, message: bytes) -> bytes:
@@ -53,23 +53,24 @@ def framed(stream: int, message: bytes) -> bytes:
 
 
 def message_of(frame: bytes) -> tuple[int, bytes]:
-    """The number of the call, and the message, in a direct frame. Raises Broken."""
+    """Returns the stream ID and message of a direct frame. Raises `FatalConnectionError`."""
     _, flags, stream = _HEADER.unpack_from(frame)
     if flags or not stream:
-        raise Broken(f"a direct frame of {len(frame)} bytes for call {stream}, flags {flags}")
+        raise Broken(f"invalid direct frame: {len(frame)} bytes, stream {stream}, flags {flags}")
     return stream, frame[HEADER_BYTES:]
 
 
 def allowed_bytes(metadata: Sequence[tuple[str, str | bytes]]) -> int:
-    """The longest message that a call with this initial metadata takes as a direct frame; 0: it takes none."""
+    """Returns the maximum direct frame payload that a call's initial metadata allows, or 0 if it allows none."""
     if ALLOWED not in metadata:
         return 0
     return LONG_BYTES_MAX if LONG in metadata else MESSAGE_BYTES_MAX
 
 
 def settings_of(begun: bytes) -> dict[int, int] | None:
-    """The settings in the first bytes of a client; None: they have not come yet. Anything that is not HTTP/2 has no
-    settings."""
+    """Parses the SETTINGS frame that follows a client's connection preface.
+
+    Returns None if more data is needed, and an empty dict if the data is not HTTP/2."""
     if not begun.startswith(PREFACE[: len(begun)]):
         return {}
     frame = begun[len(PREFACE) :]
@@ -85,20 +86,21 @@ def settings_of(begun: bytes) -> dict[int, int] | None:
 
 
 class Cutter:
-    """Cuts the frames of one type out of all that an end sends, from its first byte on. Longer ones than
-    `bytes_max` stay where they are: the library refuses them."""
+    """Extracts the frames of one type from an HTTP/2 byte stream. It must see the stream from its first byte.
+
+    Frames larger than `bytes_max` are left in the stream for the HTTP/2 library to reject."""
 
     __slots__ = ("_bytes_max", "_kind", "_left", "begun")
 
     def __init__(self, kind: int, bytes_max: int = MESSAGE_BYTES_MAX, *, from_client: bool = True) -> None:
         self._kind, self._bytes_max = kind, bytes_max
         self._left = len(PREFACE) if from_client else 0
-        """Bytes of another frame that have not come yet."""
+        """Bytes of the current pass-through frame that have not arrived yet."""
         self.begun = b""
-        """The beginning of such a frame, or of any frame's header, until the rest has come."""
+        """An incomplete matching frame or frame header, buffered until the rest arrives."""
 
     def cut(self, data: bytes | memoryview) -> list[tuple[bool, bytes | memoryview]]:
-        """Returns the parts of the data in their order, and for each whether it is such a frame."""
+        """Splits data into ordered (is_match, bytes) pairs, where `is_match` marks a frame of the selected type."""
         if self.begun:
             data, self.begun = self.begun + data, b""
         parts: list[tuple[bool, bytes | memoryview]] = []

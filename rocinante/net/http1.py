@@ -1,9 +1,9 @@
-"""HTTP/1 (RFC 9112) for small servers: rate limits, and a node's REST port before REST answers there. REST's
-front reads its requests with `split_head` and `Body`.
+"""A small HTTP/1 server (RFC 9112) for the rate limit agent, and for a node's REST port until the REST server starts.
 
-`Requests` and `HttpReply` do no I/O. `HttpServer` serves connections on an event loop. A connection stays open for
-further requests, which may arrive before the answers (pipelining).
-"""
+The REST listener also parses its requests with `split_head` and `HttpBodyReader`.
+
+`HttpRequestParser` and `HttpReply` perform no I/O. `HttpServer` serves connections on an event loop, and supports
+persistent connections and pipelining."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ from rocinante.limits import KIB
 __all__ = ["Body", "HttpReply", "HttpRequest", "HttpServer", "HttpSession", "Refused", "Requests", "split_head"]
 
 HEAD_BYTES_MAX: Final = 64 * KIB
-"""nginx passes on up to 33 KiB of a client's headers, unless it is told to take more."""
+"""Maximum size of a request head. By default, nginx forwards up to 33 KiB of client headers."""
 BODY_BYTES_MAX: Final = 256 * KIB
 SESSIONS_MAX: Final = 4_096
-"""Open connections."""
+"""Maximum number of open connections."""
 IDLE_S: Final = 75.0
-"""A connection without a request is closed after this time."""
+"""A connection is closed after this time without a request."""
 LINGER_S: Final = 5.0
-"""A client that is still sending its request has this time to read the answer."""
+"""Time that a client gets to read the response if it is still sending its request."""
 TEXT: Final = "text/plain; charset=utf-8"
 METRICS: Final = "text/plain; version=0.0.4; charset=utf-8"
-"""Prometheus' text format."""
+"""Content type of the Prometheus text format."""
 JSON: Final = "application/json"
 CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 _REASONS: Final = {
@@ -49,11 +49,12 @@ _REASONS: Final = {
 }
 _DIGITS: Final = {10: b"0123456789", 16: b"0123456789abcdefABCDEF"}
 _DIGITS_MAX: Final = 18
-"""Digits of a length. Python refuses to read numbers of some thousand digits."""
+"""Maximum digits in a body or chunk length. Python refuses to parse integers with several thousand digits."""
 
 
 class Refused(Exception):
-    """A request that is not read further."""
+    """An HTTP request is invalid or unsupported, and parsing has stopped. `status` is the HTTP status to respond
+    with."""
 
     def __init__(self, status: int, why: str) -> None:
         super().__init__(why)
@@ -65,12 +66,12 @@ class HttpRequest(NamedTuple):
     path: str
     query: bytes
     headers: Mapping[bytes, bytes]
-    """Names in small letters. The values of a repeated header are joined by commas."""
+    """Headers by lowercase name. The values of a repeated header are joined with commas."""
     body: bytes = b""
     repeated: Mapping[bytes, Sequence[bytes]] = MappingProxyType({})
     """The separate values of each header that occurs more than once."""
     is_http10: bool = False
-    """The request is treated as HTTP/1.0: it has another version than 1.1, or none."""
+    """Whether the request is treated as HTTP/1.0, because its version is missing or is not 1.1."""
 
     def values(self, name: bytes) -> Sequence[bytes]:
         """Returns the value of each occurrence of a header. `name` is in lower case."""
@@ -84,7 +85,7 @@ class HttpReply(NamedTuple):
     headers: Iterable[tuple[str, object]] = ()
 
     def encoded(self, request: HttpRequest, *, ends: bool) -> bytes:
-        """The bytes of the answer to this request. `ends`: the connection is closed after it."""
+        """Serializes the response to `request`. Set `closes` if the connection is closed afterward."""
         body = self.body.encode()
         head = f"HTTP/1.1 {self.status} {_REASONS[self.status]}\r\nDate: {_date(int(time.time()))}\r\n"
         head += f"Content-Length: {len(body)}\r\n"
@@ -94,7 +95,7 @@ class HttpReply(NamedTuple):
         if ends:
             head += "Connection: close\r\n"
         elif b"keep-alive" in request.headers.get(b"connection", b"").lower():
-            head += "Connection: keep-alive\r\n"  # a client of HTTP/1.0 waits for the end without it
+            head += "Connection: keep-alive\r\n"  # without it, an HTTP/1.0 client waits for EOF
         head += "\r\n"
         return head.encode("latin-1") + (b"" if request.method == "HEAD" else body)
 
@@ -108,22 +109,23 @@ def _date(now_s: int) -> str:
 
 
 class Requests:
-    """Reads the requests of one connection, whose bytes may arrive in any pieces. `heads_only`: a request is complete
-    when its head is."""
+    """An incremental parser for the HTTP requests of one connection.
+
+    With `heads_only`, a request is complete as soon as its head has arrived."""
 
     def __init__(self, *, heads_only: bool = False) -> None:
         self._heads_only = heads_only
         self._came = b""
         self._begun: tuple[HttpRequest, Body] | None = None
-        """A request whose body has not arrived as a whole."""
+        """The request whose body is still being received."""
         self.must_continue = False
-        """The client sends the body only after `100 Continue`."""
+        """Whether the client is waiting for `100 Continue` before it sends the body."""
 
     def feed(self, data: bytes) -> None:
         self._came += data
 
     def next(self) -> HttpRequest | None:
-        """The next request; None: it is not complete. Raises Refused."""
+        """Returns the next request, or None if it is incomplete. Raises `HttpRequestError`."""
         if self._begun is None:
             request, self._came = split_head(self._came, HEAD_BYTES_MAX)
             if request is None:
@@ -154,25 +156,26 @@ _TLS_HANDSHAKE: Final = b"\x16"
 
 
 def split_head(data: bytes, bytes_max: int) -> tuple[HttpRequest | None, bytes]:
-    """Validates and parses the request head at the start of `data`. Returns the request, or None if its head is
-    incomplete, and the remaining bytes. Raises Refused."""
+    """Validates and parses the request head at the start of `data`.
+
+    Returns the request, or None if its head is incomplete, and the remaining bytes. Raises `HttpRequestError`."""
     head, end, rest = data.lstrip(b"\r\n").partition(b"\r\n\r\n")
     if len(head) >= bytes_max:
         raise Refused(431, f"exceeds max_header of {bytes_max}")
     if end and (found := _HEAD.fullmatch(head)):
         return _parse_head(found), rest
-    # These two clients would wait for a response without ever completing the head.
+    # In these two cases, the client would wait for a response without ever completing the head.
     if head.startswith(_TLS_HANDSHAKE):
         raise Refused(400, "this port does not use TLS: use http://")
     if head.count(b"\n") != head.count(b"\r\n"):
         raise Refused(400, "a line ends with LF instead of CR LF")
     if end:
-        raise Refused(400, "this is no request of HTTP/1")
+        raise Refused(400, "malformed HTTP/1 request")
     return None, head
 
 
 def _parse_head(found: re.Match[bytes]) -> HttpRequest:
-    """Raises Refused."""
+    """Builds a request from a match of `_HEAD_PATTERN`. Raises `HttpRequestError`."""
     method, host, target, version, fields = found.groups()
     headers: dict[bytes, bytes] = {}
     repeated: dict[bytes, list[bytes]] = {}
@@ -185,7 +188,7 @@ def _parse_head(found: re.Match[bytes]) -> HttpRequest:
             headers[name] = value
     for name, values in repeated.items():
         if name == b"host":
-            raise Refused(400, "there is more than one Host header")
+            raise Refused(400, "the request has more than one Host header")
         headers[name] = b", ".join(values)
     if host:
         headers[b"host"] = host  # an absolute target overrides the header (RFC 9112, 3.2.2)
@@ -197,33 +200,35 @@ def _parse_head(found: re.Match[bytes]) -> HttpRequest:
 
 
 class Body:
-    """The body of a request. `data` has the part that has arrived."""
+    """An incremental reader for a fixed-length or chunked request body. Writes the decoded bytes to `data`."""
 
     def __init__(self, headers: Mapping[bytes, bytes], bytes_max: int, data: IO[bytes]) -> None:
-        """Raises Refused."""
+        """Determines the body's framing from the headers. Raises `HttpRequestError` if it is invalid."""
         length, coding = headers.get(b"content-length"), headers.get(b"transfer-encoding")
         if coding is not None and coding.lower() != b"chunked":
-            raise Refused(501, "of the transfer encodings there is `chunked`")
+            raise Refused(501, "unsupported Transfer-Encoding: only `chunked` is supported")
         if length is not None and coding is not None:
-            raise Refused(400, "a body has either a Content-Length or chunks")
+            raise Refused(400, "a request cannot have both Content-Length and Transfer-Encoding")
         self.data, self._bytes_max = data, bytes_max
         self._is_chunked = coding is not None
         self._left = 0
-        """Bytes of the body, or of the present chunk, that have not arrived."""
+        """Bytes of the body or the current chunk that have not arrived yet."""
         self._ends_chunk = self._is_last = False
-        """The next line ends a chunk; there are no more chunks."""
+        """Whether the next line terminates a chunk, and whether the last chunk has been read."""
         if length is not None:
             self._expect(length, 10)
 
     def _expect(self, size: bytes, base: int) -> None:
         if not size or size.strip(_DIGITS[base]):
-            raise Refused(400, f"{size[:_DIGITS_MAX]!r} is no length")
+            raise Refused(400, f"invalid body or chunk length {size[:_DIGITS_MAX]!r}")
         if len(size) > _DIGITS_MAX or self.data.tell() + int(size, base) > self._bytes_max:
-            raise Refused(413, f"a body has at most {self._bytes_max} bytes")
+            raise Refused(413, f"the request body exceeds {self._bytes_max} bytes")
         self._left = int(size, base)
 
     def take(self, came: bytes) -> tuple[bytes, bool]:
-        """Takes what belongs to the body. Returns the other bytes, and whether the body is complete. Raises Refused."""
+        """Consumes the bytes that belong to the body. Returns the remaining bytes and whether the body is complete.
+
+        Raises `HttpRequestError`."""
         at = 0
         while True:
             if self._left:
@@ -239,11 +244,11 @@ class Body:
             end = came.find(b"\r\n", at)
             if end < 0:
                 if len(came) - at > HEAD_BYTES_MAX:
-                    raise Refused(413, "a line is too long")
+                    raise Refused(413, "a line in the chunked body is too long")
                 return came[at:], False
             line, at = came[at:end], end + 2
             if b"\n" in line or b"\r" in line:
-                raise Refused(400, "a line of a chunked body ends without CR LF")
+                raise Refused(400, "a line in the chunked body does not end with CR LF")
             if self._is_last:
                 if not line:
                     return came[at:], True
@@ -253,7 +258,7 @@ class Body:
     def _next_chunk(self, line: bytes) -> None:
         if self._ends_chunk:
             if line:
-                raise Refused(400, "a chunk is longer than its size")
+                raise Refused(400, "a chunk is longer than its declared size")
             self._ends_chunk = False
             return
         self._expect(line.partition(b";")[0].strip(), 16)
@@ -264,9 +269,10 @@ class Body:
 
 
 class HttpServer:
-    """Answers the requests of all connections that are given to a `session`. `answer` returns a future if the answer
-    takes long: other connections are served meanwhile. `heads_only`: it answers the head of a request, and closes the
-    connection."""
+    """An asyncio HTTP/1 server. Use `create_session` as its protocol factory.
+
+    `handler` may return a future for a slow response, so that other connections are not blocked. With `heads_only`, the
+    server responds as soon as it has the request head and then closes the connection."""
 
     def __init__(
         self,
@@ -280,7 +286,7 @@ class HttpServer:
         """The open connections."""
 
     def session(self) -> HttpSession:
-        """The protocol of a further connection."""
+        """Creates the asyncio protocol for a new connection."""
         return HttpSession(self)
 
     def close(self) -> None:
@@ -289,20 +295,21 @@ class HttpServer:
 
 
 UNREAD: Final = HttpRequest("GET", "", b"", {b"connection": b"close"})
-"""Stands for a request that is not read further."""
+"""Placeholder for a request that could not be parsed."""
 
 
 class HttpSession(asyncio.Protocol):
-    """One connection."""
+    """The asyncio protocol for one HTTP/1 connection."""
 
     def __init__(self, server: HttpServer) -> None:
         self._server = server
         self._requests = Requests(heads_only=server.heads_only)
         self._transport: asyncio.Transport | None = None
         self._holds = 0
-        """Why the next requests wait: the client does not read its answers, or one takes long."""
+        """Number of reasons to pause request processing: the client is not reading responses, or a response is
+        pending."""
         self._has_ended = False
-        """The last answer was sent. What the client still sends is ignored."""
+        """Whether the final response was sent. Further data from the client is ignored."""
         self._idle: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -344,7 +351,7 @@ class HttpSession(asyncio.Protocol):
             self._go_on()
 
     def _go_on(self) -> None:
-        """Answers the requests that have come."""
+        """Handles the buffered requests until none is complete or processing is paused."""
         try:
             while self._transport is not None and not (self._holds or self._has_ended or self._transport.is_closing()):
                 if (request := self._requests.next()) is None:
@@ -374,6 +381,6 @@ class HttpSession(asyncio.Protocol):
         if not self._has_ended:
             return
         if self._server.heads_only and request.method not in ("GET", "HEAD"):
-            self._wait(LINGER_S)  # if the connection closed now, the client would not see the answer (RFC 9112, 9.6)
+            self._wait(LINGER_S)  # closing now could make the client miss the response (RFC 9112, 9.6)
         else:
             transport.close()

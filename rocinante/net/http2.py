@@ -1,9 +1,8 @@
-"""One HTTP/2 connection without I/O, and the choice of the library that does it.
+"""The interface of a sans-I/O HTTP/2 connection, and the selection of the library that implements it.
 
-ngh2 (`http2_ngh2.py`) is quick, and an alpha version for two platforms. Where it is missing, and with
-`ROCINANTE_HTTP2=h2`, connections use h2 (`http2_h2.py`), which is all Python. A `Listener` gets everything that
-arrives, stream by stream. Everything that is sent waits until `Http2.take`.
-"""
+ngh2 (`http2_ngh2.py`) is fast, but is an alpha release for only two platforms. If it is not installed, or if
+`ROCINANTE_HTTP2=h2` is set, the pure Python h2 library is used (`http2_h2.py`). Incoming frames are reported to an
+`Http2Listener`. Outgoing data is buffered until `Http2Connection.data_to_send` is called."""
 
 from __future__ import annotations
 
@@ -25,133 +24,141 @@ ENABLE_PUSH: Final = 2
 STREAMS_MAX: Final = 3
 WINDOW_BYTES: Final = 4
 HEADER_LIST_BYTES: Final = 6
-"""Numbers of settings (RFC 9113, section 6.5.2)."""
+"""HTTP/2 setting identifiers (RFC 9113, section 6.5.2)."""
 
 try:
     from ngh2 import NGH2Error as StreamGone
 except ImportError:
 
     class StreamGone(Exception):  # type: ignore[no-redef]
-        """The stream has ended, or its connection has; nothing was sent."""
+        """The stream or its connection is closed, so nothing was sent."""
 
     library = PLAIN
 else:
     library = PLAIN if os.environ.get("ROCINANTE_HTTP2") == PLAIN else QUICK
-"""The library that new connections of this process use."""
+"""The HTTP/2 library that this process uses for new connections."""
 
 
 class Listener(Protocol):
-    """`Http2` calls these methods for everything that comes in. None of them may raise."""
+    """Callbacks for the incoming frames of an `Http2Connection`. They must not raise."""
 
     def on_headers(self, stream: int, headers: Headers, ended: bool) -> None:
-        """The headers at the beginning of a request or an answer. `ended`: nothing else comes in this stream."""
+        """Handles the initial headers of a request or response. `ended` is the END_STREAM flag."""
 
     def on_data(self, stream: int, parts: Sequence[bytes], ended: bool) -> None:
-        """Data, in at least one part. It must be acknowledged with `release`, even if the stream is not known any
-        more."""
+        """Handles the payload of one or more DATA frames.
+
+        The bytes must be acknowledged with `release_window`, even if the stream is no longer known."""
 
     def on_trailers(self, stream: int, headers: Headers) -> None:
-        """The headers at the end of a stream. Nothing else comes in it."""
+        """Handles the trailers of a stream. No more data follows on it."""
 
     def on_closed(self, stream: int, code: int, text: str) -> None:
-        """The stream has ended in both directions. This is always its last event. `text`: why this end could not
-        send."""
+        """Handles a stream that has closed in both directions. This is always the stream's last event.
+
+        `text` describes the local send error, if there was one."""
 
     def on_settings(self) -> None: ...
 
     def on_ping(self) -> None:
-        """A ping, which is answered already."""
+        """Handles a PING from the peer, which has already been acknowledged."""
 
     def on_pong(self) -> None:
-        """The answer to a `ping`."""
+        """Handles the acknowledgment of a PING that was sent with `ping`."""
 
     def on_goaway(self, code: int, text: str) -> None:
-        """The other end takes no more streams. Streams that it did not look at are closed with REFUSED_STREAM."""
+        """Handles a GOAWAY: the peer accepts no new streams. Streams that it did not process close with
+        REFUSED_STREAM."""
 
 
 class Http2(Protocol):
-    """A connection. One thread uses it at a time."""
+    """A sans-I/O HTTP/2 connection. Not thread-safe."""
 
     _listener: Listener | None
     is_over: bool = False
-    """Nothing more is received or sent: `take` has just returned the last data."""
+    """Whether the connection is finished: `data_to_send` has returned the final data, and nothing more is received."""
 
     def receive(self, data: bytes | memoryview) -> None:
-        """Take data that came from the other end. Raises Broken; `take` then returns the last data for the other
-        end."""
+        """Processes data received from the peer.
+
+        Raises `FatalConnectionError`, after which `data_to_send` returns the final data for the peer."""
 
     def take(self) -> bytes:
-        """A part of the data that may be sent now, which is as much as the other end's windows allow; empty: that was
-        all."""
+        """Returns the next chunk of outgoing data that the peer's flow-control windows allow, or b"" if there is
+        none."""
 
     @property
     def wants_write(self) -> bool:
-        """Whether `take` would return anything."""
+        """Whether `data_to_send` would return any data."""
 
     def let_go(self) -> None:
-        """Tell the listener nothing more, because the transport is gone. Otherwise the two would keep each other in
-        memory until Python's garbage collector finds them, which may be never (`gc.freeze`)."""
+        """Drops the reference to the listener after the transport has closed.
+
+        This breaks a reference cycle that the garbage collector might never free (`gc.freeze`)."""
         self._listener = None
 
     def release(self, stream: int, size: int) -> None:
-        """Let the sender send as many more bytes, after this many bytes of `on_data` were used."""
+        """Returns flow-control credit to the sender for `size` bytes from `on_data` that have been processed."""
 
     def unsent(self, stream: int) -> int:
-        """Bytes of the stream's messages that wait for the other end's windows."""
+        """Returns the number of bytes of a stream that are blocked by the peer's flow-control windows."""
 
     @property
     def unsent_bytes(self) -> int:
-        """Bytes of all streams' messages that wait for the other end's windows."""
+        """Bytes of all streams that are blocked by the peer's flow-control windows."""
 
     def request(self, headers: Headers) -> int:
-        """Begin a request, and return its stream. Raises StreamGone if this connection takes none."""
+        """Starts a request and returns its stream ID. Raises `StreamClosed` if the connection accepts no new
+        streams."""
 
     def answer(self, stream: int, headers: Headers, *, ended: bool = False) -> None:
-        """Send the headers of an answer. Raises StreamGone, as the next methods do."""
+        """Sends the headers of a response.
+
+        Like the methods that send data or trailers, this raises `StreamClosed` if the stream is closed."""
 
     def whole_answer(self, stream: int, headers: Headers, parts: Sequence[bytes], trailers: Headers) -> None:
-        """Send an answer with its end. No `headers`: they were sent before."""
+        """Sends the headers, body and trailers of a response. Pass empty `headers` if they were already sent."""
         if headers:
             self.answer(stream, headers)
         self.data(stream, *parts)
         self.trailers(stream, trailers)
 
     def data(self, stream: int, *parts: bytes, ended: bool = False) -> None:
-        """Send these bytes, one part after the other."""
+        """Queues the given chunks, in order, as DATA frames on a stream."""
 
     def trailers(self, stream: int, headers: Headers) -> None:
-        """Send the headers at the end of the stream."""
+        """Sends the trailers, which end the stream."""
 
     def reset(self, stream: int, code: Reset) -> None:
-        """End a stream at once, and drop its unsent data. No effect if it has ended."""
+        """Resets a stream and discards its unsent data. Does nothing if the stream is closed."""
 
     def ping(self) -> None:
-        """Send a ping. `Listener.on_pong` reports its answer."""
+        """Sends a PING. Its acknowledgment is reported to `Http2Listener.on_ping_ack`."""
 
     def announce_end(self) -> None:
-        """Ask a client to begin no more streams. Those that are on their way are still taken."""
+        """Sends a graceful GOAWAY that asks the client to open no new streams. Streams in flight are still accepted."""
 
     def refuse_more(self) -> None:
-        """Ignore streams that have not come until now."""
+        """Sends the final GOAWAY. Streams that have not arrived yet are ignored."""
         self.leave(Reset.NO_ERROR, "")
 
     def leave(self, code: Reset, text: str) -> None:
-        """Tell the other end why the connection ends now. The caller then closes it."""
+        """Sends a GOAWAY with the reason for closing the connection. The caller then closes the transport."""
 
 
 def connect(
     listener: Listener, *, is_client: bool, streams_max: int, more_settings: Mapping[int, int] | None = None
 ) -> Http2:
-    """Make a connection with this process's library. `more_settings`: settings of extensions, by their numbers."""
+    """Creates an HTTP/2 connection with the selected library. `extra_settings` maps extension setting IDs to values."""
     settings = {
         **(more_settings or {}),
         HEADER_LIST_BYTES: bounds.METADATA_BYTES_MAX,
         WINDOW_BYTES: bounds.STREAM_WINDOW_BYTES,
         **({ENABLE_PUSH: 0} if is_client else {STREAMS_MAX: streams_max}),
     }
-    kind: Any = import_module(f"rocinante.net.http2_{library}").Connection
+    kind: Any = import_module(f"rocinante.net.http2_{library}").BACKEND_CLASS
     made: Http2 = kind(listener, settings, is_client=is_client)
     return made
 
 
-import_module(f"rocinante.net.http2_{library}")  # now, since a fork would leave it locked in the midst of a first call
+import_module(f"rocinante.net.http2_{library}")  # import eagerly: a fork during a lazy import would leave the module locked

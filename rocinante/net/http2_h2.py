@@ -1,4 +1,5 @@
-"""`http2.Http2` with h2, which is all Python and installs everywhere. It takes several times as long for each call."""
+"""The HTTP/2 backend based on h2. It is pure Python and runs everywhere, but is several times slower per call than
+ngh2."""
 
 from __future__ import annotations
 
@@ -26,38 +27,39 @@ from rocinante.net.keepalive import Bucket
 from rocinante.net.metadata import Headers
 
 _ANSWERS_WAITING_MAX: Final = 1_000
-"""Pings and settings whose answers wait for a transport that takes no data."""
+"""Maximum number of PING and SETTINGS acknowledgments that may queue up while the transport is not writable."""
 _GOAWAY: Final = 7
 _SETTINGS: Final = b"\4\0\0\0\0\0"
-"""The header of a frame with settings, after its length."""
+"""The header of a SETTINGS frame, without the length field."""
 _SETTING: Final = Struct(">HI")
 _KNOWN_MAX: Final = 255
-"""The highest number of a setting that h2 sends."""
+"""The highest setting ID that h2 can send."""
 _LAST_STREAM: Final = 2**31 - 1
 _GONE: Final = (h2.exceptions.ProtocolError, KeyError)
 _NOT_SEEN: Final = Reset.REFUSED_STREAM
 
 
 class _Outgoing:
-    """What waits to be sent in one stream."""
+    """The outgoing queue and half-close state of one stream."""
 
     __slots__ = ("has_ended", "heard_all", "parts", "request", "size", "trailers")
 
     def __init__(self, request: Headers = ()) -> None:
         self.request = request
-        """The headers that begin the stream, until they are sent."""
+        """The request headers that open the stream. Empty once they have been sent."""
         self.parts: deque[memoryview] = deque()
         self.size = 0
         self.trailers: Headers | None = None
-        """The headers after the last part; empty: the stream ends with that part. None: more follows."""
+        """The trailers to send after the data. Empty if the last DATA frame ends the stream, and None if more data
+        follows."""
         self.has_ended = False
-        """Nothing more can be sent."""
+        """Whether END_STREAM has been sent."""
         self.heard_all = False
-        """Nothing more is received."""
+        """Whether END_STREAM has been received."""
 
 
 def _with_settings(begun: bytes, more: Mapping[int, int]) -> bytearray:
-    """The first bytes of a connection, with more settings in the first frame."""
+    """Returns a connection's initial bytes with extra settings appended to the SETTINGS frame."""
     at = begun.index(_SETTINGS)
     size = int.from_bytes(begun[at - 3 : at]) + _SETTING.size * len(more)
     settings = b"".join(_SETTING.pack(*each) for each in more.items())
@@ -65,23 +67,25 @@ def _with_settings(begun: bytes, more: Mapping[int, int]) -> bytearray:
 
 
 class Connection(Http2):
+    """An HTTP/2 connection implemented with the pure Python h2 library."""
     def __init__(self, listener: Listener, settings: Mapping[int, int], *, is_client: bool) -> None:
         self._listener = listener
         self._is_client = is_client
         self._goaways = Cutter(_GOAWAY, from_client=not is_client)
-        """h2 ends a connection at once when it gets a GOAWAY, but calls that the other end has seen go on."""
+        """Intercepts GOAWAY frames. h2 would close the connection immediately, but calls that the peer has already
+        received must continue."""
         self._streams: dict[int, _Outgoing] = {}
         self._answers = 0
-        """Pings and settings since the last `take`."""
+        """Number of PING and SETTINGS frames received since the last `data_to_send`."""
         self._resets = Bucket(bounds.RESETS_BURST, bounds.RESETS_PER_S, time.monotonic())
         self._closed: list[tuple[int, int]] = []
-        """Streams that this end has ended: their numbers and codes. The listener gets them with the next events."""
+        """IDs and error codes of locally closed streams. They are reported to the listener with the next events."""
         self._last_stream = _LAST_STREAM
-        """Later streams of the other end are ignored."""
+        """Streams that the peer opens with a higher ID are ignored."""
         self._next_stream = 1
-        """The number of the next request."""
+        """The stream ID for the next request."""
         self._takes_more = True
-        """The connection has not ended for new streams."""
+        """Whether new streams may still be opened."""
         self._h2: Any = h2.connection.H2Connection(
             h2.config.H2Configuration(
                 client_side=is_client,
@@ -114,7 +118,7 @@ class Connection(Http2):
         self._collect()
         self._tell_closed()
         if self._answers > _ANSWERS_WAITING_MAX:
-            raise Broken("too many pings and settings at once")
+            raise Broken("too many unacknowledged PING and SETTINGS frames")
 
     def _tell(self, event: Any) -> None:
         listener = self._listener
@@ -130,7 +134,7 @@ class Connection(Http2):
                     return
                 self._streams[number] = _Outgoing()
             if len(event.headers) > bounds.HEADERS_MAX:
-                raise Broken(f"{len(event.headers)} headers, more than {bounds.HEADERS_MAX}")
+                raise Broken(f"received {len(event.headers)} headers, but the limit is {bounds.HEADERS_MAX}")
             if number in self._streams:
                 listener.on_headers(number, tuple(tuple(each) for each in event.headers), ended)
                 self._heard(number, ended)
@@ -140,7 +144,7 @@ class Connection(Http2):
                 self._heard(event.stream_id, ended=True)
         elif kind is h2.events.StreamReset:
             if event.remote_reset and not self._resets.take(time.monotonic()):
-                raise Broken("too many streams that are reset")
+                raise Broken("too many stream resets")
             if self._streams.pop(event.stream_id, None) is not None:
                 listener.on_closed(event.stream_id, int(event.error_code), "")
         elif kind is h2.events.RemoteSettingsChanged:
@@ -164,7 +168,7 @@ class Connection(Http2):
         self._heard(number, ended)
 
     def _heard(self, number: int, ended: bool) -> None:
-        """Notes that the other end has ended a stream."""
+        """Marks a stream as half-closed by the peer if `ended` is set."""
         stream = self._streams.get(number)
         if ended and stream is not None:
             stream.heard_all = True
@@ -230,7 +234,8 @@ class Connection(Http2):
         return bool(self._out) or any(self._room(*each) for each in self._streams.items())
 
     def _room(self, number: int, stream: _Outgoing) -> int:
-        """The bytes that the stream can send now. It is 1 for headers and the end: flow control does not count them."""
+        """Returns how many bytes the stream can send now. Headers and END_STREAM are exempt from flow control and count
+        as 1."""
         if stream.request:
             return int(self._h2.open_outbound_streams < self._h2.remote_settings.max_concurrent_streams)
         if not stream.parts:
@@ -240,7 +245,7 @@ class Connection(Http2):
         return 0
 
     def _send(self, number: int, stream: _Outgoing) -> bool:
-        """Send one frame. Returns False if there is none, or no room for it."""
+        """Sends one frame of a stream. Returns False if nothing is queued or the stream is blocked."""
         room = self._room(number, stream)
         if room <= 0:
             return False
@@ -270,12 +275,12 @@ class Connection(Http2):
     def _open(self, number: int) -> _Outgoing:
         stream = self._streams.get(number)
         if stream is None or stream.trailers is not None or stream.has_ended:
-            raise StreamGone("the stream has ended")
+            raise StreamGone("the stream is closed")
         return stream
 
     def request(self, headers: Headers) -> int:
         if not self._takes_more:
-            raise StreamGone("the connection takes no more streams")
+            raise StreamGone("the connection is not accepting new streams")
         number, self._next_stream = self._next_stream, self._next_stream + 2
         self._streams[number] = _Outgoing(headers)
         return number
@@ -284,7 +289,7 @@ class Connection(Http2):
         found = self._open(stream)
         try:
             self._h2.send_headers(stream, headers, end_stream=ended)
-        except h2.exceptions.StreamClosedError as error:  # its reset has been received, and the listener gets it next
+        except h2.exceptions.StreamClosedError as error:  # the peer reset it; the listener is notified next
             raise StreamGone(str(error)) from None
         self._collect()
         if ended:
@@ -323,6 +328,9 @@ class Connection(Http2):
         self._go_away(self._last_stream, code, text)
 
     def _go_away(self, last_stream: int, code: Reset, text: str) -> None:
-        """Send a GOAWAY frame past h2, which would end the connection at once."""
+        """Queues a GOAWAY frame directly, because h2 would close the connection immediately."""
         frame = GoAwayFrame(0, last_stream_id=last_stream, error_code=code, additional_data=text.encode())
         self._out += frame.serialize()
+
+
+BACKEND_CLASS: Final = Connection

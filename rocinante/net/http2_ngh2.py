@@ -1,6 +1,6 @@
-"""`http2.Http2` with ngh2, a binding of libnghttp2. No other module uses it.
+"""The HTTP/2 backend based on ngh2, a binding of libnghttp2. No other module uses that library directly.
 
-libnghttp2 refuses requests with an odd `:authority`; `AuthorityMender` makes them acceptable."""
+libnghttp2 rejects requests with a malformed `:authority` header, so `AuthoritySanitizer` rewrites it."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ _SETTINGS_MAX: Final = 32
 _ACKS_WAITING_MAX: Final = 1_000
 _FULL_FRAME_BYTES: Final = 8 * KIB
 _GATHERED_BYTES_MIN: Final = 4 * _FULL_FRAME_BYTES
-"""Frames are joined only if at least so much came at once."""
+"""DATA frames are coalesced only if at least this many bytes arrived in one read."""
 _NO_SETTINGS: Final = b"\0\0\0\4\0\0\0\0\0"
 _ANY_REQUEST: Final = b"\x83\x86\x84\x01\1x\0\1v"
-"""A request's headers (POST, http, /, x) up to the value of its header `v`."""
+"""An HPACK block for a dummy request (POST, http, /, x) that ends just before the value of a header named `v`."""
 
 
 class _Run(NamedTuple):
-    """Frames of data of one stream that follow each other."""
+    """Consecutive DATA frames of one stream."""
 
     stream_id: int
     parts: Sequence[bytes]
@@ -39,8 +39,10 @@ class _Run(NamedTuple):
 
 
 def _gathered(events: Sequence[Any]) -> Sequence[Any]:
-    """Joins full frames of data that follow each other in one stream. A message of megabytes comes in hundreds of
-    frames, and to report each costs more than to join them. Small frames stay apart, because they are counted."""
+    """Coalesces consecutive large DATA frames of the same stream into one event.
+
+    A message of several megabytes spans hundreds of frames, and reporting each one costs more than merging them. Small
+    frames stay separate, because flood protection counts them."""
     told: list[Any] = []
     parts: list[bytes] = []
     for event, following in pairwise([*events, None]):
@@ -60,8 +62,9 @@ def _is_full(event: Any) -> bool:
 
 @lru_cache(maxsize=256)
 def _decoded(text: bytes) -> bytes:
-    """Decodes a text in HPACK's Huffman code; empty: it is damaged. The library decodes only the headers of a
-    request."""
+    """Decodes an HPACK Huffman string. Returns b"" if it is invalid.
+
+    The library only decodes complete header blocks, so the string is wrapped in a dummy request."""
     scratch: Any = ngh2.Connection(ngh2.Role.SERVER, ngh2.Configuration())
     scratch.initiate_connection({})
     block = _ANY_REQUEST + length_of(len(text), flag=0x80) + text
@@ -73,6 +76,7 @@ def _decoded(text: bytes) -> bytes:
 
 
 class Connection(Http2):
+    """An HTTP/2 connection implemented with ngh2 (libnghttp2)."""
     def __init__(self, listener: Listener, settings: Mapping[int, int], *, is_client: bool) -> None:
         self._listener = listener
         self._h2: Any = ngh2.Connection(
@@ -159,7 +163,7 @@ class Connection(Http2):
         try:
             self._h2.acknowledge_received_data(size, stream)
         except ngh2.NGH2Error:
-            return  # the connection is over
+            return  # the connection is closed
 
     def unsent(self, stream: int) -> int:
         size: int = self._h2.queued_body_size(stream)
@@ -171,9 +175,10 @@ class Connection(Http2):
         return size
 
     def _mend_window(self) -> None:
-        """Widen the connection's window if it has shrunk. When a stream is reset in the middle of a frame, the library
-        drops the part of the frame that has come. It never passes that on, so it is never acknowledged. A few thousand
-        of these would close the connection's window."""
+        """Enlarges the connection's flow-control window if it has leaked.
+
+        When a stream is reset in the middle of a frame, the library discards the partial frame without reporting it, so
+        those bytes are never acknowledged. A few thousand such resets would exhaust the window."""
         if self._h2.local_window_size + self._held < self._window // 2:
             self._window += bounds.CONNECTION_WINDOW_BYTES // 2
             self._h2.set_local_window_size(self._window)
@@ -221,38 +226,42 @@ class Connection(Http2):
             self._h2.send_goaway(code, debug_data=text.encode())
 
 
+BACKEND_CLASS: Final = Connection
+
+
 _HEADERS: Final = 1
 _PADDED: Final = 0x08
 _HAS_PRIORITY: Final = 0x20
 _PRIORITY_BYTES: Final = 5
 _AUTHORITY: Final = 1
-"""The place of the name `:authority` in the table."""
+"""Index of `:authority` in the HPACK static table."""
 _FIELDS_MAX: Final = 8
-"""The names with a colon come first."""
+"""Number of header fields to scan for `:authority`. Pseudo-headers always come first."""
 _HUFFMAN: Final = 0x80
 _REFUSED: Final = re.compile(rb"[^A-Za-z0-9!$%&'()*+,\-.:;=@\[\]_~]")
 
 Decode = Callable[[bytes], bytes]
-"""Decodes a text in HPACK's Huffman code."""
+"""A function that decodes an HPACK Huffman string."""
 
 
 class AuthorityMender:
-    """Replaces the odd `:authority` of a client's requests. It gets everything that the client sends.
+    """Replaces invalid characters in the `:authority` header of a client's requests. It must see all data from the
+    client.
 
-    Some of etcd's clients name the server as `http://127.0.0.1:35001`, or as `#initially=[…]`. Servers in Go accept
-    that, and nothing here uses the name. The header is compressed (HPACK, RFC 7541): a client sends the text once, and
-    refers to it by its place in a table that both ends keep. The table counts sizes, so the text is replaced by one of
-    the same length, and all places stay as the client knows them."""
+    Some etcd clients send `http://127.0.0.1:35001` or `#initially=[…]` as the authority. Go servers accept that, and
+    Rocinante does not use the value. With HPACK (RFC 7541), a client sends the value once and then refers to it by its
+    index in the dynamic table. Table eviction depends on entry sizes, so the replacement has the same length, which
+    keeps all indexes in sync with the client."""
 
     def __init__(self, decode: Decode) -> None:
         self._decode = decode
         self._headers = Cutter(_HEADERS)
         self._has_mended = False
         self.is_over = False
-        """The client's first request has an ordinary name. Its later ones have the same."""
+        """Whether the first request had a valid authority. Later requests use the same one, so they need no checks."""
 
     def mend(self, data: bytes | memoryview) -> bytes | memoryview:
-        """Returns the bytes for the library."""
+        """Returns the received data with sanitized `:authority` headers, to be passed to the library."""
         parts = self._headers.cut(data)
         for number, (is_frame, part) in enumerate(parts):
             if is_frame:
@@ -266,14 +275,14 @@ class AuthorityMender:
 
 
 def _mended(frame: bytes, decode: Decode) -> bytes:
-    """The same frame with headers, whose `:authority` the library accepts."""
+    """Returns a HEADERS frame with its `:authority` rewritten so that libnghttp2 accepts it."""
     at = HEADER_BYTES + bool(frame[4] & _PADDED) + _PRIORITY_BYTES * bool(frame[4] & _HAS_PRIORITY)
     try:
         for _ in range(_FIELDS_MAX):
             kind = frame[at]
-            if kind & 0x80:  # a field from the table
+            if kind & 0x80:  # indexed header field
                 _, at = _number(frame, at, 7)
-            elif kind & 0xE0 == 0x20:  # a new size of the table
+            elif kind & 0xE0 == 0x20:  # dynamic table size update
                 _, at = _number(frame, at, 5)
             else:
                 name, at = _number(frame, at, 6 if kind & 0x40 else 4)
@@ -285,12 +294,14 @@ def _mended(frame: bytes, decode: Decode) -> bytes:
                     return _with_text(frame, at, start, start + size, decode)
                 at = start + size
     except IndexError:
-        return frame  # the library says what is wrong with it
+        return frame  # let the library report the malformed frame
     return frame
 
 
 def _with_text(frame: bytes, at: int, start: int, stop: int, decode: Decode) -> bytes:
-    """The same frame, if the text from `start` to `stop` is acceptable. Its length stands at `at`."""
+    """Returns the frame with invalid characters replaced in the string between `start` and `stop`.
+
+    `offset` is the position of the string's length prefix."""
     text = decode(frame[start:stop]) if frame[at] & _HUFFMAN else frame[start:stop]
     mended = _REFUSED.sub(b"-", text)
     if mended == text:
@@ -300,7 +311,8 @@ def _with_text(frame: bytes, at: int, start: int, stop: int, decode: Decode) -> 
 
 
 def _number(data: bytes, at: int, bits: int) -> tuple[int, int]:
-    """A number that begins with these bits of a byte, and the place behind it. Raises IndexError."""
+    """Decodes an HPACK integer with a prefix of `bits` bits. Returns its value and the next offset. Raises
+    IndexError."""
     most = (1 << bits) - 1
     number, at, shift = data[at] & most, at + 1, 0
     if number == most:
@@ -314,7 +326,7 @@ def _number(data: bytes, at: int, bits: int) -> tuple[int, int]:
 
 
 def length_of(size: int, flag: int = 0) -> bytes:
-    """The length of a text, as it stands before the text."""
+    """Encodes the length prefix of an HPACK string."""
     if size < 0x7F:
         return bytes((flag | size,))
     size -= 0x7F

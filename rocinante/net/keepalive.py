@@ -1,7 +1,6 @@
-"""Checks whether the other end of a connection lives, and whether it sends too many frames that bring nothing.
+"""Keepalive pings and flood detection for an HTTP/2 connection.
 
-All times are seconds of one clock that never goes back.
-"""
+All times are in seconds of a monotonic clock."""
 
 from __future__ import annotations
 
@@ -13,30 +12,33 @@ from rocinante.net import bounds
 
 
 def next_look(now_s: float, every_s: float) -> float:
-    """The next moment to look after a connection. All connections of a process share these moments, so that an idle
-    process wakes up once for all of them."""
+    """Returns the time of the next periodic connection check.
+
+    Checks are aligned to multiples of `interval_s`, so that an idle process wakes up only once for all its
+    connections."""
     return every_s * (floor(now_s / every_s) + 1)
 
 
 @dataclass(frozen=True, slots=True)
 class Keepalive:
-    """When a silent connection is asked for a sign of life, and how often the other end may ask."""
+    """Keepalive settings: when to ping an idle connection, and how often the peer may ping."""
 
     after_s: float = bounds.KEEPALIVE_AFTER_S
-    """A ping is sent when one of the ends has sent nothing for this time, …"""
+    """A ping is sent when either side has sent nothing for this time."""
     timeout_s: float = bounds.KEEPALIVE_TIMEOUT_S
-    """… and the connection ends if nothing comes for this time after the ping."""
+    """The connection is closed if nothing arrives within this time after a ping."""
     asked_every_s_min: float = bounds.PINGED_EVERY_S_MIN
 
 
 class Sign(Enum):
-    FINE = "fine"
-    ASK = "ask"
-    DEAD = "dead"
+    """The result of a keepalive check."""
+    FINE = "none"
+    ASK = "send_ping"
+    DEAD = "close"
 
 
 class Bucket:
-    """A rate limit with a burst. `take` returns whether one more is allowed."""
+    """A token bucket that limits the rate of incoming frames. `try_acquire` returns whether another one is allowed."""
 
     __slots__ = ("_burst", "_filled_at_s", "_level", "_per_s")
 
@@ -55,7 +57,7 @@ class Bucket:
 
 
 class Pulse:
-    """The keepalive of one connection, and its protection from floods."""
+    """Tracks keepalive state and detects ping and frame floods for one connection."""
 
     __slots__ = (
         "_asked_at_s",
@@ -78,23 +80,22 @@ class Pulse:
         self._idle = Bucket(bounds.IDLE_FRAMES_BURST, bounds.IDLE_FRAMES_PER_S, now_s)
 
     def heard(self, now_s: float) -> None:
-        """Note that something came from the other end."""
+        """Records activity from the peer."""
         self._heard_at_s = now_s
         self._asked_at_s = None
         self._is_late = False
 
     def look(self, now_s: float, *, has_said: bool) -> Sign:
-        """The next step of the keepalive. ASK comes once for each silence. `has_said`: this end has sent something
-        since the last look.
+        """Returns the keepalive action that is due. `SEND_PING` is returned once per idle period.
 
-        An end that only receives pings, too. Over a slow line the other end's own ping waits behind megabytes of data,
-        so it would take this end for dead."""
+        `has_sent` means that data was sent since the last check. A side that only receives also pings. On a slow link,
+        the sender's own ping is queued behind megabytes of data, so it would otherwise consider the receiver dead."""
         if has_said:
             self._said_at_s = now_s
         if self._asked_at_s is not None:
             if now_s - self._asked_at_s < self._keepalive.timeout_s:
                 return Sign.FINE
-            # This end may have been asleep itself: what came meanwhile is read before the next look.
+            # This process may have been paused. Wait for one more check, so that data that has already arrived is read.
             was_late, self._is_late = self._is_late, True
             return Sign.DEAD if was_late else Sign.FINE
         if now_s - min(self._heard_at_s, self._said_at_s) < self._keepalive.after_s:
@@ -103,23 +104,24 @@ class Pulse:
         return Sign.ASK
 
     def sent(self) -> None:
-        """Note that this end has sent data. gRPC's clients measure the line with a ping when they get data, so these
-        pings do not count."""
+        """Resets the ping strikes after data was sent.
+
+        gRPC clients ping when they receive data in order to estimate bandwidth, so those pings must not count."""
         self._strikes = 0
         self._pinged_at_s = float("-inf")
 
     def is_pinged_too_often(self, now_s: float) -> bool:
-        """Note a ping from the other end. Returns whether it pings too often."""
+        """Records a ping from the peer, and returns whether the peer has exceeded the ping rate limit."""
         if now_s - self._pinged_at_s < self._keepalive.asked_every_s_min:
             self._strikes += 1
         self._pinged_at_s = now_s
         return self._strikes > bounds.PING_STRIKES_MAX
 
     def is_pinged_again(self, now_s: float) -> bool:
-        """Note a ping from the other end. Returns whether it had pinged already since this end last sent something."""
+        """Records a ping from the peer, and returns whether it had already pinged since data was last sent to it."""
         before_s, self._pinged_at_s = self._pinged_at_s, now_s
         return before_s != float("-inf")
 
     def is_flooded(self, now_s: float) -> bool:
-        """Note a frame that brought nothing. Returns whether there are too many of them."""
+        """Records a frame without payload, and returns whether such frames have exceeded their rate limit."""
         return not self._idle.take(now_s)

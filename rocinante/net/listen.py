@@ -1,9 +1,9 @@
-"""Opens a port, and accepts its connections as long as the process has file descriptors for them.
+"""Opens listening sockets and accepts connections within the process's file descriptor limit.
 
-Each open file and each connection takes one of the descriptors that the process may have (`ulimit -n`). The kernel
-always gives out the lowest free number. So a connection whose number is too high is closed at once, and the numbers
-from there on are left for files. From the highest numbers that connections may have, some are left for other nodes, for
-operators, and for HTTP, where only requests for health and status are answered when they are in use."""
+Every open file and connection uses one descriptor (`ulimit -n`), and the kernel always assigns the lowest free number.
+A connection whose descriptor number is too high is therefore closed immediately, which keeps the highest numbers free
+for files. The top of the remaining range is reserved for other nodes, operators and HTTP. On those descriptors, HTTP
+serves only health and status requests."""
 
 from __future__ import annotations
 
@@ -27,19 +27,19 @@ logger = logging.getLogger(__name__)
 _BACKLOG: Final = 1024
 _AT_ONCE_MAX: Final = 64
 SHORT: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
-"""Errors of `accept` that last for a while: the connection stays in the queue."""
+"""`accept` errors caused by resource exhaustion. They persist for a while, and the connection stays in the backlog."""
 REST_S: Final = 1.0
-"""The pause before the next connection is accepted, when the system has run out of descriptors or memory."""
+"""Delay before accepting again after the system has run out of file descriptors or memory."""
 
 Accepted = tuple[socket.socket, Any]
-"""A connection, and the client's address."""
+"""An accepted socket and the client's address."""
 Take = Callable[[socket.socket, Any, bool], Awaitable[None]]
-"""Gets a connection, the client's address, and whether the connection begins with TLS. If it raises, the connection is
-closed."""
+"""A callback that receives an accepted socket, the client's address, and whether the connection starts with a TLS
+handshake. If it raises, the socket is closed."""
 
 
 def described(host: str, port: int) -> str:
-    """The endpoint as text, for people."""
+    """Formats a host and port for display."""
     try:
         return endpoint(host, port)
     except ValueError:
@@ -55,14 +55,15 @@ def enable_keepalive(listener: socket.socket | TransportSocket) -> None:
 
 
 def bound_socket(host: str, port: int) -> socket.socket:
-    """A listening socket, whose port no other process can take. Port 0 takes a free one. Raises OSError with one clear
-    line."""
+    """Returns a listening socket with exclusive use of its port. Port 0 selects a free port.
+
+    Raises OSError with a one-line message that names the endpoint."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     made = socket.socket(family, socket.SOCK_STREAM)
     try:
         made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == socket.AF_INET6:
-            made.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)  # `::` is every address of the host
+            made.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)  # `::` also covers the IPv4 addresses
         enable_keepalive(made)
         made.bind((host, port))
         made.listen(_BACKLOG)
@@ -74,8 +75,9 @@ def bound_socket(host: str, port: int) -> socket.socket:
 
 
 def accept(made: socket.socket) -> Accepted | None:
-    """The next connection of a listening socket; None: there is none, or it was closed for want of descriptors. Raises
-    OSError, one of SHORT if the system gives none."""
+    """Accepts the next connection. Returns None if there is none, or if it was closed to save file descriptors.
+
+    Raises OSError, with an errno from `RESOURCE_ERRNOS` if the system is out of resources."""
     try:
         connection, peer = made.accept()
     except (BlockingIOError, InterruptedError, ConnectionAbortedError):
@@ -88,8 +90,9 @@ def accept(made: socket.socket) -> Accepted | None:
 
 
 class Port:
-    """Passes the connections of a listening socket to `take`. Used on its event loop only. `made` is closed with the
-    port."""
+    """Accepts connections on a listening socket and passes them to a handler.
+
+    It owns and closes the listening socket. Use it only on its event loop."""
 
     def __init__(self, made: socket.socket, take: Take) -> None:
         self._loop = asyncio.get_running_loop()
@@ -104,11 +107,11 @@ class Port:
 
     @property
     def is_busy(self) -> bool:
-        """Whether there are connections that were not handed over yet, or for which `take` has not returned."""
+        """Whether any accepted connection has not been dispatched yet or is still in the handler."""
         return bool(self._taking)
 
     def refuse(self) -> None:
-        """Accept no more connections. May be repeated."""
+        """Stops accepting connections and closes the listening socket. Idempotent."""
         if self._resting is not None:
             self._resting.cancel()
         if self._socket.fileno() >= 0:
@@ -116,7 +119,7 @@ class Port:
             self._socket.close()
 
     def close(self) -> None:
-        """Accept no more connections, and give up those that were not handed over yet."""
+        """Stops accepting connections and drops those that have not been handed off yet."""
         self.refuse()
         for task in self._taking:
             task.cancel()
@@ -130,7 +133,7 @@ class Port:
                     raise
                 self._loop.remove_reader(self._socket)
                 self._resting = self._loop.call_later(REST_S, self._listen)
-                logger.error("no more connections can be taken: %s", error.strerror)  # noqa: TRY400
+                logger.error("cannot accept connections: %s", error.strerror)  # noqa: TRY400
                 return
             if accepted is None:
                 return
@@ -148,8 +151,8 @@ class Port:
     async def _give(self, connection: socket.socket, peer: Any, is_tls: bool) -> None:
         try:
             await self._take(connection, peer, is_tls)
-        except OSError as error:  # TimeoutError and SSLError too
-            logger.debug("a connection from %s did not come about: %s", peer[0], error)
+        except OSError as error:  # includes TimeoutError and SSLError
+            logger.debug("failed to set up the connection from %s: %s", peer[0], error)
             connection.close()
         except BaseException:
             connection.close()
@@ -157,28 +160,28 @@ class Port:
 
 
 def raise_limit() -> None:
-    """Raise the soft limit of open files to the hard one. It is low by default only for programs that use `select`."""
+    """Raises the soft open file limit to the hard limit. The default is low only for programs that use `select`."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 class Descriptors:
-    """Decides which connections the process keeps. For any thread."""
+    """Decides which connections to keep, based on the process's file descriptor limit. Thread-safe."""
 
     def __init__(self) -> None:
         self.refused = 0
-        """Connections that were closed for want of descriptors."""
+        """Number of connections that were closed for lack of file descriptors."""
         self._logged_at_s = float("-inf")
 
     @property
     def limit(self) -> int:
-        """The number of descriptors that the process may have."""
+        """The process's open file limit."""
         soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         return soft if soft != resource.RLIM_INFINITY else bounds.DESCRIPTORS_MAX
 
     @property
     def limit_problem(self) -> str:
-        """Why a node cannot run with the current limit, or "" if it can."""
+        """The reason why a node cannot run with the current open file limit, or "" if it can."""
         if self.limit >= bounds.DESCRIPTORS_MIN:
             return ""
         return (
@@ -188,39 +191,39 @@ class Descriptors:
 
     @property
     def for_connections(self) -> int:
-        """The number from which on descriptors are reserved for files."""
+        """The lowest descriptor number that is reserved for files and unavailable to connections."""
         limit = self.limit
         return limit - limit // bounds.TABLES_SHARE - bounds.FILES_RESERVED
 
     def has_room(self, number: int) -> bool:
-        """Whether a connection with this descriptor may stay, if it is from another node, or for health or status."""
+        """Returns whether a peer, health or status connection may keep this file descriptor."""
         return number < self.for_connections
 
     def is_crowded(self, number: int) -> bool:
-        """Whether a connection with this descriptor has one of the last places, which are not for all clients."""
+        """Returns whether a file descriptor is in the reserved range, which ordinary clients may not use."""
         return number >= self.for_connections - bounds.CONNECTIONS_RESERVED
 
     def is_last(self, number: int) -> bool:
-        """Whether a connection with this descriptor has a place that is for other nodes and HTTP alone."""
+        """Returns whether a file descriptor is in the range that is reserved for other nodes and HTTP only."""
         return number >= self.for_connections - bounds.CONNECTIONS_RESERVED // 2
 
     def refuse(self) -> None:
-        """Count a connection that is closed for want of descriptors, and log that now and then."""
+        """Counts a connection that was closed for lack of file descriptors, and logs a rate-limited warning."""
         self.refused += 1
         now_s = time.monotonic()
         if now_s - self._logged_at_s >= bounds.COMPLAIN_EVERY_S:
             self._logged_at_s = now_s
-            logger.warning("refused a connection: %s (%d refused since the start)", self.share, self.refused)
+            logger.warning("rejected a connection: %s (%d rejected since startup)", self.share, self.refused)
 
     @property
     def share(self) -> str:
-        """The descriptors that clients may have, in words."""
+        """A description of how many file descriptors client connections may use."""
         clients = max(0, self.for_connections - bounds.CONNECTIONS_RESERVED)
         return f"connections may use {clients} of {self.limit} file descriptors (LimitNOFILE)"
 
     @property
     def next_free(self) -> int:
-        """The number that the next descriptor gets."""
+        """The lowest free file descriptor number."""
         try:
             free = os.open(os.devnull, os.O_RDONLY)
         except OSError:
@@ -230,10 +233,10 @@ class Descriptors:
 
     @property
     def alarm(self) -> str:
-        """Why a client that connects now would be refused; "": it would not."""
+        """The alarm message if a new client would be rejected for lack of file descriptors, otherwise ""."""
         is_crowded = self.is_crowded(self.next_free)
-        return f"{Alarm.CONNECTIONS_FULL}: {self.share}; more are refused" if is_crowded else ""
+        return f"{Alarm.CONNECTIONS_FULL}: {self.share}; new connections are rejected" if is_crowded else ""
 
 
 DESCRIPTORS: Final = Descriptors()
-"""Those of this process."""
+"""The file descriptor budget of this process."""

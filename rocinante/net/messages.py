@@ -1,4 +1,4 @@
-"""gRPC's messages in the bytes of a stream: a flag for "compressed", the length in four bytes, the message."""
+"""gRPC message framing: a one-byte compression flag, a four-byte length, and the message."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from rocinante.net.codes import Status
 
 PREFIX_BYTES: Final = 5
 _WINDOW_BITS: Final = {"gzip": 31, "deflate": 15}
-"""zlib's codes for data with gzip's header, and with zlib's own."""
+"""The zlib `wbits` values for the gzip and zlib header formats."""
 _APART_BYTES_MIN: Final = 32 * limits.KIB
 ENCODINGS: Final = ("identity", *_WINDOW_BITS)
 
 
 class CallFault(Exception):
-    """One call cannot go on, and ends with this status. The other calls of the connection go on."""
+    """An error that ends one call with the given status. Other calls on the connection are not affected."""
 
     def __init__(self, status: Status, text: str) -> None:
         super().__init__(text)
@@ -26,19 +26,21 @@ class CallFault(Exception):
 
 
 def prefix_of(size: int) -> bytes:
-    """The prefix of an uncompressed message with this many bytes."""
+    """Returns the length prefix for an uncompressed message of `size` bytes."""
     return b"\0" + size.to_bytes(4, "big")
 
 
 def framed(*message: bytes) -> Sequence[bytes]:
-    """A message as it stands in a stream, not compressed. It may be given in pieces. Large ones are not copied."""
+    """Returns the length-prefixed form of an uncompressed message, which may be given in chunks.
+
+    Large messages are not copied."""
     size = len(message[0]) if len(message) == 1 else sum(map(len, message))
     prefix = prefix_of(size)
     return (b"".join((prefix, *message)),) if size < _APART_BYTES_MIN else (prefix, *message)
 
 
 def only_message(parts: Sequence[bytes], bytes_max: int) -> bytes | None:
-    """The message, if the data of a stream is exactly one that is not compressed, as it nearly always is."""
+    """Returns the message if the data is exactly one uncompressed message, which is the common case. Otherwise None."""
     data = parts[0]
     length = len(data) - PREFIX_BYTES
     if len(parts) > 1 or not 0 <= length <= bytes_max or data[:PREFIX_BYTES] != length.to_bytes(PREFIX_BYTES):
@@ -47,32 +49,33 @@ def only_message(parts: Sequence[bytes], bytes_max: int) -> bytes | None:
 
 
 class MessageReader:
-    """Reads messages from the bytes of one direction of a stream, in whatever pieces the bytes come."""
+    """An incremental parser for the length-prefixed messages in one direction of a stream."""
 
     __slots__ = ("_bytes_max", "_compressed", "_encoding", "_head", "_missing", "_parts", "unfinished")
 
     def __init__(self, bytes_max: int, encoding: str = "identity") -> None:
-        """`encoding` is that of `grpc-encoding`; `bytes_max` holds for a message as it comes and as it is unpacked."""
+        """Creates a reader for the given `grpc-encoding`. `bytes_max` limits both the compressed and the decompressed
+        size."""
         self._bytes_max = bytes_max
         self._encoding = encoding
         self._head = b""
         self._missing = -1
-        """Bytes of the message that have not come; -1: its prefix has not come whole."""
+        """Bytes of the current message that have not arrived yet, or -1 if its prefix is incomplete."""
         self._compressed = 0
         self._parts: list[bytes] = []
         self.unfinished = 0
-        """Bytes that are kept of an incomplete message."""
+        """Buffered bytes of the incomplete message."""
 
     @property
     def is_between(self) -> bool:
-        """Whether no message has begun and is still incomplete."""
+        """Whether the reader is at a message boundary, with no partial message buffered."""
         return self._missing < 0 and not self._head
 
     def feed(self, *parts: bytes) -> list[bytes]:
-        """The messages that these bytes complete. Raises CallFault."""
+        """Consumes data and returns the messages that it completes. Raises `CallFault`."""
         found: list[bytes] = []
         for part in parts:
-            if 0 < len(part) < self._missing:  # most of a large message
+            if 0 < len(part) < self._missing:  # fast path for the middle of a large message
                 self._keep(part)
             else:
                 self._read(part, found)
@@ -112,26 +115,27 @@ class MessageReader:
         self._compressed = prefix[0]
         self._missing = int.from_bytes(prefix[1:], "big")
         if self._compressed > 1:
-            raise CallFault(Status.INTERNAL, f"a message with the flag {self._compressed}, expected 0 or 1")
+            raise CallFault(Status.INTERNAL, f"invalid compression flag {self._compressed} in a message, expected 0 or 1")
         if self._missing > self._bytes_max:
             raise self._too_large(f"{self._missing}")
 
     def _too_large(self, size: str) -> CallFault:
-        """The error has the text of gRPC's own libraries, because people search for that."""
+        """Returns the error for an oversized message. It uses the wording of the gRPC libraries, which users search
+        for."""
         text = f"received message {protocol_texts.MESSAGE_TOO_LARGE} ({size} vs. {self._bytes_max})"
         return CallFault(Status.RESOURCE_EXHAUSTED, text)
 
     def _unpacked(self, packed: bytes) -> bytes:
         bits = _WINDOW_BITS.get(self._encoding)
         if bits is None:
-            raise CallFault(Status.INTERNAL, "a compressed message in a call without grpc-encoding")
+            raise CallFault(Status.INTERNAL, "received a compressed message in a call without grpc-encoding")
         unpacker = zlib.decompressobj(bits)
         try:
             message = unpacker.decompress(packed, self._bytes_max + 1)
         except zlib.error as error:
-            raise CallFault(Status.INTERNAL, f"a message that is not {self._encoding}: {error}") from None
+            raise CallFault(Status.INTERNAL, f"cannot decompress a {self._encoding} message: {error}") from None
         if len(message) > self._bytes_max:
             raise self._too_large(f"{self._bytes_max} and more")
         if not unpacker.eof:
-            raise CallFault(Status.INTERNAL, f"a message that is not {self._encoding}: it is cut off")
+            raise CallFault(Status.INTERNAL, f"cannot decompress a {self._encoding} message: the data is truncated")
         return message

@@ -1,5 +1,6 @@
-"""The headers of gRPC in HTTP/2: requests, metadata (in base64 if a key ends in `-bin`), time limits, and the text of a
-status."""
+"""Encodes and parses the HTTP/2 headers of gRPC: request headers, metadata, timeouts and status messages.
+
+Metadata values are base64-encoded if the key ends in `-bin`."""
 
 from __future__ import annotations
 
@@ -17,7 +18,7 @@ from rocinante.net.messages import ENCODINGS, CallFault
 
 Headers = tuple[tuple[bytes, bytes], ...]
 Metadata = tuple[tuple[str, str | bytes], ...]
-"""In the form of `grpcio`: bytes if the key ends in `-bin`, text otherwise."""
+"""gRPC metadata in the format of `grpcio`: values are bytes if the key ends in `-bin`, otherwise strings."""
 
 _NOT_METADATA: Final = frozenset(
     (
@@ -45,7 +46,7 @@ def text_of(value: bytes) -> str:
 
 
 def metadata_of(headers: Iterable[tuple[bytes, bytes]]) -> Metadata:
-    """The metadata among these headers. Raises CallFault."""
+    """Extracts the custom metadata from HTTP/2 headers. Raises `CallFault`."""
     return tuple(
         [
             (key.decode("latin-1"), _bytes_of(key, value) if key.endswith(b"-bin") else text_of(value))
@@ -56,7 +57,7 @@ def metadata_of(headers: Iterable[tuple[bytes, bytes]]) -> Metadata:
 
 
 def _bytes_of(key: bytes, value: bytes) -> bytes:
-    """Decode base64 with or without its padding. Several values of a key may come as one, with commas."""
+    """Decodes a base64 metadata value, with or without padding. Multiple values may be joined with commas."""
     try:
         return b",".join(
             binascii.a2b_base64(part.strip() + b"=" * (-len(part.strip()) % 4), strict_mode=True)
@@ -65,40 +66,40 @@ def _bytes_of(key: bytes, value: bytes) -> bytes:
             for part in value.split(b",")
         )
     except binascii.Error:
-        raise CallFault(Status.INTERNAL, f"metadata: {text_of(key)}: not base64") from None
+        raise CallFault(Status.INTERNAL, f"metadata: {text_of(key)}: invalid base64 value") from None
 
 
 def headers_of(metadata: Iterable[tuple[str, str | bytes]]) -> Headers:
-    """Metadata as headers. Raises ValueError for metadata that gRPC cannot carry."""
+    """Encodes metadata as HTTP/2 headers. Raises ValueError if it is not valid gRPC metadata."""
     return _encoded(tuple(metadata))
 
 
-@lru_cache(maxsize=256)  # nearly all answers have the same
+@lru_cache(maxsize=256)  # nearly all responses have the same metadata
 def _encoded(metadata: Metadata) -> Headers:
     return tuple(_header(key, value) for key, value in metadata)
 
 
 def _header(key: str, value: str | bytes) -> tuple[bytes, bytes]:
     if not _KEY.fullmatch(key) or key.startswith("grpc-") or key.encode() in _NOT_METADATA:
-        raise ValueError(f"metadata: {key!r}: expected lower-case letters, digits, '_', '-', '.', and not 'grpc-…'")
+        raise ValueError(f"metadata: {key!r}: expected lowercase letters, digits, '_', '-' or '.', and no 'grpc-' prefix")
     if key.endswith("-bin"):
         return key.encode(), binascii.b2a_base64(value if isinstance(value, bytes) else value.encode(), newline=False)
     text = value if isinstance(value, str) else text_of(value)
     if not text.isascii() or not text.isprintable():
-        raise ValueError(f"metadata: {key}: expected printable ASCII; a key that ends in '-bin' takes any bytes")
+        raise ValueError(f"metadata: {key}: expected printable ASCII; use a key that ends in '-bin' for binary values")
     return key.encode(), text.encode()
 
 
 def seconds_of(timeout: bytes) -> float:
-    """The seconds in a `grpc-timeout` header. Raises CallFault."""
+    """Parses a `grpc-timeout` header into seconds. Raises `CallFault`."""
     unit, digits = _SECONDS.get(timeout[-1:]), timeout[:-1]
     if unit is None or not digits.isdigit() or len(digits) > _TIMEOUT_DIGITS_MAX:
-        raise CallFault(Status.INTERNAL, "grpc-timeout: expected 1 to 8 digits and H, M, S, m, u or n")
+        raise CallFault(Status.INTERNAL, "grpc-timeout: expected 1 to 8 digits followed by H, M, S, m, u or n")
     return int(digits) * unit
 
 
 def timeout_of(seconds: float) -> bytes:
-    """The `grpc-timeout` header for this many seconds, rounded up, so that the client gives up first."""
+    """Encodes seconds as a `grpc-timeout` header. Rounds up, so that the client times out before the server."""
     for unit in (b"n", b"u", b"m", b"S", b"M", b"H"):
         count = math.ceil(max(0.0, seconds) / _SECONDS[unit])
         if count < _TIMEOUT_MAX:
@@ -107,12 +108,12 @@ def timeout_of(seconds: float) -> bytes:
 
 
 _MESSAGE_BYTES_MAX: Final = 4_096
-"""Many clients refuse an answer, and so its status, whose headers have more than 8 KiB."""
+"""Maximum size of `grpc-message`. Many clients reject a response, including its status, if the headers exceed 8 KiB."""
 _CUT_OFF: Final = re.compile(rb"%[0-9A-F]?\Z")
 
 
 def message_header(text: str) -> bytes:
-    """The `grpc-message` header: everything but printable ASCII is encoded with percent signs. A long text is cut."""
+    """Percent-encodes a status message for the `grpc-message` header, and truncates it if it is too long."""
     header = quote(text, safe=_TEXT_AS_IT_IS, errors="replace").encode()
     return header if len(header) <= _MESSAGE_BYTES_MAX else _CUT_OFF.sub(b"", header[:_MESSAGE_BYTES_MAX])
 
@@ -122,12 +123,13 @@ def message_of(header: bytes) -> str:
 
 
 _HEADER_OVERHEAD_BYTES: Final = 32
-"""HTTP/2 counts this much for each header, in addition to its name and value."""
+"""The overhead that HTTP/2 adds to the size of each header's name and value."""
 _REQUESTS_MAX: Final = 512
 _REQUEST_BYTES_MAX: Final = 1024
 
 
 class Request(NamedTuple):
+    """The parsed headers of a gRPC request."""
     path: str
     metadata: Metadata
     timeout_s: float | None
@@ -135,7 +137,7 @@ class Request(NamedTuple):
 
 
 class NotGrpcError(Exception):
-    """The request is not gRPC, but another kind of HTTP, and gets this status."""
+    """An HTTP/2 request is not a gRPC call. `status` is the HTTP status to respond with."""
 
     def __init__(self, status: bytes) -> None:
         super().__init__(status)
@@ -143,11 +145,11 @@ class NotGrpcError(Exception):
 
 
 _read: dict[Headers, Request] = {}
-"""A cache of parsed headers: a client begins nearly all of its calls of a method with the same ones."""
+"""Cache of parsed request headers. A client sends identical headers for nearly all calls of a method."""
 
 
 def read_request(headers: Headers) -> Request:
-    """Parse the headers of a call. Raises CallFault and NotGrpcError."""
+    """Parses the request headers of a call. Raises `CallFault` or `NotGrpcError`."""
     if (found := _read.get(headers)) is not None:
         return found
     fields = dict(headers)
@@ -157,7 +159,7 @@ def read_request(headers: Headers) -> Request:
         raise NotGrpcError(b"415")
     size = sum([len(name) + len(value) for name, value in headers]) + _HEADER_OVERHEAD_BYTES * len(headers)
     if size > bounds.METADATA_BYTES_MAX:
-        text = f"metadata: {size} bytes, more than {bounds.METADATA_BYTES_MAX}"
+        text = f"metadata: size of {size} bytes exceeds the limit of {bounds.METADATA_BYTES_MAX}"
         raise CallFault(Status.RESOURCE_EXHAUSTED, text)
     encoding = text_of(fields.get(b"grpc-encoding", b"identity"))
     if encoding not in ENCODINGS:

@@ -1,11 +1,13 @@
-"""Handles a new connection until its first bytes tell the protocol: gRPC over HTTP/2, or HTTP/1, as etcd's tools and
-Prometheus speak it. Until then nothing is sent, and only these bytes are kept. gRPC's clients begin at once.
+"""Detects from its first bytes whether a new connection uses gRPC over HTTP/2, or HTTP/1 (etcd tools, Prometheus).
 
-A gRPC client sends requests to a server only after it has got the server's SETTINGS. Before that it uses its other
-servers. So a node that starts leaves etcd's clients without an answer until it can serve them (`Door`). Programs of
-Rocinante get an answer at any time: other nodes are needed for the start, and the Python client, which also carries the
-commands of operators, understands why a node is not ready. Their first SETTINGS show what they are (`is_of_rocinante`).
-"""
+Until the protocol is known, nothing is sent and only those bytes are buffered. gRPC clients send their preface
+immediately.
+
+A gRPC client sends requests to a server only after receiving its SETTINGS frame, and uses its other endpoints until
+then. A starting node therefore does not respond to etcd clients until it can serve them (`AcceptPolicy`). Rocinante's
+own clients always get a response: startup depends on the other nodes, and the Python client, which also runs operator
+commands, understands why a node is not ready. They are identified by their first SETTINGS frame
+(`is_native_client`)."""
 
 from __future__ import annotations
 
@@ -24,61 +26,65 @@ if TYPE_CHECKING:
     from rocinante.net.server import Server
 
 _METHOD: Final = re.compile(rb"(?!PRI )[A-Z]{1,20} ")
-"""A request of HTTP/1 begins with a method, and HTTP/2 with `PRI * HTTP/2.0`."""
+"""Matches the method at the start of an HTTP/1 request. HTTP/2 starts with `PRI * HTTP/2.0` instead."""
 _PART_OF_METHOD: Final = re.compile(rb"[A-Z]{0,20}\Z")
 _OLDER: Final = {
     ENABLE_PUSH: 0,
     WINDOW_BYTES: bounds.STREAM_WINDOW_BYTES,
     HEADER_LIST_BYTES: bounds.METADATA_BYTES_MAX,
 }
-"""All settings of nodes of version 0.2.0, and of Python clients until version 0.3.0."""
+"""The exact settings sent by nodes of version 0.2.0, and by Python clients up to version 0.3.0."""
 
 
 class Door(Enum):
-    """The treatment of new gRPC connections from programs other than Rocinante's."""
+    """How the server treats new gRPC connections from third-party clients."""
 
-    OPEN = "serves them"
-    WAITS = "leaves them without an answer until it serves them or refuses them"
-    SHUT = "closes them at once"
+    OPEN = "accept connections"
+    WAITS = "defer connections until the policy changes"
+    SHUT = "close connections immediately"
 
 
 def is_of_rocinante(settings: Mapping[int, int]) -> bool:
-    """Whether the client is a node or a Python client of Rocinante. With gRPC's own library, which sends no settings of
-    its users, they show themselves by the size of their headers."""
+    """Returns whether HTTP/2 settings identify a Rocinante node or Rocinante's Python client.
+
+    grpcio cannot send custom settings, so clients that use it are identified by their maximum header list size."""
     by_library = settings.get(HEADER_LIST_BYTES) == bounds.LIBRARY_HEADERS_BYTES
     return direct_frames.SETTING in settings or by_library or settings == _OLDER
 
 
 class Opening(Receiver):
-    """A connection whose protocol is not known yet. It calls the server's `opened` once; then another protocol takes
-    over."""
+    """Handles a new connection until its protocol is known.
+
+    It then calls the server's `on_protocol_detected` once, and another asyncio protocol takes over the transport."""
 
     def __init__(self, server: Server, refusal: str = "") -> None:
-        """`refusal`: why every request on this connection is refused; "": they are served."""
+        """Creates the detector. If `rejection_reason` is not empty, every request on the connection is rejected with
+        it."""
         super().__init__(server.loop)
         self.refusal = refusal
         self.began_s = server.loop.time()
         self.begun = b""
-        """The first bytes of the connection."""
+        """The bytes received so far."""
         self.is_crowded = self.is_last = False
-        """The connection has a reserved descriptor, or one of the last (`listen.py`)."""
+        """Whether the file descriptor is in the reserved range, and in the part for nodes and HTTP only
+        (`listen.py`)."""
         self.has_direct_frames = self.is_of_rocinante = False
         self.waits = False
-        """It is a gRPC client that waits until the server serves it."""
+        """Whether this is a gRPC client that is waiting for the accept policy to change."""
         self.transport: asyncio.Transport
         self.protocol: asyncio.BaseProtocol = self
-        """The protocol that has the transport now."""
+        """The asyncio protocol that currently owns the transport."""
         self._server = server
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = cast(asyncio.Transport, transport)  # uvloop's are none by their class
+        self.transport = cast(asyncio.Transport, transport)  # uvloop transports do not subclass it
         server = self._server
         if not server.is_full:
             number = transport.get_extra_info("socket").fileno()
             self.is_crowded, self.is_last = DESCRIPTORS.is_crowded(number), DESCRIPTORS.is_last(number)
             server.openings.add(self)
             return
-        server.complain(transport.get_extra_info("peername"), f"there are {bounds.CONNECTIONS_MAX} already")
+        server.complain(transport.get_extra_info("peername"), f"the limit of {bounds.CONNECTIONS_MAX} connections was reached")
         self.transport.abort()
 
     def received(self, data: bytes | memoryview) -> None:
@@ -95,10 +101,12 @@ class Opening(Receiver):
             self.look_at_door()
 
     def look_at_door(self) -> None:
-        """Handles a gRPC client as the server's door says. A client that is closed before it got a frame uses another
-        node, and tries this one again after a pause."""
+        """Accepts, defers or closes a gRPC connection according to the server's accept policy.
+
+        A client that is disconnected before it receives a frame fails over to another node and retries this one after a
+        backoff."""
         door = Door.OPEN if self.is_of_rocinante else self._server.door
-        is_of_operator = self.is_of_rocinante and not self.is_last  # or of another program with Rocinante's client
+        is_of_operator = self.is_of_rocinante and not self.is_last  # or any application that uses Rocinante's client
         if self.is_crowded and not (self.has_direct_frames or is_of_operator):
             DESCRIPTORS.refuse()
             self.transport.abort()

@@ -1,10 +1,9 @@
-"""Looks host names up, and never holds up an event loop or a thread that answers.
+"""Resolves host names without blocking an event loop or a request thread.
 
-getaddrinfo may take half a minute while a DNS server is silent, and nothing can end it. So each lookup has a thread of
-its own, which is left alone when nobody waits any longer. All callers that ask for a name while it is being looked up
-share one lookup. An answer is used again only for a moment: otherwise a node that is down, and dialled several times a
-second, would burden the DNS servers.
-"""
+getaddrinfo can take half a minute if a DNS server is unresponsive, and it cannot be canceled. Each lookup therefore
+runs in its own thread, which is abandoned if all callers stop waiting. Concurrent requests for the same name share one
+lookup. Results are cached briefly, because a node that is down is dialed several times per second, which would put load
+on the DNS servers."""
 
 from __future__ import annotations
 
@@ -17,20 +16,20 @@ from concurrent.futures import Future
 from typing import Final
 
 LOOKUPS_MAX: Final = 128
-"""Lookups at a time, each of another name."""
+"""Maximum number of host names that are resolved concurrently."""
 FRESH_S: Final = 0.4
-"""How long an answer is used again."""
+"""Time for which a lookup result is cached."""
 LATE_S: Final = 5.0
-"""An answer that came too late for everybody who asked serves the next caller, up to this age. Otherwise a name whose
-lookup takes longer than a dial may would never be reached."""
+"""Time for which a result is cached if all its callers timed out before it arrived. Otherwise, a host whose lookup
+takes longer than the dial timeout could never be reached."""
 
 Addresses = tuple[str, ...]
-"""IP addresses as text, in the order in which the system would try them."""
+"""IP addresses as strings, in the system's order of preference."""
 LookUp = Callable[[str], Addresses]
 
 
 def look_up(host: str) -> Addresses:
-    """Asks the system (/etc/hosts, DNS, …). Raises OSError."""
+    """Resolves a host name with the system resolver (/etc/hosts, DNS, …). Raises OSError."""
     found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     return tuple(dict.fromkeys(str(address[0]) for *_, address in found))
 
@@ -38,23 +37,25 @@ def look_up(host: str) -> Addresses:
 class _Lookup:
     def __init__(self) -> None:
         self.answer: Future[Addresses] = Future()
-        self.answer.set_running_or_notify_cancel()  # a caller that gives up does not take it from the others
+        self.answer.set_running_or_notify_cancel()  # so that one caller cannot cancel it for the others
         self.ended_s = 0.0
         self.is_used = False
 
 
 class Resolver:
-    """See the module. Thread-safe. `look_up` may be replaced, by a test or a simulation."""
+    """A thread-safe host name resolver that runs lookups in background threads and caches results briefly.
+
+    Tests and simulations can replace `lookup_function`."""
 
     def __init__(self, look_up: LookUp = look_up, *, fresh_s: float = FRESH_S) -> None:
         self._look_up = look_up
         self._fresh_s = fresh_s
         self._lock = threading.Lock()
         self._lookups: dict[str, _Lookup] = {}
-        """Those under way, and the latest."""
+        """Pending and recently completed lookups, by host name."""
 
     async def resolve(self, host: str) -> Addresses:
-        """The addresses that the name has now. Raises OSError."""
+        """Returns the current IP addresses of a host name. Raises OSError."""
         lookup = self._ask(host)
         try:
             return await asyncio.wrap_future(lookup.answer)
@@ -62,17 +63,18 @@ class Resolver:
             lookup.is_used = lookup.answer.done()
 
     def resolve_now(self, host: str, timeout_s: float) -> Addresses:
-        """As `resolve`, for a thread that may wait. Raises OSError, TimeoutError too."""
+        """Resolves a host name, blocking the calling thread for up to `timeout_s`. Raises OSError, including
+        TimeoutError."""
         lookup = self._ask(host)
         try:
             return lookup.answer.result(timeout_s)
         except TimeoutError:
-            raise TimeoutError(f"no answer within {timeout_s:g} s") from None
+            raise TimeoutError(f"DNS lookup timed out after {timeout_s:g} s") from None
         finally:
             lookup.is_used = lookup.answer.done()
 
     def resolve_all(self, hosts: Iterable[str], timeout_s: float) -> dict[str, Addresses | OSError]:
-        """The addresses of each name, or why there are none. All names are looked up at the same time."""
+        """Resolves host names concurrently, and returns the addresses or the error for each one."""
         until_s, found = time.monotonic() + timeout_s, dict[str, Addresses | OSError]()
         asked = list(dict.fromkeys(hosts))
         for host in asked[:LOOKUPS_MAX]:
@@ -85,7 +87,7 @@ class Resolver:
         return found
 
     def is_asking(self, host: str) -> bool:
-        """Whether a lookup of the name is under way."""
+        """Returns whether a lookup of the host name is in progress."""
         lookup = self._lookups.get(host)
         return lookup is not None and not lookup.answer.done()
 
@@ -101,14 +103,14 @@ class Resolver:
         try:
             thread.start()
         except RuntimeError:
-            made.answer.set_exception(OSError("the system gives no more threads"))
+            made.answer.set_exception(OSError("cannot start a thread for the DNS lookup"))
         return made
 
     def _forget_old(self) -> None:
-        """Makes room for another lookup. Raises OSError if all of them are under way."""
+        """Evicts completed lookups to free capacity. Raises OSError if all lookups are still in progress."""
         self._lookups = {host: lookup for host, lookup in self._lookups.items() if not lookup.answer.done()}
         if len(self._lookups) >= LOOKUPS_MAX:
-            raise OSError(f"{LOOKUPS_MAX} other names are being looked up")
+            raise OSError(f"too many concurrent DNS lookups (the limit is {LOOKUPS_MAX})")
 
     def _is_fresh(self, lookup: _Lookup) -> bool:
         return time.monotonic() - lookup.ended_s < (self._fresh_s if lookup.is_used else LATE_S)
@@ -116,7 +118,7 @@ class Resolver:
     def _run(self, host: str, lookup: _Lookup) -> None:
         try:
             found = self._look_up(host)
-        except (OSError, ValueError, MemoryError) as error:  # Python cannot encode every text as a host name
+        except (OSError, ValueError, MemoryError) as error:  # some strings cannot be encoded as a host name
             lookup.ended_s = time.monotonic()
             lookup.answer.set_exception(error if isinstance(error, OSError) else OSError(str(error)))
         else:
@@ -125,9 +127,9 @@ class Resolver:
 
 
 RESOLVER: Final = Resolver()
-"""The resolver of this process."""
+"""The process-wide resolver."""
 
 
 def why_unknown(error: OSError) -> str:
-    """Why a lookup gave nothing, for people."""
-    return (error.strerror or str(error) or "no answer").rstrip(".")
+    """Returns a human-readable reason why a DNS lookup failed."""
+    return (error.strerror or str(error) or "no response").rstrip(".")

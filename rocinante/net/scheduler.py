@@ -1,13 +1,13 @@
-"""The order in which the work of an event loop and its threads is done.
+"""Controls the order in which an event loop and its threads run their work.
 
-`Turn` finishes everything that arrived together in one turn of the event loop. A call passes its connection, the
-driver, the peers' streams, and its connection again. With a turn of the loop for each of them it would wait for as many
-looks at all sockets, which cost more than the work in between.
+`LoopScheduler` completes all work that arrived together within one event loop iteration. A call passes through its
+connection, the driver, the peer streams, and its connection again. With one iteration per step, each step would wait
+for a poll of all sockets, which costs more than the work itself.
 
-`give_way` lets a thread run that was just woken by urgent news. The kernel mostly puts a woken thread on the processor
-of the one that woke it, and leaves it waiting there although another processor is idle. So a thread that has sent news,
-and has other work to do, gives way first. Where a program that computes waits for the same processor, that may cost
-some milliseconds. After that no thread gives way for a second."""
+`yield_cpu` lets a thread run that was just woken for urgent work. The kernel usually queues a woken thread on the
+waker's CPU, even if another CPU is idle. A thread that has sent a notification and has more work to do therefore yields
+first. If a CPU-bound process is waiting for the same CPU, yielding can cost several milliseconds. When that happens, no
+thread yields for one second."""
 
 from __future__ import annotations
 
@@ -20,11 +20,13 @@ from typing import Final
 from weakref import WeakKeyDictionary, ref
 
 ACTS_MAX: Final = 1_000
-"""Functions that run in one turn. Then the event loop looks at the sockets, and the rest follows."""
+"""Maximum number of callbacks per loop iteration. The rest run after the event loop has polled its sockets."""
 
 
 class Turn:
-    """The functions that one event loop is to call (`turn_of`). Used on the loop's thread only."""
+    """Runs callbacks in priority order within one event loop iteration.
+
+    Get the instance for a loop with `get_scheduler`. Use it only on the loop's thread."""
 
     __slots__ = ("_acts", "_ends", "_is_due", "_loop", "_rest")
 
@@ -36,27 +38,30 @@ class Turn:
         self._is_due = False
 
     def soon(self, act: Callable[[], object]) -> None:
-        """Call `act` next. If the caller runs in this turn itself, that is still in this turn."""
+        """Schedules a callback with the highest priority. If the caller is itself a callback, both run in the same
+        iteration."""
         self._acts.append(act)
         if not self._is_due:
             self._schedule()
 
     def last(self, act: Callable[[], object]) -> None:
-        """Call `act` when nothing else is left to do. This is for work that collects, such as a write to a socket."""
+        """Schedules a callback to run after all regular callbacks. Use this for batched work, such as a socket
+        write."""
         self._ends.append(act)
         if not self._is_due:
             self._schedule()
 
     def after(self, act: Callable[[], object]) -> None:
-        """Call `act` after everything that was collected has been sent. This is for work that no other process waits
+        """Schedules a callback to run after all batched writes. Use this for work that no other process is waiting
         for."""
         self._rest.append(act)
         if not self._is_due:
             self._schedule()
 
     def now(self, act: Callable[[], object]) -> None:
-        """Call `act` and everything that follows from it, without another look at the sockets. This is for functions
-        that the loop itself calls."""
+        """Runs a callback and all work that it schedules without polling the sockets again.
+
+        Use this only in functions that the event loop calls directly."""
         self._acts.append(act)
         if not self._is_due:
             self._is_due = True
@@ -82,7 +87,7 @@ class Turn:
                     break
         finally:
             self._is_due = False
-            if acts or ends or rest:  # there were too many, or one has failed, which does not concern the others
+            if acts or ends or rest:  # the limit was reached, or a callback raised; the others must still run
                 self._schedule()
 
 
@@ -90,7 +95,7 @@ _turns: WeakKeyDictionary[asyncio.AbstractEventLoop, Turn] = WeakKeyDictionary()
 
 
 def turn_of(loop: asyncio.AbstractEventLoop) -> Turn:
-    """The turn of an event loop, which all users of the loop share."""
+    """Returns the scheduler of an event loop, which all users of that loop share."""
     found = _turns.get(loop)
     if found is None:
         found = _turns[loop] = Turn(loop)
@@ -102,7 +107,7 @@ _PAUSE_S: Final = 1.0
 
 
 class _GivingWay:
-    """Any thread may call it."""
+    """Yields the CPU to other threads, unless a recent yield was slow. Thread-safe."""
 
     def __init__(self) -> None:
         self._not_before_s = 0.0

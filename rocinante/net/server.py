@@ -1,8 +1,7 @@
-"""A gRPC server on an event loop: sockets, keepalive, limits and the shutdown.
+"""An asyncio gRPC server: listening sockets, keepalive, limits and graceful shutdown.
 
-The application is a function that gets each call when it begins. It answers the call at once (a refusal), or sets what
-is to happen with its messages (`IncomingCall`).
-"""
+The application is a function that receives each new `IncomingCall`. It either rejects the call immediately or installs
+handlers for its messages."""
 
 from __future__ import annotations
 
@@ -32,11 +31,11 @@ logger = logging.getLogger(__name__)
 
 Application = Callable[[IncomingCall], None]
 Http = Callable[[socket.socket, tuple[Any, ...], Sequence[str] | None], None]
-"""Gets a connection that speaks HTTP/1, the client's address, and the names in the client's certificate; None: the
-connection came in plain text."""
+"""A callback that receives an HTTP/1 socket, the client's address, and the names in the client's certificate (None for
+a plaintext connection)."""
 
 PLAIN_REFUSED: Final = (
-    f"this port speaks TLS, and the call came in plain text: name the authority ({protocol_texts.CACERT_OPTION})"
+    f"this port speaks TLS, but the call used plaintext: specify the CA certificate ({protocol_texts.CACERT_OPTION})"
 )
 _HTTP_REFUSED: Final = (
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\nContent-Length: 35\r\n\r\n"
@@ -48,10 +47,11 @@ _LOOK_EVERY_S: Final = 1.0
 
 
 class ServerCarrier(Carrier[ServerConnection]):
-    """One connection."""
+    """The asyncio protocol for the server side of one gRPC connection."""
 
     def __init__(self, server: Server, opening: Opening, *, has_http1: bool) -> None:
-        """`has_http1`: the port also serves requests that are not gRPC, if they come by HTTP/1."""
+        """Takes over a connection from `detector`. Set `has_http1` if the port also serves non-gRPC requests over
+        HTTP/1."""
         now_s = server.loop.time()
         is_prompt = opening.is_of_rocinante or opening.refusal
         keepalive = None if is_prompt else Keepalive(timeout_s=bounds.THIRD_PARTY_KEEPALIVE_TIMEOUT_S)
@@ -64,17 +64,17 @@ class ServerCarrier(Carrier[ServerConnection]):
         self._server = server
         self._refusal = opening.refusal
         self.names: tuple[str, ...] = ()
-        """The names in the certificate that the client has shown."""
+        """The names in the client's TLS certificate."""
         self.calls: dict[int, IncomingCall] = {}
         self.cutter = Cutter(TYPE, LONG_BYTES_MAX) if opening.has_direct_frames else None
         self.is_of_rocinante = opening.is_of_rocinante
         self.left = asyncio.Event()
-        """Set when no more calls will begin on this connection."""
+        """Set when no new calls can start on this connection."""
         self.gone = asyncio.Event()
         """Set when the connection has closed."""
         self._why_away = ""
 
-    # --- called by the event loop
+    # --- event loop callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._server.connections.add(self)
@@ -85,32 +85,32 @@ class ServerCarrier(Carrier[ServerConnection]):
         if self.cutter is None:
             self._receive(data)
             return
-        self.connection.moved(self.loop.time())  # also for a part of a direct frame
+        self.connection.moved(self.loop.time())  # a partial direct frame also counts as activity
         try:
             for is_direct, part in self.cutter.cut(data):
                 if self._closed_at_s is not None:
                     return
                 if is_direct:
-                    self._take_frame(*message_of(part))  # type: ignore[arg-type]  # a frame is bytes
+                    self._take_frame(*message_of(part))  # type: ignore[arg-type]  # frames are always bytes
                 else:
                     self._receive(part)
         except Broken as error:
             self._give_up(str(error))
 
     def _take_frame(self, stream: int, message: bytes) -> None:
-        """Take a message that came as a direct frame. Raises Broken."""
+        """Delivers a message that arrived as a direct frame. Raises `FatalConnectionError`."""
         call = self.calls.get(stream)
         if call is None:
-            return  # it has just ended
+            return  # the call has just ended
         if call.requests is None or not call.requests.has_direct_frames:
-            raise Broken(f"a direct frame for {call.path}, which takes none")
+            raise Broken(f"received a direct frame for {call.path}, which does not allow them")
         call.requests.pass_on(message)
 
     def _receive(self, data: bytes | memoryview) -> None:
         super().received(data)
         if self.is_full and self.connection.unsent_bytes > bounds.UNREAD_BYTES_MAX and self.transport:
-            # The client goes on asking, but does not read its answers. While only its flow-control windows are full,
-            # the server reads on, because the frames that open them come here.
+            # The client keeps sending requests but does not read the responses. If only its flow-control windows are
+            # full, the server must keep reading in order to receive WINDOW_UPDATE frames.
             self.transport.pause_reading()
 
     def resume_writing(self) -> None:
@@ -131,13 +131,13 @@ class ServerCarrier(Carrier[ServerConnection]):
         for event in events:
             kind = type(event)
             if kind is CallBegan:
-                self._begin(event)  # type: ignore[arg-type]  # `kind` says it
+                self._begin(event)  # type: ignore[arg-type]  # narrowed by `kind`
                 continue
             if kind is Leaving:
                 self.left.set()
                 self._end_streams()
                 continue
-            call = calls.get(event.stream)  # type: ignore[union-attr]  # a server hears of calls only
+            call = calls.get(event.stream)  # type: ignore[union-attr]  # all other events belong to a call
             if call is None:
                 continue
             if kind is MessageCame:
@@ -154,9 +154,9 @@ class ServerCarrier(Carrier[ServerConnection]):
         call = self.calls[event.stream] = IncomingCall(self, event, self.loop.time())
         server.calls += 1
         if server.calls > server.calls_max:
-            call.finish(Status.RESOURCE_EXHAUSTED, f"more than {server.calls_max} calls at once")
+            call.finish(Status.RESOURCE_EXHAUSTED, f"too many concurrent calls (the limit is {server.calls_max})")
         elif (self.is_full or self.connection.left_bytes) and self.connection.unsent_bytes > bounds.UNSENT_BYTES_MAX:
-            call.finish(Status.RESOURCE_EXHAUSTED, "too many answers on this connection have not been read")
+            call.finish(Status.RESOURCE_EXHAUSTED, "too many unread responses on this connection")
         elif self._refusal:
             call.finish(Status.UNAUTHENTICATED, self._refusal)
         else:
@@ -167,10 +167,10 @@ class ServerCarrier(Carrier[ServerConnection]):
             call.requests.put(event)
             return
         if event.held:
-            # The call may take long, and its request must not take room from the connection's other calls.
+            # The call may run for a long time, and its request must not use up the flow-control window of other calls.
             self.release(event)
         if call.only is not None:
-            call.finish(Status.UNIMPLEMENTED, "more than one request, expected one")
+            call.finish(Status.UNIMPLEMENTED, "expected one request message, received several")
         elif not event.last:
             call.only = event.message
         elif call.on_message is not None:
@@ -180,17 +180,17 @@ class ServerCarrier(Carrier[ServerConnection]):
         if call.requests is not None:
             call.requests.end()
         elif call.only is None:
-            call.finish(Status.UNIMPLEMENTED, "no request, expected one")
+            call.finish(Status.UNIMPLEMENTED, "expected one request message, received none")
         elif call.on_message is not None:
             call.on_message(call, call.only)
 
     def finished(self, call: IncomingCall) -> None:
-        """Forget a call that has got its status."""
+        """Removes a call after its status has been sent."""
         if self.calls.pop(call.stream, None) is not None:
             self._server.calls -= 1
         self.flush_soon()
 
-    # --- the end
+    # --- shutdown
 
     def complain(self, problem: str) -> None:
         if self.transport is not None:
@@ -198,9 +198,8 @@ class ServerCarrier(Carrier[ServerConnection]):
 
     def look(self, now_s: float) -> None:
         for call in [call for call in self.calls.values() if call.deadline_s is not None and call.deadline_s < now_s]:
-            # Normally the client gives up by its own clock, and says so. This is for clients that are gone and cannot
-            # say it.
-            self._end(call, Status.DEADLINE_EXCEEDED, "the time is up")
+            # A client normally cancels the call at its deadline. This handles clients that have disappeared.
+            self._end(call, Status.DEADLINE_EXCEEDED, "deadline exceeded")
         super().look(now_s)
 
     def _end(self, call: IncomingCall, status: Status, text: str) -> None:
@@ -208,13 +207,14 @@ class ServerCarrier(Carrier[ServerConnection]):
         call.gone()
 
     def leave(self) -> None:
-        """Take no more calls; close when those that are open have ended."""
+        """Stops accepting calls, and closes the connection once the open calls have ended."""
         self.connection.leave()
         self.flush_soon()
 
     def send_away(self, why: str) -> None:
-        """As `leave`, but end the streams too, with `why`, when the client begins no more: it begins them again at
-        another server."""
+        """Drains the connection like `drain`, and also ends its streaming calls with `reason`.
+
+        The streams end after the client has stopped starting calls here, so that it reopens them on another server."""
         self._why_away = why
         self.leave()
 
@@ -224,21 +224,23 @@ class ServerCarrier(Carrier[ServerConnection]):
                 self._end(call, Status.UNAVAILABLE, self._why_away)
 
     def refuse_more(self) -> None:
-        """Ignore further calls, even if the client has not yet processed the GOAWAY."""
+        """Ignores new calls, even if the client has not yet processed the GOAWAY."""
         self.connection.refuse_more()
         self.flush()
 
     def end(self) -> None:
-        """End the open calls, and close the connection."""
+        """Ends all open calls with UNAVAILABLE and closes the connection."""
         for call in list(self.calls.values()):
-            self._end(call, Status.UNAVAILABLE, "the server ends")
+            self._end(call, Status.UNAVAILABLE, "the server is shutting down")
         self.is_full = False
         self.flush()
         self.shut()
 
 
 class Server:
-    """Used on its event loop only. `listen`, `start`, `stop`."""
+    """An asyncio gRPC server that can share its ports with an HTTP/1 handler.
+
+    Call `listen`, `start` and `stop`, in that order. Use it only on its event loop."""
 
     def __init__(
         self,
@@ -249,18 +251,19 @@ class Server:
         http: Http | None = None,
         quick: QuickMethods | None = None,
     ) -> None:
-        """`http` takes the connections that speak HTTP/1. `quick` answers the calls of some methods; the application
-        gets those that it cannot answer."""
+        """Creates a server that passes calls to `application` and HTTP/1 connections to `http`.
+
+        `fast_methods` handles some methods on a fast path. Calls that it cannot handle go to the application."""
         self.application = application
         self.quick = quick
         self._http = http
         self.door = Door.OPEN
         self.openings: set[Opening] = set()
         self._joined: set[asyncio.Task[None]] = set()
-        """A task for each connection that speaks HTTP/1 and is served by REST."""
+        """One task for each HTTP/1 connection that is relayed to the REST server."""
         self.calls_max = calls_max
         self.calls = 0
-        """Open calls of all connections."""
+        """Number of open calls across all connections."""
         self.loop = asyncio.get_running_loop()
         self.connections: set[ServerCarrier] = set()
         self._sockets: list[socket.socket] = []
@@ -275,19 +278,21 @@ class Server:
         return len(self.openings) + len(self.connections) + len(self._joined) >= bounds.CONNECTIONS_MAX
 
     def complain(self, peer: tuple[str, int] | None, problem: str) -> None:
-        """Log why a client's connection ends, but not too often: everybody who reaches the port can cause such ends
-        without limit."""
+        """Logs why a client's connection is being closed.
+
+        The messages are rate-limited, because anyone who can reach the port can trigger them."""
         now_s = self.loop.time()
         if now_s - self._complained_at_s < bounds.COMPLAIN_EVERY_S:
             self._unsaid += 1
             return
-        more = f" ({self._unsaid} more ended badly since the last such line)" if self._unsaid else ""
-        logger.info("the connection from %s ends: %s%s", peer[0] if peer else "a client", problem, more)
+        more = f" ({self._unsaid} similar messages suppressed)" if self._unsaid else ""
+        logger.info("closing the connection from %s: %s%s", peer[0] if peer else "a client", problem, more)
         self._complained_at_s, self._unsaid = now_s, 0
 
     def listen(self, host: str, port: int) -> int:
-        """Bind, and return the port, also if `port` was 0. May be called for several addresses. Raises OSError with one
-        clear line."""
+        """Binds a listening socket and returns its port, which the kernel selects if `port` is 0.
+
+        May be called for several addresses. Raises OSError with a one-line message that names the endpoint."""
         made = bound_socket(host, port)
         self._sockets.append(made)
         bound: int = made.getsockname()[1]
@@ -299,7 +304,7 @@ class Server:
         self._look_again()
 
     async def listen_also(self, host: str, port: int) -> None:
-        """Serve one more address, after `start`. Raises OSError."""
+        """Starts listening on an additional address after `start`. Raises OSError."""
         self._open(bound_socket(host, port))
 
     def _open(self, made: socket.socket) -> None:
@@ -315,15 +320,15 @@ class Server:
         except ssl.SSLError as error:
             self.complain(peer, problem_of(error))
             raise
-        except asyncio.CancelledError:  # the server stops; uvloop closes the transport without calling its protocol
+        except asyncio.CancelledError:  # on shutdown, uvloop closes the transport without notifying its protocol
             opening.protocol.connection_lost(None)
             raise
 
     def opened(self, opening: Opening, *, is_http1: bool) -> None:
-        """Pass a connection on, now that its protocol is known."""
+        """Hands a connection to the gRPC or HTTP/1 handler after its protocol has been detected."""
         transport = opening.transport
         if not is_http1 or self._http is None:
-            # A client with TLS could choose the protocol (ALPN), and may choose again.
+            # A TLS client negotiates the protocol with ALPN, so it can retry with HTTP/1.
             has_http1 = self._http is not None and transport.get_extra_info("sslcontext") is not None
             carrier = opening.protocol = ServerCarrier(self, opening, has_http1=has_http1)
             transport.set_protocol(carrier)
@@ -341,14 +346,14 @@ class Server:
             task.add_done_callback(self._joined.discard)
 
     async def _hand_on(self, http: Http, end: End, begun: bytes) -> None:
-        """Pass a connection to `http`, and wait until it has closed."""
+        """Relays an HTTP/1 connection to `http`, and waits until it closes."""
         told = end.transport.get_extra_info
         peer, names = told("peername"), names_in(told("peercert")) if told("sslcontext") else None
         try:
             await join(end, lambda plain: http(plain, peer, names), begun)
             await end.gone.wait()
         except OSError as error:
-            self.complain(peer, f"it cannot be handed on: {error.strerror}")
+            self.complain(peer, f"cannot pass it to the HTTP server: {error.strerror}")
         finally:
             end.transport.close()
 
@@ -362,14 +367,17 @@ class Server:
         self._look = self.loop.call_at(next_look(now_s, _LOOK_EVERY_S), self._look_again)
 
     def set_door(self, door: Door) -> None:
-        """Decide about new gRPC connections of other programs than Rocinante's, and about those that wait."""
+        """Sets the accept policy for third-party gRPC clients, and applies it to deferred connections."""
         self.door = door
         for opening in [opening for opening in self.openings if opening.waits]:
             opening.look_at_door()
 
     async def send_away(self, why: str, *, notice_s: float, finish_s: float) -> None:
-        """Send the gRPC clients that are not Rocinante's own to other servers, and take no new ones. Returns when all
-        of their calls are answered. They have `notice_s` seconds to notice it, and calls `finish_s` more to end."""
+        """Moves third-party gRPC clients to other servers and rejects new ones. Returns when their calls have
+        completed.
+
+        Clients get `notice_s` seconds to acknowledge the GOAWAY, and their calls get another `finish_s` seconds to
+        complete."""
         self.set_door(Door.SHUT)
         leaving = [connection for connection in self.connections if not connection.is_of_rocinante]
         for connection in leaving:
@@ -380,7 +388,8 @@ class Server:
         await _all_set(finish_s, [connection.gone for connection in leaving])
 
     async def stop(self, grace_s: float) -> None:
-        """Take no more calls, give open calls up to `grace_s` seconds, end them, and close."""
+        """Stops accepting calls, waits up to `grace_s` seconds for open calls, ends the rest, and closes all
+        connections."""
         for port in self._listening:
             port.close()
         for opening in list(self.openings):
@@ -403,7 +412,7 @@ class Server:
 
 
 async def _all_set(timeout_s: float, events: Iterable[asyncio.Event]) -> bool:
-    """Wait until all events are set. Returns whether they are within this time."""
+    """Waits until all events are set. Returns False if the timeout expires first."""
     try:
         async with asyncio.timeout(timeout_s):
             for event in events:

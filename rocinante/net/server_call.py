@@ -1,4 +1,4 @@
-"""One call as the server's application sees it."""
+"""The interface of a gRPC call for server-side handlers."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Sent = Iterable[tuple[str, str | bytes]]
 
 
 class Requests(Inbox):
-    """The messages of a call, one after the other; the client gets room for more as they are taken."""
+    """An async iterator over a call's request messages. Consuming a message grants the client flow-control credit."""
 
     __slots__ = ("_call", "has_direct_frames")
 
@@ -31,7 +31,8 @@ class Requests(Inbox):
         self.has_direct_frames = False
 
     def allow_direct_frames(self) -> None:
-        """Tell the client that it may send direct frames (`direct_frames.py`), if it knows them. Only from within `each`."""
+        """Allows the client to send direct frames (`direct_frames.py`), if it supports them. Call this only within
+        `for_each`."""
         if self._call.protocol.cutter is not None:
             self.has_direct_frames = True
             self._call.begin((direct_frames.ALLOWED, direct_frames.LONG))
@@ -47,11 +48,12 @@ class Requests(Inbox):
 
 
 class IncomingCall:
-    """Once the client has left, `write` raises CancelledError, and the other methods do nothing.
+    """The server side of one gRPC call.
 
-    The application sets `on_message`, for calls with one request, or `requests`; and `on_gone`, which is called when
-    nobody waits for the status any more.
-    """
+    The application sets either `on_message` (for a single request) or `requests` (for a request stream). It may also
+    set `on_gone`, which is called when the client no longer waits for the status.
+
+    After the client has canceled or disconnected, `write` raises CancelledError and the other methods do nothing."""
 
     takes_parts = True
     __slots__ = ("deadline_s", "metadata", "on_gone", "on_message", "only", "path", "protocol", "requests", "stream")
@@ -62,16 +64,16 @@ class IncomingCall:
         self.path = began.path
         self.metadata: Metadata = began.metadata
         self.deadline_s = None if began.timeout_s is None else now_s + began.timeout_s
-        """The end of the client's time limit, by the event loop's clock."""
+        """The client's deadline, in event loop time."""
         self.on_message: Callable[[IncomingCall, bytes], None] | None = None
         self.only: bytes | None = None
-        """The one request, until the client has said that it has no more."""
+        """The single request message, held until the client half-closes the stream."""
         self.requests: Requests | None = None
         self.on_gone: Callable[[], object] | None = None
 
     @property
     def names(self) -> Sequence[str]:
-        """The names in the client's certificate."""
+        """The names in the client's TLS certificate."""
         return self.protocol.names
 
     @property
@@ -83,17 +85,17 @@ class IncomingCall:
 
     @property
     def has_begun(self) -> bool:
-        """Whether the initial metadata, or messages, were sent before the status."""
+        """Whether the initial metadata or a message has been sent, but not yet the status."""
         return self.protocol.connection.has_begun(self.stream)
 
     def gone(self) -> None:
-        """Tell the application, once, that the client has left."""
+        """Notifies the application, at most once, that the call was canceled."""
         tell, self.on_gone = self.on_gone, None
         if tell is not None:
             tell()
 
     def begin(self, metadata: Sent = ()) -> None:
-        """Send the initial metadata, if they have not gone yet."""
+        """Sends the initial metadata, unless it has already been sent."""
         try:
             self.protocol.connection.begin(self.stream, metadata)
         except StreamGone:
@@ -101,18 +103,19 @@ class IncomingCall:
         self.protocol.flush_soon()
 
     async def write(self, message: bytes) -> None:
-        """Send one of many messages; waits while the client has no room."""
+        """Sends one message of a streaming response, and waits for flow control."""
         await self._write(self.protocol.connection.send, message)
 
     def announce(self, size: int) -> None:
-        """Begin the only message, of `size` bytes, which `write_part` sends. `finish` then ends the call."""
+        """Starts a single response message of `size` bytes. Send its content with `write_part`, and then call
+        `finish`."""
         try:
             self.protocol.connection.announce(self.stream, size)
         except StreamGone:
             raise asyncio.CancelledError from None
 
     async def write_part(self, part: bytes) -> None:
-        """Send the next bytes of the message; waits while the client has no room."""
+        """Sends the next chunk of the response message, and waits for flow control."""
         await self._write(self.protocol.connection.send_part, part)
 
     async def _write(self, send: Callable[[int, bytes], None], data: bytes) -> None:
@@ -126,8 +129,9 @@ class IncomingCall:
             await protocol.room(self.stream)
 
     def write_now(self, message: bytes) -> bool:
-        """Send one of many messages before anything else happens on this event loop. Returns False, and sends nothing,
-        if the client has no room now, or has left."""
+        """Sends and flushes one message of a streaming response before the event loop runs anything else.
+
+        Returns False, without sending, if the stream is not writable or the call has ended."""
         protocol = self.protocol
         if not protocol.has_room(self.stream):
             return False
@@ -139,7 +143,7 @@ class IncomingCall:
         return True
 
     def answer(self, message: bytes, metadata: Sent = ()) -> None:
-        """Send the only message and the status OK."""
+        """Sends a single response message and the status OK."""
         protocol = self.protocol
         try:
             protocol.connection.answer(self.stream, message, metadata)
@@ -148,7 +152,7 @@ class IncomingCall:
         protocol.finished(self)
 
     def finish(self, status: Status, text: str = "", metadata: Sent = ()) -> None:
-        """Send the status. Nothing can be sent after it."""
+        """Ends the call with the given status. Nothing can be sent afterward."""
         protocol = self.protocol
         try:
             protocol.connection.finish(self.stream, status, text, metadata)

@@ -1,4 +1,4 @@
-"""The server's end of a gRPC connection, without I/O."""
+"""The server side of a gRPC connection. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -21,12 +21,13 @@ OK: Final = ((b"grpc-status", b"0"),)
 
 
 class ServerConnection(Connection):
-    """Its events are `CallBegan`, `MessageCame`, `MessagesEnded`, `CallGone` and `Leaving`. It answers requests that
-    are not calls itself.
+    """The sans-I/O server side of a gRPC connection.
 
-    For each call: `begin` (optional), `send` any number of times, `finish`; or `answer`, which is all of these. They
-    raise StreamGone once the client has left.
-    """
+    Emits `CallStarted`, `MessageReceived`, `ClientHalfClosed`, `CallCanceled` and `ConnectionDraining` events. It
+    responds to non-gRPC requests itself.
+
+    For each call, use `send_initial_metadata` (optional), `send` any number of times, and `finish`; or use `respond`,
+    which combines them. These methods raise `StreamClosed` after the client has canceled the call."""
 
     def __init__(
         self,
@@ -37,7 +38,7 @@ class ServerConnection(Connection):
         message_bytes_max: int = limits.GRPC_MESSAGE_BYTES_MAX,
         has_http1: bool = False,
     ) -> None:
-        """`has_http1`: the port also serves requests that are not gRPC, if they come by HTTP/1."""
+        """Creates the connection. Set `has_http1` if the port also serves non-gRPC requests over HTTP/1."""
         super().__init__(
             is_client=False,
             now_s=now_s,
@@ -47,24 +48,24 @@ class ServerConnection(Connection):
         )
         self._has_http1 = has_http1
         self._early: set[int] = set()
-        """Calls that were answered before the client had sent everything."""
+        """Streams whose status was sent before the client half-closed them."""
         self._is_leaving = self._has_refused = False
 
     def begin(self, stream: int, metadata: Iterable[tuple[str, str | bytes]] = ()) -> None:
-        """Send the initial metadata."""
+        """Sends the initial metadata of a call."""
         self._http2.answer(stream, BEGIN + headers_of(metadata))
         self._stream(stream).said_headers = True
         self._pulse.sent()
 
     def has_begun(self, stream: int) -> bool:
-        """Whether the initial metadata were sent, and the status was not."""
+        """Returns whether a call's initial metadata has been sent, but not yet its status."""
         return (state := self._streams.get(stream)) is not None and state.said_headers and not state.said_all
 
     def send(self, stream: int, message: bytes) -> None:
         self._put(stream, *framed(message))
 
     def announce(self, stream: int, size: int) -> None:
-        """Begin a message of `size` bytes, which `send_part` sends."""
+        """Starts a message of `size` bytes, whose content follows with `send_chunk`."""
         self._put(stream, prefix_of(size))
 
     def send_part(self, stream: int, part: bytes) -> None:
@@ -77,7 +78,7 @@ class ServerConnection(Connection):
         self._pulse.sent()
 
     def answer(self, stream: int, message: bytes, metadata: Iterable[tuple[str, str | bytes]] = ()) -> None:
-        """Send the only message and the status OK."""
+        """Sends a single response message and the status OK."""
         state = self._stream(stream)
         begin = () if state.said_headers else BEGIN
         self._http2.whole_answer(stream, begin, framed(message), OK + headers_of(metadata) if metadata else OK)
@@ -86,7 +87,7 @@ class ServerConnection(Connection):
     def finish(
         self, stream: int, status: Status, text: str = "", metadata: Iterable[tuple[str, str | bytes]] = ()
     ) -> None:
-        """Send the status. Nothing can be sent after it."""
+        """Ends a call with the given status. Nothing can be sent afterward."""
         state = self._stream(stream)
         headers: Headers = ((b"grpc-status", b"%d" % status),)
         if text:
@@ -107,10 +108,10 @@ class ServerConnection(Connection):
 
     def take(self) -> bytes:
         data = super().take()
-        # A full answer of the library may end between the last message of a call and its status.
+        # A full-size chunk from the library may end between a call's last message and its status.
         is_all = len(data) < bounds.SOCKET_BYTES
         if self._early and is_all and (sent := [each for each in self._early if not self._http2.unsent(each)]):
-            # The status has been sent, so the rest of the client's messages is not needed.
+            # The status has been sent, so the client's remaining messages are not needed.
             self._early.difference_update(sent)
             for number in sent:
                 self._http2.reset(number, Reset.NO_ERROR)
@@ -118,13 +119,15 @@ class ServerConnection(Connection):
         return data
 
     def leave(self) -> None:
-        """Ask the client to begin no more calls. Calls that are on their way are still taken. Later ones are not looked
-        at, so the client may send them to another server."""
+        """Starts a graceful shutdown by asking the client to start no new calls.
+
+        Calls in flight are still accepted. Later calls are not processed, so the client can retry them on another
+        server."""
         self._is_leaving = True
         self._http2.announce_end()
         self._http2.ping()
 
-    # --- called by HTTP/2
+    # --- HTTP/2 callbacks
 
     def on_headers(self, number: int, headers: Headers, ended: bool) -> None:
         stream = self._streams[number] = Stream()
@@ -143,8 +146,7 @@ class ServerConnection(Connection):
             self._events.append(MessagesEnded(number))
 
     def _refuse_http(self, number: int, status: bytes) -> None:
-        """Answer a request that is not gRPC: from a browser, or from a load balancer that checks whether the server is
-        there."""
+        """Rejects a non-gRPC request, such as one from a browser or a load balancer's health check."""
         if self._has_http1:
             self._http2.reset(number, Reset.HTTP_1_1_REQUIRED)
             return
@@ -169,7 +171,7 @@ class ServerConnection(Connection):
         if stream.told:
             self._events.append(CallGone(number))
 
-    def on_trailers(self, number: int, headers: Headers) -> None:  # noqa: ARG002  (gRPC's clients have none)
+    def on_trailers(self, number: int, headers: Headers) -> None:  # noqa: ARG002  # noqa: ARG002 (gRPC clients send no trailers)
         stream = self._streams.get(number)
         if stream is not None and not stream.heard_all:
             stream.heard_all = True
@@ -177,43 +179,44 @@ class ServerConnection(Connection):
 
     def on_ping(self) -> None:
         if self._pulse.is_pinged_too_often(self._now_s):
-            self._break(Reset.ENHANCE_YOUR_CALM, "too_many_pings")  # gRPC's clients know this text, and ping less
+            self._break(Reset.ENHANCE_YOUR_CALM, "too_many_pings")  # gRPC clients react to this text by pinging less often
 
     def on_pong(self) -> None:
         if self._is_leaving:
             self.refuse_more()
 
     def refuse_more(self) -> None:
-        """Ignore further calls, so that the client may send them to another server."""
+        """Ignores new calls, so that the client can retry them on another server."""
         if not self._has_refused:
             self._has_refused = True
             self._http2.refuse_more()
             self._events.append(Leaving(""))
 
     def on_goaway(self, code: int, text: str) -> None:
-        """Does nothing: a client that leaves closes the connection itself."""
+        """Ignores a client's GOAWAY, because the client closes the connection itself."""
 
 
 Answer = Callable[[bytes], bytes | None]
 QuickMethods = Mapping[str, Answer]
-"""Path → function that returns the answer to a request. None: the call goes the usual way, so that it gets an error."""
+"""Maps a method path to a function that returns the response to a request. If the function returns None, the call takes
+the regular path, which produces the error."""
 
 _KNOWN_MAX: Final = 64
 
 
 class QuickConnection(ServerConnection):
-    """Answers calls of some methods at the moment in which their request arrives. They cost a fraction of other calls:
-    there are no events, and no object for the call or its stream.
+    """A server connection that responds to selected unary methods as soon as the request arrives.
 
-    `methods` answer calls with one request. Requests that arrive in several pieces go the usual way."""
+    These calls cost a fraction of regular ones, because no events and no call or stream objects are created. Requests
+    that arrive in several chunks take the regular path."""
 
     def __init__(self, now_s: float, methods: QuickMethods, **options: Any) -> None:
         super().__init__(now_s, **options)
         self._methods = methods
         self._known: dict[Headers, Answer] = {}
-        """The headers of earlier calls of the methods: a client begins all of them with the same ones."""
+        """Cache of handlers by request headers. A client sends identical headers for all calls of a method."""
         self._waiting: dict[int, tuple[Headers, Answer]] = {}
-        """Calls whose request has not come yet."""
+        """Calls whose request message has not arrived yet."""
 
     def on_headers(self, number: int, headers: Headers, ended: bool) -> None:
         answer = self._known.get(headers) or self._learn(headers)
@@ -223,7 +226,7 @@ class QuickConnection(ServerConnection):
             self._waiting[number] = headers, answer
 
     def _learn(self, headers: Headers) -> Answer | None:
-        """The method that these headers call; None: it is not a quick one."""
+        """Returns and caches the fast path handler for the request headers, or None if the method has none."""
         try:
             method = self._methods.get(read_request(headers).path)
         except (CallFault, NotGrpcError):
@@ -250,7 +253,7 @@ class QuickConnection(ServerConnection):
         self._http2.release(number, held)
         try:
             self._http2.whole_answer(number, BEGIN, framed(answer), OK)
-        except StreamGone:  # the client may have given up in the same piece of data
+        except StreamGone:  # the client may have canceled the call in the same read
             return
         self._pulse.sent()
 

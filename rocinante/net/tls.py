@@ -1,15 +1,14 @@
-"""TLS for one process: its own certificate, and the authorities that it trusts.
+"""The TLS configuration of a process: its own certificate and the CAs that it trusts.
 
-They come from three PEM files: the authority (several while one replaces another), a certificate and its key. The
-process reads them again when they change. Existing connections keep the old ones, new connections use the new files. So
-a tool that renews them (certbot, cert-manager, Ansible) has nothing else to do.
+The configuration comes from three PEM files: the CA certificate (several during a CA rotation), a certificate, and its
+key. The process reloads them when they change. Existing connections keep the old certificates, and new connections use
+the new ones. A renewal tool (certbot, cert-manager, Ansible) therefore only has to replace the files.
 
-New files are tried before they are used. If a certificate is not valid yet, or not for this node's address, the old one
-stays in use, and an alarm says why.
+New files are validated before use. If a certificate is not valid yet or does not match the node's address, the old one
+stays in use and an alarm reports the reason.
 
-While a cluster changes over from plain text, or back, its nodes accept both on one port, and speak TLS with every node
-that does (`plain`).
-"""
+While a cluster migrates to or from TLS, its nodes accept both TLS and plaintext on one port, and use TLS with every
+node that supports it (`allow_plaintext`)."""
 
 from __future__ import annotations
 
@@ -34,25 +33,26 @@ if TYPE_CHECKING:
 AUTHORITY: Final = "ROCINANTE_CACERT"
 CERTIFICATE: Final = "ROCINANTE_CERT"
 KEY: Final = "ROCINANTE_KEY"
-"""Environment variables of a client."""
+"""Environment variables that hold the paths of a client's TLS files."""
 ENDS_SOON_DAYS: Final = 14
 _BEGIN: Final = b"-----BEGIN CERTIFICATE-----"
 _WHOLE: Final = re.compile(_BEGIN + rb"[\sA-Za-z0-9+/=]+-----END CERTIFICATE-----")
 _TURNS_MAX: Final = 10
-"""Rounds of a handshake; it takes three."""
+"""Maximum round trips of the in-memory handshake, which normally needs three."""
 _DAY_S: Final = 86_400.0
 _FILE_BYTES_MAX: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
+    """The paths of the CA certificate, the process's own certificate, and its private key."""
     authority: Path
     certificate: Path | None = None
-    """A client may have none."""
+    """Optional for a client."""
     key: Path | None = None
 
     def found(self) -> TlsParts:
-        """The present content of the files. Raises ConfigError, which names the mistakes of each file."""
+        """Reads the TLS files. Raises ConfigError with the problems of each file."""
         found: dict[str, bytes] = {}
         problems = []
         for path in (self.authority, self.certificate, self.key):
@@ -66,7 +66,7 @@ class TlsFiles:
                 problems.append(f"{path}: cannot be read: {error.strerror}")
             else:
                 if path == self.key and mode & stat.S_IRWXO:
-                    problems.append(f"{path}: everybody on this host may use it: chmod o= {path}")
+                    problems.append(f"{path}: is accessible to all users on this host: run chmod o= {path}")
         if problems:
             raise ConfigError(problems)
         for each in (self.authority, self.certificate):
@@ -79,12 +79,13 @@ class TlsFiles:
         )
 
     def stamps(self) -> tuple[object, ...]:
-        """Values that differ when a file has changed."""
+        """Returns the inode, size and modification time of each file, for change detection."""
         return tuple(map(_stamp, (self.authority, self.certificate, self.key)))
 
 
 @dataclass(frozen=True, slots=True)
 class TlsParts:
+    """The PEM contents of the CA certificate, certificate and key files."""
     authority: bytes
     certificate: bytes
     key: bytes
@@ -100,21 +101,21 @@ def _stamp(path: Path | None) -> object:
 
 @dataclass(frozen=True, slots=True)
 class _Contexts:
-    """The TLS contexts that were made from the files at one time."""
+    """The TLS contexts built from one version of the certificate files."""
 
     stamps: tuple[object, ...]
     parts: TlsParts
     client: ssl.SSLContext
     web_client: ssl.SSLContext
     server: ssl.SSLContext | None = None
-    """The server's context for gRPC."""
+    """The server context for gRPC."""
     web: ssl.SSLContext | None = None
     ends_s: float = 0.0
     authority_ends_s: float = 0.0
 
 
 def _contexts(files: TlsFiles) -> _Contexts:
-    """Makes the contexts from the present files. Raises ConfigError."""
+    """Builds the TLS contexts from the current files. Raises ConfigError."""
     stamps, parts = files.stamps(), files.found()
     client, web_client = (_context(ssl.PROTOCOL_TLS_CLIENT, files, [spoken]) for spoken in ("h2", "http/1.1"))
     if files.certificate is None:
@@ -124,27 +125,29 @@ def _contexts(files: TlsFiles) -> _Contexts:
     trusted = read_certificates(parts.authority, files.authority)
     ends_s = shown[0].not_valid_after_utc.timestamp()
     if files.stamps() != stamps:
-        raise ConfigError([f"{files.certificate}: was replaced while it was read"])
+        raise ConfigError([f"{files.certificate}: changed while it was being read"])
     return _Contexts(stamps, parts, client, web_client, server, web, ends_s, authority_ends(shown, trusted))
 
 
 class Tls:
-    """The TLS contexts of one process, for any thread: they are replaced as a whole."""
+    """The reloadable TLS contexts of a process. Thread-safe, because all contexts are replaced atomically."""
 
     parts: TlsParts
     client: ssl.SSLContext
     web_client: ssl.SSLContext
     server: ssl.SSLContext
-    """The server's context for gRPC. This one and `web` exist only if there is a certificate."""
+    """The server context for gRPC. This and `web` exist only if a certificate is configured."""
     web: ssl.SSLContext
     ends_s: float
-    """When the certificate expires (unix time)."""
+    """Expiry of the certificate, in Unix time."""
     authority_ends_s: float
-    """When the authority that signed it expires; 0 if it is none of the trusted ones."""
+    """Expiry of the CA that signed the certificate, or 0 if that CA is not trusted."""
 
     def __init__(self, files: TlsFiles, *, plain: bool = False, address: str = "") -> None:
-        """Raises ConfigError. `plain`: plain text is accepted and spoken, too. `address`: a node's own address, for
-        which its certificate must be valid; "": any."""
+        """Loads the TLS files. Raises ConfigError.
+
+        With `allow_plaintext`, plaintext is also accepted and used for outgoing connections. `address` is the node's
+        own address, for which the certificate must be valid; "" skips that check."""
         self.files = files
         self.plain = plain
         self._now = _contexts(files)
@@ -162,18 +165,20 @@ class Tls:
         self._problem = self._problem_of(self._now)
 
     def __getattr__(self, name: str) -> Any:
-        """The attributes that are declared above."""
+        """Delegates the attributes declared on the class to the current contexts."""
         return getattr(self._now, name)
 
     def _problem_of(self, made: _Contexts) -> str:
         if not self._address or made.server is None:
             return ""
         why = refusal(made.server, made.client, self._address)
-        return f"{self.files.certificate} does not work at {self._address}: {why}" if why else ""
+        return f"{self.files.certificate} fails verification for {self._address}: {why}" if why else ""
 
     def renew(self) -> bool:
-        """Uses the present files if they have changed and are valid. Raises ConfigError where they are not and the old
-        ones still are: then the old ones stay, an alarm says why, and each call tries again."""
+        """Reloads the TLS files if they have changed and are valid. Returns whether new content was loaded.
+
+        Raises ConfigError if the new files are invalid and the old ones are still valid. The old ones then stay in use,
+        an alarm reports the reason, and the next call tries again."""
         self._problem = self._problem_of(self._now)
         if self.files.stamps() == self._now.stamps:
             self._refused = ""
@@ -192,9 +197,9 @@ class Tls:
 
     @property
     def alarms(self) -> tuple[str, ...]:
-        """Problems with the certificates, now or soon, for people."""
+        """Alarm messages about rejected, untrusted, expired or expiring certificates."""
         found = (
-            [f"{Alarm.CERTIFICATE_REFUSED}, those from before stay in use: {self._refused}"] if self._refused else []
+            [f"{Alarm.CERTIFICATE_REFUSED}, the previous certificates stay in use: {self._refused}"] if self._refused else []
         )
         endings = self.endings(time.time())
         if self._problem and self.ends_s > time.time():
@@ -202,7 +207,7 @@ class Tls:
         return (*found, *endings)
 
     def endings(self, now_s: float) -> tuple[str, ...]:
-        """Warnings about the certificate and its authority, if one has expired or expires soon."""
+        """Returns an alarm message each for the certificate and its CA if it has expired or expires soon."""
         ends = (
             (Alarm.CERTIFICATE_EXPIRED, Alarm.CERTIFICATE_EXPIRING, self.files.certificate, self.ends_s),
             (Alarm.AUTHORITY_EXPIRED, Alarm.AUTHORITY_EXPIRING, self.files.authority, self.authority_ends_s),
@@ -225,24 +230,24 @@ def _ending(expired: Alarm, expiring: Alarm, path: Path | None, ends_s: float, n
 def _context(protocol: int, files: TlsFiles, protocols: list[str]) -> ssl.SSLContext:
     made = ssl.SSLContext(protocol)
     made.minimum_version = ssl.TLSVersion.TLSv1_2
-    made.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the file may have only an intermediate authority
+    made.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the file may contain only an intermediate CA
     made.set_alpn_protocols(protocols)
     try:
         made.load_verify_locations(files.authority)
     except ssl.SSLError:
-        raise ConfigError([f"{files.authority}: has no certificate of an authority in PEM form"]) from None
+        raise ConfigError([f"{files.authority}: contains no CA certificate in PEM format"]) from None
     if protocol == ssl.PROTOCOL_TLS_SERVER:
         made.verify_mode = ssl.CERT_OPTIONAL  # a client may present a token instead
     if files.certificate is not None:
         try:
-            made.load_cert_chain(files.certificate, files.key, password=bytes)  # otherwise OpenSSL asks at the terminal
+            made.load_cert_chain(files.certificate, files.key, password=bytes)  # prevents OpenSSL's password prompt
         except ssl.SSLError as error:
             raise ConfigError([f"{files.certificate}: {_problem(error, files)}"]) from None
     return made
 
 
 def client_context(files: TlsFiles) -> ssl.SSLContext:
-    """A client's context for HTTP. Raises ConfigError if the present files cannot be used."""
+    """Returns a client TLS context for HTTP/1. Raises ConfigError if the files are invalid."""
     parts = files.found()
     if files.certificate is not None:
         check_valid_now(parts.certificate, files.certificate)
@@ -251,12 +256,12 @@ def client_context(files: TlsFiles) -> ssl.SSLContext:
 
 def _problem(error: ssl.SSLError, files: TlsFiles) -> str:
     if "KEY_VALUES_MISMATCH" in str(error):
-        return f"does not belong to the key {files.key}"
-    return f"cannot be used with the key {files.key}: expected both in PEM form, the key without a password"
+        return f"does not match the key {files.key}"
+    return f"cannot be used with the key {files.key}: both must be in PEM format, and the key must not be encrypted"
 
 
 def names_in(certificate: Any) -> tuple[str, ...]:
-    """The names in the result of `SSLSocket.getpeercert`, the common name first."""
+    """Returns the common name and then the subject alternative names from the result of `SSLSocket.getpeercert`."""
     if not certificate:
         return ()
     common = [value for part in certificate.get("subject", ()) for key, value in part if key == "commonName"]
@@ -265,20 +270,21 @@ def names_in(certificate: Any) -> tuple[str, ...]:
 
 
 def problem_of(error: BaseException) -> str:
-    """Why a TLS connection failed, for people."""
+    """Returns a human-readable reason why a TLS connection failed, or "" if the error is not a TLS error."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"its certificate is not accepted: {error.verify_message}"
+        return f"its certificate failed verification: {error.verify_message}"
     if isinstance(error, ssl.SSLError):
         reason = (error.reason or str(error)).lower().replace("_", " ")
         if "wrong version number" in reason or "record layer failure" in reason:
-            return "it speaks plain text, not TLS"
+            return "it uses plaintext, not TLS"
         return f"TLS failed: {reason}"
     return ""
 
 
 def own_files(authority: Any = None, certificate: Any = None, key: Any = None) -> TlsFiles | None:
-    """A client's files: the arguments, otherwise the environment's, where a certificate and its key count as a pair.
-    None: plain text. Raises InvalidArgument."""
+    """Returns a client's TLS files from the arguments or else the environment, or None for plaintext.
+
+    The certificate and its key always come from the same source. Raises InvalidArgument."""
     if authority is None:
         authority = os.environ.get(AUTHORITY)
     if certificate is None and key is None:
@@ -287,37 +293,37 @@ def own_files(authority: Any = None, certificate: Any = None, key: Any = None) -
     if not any((trusted, shown, secret)):
         return None
     if trusted is None:
-        raise InvalidArgument("cacert", "a certificate is given, and no authority by which nodes are believed")
+        raise InvalidArgument("cacert", "a CA certificate is required to verify the nodes when a client certificate is set")
     if (shown is None) != (secret is None):
-        raise InvalidArgument("cert", "a certificate and its key are given together, or neither")
+        raise InvalidArgument("cert", "the certificate and its key must be specified together")
     return TlsFiles(trusted, shown, secret)
 
 
-# --- checks of certificates before a process uses them: whether files are complete, when they expire, and whether two
-# processes that use them would trust each other
+# --- certificate validation before use: truncated files, expiry, and mutual trust between two processes
 
 
 def check_whole(content: bytes, path: Path) -> None:
-    """Raises ConfigError where a file ends in the middle of a certificate. OpenSSL would use the certificates before
-    it."""
+    """Raises ConfigError if a PEM file ends in the middle of a certificate. OpenSSL would silently use the preceding
+    ones."""
     begun, whole = content.count(_BEGIN), len(_WHOLE.findall(content))
     if begun != whole:
-        raise ConfigError([f"{path}: is cut off or damaged: {begun} certificates begin, {whole} are whole"])
+        raise ConfigError([f"{path}: is truncated or corrupt: only {whole} of {begun} certificates are complete"])
 
 
 def read_certificates(content: bytes, path: Path | None) -> list[Certificate]:
-    """The certificates in their order; a node's own is the first. Raises ConfigError."""
+    """Parses the certificates of a PEM file in order. A node's own certificate is the first. Raises ConfigError."""
     from cryptography import x509
 
     try:
         return x509.load_pem_x509_certificates(content)
     except ValueError:
-        raise ConfigError([f"{path}: has no certificate in PEM form"]) from None
+        raise ConfigError([f"{path}: contains no certificate in PEM format"]) from None
 
 
 def check_valid_now(content: bytes, path: Path) -> None:
-    """Raises ConfigError where the first certificate has expired, or is not valid yet. A client-only installation has
-    no `cryptography`, and leaves this check to the node."""
+    """Raises ConfigError if the first certificate has expired or is not valid yet.
+
+    A client-only installation lacks `cryptography` and leaves this check to the node."""
     try:
         import cryptography  # noqa: F401
     except ImportError:
@@ -332,7 +338,7 @@ def _not_valid(certificate: Certificate) -> str:
     if certificate.not_valid_before_utc > now:
         return f"is not valid before {shown_day(certificate.not_valid_before_utc.timestamp())}"
     if certificate.not_valid_after_utc < now:
-        return f"has ended: it was valid until {shown_day(certificate.not_valid_after_utc.timestamp())}"
+        return f"has expired: it was valid until {shown_day(certificate.not_valid_after_utc.timestamp())}"
     return ""
 
 
@@ -341,8 +347,10 @@ def shown_day(at_s: float) -> str:
 
 
 def authority_ends(shown: Sequence[Certificate], trusted: Sequence[Certificate]) -> float:
-    """When `shown[0]` is no longer trusted because an authority expires (unix time): the first expiry on the chain to
-    one of the `trusted`. If there are several chains, the one that is valid longest counts. 0: there is none."""
+    """Returns the Unix time at which `chain[0]` stops being trusted because a CA expires, or 0 if it is not trusted.
+
+    This is the earliest CA expiry on the path to one of the `trusted` certificates. If there are several paths, the one
+    that is valid longest counts."""
     own, between = shown[0], list(shown[1:])
     best = max((_end(each) for each in trusted if _is_of(own, each)), default=0.0)
     for number, each in enumerate(between):
@@ -367,10 +375,10 @@ def _is_of(certificate: Certificate, issuer: Certificate) -> bool:
 
 
 def refusal(server: ssl.SSLContext, client: ssl.SSLContext, address: str) -> str:
-    """Why a client that connects to this address and a server do not trust each other; "" if they do.
+    """Returns why a TLS handshake between the client and a server at `address` fails, or "" if it succeeds.
 
-    This runs a TLS handshake in memory, as two nodes would. So the answer about validity, address, purpose and
-    authority is the one that OpenSSL would give to every peer."""
+    The handshake runs in memory, as it would between two nodes. OpenSSL therefore checks validity, address, key usage
+    and CA exactly as it would for any peer."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     asking = client.wrap_bio(to_client, to_server, server_hostname=address)
     asked = server.wrap_bio(to_server, to_client, server_side=True)
@@ -387,4 +395,4 @@ def refusal(server: ssl.SSLContext, client: ssl.SSLContext, address: str) -> str
                 return (error.reason or str(error)).lower().replace("_", " ")
         if not waiting:
             return ""
-    return "the handshake does not come to an end"
+    return "the TLS handshake did not complete"

@@ -1,9 +1,9 @@
-"""Ports whose connections may speak TLS or plain text, and connections that are handed to a server in this process.
+"""Serves TLS and plaintext on one port, and relays connections to another server in the same process.
 
-A TLS handshake begins with the byte 22, and no text does. The byte is not consumed, so the next reader of the
-connection gets it again. A connection that sends nothing is closed after a while.
+A TLS handshake starts with byte 22, which no text protocol does. The byte is only peeked at, so the next reader still
+receives it. A connection that sends nothing is closed after a timeout.
 
-A joined connection has two ends: data that arrives at one end is sent at the other."""
+A relay has two endpoints, and forwards the data that arrives at either one to the other."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from rocinante.net.listen import DESCRIPTORS, Port, Take
 
 
 class End(asyncio.Protocol):
-    """One end of a joined connection. Data that comes here goes out at the other end, no faster than that takes it."""
+    """One endpoint of a relayed connection. Forwards incoming data to the other endpoint, with backpressure."""
 
     def __init__(self) -> None:
         self.other: End
@@ -30,13 +30,14 @@ class End(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        self.transport.pause_reading()  # until the other end is there
+        self.transport.pause_reading()  # until the other endpoint is connected
 
     def data_received(self, data: bytes) -> None:
         self.other.transport.write(data)
 
     def eof_received(self) -> bool:
-        """Forwards a client's half-close, so that it still gets its responses. TLS transports cannot do that."""
+        """Forwards a client's half-close, so that it still receives its responses. TLS transports do not support
+        this."""
         if not self.transport.can_write_eof() or self.other.has_eof or self.other.transport.is_closing():
             return False
         self.other.transport.write_eof()
@@ -55,24 +56,28 @@ class End(asyncio.Protocol):
 
 
 class _Inner(End):
-    """The end towards the server that takes the socket."""
+    """The relay endpoint that faces the in-process server."""
 
     def eof_received(self) -> bool:
-        """Called when the server has closed the socket, or only its sending side. If it has closed the socket, the
-        client's end closes, too, once everything is written. Otherwise the server lingers after a refusal, to read what
-        the client still sends. The loop does not report the end of that, so it gets a time limit here."""
+        """Handles a full close or a half-close by the server.
+
+        After a full close, the client's connection is closed once all data is written. After a half-close, the server
+        is lingering to read what a rejected client still sends. The event loop does not report when that ends, so a
+        timeout is set here."""
         self.has_eof = True
         poll = select.poll()
         poll.register(self.transport.get_extra_info("socket").fileno(), 0)
-        if poll.poll(0):  # POLLHUP, which needs no asking for: both directions have ended
+        if poll.poll(0):  # POLLHUP, which is always reported: both directions are closed
             return False
         asyncio.get_running_loop().call_later(bounds.LINGER_S, self.transport.close)
         return True
 
 
 async def join(outer: End, give: Callable[[socket.socket], None], begun: bytes = b"") -> None:
-    """Join a connection to a server, which gets its socket by `give`. `begun`: data that has come already. Raises
-    OSError, also for want of descriptors."""
+    """Relays a connection to an in-process server through a socket pair. `hand_off` receives the server's socket.
+
+    `initial_data` is the data that has already been received. Raises OSError, for example if file descriptors are
+    exhausted."""
     inner = _Inner()
     ours, theirs = socket.socketpair()
     if not all(DESCRIPTORS.has_room(each.fileno()) for each in (ours, theirs)):
@@ -98,7 +103,7 @@ _HANDSHAKE: Final = b"\x16"
 
 
 class TlsPort(Port):
-    """See the module."""
+    """An acceptor that peeks at the first byte of each connection to distinguish TLS from plaintext."""
 
     def __init__(self, made: socket.socket, take: Take) -> None:
         self._silent: dict[socket.socket, asyncio.TimerHandle] = {}

@@ -1,14 +1,13 @@
-"""Access tokens. A peer or client that presents one may use a node; others are refused (UNAUTHENTICATED, HTTP 401).
+"""Access tokens for peers and clients. Requests without a valid token are rejected (UNAUTHENTICATED, HTTP 401).
 
-A token file has one token a line. The node accepts all of them and presents the first to its peers. The word
-`anonymous` in the file lets callers in that present no token, or an unknown one.
+A token file has one token per line. The node accepts all of them and presents the first to its peers. The word
+`anonymous` in the file admits callers that present no token or an unknown one.
 
-To change a token without an interruption, give every node these files one after the other, each followed by a SIGHUP:
-`old, new`, then `new, old`, then `new`. `anonymous` stands for "no token" in the first or the last file.
+To rotate a token without downtime, deploy these files to every node in sequence, each followed by a SIGHUP: `old, new`,
+then `new, old`, then `new`. Use `anonymous` for "no token" in the first or last file.
 
-A token is a bearer token (RFC 6750) and travels in clear text unless there is TLS. It keeps out those who can reach a
-port, not those who can listen.
-"""
+Tokens are bearer tokens (RFC 6750) and are sent unencrypted unless TLS is enabled. They protect against attackers who
+can reach a port, but not against those who can capture traffic."""
 
 from __future__ import annotations
 
@@ -27,43 +26,46 @@ from rocinante.formats.encoding import decode_text
 
 ANONYMOUS: Final = "anonymous"
 VARIABLE: Final = "ROCINANTE_TOKEN"
-"""The client's environment variable."""
-REFUSAL: Final = "no access token, or one that is not (any more) accepted here"
+"""The environment variable that holds a client's token."""
+REFUSAL: Final = "the access token is missing, invalid or no longer accepted"
 METADATA: Final = "authorization"
 ETCD_METADATA: Final = "token"
-"""The metadata in which etcd's clients present the token of Auth/Authenticate."""
+"""The metadata key in which etcd clients send the token from Auth/Authenticate."""
 _CHARACTERS_MIN: Final = 16
 _CHARACTERS_MAX: Final = 128
 _TOKENS_MAX: Final = 8
-"""Enough for several clients with tokens of their own, twice while they are changed."""
+"""Maximum tokens per file. Allows several clients to have their own token, and two each during a rotation."""
 _FILE_BYTES_MAX: Final = 16 * 1024
 _TOKEN: Final = re.compile(rf"[A-Za-z0-9._~+/-]{{{_CHARACTERS_MIN},{_CHARACTERS_MAX}}}=*")
-"""RFC 6750's b64token, long enough not to be guessed."""
+"""The b64token syntax of RFC 6750, with a minimum length that prevents guessing."""
 _EXPECTED: Final = (
-    f"{_CHARACTERS_MIN} to {_CHARACTERS_MAX} letters, digits and -._~+/ (openssl rand -base64 32 makes one)"
+    f"{_CHARACTERS_MIN} to {_CHARACTERS_MAX} letters, digits and -._~+/ (generate one with openssl rand -base64 32)"
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Tokens:
-    """The tokens that a node accepts, and the one that it presents. The default lets every caller in, as without a
-    token file."""
+    """The tokens that a node accepts, and the one that it presents to peers.
+
+    The default admits every caller, which is the behavior without a token file."""
 
     presented: str = ""
-    """"": none."""
+    """The token sent to peers, or "" for none."""
     accepted: tuple[str, ...] = ()
     anonymous: bool = True
 
     @property
     def described(self) -> str:
-        """A description for people, without the tokens."""
-        presents = "presents the first" if self.presented else "presents none"
-        return f"{len(self.accepted)} accepted{', and none needed' if self.anonymous else ''}; {presents}"
+        """A human-readable summary that does not reveal the tokens."""
+        presents = "sends the first token to peers" if self.presented else "sends no token to peers"
+        return f"{len(self.accepted)} accepted{', anonymous access allowed' if self.anonymous else ''}; {presents}"
 
 
 def read_tokens(path: Path) -> Tokens:
-    """Reads a token file. Raises ConfigError, which quotes no token, also where others than owner and group may read
-    the file."""
+    """Reads a token file.
+
+    Raises ConfigError if it is invalid or accessible to users other than its owner and group. The error never includes
+    a token."""
     try:
         with path.open("rb") as file:
             mode = os.fstat(file.fileno()).st_mode
@@ -72,18 +74,18 @@ def read_tokens(path: Path) -> Tokens:
         raise ConfigError([f"{path}: cannot be read: {error.strerror}"]) from None
     problems = []
     if mode & stat.S_IRWXO:
-        problems.append(f"{path}: everybody on this host may use it: chmod o= {path}")
+        problems.append(f"{path}: is accessible to all users on this host: run chmod o= {path}")
     if len(content) > _FILE_BYTES_MAX:
-        raise ConfigError([*problems, f"{path}: has more than {_FILE_BYTES_MAX} bytes"])
+        raise ConfigError([*problems, f"{path}: is larger than {_FILE_BYTES_MAX} bytes"])
     found: list[str] = []
     for number, line in enumerate(decode_text(content, "replace").splitlines(), 1):
         word = line.strip()
         if not word or word.startswith("#"):
             continue
         if word != ANONYMOUS and not _TOKEN.fullmatch(word):
-            problems.append(f"{path}:{number}: no token: expected {_EXPECTED}, or {ANONYMOUS}")
+            problems.append(f"{path}:{number}: invalid token: expected {_EXPECTED}, or {ANONYMOUS}")
         elif word in found:
-            problems.append(f"{path}:{number}: stands there twice")
+            problems.append(f"{path}:{number}: duplicate token")
         else:
             found.append(word)
     if not problems and not 1 <= len(found) <= _TOKENS_MAX:
@@ -95,24 +97,25 @@ def read_tokens(path: Path) -> Tokens:
 
 
 def client_token(path: Path) -> str:
-    """The token that a client on this host presents: the first one in a node's file, or "". Raises ConfigError."""
+    """Returns the first token in a node's token file, or "", for use by a client on the same host. Raises
+    ConfigError."""
     return next(iter(read_tokens(path).accepted), "")
 
 
 def check_token(token: str) -> str:
-    """Returns the token. Raises InvalidArgument, which does not quote it."""
+    """Validates a token's format and returns the token. Raises InvalidArgument, which does not include the token."""
     if token and not _TOKEN.fullmatch(token):
         raise InvalidArgument("token", f"expected {_EXPECTED}")
     return token
 
 
 def own_token(given: str | None) -> str:
-    """A client's token: the argument, otherwise the environment's. Raises InvalidArgument."""
+    """Returns the given client token, or the one from the environment if it is None. Raises InvalidArgument."""
     return check_token(os.environ.get(VARIABLE, "") if given is None else given)
 
 
 def bearer(token: str) -> dict[str, str]:
-    """The header or metadata with which a client presents the token; empty for ""."""
+    """Returns the authorization header or metadata for a token, or an empty dict if the token is empty."""
     return {METADATA: f"Bearer {token}"} if token else {}
 
 
@@ -121,13 +124,15 @@ def bearer_metadata(token: str) -> tuple[tuple[str, str], ...]:
 
 
 def own_metadata() -> tuple[tuple[str, str], ...]:
-    """The token of this process's environment, as gRPC's metadata."""
+    """Returns gRPC metadata with the token from the environment."""
     return bearer_metadata(own_token(None))
 
 
 def offered_in_header(value: str) -> str:
-    """The token in an Authorization header, or "". It may stand as `Bearer TOKEN`, as the password of `Basic` (RFC
-    7617) with any user name, for which a browser asks its user, or alone, as clients of etcd's gateway send it."""
+    """Extracts the token from an Authorization header, or returns "".
+
+    Accepts `Bearer TOKEN`, the password of `Basic` (RFC 7617) with any user name, which a browser prompts for, and a
+    bare token, which clients of etcd's gateway send."""
     scheme, _, rest = value.strip().partition(" ")
     if not rest:
         return scheme
@@ -142,7 +147,7 @@ def offered_in_header(value: str) -> str:
 
 
 def offered_in_metadata(metadata: Iterable[tuple[str, str | bytes]]) -> str:
-    """The token in a gRPC call's metadata, or ""."""
+    """Extracts the token from a gRPC call's metadata, or returns ""."""
     for key, value in metadata:
         if key == METADATA:
             return offered_in_header(value if isinstance(value, str) else value.decode("ascii", "replace"))
@@ -152,9 +157,9 @@ def offered_in_metadata(metadata: Iterable[tuple[str, str | bytes]]) -> str:
 
 
 class Keyring:
-    """The tokens that a node uses now. For any thread: they are replaced as a whole."""
+    """Holds a node's current tokens. Thread-safe, because the token set is replaced atomically."""
 
     def __init__(self, tokens: Tokens | None = None) -> None:
         self.tokens = tokens or Tokens()
         self.refused = 0
-        """Refused requests, of gRPC and REST."""
+        """Number of rejected gRPC and REST requests."""

@@ -1,5 +1,6 @@
-"""Connects a gRPC connection with its socket, at both ends. It passes on the events, sends everything from one turn of
-the event loop together, and lets writers wait while the other end takes no more."""
+"""Binds a sans-I/O gRPC connection to an asyncio transport, for both clients and servers.
+
+It dispatches events, batches the writes of one event loop iteration, and applies backpressure to writers."""
 
 from __future__ import annotations
 
@@ -22,7 +23,8 @@ _buffers: WeakKeyDictionary[asyncio.AbstractEventLoop, memoryview] = WeakKeyDict
 
 
 class Receiver(asyncio.BufferedProtocol, ABC):
-    """Used on its event loop only."""
+    """An asyncio protocol that reads into a buffer shared by all connections of its event loop. Use it only on that
+    loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
@@ -33,7 +35,7 @@ class Receiver(asyncio.BufferedProtocol, ABC):
 
     @abstractmethod
     def received(self, data: bytes | memoryview) -> None:
-        """Handle data that came. `data` is valid until this returns."""
+        """Handles received data. `data` is valid only until this method returns."""
 
     def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002  (asyncio's interface)
         return self._buffer
@@ -43,33 +45,35 @@ class Receiver(asyncio.BufferedProtocol, ABC):
 
 
 class Carrier(Receiver, Generic[C]):
-    """Used on its event loop only. The owner calls `look` about once a second."""
+    """Base asyncio protocol that drives a `GrpcConnection`.
+
+    Use it only on its event loop. The owner must call `check_timeouts` about once a second."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, connection: C) -> None:
         super().__init__(loop)
         self.connection = connection
         self.transport: asyncio.Transport | None = None
-        """None: not there yet, or closed."""
+        """None before the connection is established and after it has closed."""
         self.is_full = False
-        """The socket takes no more."""
+        """Whether the transport's write buffer is full."""
         self._is_due = False
         self._last = turn_of(loop).last
         self._waiting: list[tuple[int, asyncio.Future[None]]] = []
         self._closed_at_s: float | None = None
         self._given_up = ""
-        """Why this end has given the connection up."""
+        """The reason why the connection was closed locally after an error."""
 
     @abstractmethod
     def tell(self, events: list[Event]) -> None: ...
 
     @abstractmethod
     def complain(self, problem: str) -> None:
-        """Report that the connection ends, because the other end breaks the rules or is silent."""
+        """Reports that the connection is closing because the peer violated the protocol or is unresponsive."""
 
-    # --- called by the event loop
+    # --- event loop callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = cast(asyncio.Transport, transport)  # uvloop's are none by their class
+        self.transport = cast(asyncio.Transport, transport)  # uvloop transports do not subclass it
         self.transport.set_write_buffer_limits(high=bounds.SOCKET_BYTES)
         self.flush()
 
@@ -103,22 +107,23 @@ class Carrier(Receiver, Generic[C]):
     # --- sending
 
     def flush_soon(self) -> None:
-        """Send at the end of this turn of the loop, together with everything else that the turn has to send."""
+        """Schedules a flush for the end of this loop iteration, so that its writes are batched."""
         if not self._is_due:
             self._is_due = True
             self._last(self.flush)
 
     def flush_now(self) -> None:
-        """Send without waiting for the end of this turn. It costs a system call more."""
+        """Flushes immediately instead of at the end of the loop iteration. This costs an extra system call."""
         if self.transport is not None:
-            self.transport.set_write_buffer_limits(high=0)  # then uvloop, too, writes to the socket at once
+            self.transport.set_write_buffer_limits(high=0)  # makes uvloop write to the socket immediately
             self.flush()
         if self.transport is not None:
             self.transport.set_write_buffer_limits(high=bounds.SOCKET_BYTES)
 
-    def write(self, data: bytes, *, is_cut: bool = False) -> None:  # noqa: ARG002  (for those that share their socket)
-        """Write to the transport, which must be there. `is_cut`: the next write continues the last frame of this
-        one."""
+    def write(self, data: bytes, *, is_cut: bool = False) -> None:  # noqa: ARG002  # noqa: ARG002 (used by subclasses)
+        """Writes data to the transport, which must be connected.
+
+        `ends_mid_frame` means that the next write continues the last frame of this one."""
         assert self.transport is not None
         self.transport.write(data)
 
@@ -140,12 +145,11 @@ class Carrier(Receiver, Generic[C]):
             self.shut()
 
     def has_room(self, stream: int) -> bool:
-        """Whether a writer may go on: the stream's messages are on their way, or the transport is gone and nobody takes
-        them."""
+        """Returns whether a writer may continue: the stream's backlog is small enough, or the transport has closed."""
         return self.transport is None or not (self.is_full or self.connection.unsent(stream) > bounds.UNSENT_BYTES)
 
     def room(self, stream: int) -> asyncio.Future[None]:
-        """Done when the stream has room."""
+        """Returns a future that resolves when the stream is writable."""
         waiter: asyncio.Future[None] = self.loop.create_future()
         if self.has_room(stream):
             waiter.set_result(None)
@@ -164,20 +168,20 @@ class Carrier(Receiver, Generic[C]):
                 self._waiting.append((stream, waiter))
 
     def release(self, event: MessageCame) -> None:
-        """Give the sender new room after a message was used."""
+        """Grants the sender flow-control credit after a message was processed."""
         self.connection.release(event.stream, event.held)
         self.flush_soon()
 
-    # --- the end
+    # --- shutdown
 
     def shut(self) -> None:
-        """Close when the other end has taken everything that is on its way, or after a while."""
+        """Closes the transport after the buffered data has been sent, or after a timeout."""
         if self.transport is not None and self._closed_at_s is None:
             self._closed_at_s = self.loop.time()
             self.transport.close()
 
     def look(self, now_s: float) -> None:
-        """Check whether the other end lives."""
+        """Runs the keepalive check, and aborts a closing connection that has not closed in time."""
         if self._closed_at_s is not None:
             if now_s - self._closed_at_s > bounds.KEEPALIVE_TIMEOUT_S:
                 self.abort()
@@ -193,17 +197,19 @@ class Carrier(Receiver, Generic[C]):
         if self.transport is not None:
             self._given_up = problem
             self.complain(problem)
-            self.write(self.connection.take(), is_cut=True)  # nothing may follow, and it may end within a frame
+            self.write(self.connection.take(), is_cut=True)  # it may end mid-frame, and nothing may follow
             self.shut()
 
     def abort(self) -> None:
-        """Close at once, even if data is still on its way."""
+        """Closes the transport immediately and discards buffered data."""
         if self.transport is not None:
             self.transport.abort()
 
 
 class Inbox:
-    """The sender gets room for more as messages are taken. Used by one task at a time."""
+    """A queue of received messages. Consuming a message grants the sender flow-control credit.
+
+    Only one task may use it at a time."""
 
     __slots__ = ("_ended", "_release", "_take", "_waiter", "_waiting")
 
@@ -226,13 +232,14 @@ class Inbox:
                 self.end()
 
     def pass_on(self, message: bytes) -> bool:
-        """Pass a message to `take` of `each` at once. Flow control does not count it, so it never waits here. Returns
-        whether `take` has taken it; after the end of `each` it is dropped."""
+        """Passes a message directly to the `for_each` callback, and returns whether the callback accepted it.
+
+        The message is exempt from flow control, so it is never queued. It is dropped if `for_each` is not running."""
         if self._take is None:
             return False
         try:
             self._take(message)
-        except Exception as error:  # noqa: BLE001  (raised again by `each`)
+        except Exception as error:  # noqa: BLE001  # noqa: BLE001 (re-raised by `for_each`)
             self._take = None
             if self._waiter is not None and not self._waiter.done():
                 self._waiter.set_exception(error)
@@ -240,7 +247,7 @@ class Inbox:
         return True
 
     def end(self) -> None:
-        """Note that no more messages will come. Those that wait are still taken."""
+        """Marks the end of the stream. Queued messages can still be read."""
         self._ended = True
         self._wake()
 
@@ -249,8 +256,10 @@ class Inbox:
             self._waiter.set_result(None)
 
     async def each(self, take: Callable[[bytes], None]) -> None:
-        """Call `take` with every message as it comes, without waking a task for each, until there are no more. If
-        `take` raises, this raises the same, and does not call it again."""
+        """Calls `callback` with each message as it arrives, until the stream ends. This avoids a task wakeup per
+        message.
+
+        If `callback` raises, the exception propagates and the callback is not called again."""
         while self._waiting:
             event = self._waiting.popleft()
             take(event.message)
@@ -266,7 +275,7 @@ class Inbox:
             self._take = None
 
     async def next(self) -> bytes | None:
-        """The next message; None: there are no more."""
+        """Returns the next message, or None at the end of the stream."""
         while not self._waiting:
             if self._ended:
                 return None
