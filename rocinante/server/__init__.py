@@ -1,3 +1,3 @@
-"""The server: everything that runs only inside a node process."""
+"""The server package, which contains all code that runs only inside a node process."""
 
 __all__: list[str] = []

@@ -1,9 +1,8 @@
-"""The interface of a node for `services/` and `rest/`, so that they never import the node itself.
+"""The interfaces through which the gRPC and REST APIs access a node, so that they never import the node itself.
 
-Futures are `concurrent.futures.Future`: a waitress worker waits on `.result(timeout)`, and the gRPC loop wraps them.
-The node's threads complete them, so a callback must be short and must not block. A future fails with a
-`RocinanteError`, and cannot be cancelled.
-"""
+Futures are `concurrent.futures.Future`: a waitress worker blocks on `.result(timeout)`, and the gRPC event loop wraps
+them. The node's threads complete them, so callbacks must be short and must not block. A future fails with a
+`RocinanteError` and cannot be canceled."""
 
 from __future__ import annotations
 
@@ -32,7 +31,7 @@ from rocinante.state.time_correction import TimeCorrection
 
 
 class SessionRef(NamedTuple):
-    """A client's name for one request (dissertation, section 6.3)."""
+    """Identifies one request of a client session, for deduplication (Raft dissertation, section 6.3)."""
 
     session: int
     seq: int
@@ -40,11 +39,11 @@ class SessionRef(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """A command was committed and applied on this node. `result` is the state machine's answer: a message of
-    `rocinante.pb`, or None.
+    """The outcome of a command that was committed and applied on this node. `result` is what the state machine
+    returned: a `rocinante.pb` message, or None.
 
-    If the state machine refused the command (a compacted revision, an unknown session, …), the future fails instead.
-    """
+    If the state machine rejects the command, for example because of a compacted revision or an unknown session, the
+    future fails instead."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index
     term: int
@@ -52,11 +51,12 @@ class Outcome(NamedTuple):
 
 
 class ReadPoint(NamedTuple):
-    """The state may be read: everything up to `index` is applied on this node."""
+    """The point at which a read may proceed: all entries up to `index` are applied on this node."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index
     age_ms: int
-    """0 for a linearizable read, otherwise the time since this node last heard from a leader (-1: never)."""
+    """The staleness of the read: 0 if it is linearizable, otherwise the time since this node's last contact with a
+    leader, or -1 if it never had any."""
 
 
 class LogLine(NamedTuple):
@@ -70,7 +70,7 @@ class LogLine(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A member of the cluster as its configuration has it."""
+    """A cluster member as recorded in the cluster configuration."""
 
     id: int
     name: str
@@ -85,48 +85,52 @@ class Member:
 
 
 def described_member(address: str, port: int, *, name: str, rest: int) -> Member:
-    """Describes a member that a client wants to add. Its id follows from its address (an IP address or a host name),
-    and so does its name if there is none. Raises InvalidArgument."""
+    """Validates and builds a member that a client wants to add. Its ID, and its name if none is given, are derived from
+    its address (an IP address or a host name). Raises InvalidArgument."""
     try:
         address = one_spelling(address)
     except ValueError as error:
         raise InvalidArgument("address", str(error)) from None
     if not 1 <= port <= 65535:
-        raise InvalidArgument("port", f"{port} is not a port (1 to 65535)")
+        raise InvalidArgument("port", f"must be a port from 1 to 65535, not {port}")
     if not 0 <= rest <= 65535:
-        raise InvalidArgument("rest", f"{rest} is not a port (0 to 65535)")
+        raise InvalidArgument("rest", f"must be a port from 0 to 65535, not {rest}")
     if not name:
         place = endpoint(address, port)
         name = place if len(place) <= limits.NAME_BYTES_MAX else address.partition(".")[0]
     if len(name.encode(errors="surrogatepass")) > limits.NAME_BYTES_MAX or not name.isprintable():
-        raise InvalidArgument("name", f"expected at most {limits.NAME_BYTES_MAX} printable bytes")
+        raise InvalidArgument("name", f"must be printable and at most {limits.NAME_BYTES_MAX} bytes long")
     return Member(server_id(address, port), name, address, port, rest)
 
 
 @dataclass(frozen=True, slots=True)
 class PeerView:
-    """A peer as this node sees it. Only the leader knows `state`, `match` and `lag`; elsewhere they are "" and 0."""
+    """The status of a peer as seen from this node. Only the leader knows `state`, `match` and `lag`. On other nodes
+    they are "" and 0."""
 
     member: Member
     connected: bool
     heard_ms: int
-    """Time since its last message; -1: none came."""
+    """The time since the last message from the peer, or -1 if none was received."""
     state: str = ""
     match: int = 0
     lag: int = 0
-    """Entries behind the leader's last index, if this node leads, otherwise behind this node's commit index."""
+    """The number of entries by which the peer trails the last index if this node is the leader, and this node's commit
+    index otherwise."""
     role: str = ""
-    """This field and the following ones are from the peer's last report; "" and 0 without one."""
+    """The peer's Raft role. This and the following fields come from its last health report, and are "" or 0 if there is
+    none."""
     term: int = 0
     commit: int = 0
     applied: int = 0
     version: str = ""
     report: bytes = b""
-    """Its last health report (rocinante/server/monitoring/reports.py); empty from an older version."""
+    """The peer's last encoded health report (rocinante/server/monitoring/reports.py). Empty if the peer runs an older
+    version."""
     problem: str = ""
-    """Why this node cannot connect to it, if more is known than that it does not answer."""
+    """The reason why this node cannot connect to the peer, if more is known than that it does not respond."""
     is_report_overdue: bool = False
-    """Whether newer reports should have arrived by now."""
+    """Whether a newer health report from the peer should have arrived by now."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +141,7 @@ class NodeStatus:
     port: int
     rest: int
     role: str
-    """not_ready, follower, candidate or leader."""
+    """The node's role: not_ready, follower, candidate or leader."""
     term: int
     leader: int
     commit: int
@@ -160,21 +164,22 @@ class NodeStatus:
     """The size of the log on disk (or in memory, for the memory engine)."""
     snapshot_index: int = 0
     lineage: str = ""
-    """The word under which the cluster was restored; "": it began empty."""
+    """The lineage label under which the cluster was restored from a backup, or "" if it started empty."""
     rules: int = 1
-    """The rules by which the cluster applies (state/versions.py)."""
+    """The cluster version, which determines how commands are applied (state/versions.py)."""
     recovering: bool = False
-    """The node started without data and does not vote yet (server/node/consensus/recovery.py)."""
+    """Whether the node started without data and does not vote yet (server/node/consensus/recovery.py)."""
     stall: str = ""
-    """Why requests make no progress on this node (server/node/health.py); "": they do. It is also one of the alarms."""
+    """The reason why requests make no progress on this node (server/node/health.py), or "" if they do. It is also
+    listed in `alarms`."""
     local_stall: str = ""
-    """A lasting stall within this process or its host, which a restart may end; "": there is none."""
+    """A persistent stall in this process or on its host that a restart may resolve, or "" if there is none."""
     awaits_first_read: bool = False
-    """Whether the node has not served a linearizable read since it started."""
+    """Whether the node has yet to serve its first linearizable read since it started."""
 
     @property
     def unavailable_reason(self) -> str:
-        """Why the node cannot serve requests; "": it can. All readiness probes report this."""
+        """The reason why the node cannot serve requests, or "" if it can. All readiness probes report this value."""
         if self.not_ready_reason or self.role == "not_ready":
             return self.not_ready_reason or "not ready"
         if self.stall or not self.leader_member():
@@ -182,7 +187,7 @@ class NodeStatus:
         return "starting: no linearizable read has completed yet" if self.awaits_first_read else ""
 
     def leader_member(self) -> Member | None:
-        """The leader, where known: this node itself or one of its peers."""
+        """Returns the member that is the leader, which is this node or one of its peers, or None if it is unknown."""
         if self.leader == self.id:
             return Member(self.id, self.name, self.address, self.port, self.rest)
         return next((peer.member for peer in self.peers if peer.member.id == self.leader), None)
@@ -196,44 +201,47 @@ class SnapshotInfo(NamedTuple):
 
 
 class Watch(Protocol):
-    """Applied events in log order, for one consumer. The node keeps one bounded history for all watches."""
+    """One consumer's subscription to the events of applied entries, in log order. The node keeps a single bounded
+    history for all watches."""
 
     @property
     def index(self) -> int:
-        """The log index up to which `get` has returned everything: another watch would continue from here. Entries
-        without changes move it, too."""
+        """The log index up to which `get` has returned all events, from which another watch could resume. Entries
+        without changes also advance it."""
 
     def get(self, timeout_s: float) -> AppliedEvents | None:
-        """The next entry's events in log order; None when none came in time.
+        """Returns the events of the next entry in log order, or None if none arrives within the timeout.
 
-        Raises OutOfRange when the watcher fell behind, or asked for events that are no longer kept: it must start again
-        from a snapshot. Raises Unavailable when the node stops.
-        """
+        Raises OutOfRange if the consumer fell behind or requested events that are no longer retained. It must then
+        restart from a snapshot. Raises Unavailable when the node stops."""
 
     def on_events(self, wake: Callable[[], None]) -> None:
-        """Registers `wake`. A node's thread calls it when `get` may have something, when `index` has moved, and when
-        old revisions of the keys were compacted. It must be short and must not block."""
+        """Registers a callback that a node thread invokes when `get` may have events, when `index` has advanced, and
+        when old key revisions were compacted. It must be short and must not block."""
 
     def pause(self) -> None:
-        """Stops the calls of `wake`, so that the watch costs nothing. Do not call `get` before `resume`."""
+        """Suspends the `wake` callback, so that the watch costs nothing. Do not call `get` until after `resume`."""
 
     def resume(self, index: int) -> None:
-        """Ends a pause, and skips the entries up to `index`."""
+        """Resumes a paused watch, skipping the entries up to `index`."""
 
     def close(self) -> None: ...
 
 
 class LinkReader(Protocol):
-    """Another datacenter that reads this one's flows from this node. Used on the event loop."""
+    """Tracks the progress of another datacenter that replicates this datacenter's flows from this node. Used on the
+    event loop."""
 
     def told(self, index: int) -> None:
-        """All entries up to this index were sent to it; 0: its whole table is being transferred."""
+        """Records that all entries up to `index` were sent to the subscriber. 0 means that a full sync is in
+        progress."""
 
     def reached(self, index: int) -> None:
-        """It has applied all entries up to this index."""
+        """Records that the subscriber has applied all entries up to `index`."""
 
     def ahead(self) -> None:
-        """Its copy has changes that this cluster has lost. The leader then recovers them."""
+        """Reports that the subscriber's replica has changes that this cluster has lost. The leader then recovers
+        them."""
 
     def close(self) -> None: ...
 
@@ -244,42 +252,48 @@ class LinkPoint(NamedTuple):
     incarnation: int
     index: int  # type: ignore[assignment]  # hides tuple.index
     epoch: int = 0
-    """The epoch of that log at the time (`tables/link_history.py`); 0: it has none."""
+    """The epoch of the log at that position (`tables/link_history.py`), or 0 if the log has no epochs."""
     own_index: int = 0
-    """In a hub's confirmation: the index up to which a reader needs the hub's own flows."""
+    """In a hub's confirmation, the index up to which a subscriber must also have the hub's own flows."""
 
 
 class LinksPort(Protocol):
-    """The links to other datacenters, on any node. The rules of `NodePort` hold here, too."""
+    """The interface to the links with other datacenters, available on every node. It has the same threading rules as
+    `NodePort`."""
 
     def reader(self, datacenter: str) -> LinkReader:
-        """Registers another datacenter that reads from this node, until `close`."""
+        """Registers a datacenter that replicates from this node. The registration lasts until `close` is called on the
+        result."""
 
     def wait_handed_on(self, hub: str, origin: str, point: LinkPoint, *, timeout_s: float) -> Future[LinkPoint]:
-        """Finds the position in the hub's log that has everything that the origin had written up to `point` in its own
-        log. Fails with Unavailable."""
+        """Finds the position in the hub's log that includes everything that the origin wrote up to `point` in its own
+        log. The future fails with Unavailable."""
 
     def written_since(self, index: int) -> int:
-        """About when the first entry after this index was applied here (unix ms); 0: there is none."""
+        """Returns the approximate time (Unix ms) at which the first entry after `index` was applied on this node, or 0
+        if there is none."""
 
     def views(self) -> tuple[LinkView, ...]:
-        """The other datacenters in the configuration's order, as of about a second ago."""
+        """Returns the status of the link to each other datacenter, in configuration order. It may be about a second
+        old."""
 
     def conflicts(self) -> KeyConflicts:
-        """Concurrent writes of keys in several datacenters."""
+        """Returns the conflicts caused by concurrent writes to the same key in several datacenters."""
 
     def control(self, datacenter: str, action: LinkAction) -> Future[LinkDone]:
-        """Carries out an action on a link. Raises or fails with NotFound (no such datacenter), FailedPrecondition,
-        Unavailable, OutcomeUnknown."""
+        """Executes an administrative action on a link. Raises or fails with NotFound (unknown datacenter),
+        FailedPrecondition, Unavailable or OutcomeUnknown."""
 
     def wait_reached(self, datacenter: str, index: int, *, timeout_s: float | None = None) -> Future[ReadPoint]:
-        """Done when the leader of another datacenter has committed and applied this log up to `index`. The result is a
-        position in its log. Raises or fails with NotFound (no such datacenter), and Unavailable (at once while the link
-        is down, or when the time is up)."""
+        """Returns a future that completes when the leader of another datacenter has committed and applied this log up
+        to `index`.
+
+        The result is a position in that datacenter's log. Raises or fails with NotFound (unknown datacenter) or
+        Unavailable (immediately if the link is down, otherwise on timeout)."""
 
 
 class AgentsPort(Protocol):
-    """The agents that have reported to a node."""
+    """The registry of the agents that have reported to a node."""
 
     def heard(self, view: AgentView) -> None: ...
 
@@ -289,72 +303,77 @@ class AgentsPort(Protocol):
 
 
 class MonitorPort(Protocol):
-    """The health of the cluster as this node knows it. No method needs consensus or waits."""
+    """The interface to this node's view of the cluster's health. No method requires consensus or waits."""
 
     def headline(self, *, with_flows: bool = True) -> Headline:
-        """All problems of nodes, links and agents, and one line that sums them up. `with_flows`: also those that tell
-        about flows."""
+        """Returns all problems of nodes, links and agents, with a one-line summary. `with_flows` includes problems that
+        reveal information about flows."""
 
     def growth(self) -> float:
-        """How many times the flows of the hour before the backend has that has grown most; 0: none has 10 times as
-        many, or another node leads."""
+        """Returns the growth factor of the backend whose flow count has grown most compared with the previous hour.
+        Returns 0 if none has grown tenfold or if this node is not the leader."""
 
     def figures(self) -> Mapping[int, Mapping[str, float | None]]:
-        """The figures of this node and of each peer that reports them, by id and name. None: unknown."""
+        """Returns the metrics of this node and of each peer that reports them, keyed by node ID and metric name.
+        Unknown values are None."""
 
     def events(self, since_ms: int, limit: int, *, with_flows: bool = True) -> Sequence[Event]:
-        """Events of all nodes, oldest first: the newest `limit` since a time (unix ms); 0: all that are kept.
-        `with_flows`: also those that tell about flows."""
+        """Returns the newest `limit` events of all nodes since `since_ms` (Unix ms), oldest first. 0 selects all
+        retained events. `with_flows` includes events that reveal information about flows."""
 
     def incidents(self, since_ms: int, limit: int, *, with_flows: bool = True) -> Sequence[Incident]:
-        """The events as incidents, ordered by their last change; those that last are at the end."""
+        """Returns the events grouped into incidents, ordered by their last change. Ongoing incidents come last."""
 
     def history(self, span_ms: int, names: Sequence[str], points_max: int) -> Series:
-        """These figures of all nodes over the last `span_ms`. Raises InvalidArgument."""
+        """Returns the time series of the named metrics for all nodes over the last `span_ms`. Raises
+        InvalidArgument."""
 
     def links(self) -> tuple[LinkView, ...]:
-        """As `LinksPort.views`, with the time since when a link is down. A new leader does not know that time, but the
-        nodes' events have it."""
+        """Returns the link statuses like `LinksPort.views`, adding the time since which a link has been down. A new
+        leader does not know that time, but the nodes' events record it."""
 
     def traffic(self, by: str) -> TrafficView:
-        """The traffic of each `backend` or `service`. Takes about 0.2 s, unless it was requested just before."""
+        """Returns the traffic grouped by `backend` or `service`. Takes about 0.2 s unless it was requested just
+        before."""
 
     def changes(self) -> ChangesView:
-        """The backends, services and clients whose flows differ most from those of the hour before."""
+        """Returns the backends, services and clients whose flows differ most from those of the previous hour."""
 
     def busiest_since(self, backend: str) -> int:
-        """Since when this backend has the most flows (unix ms); 0: another one has, or this one for less than a
-        minute."""
+        """Returns the time (Unix ms) since which `backend` has had the most flows. Returns 0 if another backend has the
+        most, or if this one has led for less than a minute."""
 
 
 class Asker(NamedTuple):
-    """The caller of a gRPC method."""
+    """The credentials and address of the caller of an in-process gRPC call."""
 
     token: str = ""
     names: Sequence[str] = ()
-    """The names in its certificate."""
+    """The subject names in the caller's TLS certificate."""
     address: str = ""
-    """The address that it calls from."""
+    """The caller's network address."""
 
 
 class MethodsPort(Protocol):
-    """gRPC's methods for callers in the same process, from any thread. Requests and answers are serialized messages."""
+    """The interface for calling gRPC methods from any thread of the same process. Requests and responses are serialized
+    messages."""
 
     def ask(self, path: str, request: bytes, asker: Asker, *, timeout_s: float) -> Future[bytes]:
-        """Fails with the RocinanteError that matches the status. With an infinite `timeout_s` the caller sets no
-        deadline."""
+        """Calls a unary method. The future fails with the RocinanteError that corresponds to the status. An infinite
+        `timeout_s` sets no deadline."""
 
     def stream(self, path: str, requests: Sequence[bytes], asker: Asker, answers: Queue[Any]) -> Future[None]:
-        """Puts each answer into `answers`, and at the end None or the RocinanteError. It waits while the queue is full,
-        and runs until it is cancelled."""
+        """Calls a streaming method and puts each response into `responses`, followed by None or a RocinanteError at the
+        end. Waits while the queue is full, and runs until it is canceled."""
 
 
 class NodePort(Protocol):
-    """The node, as its interfaces see it. Any thread may call all methods; they return without blocking."""
+    """The interface of a node for the gRPC and REST APIs. All methods may be called from any thread and return without
+    blocking."""
 
     @property
     def state(self) -> StateMachine:
-        """The state machine, for reading only. Each of its reading methods takes its lock for a bounded time."""
+        """The state machine, for read-only use. Each of its read methods holds its lock for a bounded time."""
 
     @property
     def links(self) -> LinksPort: ...
@@ -367,80 +386,83 @@ class NodePort(Protocol):
 
     @property
     def request_timeout_s(self) -> float:
-        """How long a request waits if its caller sets no timeout."""
+        """The default timeout for requests whose caller sets none."""
 
     def propose(
         self, kind: Kind, body: bytes, *, session: SessionRef | None = None, timeout_s: float | None = None
     ) -> Future[Outcome]:
-        """Has a command committed, and applied here; a follower forwards it to the leader.
+        """Proposes a command and returns a future that completes once it is committed and applied on this node. A
+        follower forwards the command to the leader.
 
-        Raises at once, or fails the future, with Unavailable (not ready, or no leader in time: certainly not done),
-        ResourceExhausted (the ingress buffer is full), OutcomeUnknown (the time is up, but it may still happen), or the
-        error of the state machine.
-        """
+        Raises immediately, or fails the future, with Unavailable (not ready, or no leader in time: definitely not
+        executed), ResourceExhausted (the ingress buffer is full), OutcomeUnknown (timed out, but may still be
+        executed), or the state machine's error."""
 
     def propose_together(
         self, kind: Kind, requests: Sequence[bytes], *, timeout_s: float | None = None
     ) -> Future[Outcome]:
-        """Has requests of etcd's that came together committed, as `propose` does for one. The outcome has a list of
-        results: encoded answers, and the errors of single requests."""
+        """Proposes a batch of etcd requests that arrived together, as `propose` does for one. The result of the outcome
+        is a list with an encoded response or an error for each request."""
 
     def now_ms(self) -> int:
-        """The cluster's time (unix ms), by which flows end. A flow past its deadline is hidden."""
+        """Returns the cluster time (Unix ms), against which flows expire. A flow past its deadline is hidden."""
 
     def time_correction(self) -> TimeCorrection:
-        """Returns the correction that would set the cluster's time to the clock of this host."""
+        """Returns the correction that would set the cluster time to this host's clock."""
 
     def prepare_flows(self, batch: bytes | memoryview) -> bytes | memoryview:
-        """Prepares a checked batch for the log: records get the update times and deadlines that they lack. Takes about
-        5 ms for 65,536 records."""
+        """Prepares a validated batch for the log by filling in missing update times and deadlines. Takes about 5 ms for
+        65,536 records."""
 
     def read(self, *, linearizable: bool = True, timeout_s: float | None = None) -> Future[ReadPoint]:
-        """Done when the state may be read: after a ReadIndex round (linearizable), or at once."""
+        """Returns a future that completes when the state may be read: after a ReadIndex round if `linearizable` is set,
+        otherwise immediately."""
 
     def wait_applied(self, index: int, *, timeout_s: float | None = None) -> Future[ReadPoint]:
-        """Done when this node has applied the log index. Raises or fails with Unavailable (not ready, or not in time)
-        and ResourceExhausted (too many requests wait)."""
+        """Returns a future that completes when this node has applied the log index. Raises or fails with Unavailable
+        (not ready, or timed out) or ResourceExhausted (too many waiting requests)."""
 
     def watch(self, from_index: int = 0) -> Watch:
-        """Events of all entries after `from_index` (0: from now on). Raises OutOfRange, ResourceExhausted."""
+        """Opens a watch on the events of all entries after `from_index`, or from now on if it is 0. Raises OutOfRange
+        or ResourceExhausted."""
 
     def status(self) -> NodeStatus: ...
 
     def members(self) -> tuple[tuple[Member, ...], bool]:
-        """All members, and whether a membership change is under way."""
+        """Returns all members, and whether a membership change is in progress."""
 
     def add_member(self, member: Member, *, voter: bool) -> Future[int]:
-        """The index at which the change is committed. Raises InvalidArgument, AlreadyExists, FailedPrecondition,
-        Unavailable.
-        """
+        """Adds a member to the cluster. The future's result is the log index of the committed change. Raises
+        InvalidArgument, AlreadyExists, FailedPrecondition or Unavailable."""
 
     def promote_member(self, identifier: int) -> Future[int]: ...
 
     def remove_member(self, identifier: int) -> Future[int]: ...
 
     def transfer_leader(self, to: int = 0) -> Future[int]:
-        """The id of the new leader, once it leads. `to` 0: the most up-to-date voter."""
+        """Transfers leadership to the member `to`, or to the most up-to-date voter if it is 0. The future completes
+        with the new leader's ID once it has taken over."""
 
     def set_grpc(self, enabled: bool) -> None:
-        """Switches gRPC off or on. Off, the node is not ready: it takes no Raft message and no client request by gRPC
-        until it is switched on again. A leader hands leadership over first."""
+        """Enables or disables gRPC. While it is disabled, the node is not ready and accepts neither Raft messages nor
+        client requests over gRPC. A leader first transfers its leadership."""
 
     def stop(self) -> None:
-        """Begins a graceful stop, as SIGTERM does."""
+        """Starts a graceful shutdown, as SIGTERM does."""
 
     def snapshot(self) -> Future[SnapshotInfo]:
-        """Takes a snapshot now and compacts the log behind it."""
+        """Takes a snapshot immediately and compacts the log up to it."""
 
     def save(self) -> tuple[SnapshotInfo, Iterator[bytes]]:
-        """Takes a snapshot now and returns it in chunks: an online backup."""
+        """Takes a snapshot immediately and returns it in chunks, as an online backup."""
 
     def log(self, last: int, *, committed: bool = False) -> Sequence[LogLine]:
-        """The last entries of this node's log, oldest first."""
+        """Returns the last entries of this node's log, oldest first."""
 
     def digest(self, at_index: int = 0) -> Future[tuple[int, bytes, int]]:
-        """(index, BLAKE2b-256 of the whole state after that entry, revision), once `at_index` is applied."""
+        """Computes a digest of the entire state once `at_index` is applied. The future's result is (index, BLAKE2b-256
+        of the state after that entry, revision)."""
 
     def metrics(self) -> dict[str, float]:
-        """All counters and gauges of the node, by Prometheus name (without the `rocinante_` prefix); labels in
-        braces."""
+        """Returns all counters and gauges of the node, keyed by Prometheus name without the `rocinante_` prefix and
+        with labels in braces."""

@@ -1,9 +1,8 @@
-"""The gRPC interface for clients: one server (`GrpcServer`) with etcd's API, flows, stick tables, links, the cluster,
-administration, health and reflection.
+"""The client-facing gRPC API. One `GrpcServer` serves the etcd API and the flow, stick table, link, cluster, admin,
+health and reflection services.
 
-It sees the node only through `rocinante.server.interfaces.NodePort`. Each service is a module, and `call.py` has the parts that all
-calls share.
-"""
+The package accesses the node only through `rocinante.server.interfaces.NodePort`. Each service has its own module, and
+`call.py` contains the code that all calls share."""
 
 from rocinante.server.api.grpc.server import SERVICES, GrpcServer
 

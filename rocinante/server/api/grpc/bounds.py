@@ -1,4 +1,5 @@
-"""The bounds of `services` alone, each with its unit; rocinante/limits.py has what several parts share."""
+"""Limits and timeouts that only the gRPC API uses, with units in their names. Shared limits are in
+rocinante/limits.py."""
 
 from __future__ import annotations
 
@@ -7,64 +8,71 @@ from typing import Final
 from rocinante.limits import KIB, MIB
 
 LEADER_VIEW_AGE_S_MAX: Final = 0.05
-"""How old the leader named in an answer's trailing metadata may be."""
+"""Maximum age of the cached leader address that responses report in their trailing metadata."""
 STREAMS_LOOK_S: Final = 1.0
-"""Seconds between two checks whether open streams have to end: because etcd's users have lost the right to them, or
-because there is no leader."""
+"""Interval between checks for open streams that must be closed because an etcd user has lost a permission or the
+cluster has no leader."""
 LEADERLESS_S: Final = 3.0
-"""Streams that need a leader are ended after this time without one. An election takes less. etcd: three election
-timeouts."""
+"""Streams that require a leader are closed after this long without one. This is longer than an election takes. etcd
+waits for three election timeouts."""
 AWAY_NOTICE_S: Final = 3.0
-"""Before a node stops, clients have this time to notice that they should use another node, …"""
+"""Time that clients get, before a node shuts down, to notice that they should switch to another node."""
 AWAY_FINISH_S: Final = 1.0
-"""… and their calls have this time more to end."""
+"""Additional time after `DRAIN_NOTICE_S` for in-flight calls to finish before a node shuts down."""
 GRPC_START_TIMEOUT_S: Final = 10.0
 GRPC_WORKERS_MAX: Final = 2
-"""Threads for work that would hold up the event loop: large answers and batches, and the reading of backups."""
+"""Number of worker threads for tasks that would block the event loop: large responses, large batches and reading
+backups."""
 GRPC_READERS_MAX: Final = 16
-"""Threads that read keys while the disk is slow. A disk reads many places at once faster than one after the other."""
+"""Number of threads that read keys while the disk is slow. A disk serves concurrent reads faster than sequential
+ones."""
 GRPC_WORKERS_JOIN_S: Final = 0.5
-"""How long a stopping server waits for the threads of one pool."""
+"""How long the server waits for the threads of each pool to exit during shutdown."""
 RANGE_STALL_S: Final = 60.0
-"""A client that takes nothing of a large answer for this time does not get the rest."""
+"""A large Range response is aborted if the client reads none of it for this long."""
 WATCH_REQUESTS_MAX: Final = 16
-"""Requests of one stream that wait while the client does not read its answers. Beyond this the node reads no more from
-the stream (etcd: 16)."""
+"""Maximum number of requests queued on a watch stream while the client does not read its responses. At this limit, the
+node stops reading from the stream. etcd also uses 16."""
 WATCH_PROGRESS_INTERVAL_S: Final = 600.0
-"""etcd's default for watches created with `progress_notify`."""
+"""Interval between progress notifications for watches created with `progress_notify`. This is etcd's default."""
 WATCH_RESPONSE_BYTES_MAX: Final = 256 * KIB
-"""Events in one answer on a stream; more events take several answers. gRPC holds an answer three times over until the
-client reads it."""
+"""Maximum size of the events in one etcd watch response. Further events go into additional responses. gRPC holds three
+copies of a response until the client reads it."""
 WATCH_PAGE_EVENTS_MAX: Final = 1_000
-"""Events that a watch from an old revision reads from the history in one step."""
+"""Maximum number of events that a watch starting at an old revision reads from the history per page."""
 WATCH_SILENT_REVISIONS_MAX: Final = 1024
-"""After this many revisions without an event for it, a client gets the present revision, so that it can continue from
-there."""
+"""After this many revisions without a matching event, a watch receives the current revision so that its client can
+resume from there."""
 WATCH_DRAIN_ENTRIES_MAX: Final = 256
-"""Log entries whose events are gathered before they are sent."""
+"""Maximum number of log entries whose events are collected before they are sent to a watch."""
 WATCH_PARKING_STREAMS_MIN: Final = 32
-"""With this many watch streams, idle ones are parked (`etcd/idle_watches.py`)."""
+"""Minimum number of open watch streams at which idle streams are parked (`etcd/idle_watches.py`)."""
 WATCH_PARKING_WATCHES_MAX: Final = 8
-"""A stream with more watches is not parked, because parking costs time for each one."""
+"""A stream with more watches than this is never parked, because the cost of parking grows with each watch."""
 FLOW_WATCH_RECORDS_MAX: Final = 1_000
-"""Flows as objects in one event; more flows take several events."""
+"""Maximum number of flow records in one watch event when flows are sent as objects. Further flows go into additional
+events."""
 FLOW_WATCH_RESPONSE_BYTES_MAX: Final = 1 * MIB
-"""Events in one answer of a flow watch. A larger message costs gRPC little more than a small one."""
+"""Maximum size of the events in one flow watch response. In gRPC, a large message costs little more than a small
+one."""
 STICK_WATCH_RESPONSE_BYTES_MAX: Final = 10 * MIB
-"""Batches in one answer of a watch of stick tables. If an entry of the log has more, it comes in several answers."""
+"""Maximum size of the batches in one stick table watch response. A larger log entry is split across several
+responses."""
 STICK_EARLY_BYTES_MAX: Final = 64 * KIB
-"""A larger batch comes to watches only when it is committed."""
+"""Maximum size of a stick table batch that is sent to watches before commit. A larger batch is sent only once it is
+committed."""
 FLOW_EARLY_BYTES_MAX: Final = 4 * KIB
-"""The same for flows, about 45 of them: a gateway writes more at a time only when it has much to do, and then each
-event costs the others more than it helps them."""
+"""Maximum size of a flow write (about 45 flows) that is sent to watches before commit. A gateway writes larger batches
+only under heavy load, and then each extra event costs the other gateways more than it helps them."""
 EARLY_CHANGES_MAX: Final = 64
-"""So many changes that are not committed may wait for a slow watch. Further ones come when they are committed."""
+"""Maximum number of uncommitted changes queued for a slow watch. Further changes are delivered once they are
+committed."""
 FLOW_LIST_RECORDS_DEFAULT: Final = 100
 STICK_LIST_ENTRIES_DEFAULT: Final = 1_000
 STICK_LIST_ENTRIES_MAX: Final = 10_000
 WATCH_SILENT_S: Final = 0.5
-"""A watch of flows or stick tables that got no answer for this long gets the log's index alone, if that has moved
-on."""
+"""A flow or stick table watch that has received no response for this long is sent just the log index, if the index has
+advanced."""
 LOG_LINES_DEFAULT: Final = 20
 ETCD_SNAPSHOTS_MAX: Final = 2
-"""Snapshots for etcd at the same time. Each keeps the versions of keys alive that were there when it began."""
+"""Maximum number of concurrent etcd snapshot downloads. Each one pins the key versions that existed when it started."""

@@ -1,13 +1,13 @@
-"""A call of gRPC as a service sees it, and what all calls share.
+"""The request context that gRPC handlers receive, and the resources that all calls share.
 
-A service registers plain functions by the names of its contract (proto/). Each takes a `Call` and the parsed request,
-returns the answer, and raises `RocinanteError`. A stream of answers is written into the call. All that surrounds a call
-stands in `router.py`.
+A service registers ordinary functions under the method names of its definition in proto/. Each handler takes a
+`GrpcContext` and the parsed request, and returns the response or raises `RocinanteError`. A streaming handler writes
+its responses to the context. Dispatch, authorization and error handling are in `router.py`.
 
-Every answer names the leader in its trailing metadata, `rocinante-leader: IP:PORT`. `NodePort.status()` builds a whole
-picture of the cluster, which is too much for each call, so `LeaderView` calls it at most every `LEADER_VIEW_AGE_S_MAX`.
-A client takes the leader as a hint; one that is 50 ms old costs it a forwarded request at worst.
-"""
+Every response reports the leader in its trailing metadata as `rocinante-leader: IP:PORT`. `NodePort.status()` builds
+the full cluster status, which is too expensive to do per call, so `LeaderCache` calls it at most once every
+`LEADER_CACHE_AGE_S_MAX`. Clients treat the leader as a hint: a value that is 50 ms old costs at most one forwarded
+request."""
 
 from __future__ import annotations
 
@@ -50,31 +50,33 @@ Answering = Callable[["Call", Any], Awaitable[Message | bytes | None]]
 Unary = Callable[["Call", Request], Awaitable[Message | bytes | None]]
 
 logger = logging.getLogger(__name__)
-_INTERNAL_TEXT: Final = "internal error; the node's log says more"
-"""The text that a client gets for an unforeseen exception: no stack, no path, no value."""
+_INTERNAL_TEXT: Final = "internal error; see the node's log for details"
+"""The message that a client receives for an unexpected exception. It reveals no stack trace, path or value."""
 
 
 class Method(NamedTuple):
-    """A method as its service registers it. The contract says whether it takes and gives one message or many."""
+    """The handler and options of a gRPC method, as registered by its service. The service descriptor determines whether
+    the method is unary or streaming."""
 
     need: Need
     answer: Answering
-    """Takes a request, or an iterator of requests."""
+    """The function that serves the method. It takes one request, or an iterator of requests for client streaming."""
     has_lead: bool = False
-    """The request begins with a field of bytes that is not parsed, but given to the method as `Call.lead`
-    (`request.py`)."""
+    """Whether the request starts with a bytes field that bypasses protobuf parsing and reaches the handler as
+    `GrpcContext.leading_bytes` (`request.py`)."""
     check: Check = refuse_large
-    """Gets a request that is larger than the log takes, before it is parsed, and may refuse it."""
+    """Validates a request that exceeds the size limit of the log before it is parsed. Raises an error to reject it."""
     is_quick: bool = False
-    """The method is called very often, and as a rule waits for the node alone: it runs without a task
-    (`FutureBridge.run`), so it must not use `asyncio.timeout`."""
+    """Whether the handler runs without an asyncio task (`FutureBridge.run`), in which case it must not use
+    `asyncio.timeout`. Meant for very frequent methods that normally wait only for the node."""
     first: Callable[[IncomingCall, bytes], bool] | None = None
-    """Gets each request before `answer` does. True: it takes care of the call."""
+    """Optional hook that sees each request before `handler` does. It returns True if it has taken over the call."""
     told: Callable[[Metadata, RocinanteError], RocinanteError] = lambda _metadata, error: error
-    """Turns an error into the one for a client that sent this metadata."""
+    """Converts an error to the one that the client should receive, based on the call's metadata."""
 
 
 class Service:
+    """Base class of gRPC services. A subclass sets `descriptor` and implements `methods`."""
     contract: ServiceDescriptor
 
     def __init__(self, calls: Calls) -> None:
@@ -83,54 +85,56 @@ class Service:
         self._state = calls.node.state
 
     def methods(self) -> dict[str, Method]:
-        """The methods by their names in the contract."""
+        """Returns the service's methods, keyed by their names in the protobuf service definition."""
         raise NotImplementedError
 
 
 class Incoming(Protocol):
-    """Carries a call: a connection of `wire/`, or those of `local_transport.py` and `grpcio_transport.py`."""
+    """The transport-level interface of a gRPC call, implemented by `net/server_call.py`, `local_transport.py` and
+    `grpcio_transport.py`."""
 
     path: str
     metadata: Metadata
     deadline_s: float | None
-    """The end of the client's time limit, by the event loop's clock; None: there is none."""
+    """The client's deadline on the event loop's clock, or None if it set no deadline."""
     on_gone: Callable[[], object] | None
-    """Called when the client leaves before it has its answer."""
+    """Callback that runs if the client cancels or disconnects before it has received the response."""
 
     @property
     def names(self) -> Sequence[str]:
-        """The names in the client's certificate."""
+        """The subject names in the client's TLS certificate."""
 
     @property
     def address(self) -> str:
         """The client's address and port, such as `10.1.0.7:40000`."""
 
     def begin(self) -> None:
-        """Send the initial metadata."""
+        """Sends the initial metadata of the call."""
 
     async def write(self, message: bytes) -> None:
-        """Send one of many answers; waits while the client's flow-control window is full."""
+        """Sends one message of a response stream. Waits while the client's flow-control window is full."""
 
     def write_now(self, message: bytes) -> bool:
-        """Send one of many answers at once. Returns False, and sends nothing, if that is not possible."""
+        """Sends one message of a response stream without waiting. Returns False and sends nothing if that is not
+        possible."""
 
     takes_parts: bool
-    """Whether `announce` and `write_part` may be used."""
+    """Whether the transport can send a response in chunks, with `announce` and `write_part`."""
 
     def announce(self, size: int) -> None:
-        """Begin the only answer, of `size` bytes, which `write_part` sends."""
+        """Starts a unary response of `size` bytes, whose content is then sent with `write_part`."""
 
     async def write_part(self, part: bytes) -> None:
-        """Send the next bytes of the answer; waits while the client's flow-control window is full."""
+        """Sends the next chunk of a unary response. Waits while the client's flow-control window is full."""
 
     def answer(self, message: bytes, metadata: Sent = ()) -> None:
-        """Send the only answer, and the status OK."""
+        """Sends a unary response and completes the call with status OK."""
 
     def finish(self, status: Status, text: str = "", metadata: Sent = ()) -> None: ...
 
 
 class Call:
-    """One call in progress: its caller, its time limit, and the way to the node. An `operations.Asking`."""
+    """The context of one gRPC call: its principal, its deadline and access to the node. Implements `RequestContext`."""
 
     __slots__ = ("_by", "_calls", "_session", "incoming", "is_patient", "lead", "metadata", "node", "raw")
 
@@ -141,17 +145,17 @@ class Call:
         self.metadata = incoming.metadata
         self.raw = raw
         self.lead: Buffer = b""
-        """The field of bytes that the request begins with, where its method has one."""
+        """The unparsed bytes field at the start of the request, if the method sets `has_leading_bytes`."""
         self.is_patient = True
-        """True: the node waits as long as the client does. False: the node waits no longer than its own time limit, so
-        that the client may try another node."""
+        """Whether the node waits until the client's deadline. If False, it waits no longer than its own request
+        timeout, so that the client has time to try another node."""
         self._by: Holder | None = None
         self._session: SessionRef | bool | None = False
-        """False: not looked for yet."""
+        """The cached client session, or False if the metadata has not been parsed yet."""
 
     @property
     def session(self) -> SessionRef | None:
-        """The client session that the call names. Raises InvalidArgument."""
+        """The client session that the call's metadata specifies, if any. Raises InvalidArgument."""
         if isinstance(self._session, bool):
             self._session = session_of(self.metadata)
         return self._session
@@ -162,18 +166,18 @@ class Call:
 
     @property
     def by(self) -> Holder:
-        """The caller, with the rights that it had when this was first asked for. Its proposals are carried out by these
-        rights."""
+        """The authenticated caller, with its permissions as of the first access to this property. The call's proposals
+        are executed under these permissions."""
         if self._by is None:
             self._by = self._calls.holder(self.incoming)
         return self._by
 
     def by_now(self) -> Holder:
-        """The caller with the rights that hold now."""
+        """Returns the authenticated caller with its current permissions, bypassing the cache."""
         return self._calls.holder(self.incoming)
 
     def again(self) -> Call:
-        """A new look at the same call, from its beginning."""
+        """Returns a new context for retrying the same call from the start, without the cached principal."""
         made = Call(self._calls, self.incoming, self.raw)
         made.is_patient = self.is_patient
         return made
@@ -193,21 +197,22 @@ class Call:
         return calls.bridge.wait(calls.node.propose(kind, body, session=session, timeout_s=timeout_s))
 
     def read(self, *, linearizable: bool) -> Awaitable[ReadPoint]:
-        """Wait until the state may be read."""
+        """Waits until the state machine may be read."""
         calls = self._calls
         return calls.bridge.wait(calls.node.read(linearizable=linearizable, timeout_s=self.timeout_s()))
 
     async def wait(self, future: Future[T], *, is_long: bool = False) -> T:
-        """Wait for work of the node that has no time limit of its own. It gives up at the client's deadline, or at the
-        limit for all calls if that is earlier. Work that `is_long` may take minutes: only the client's deadline
-        counts."""
+        """Waits for a node operation that has no timeout of its own.
+
+        The wait ends at the client's deadline or at the limit for all calls, whichever comes first. With
+        `is_long_running`, the operation may take minutes and only the client's deadline applies."""
         incoming = self.incoming
         patience_s = None if incoming.deadline_s is None else max(0.0, incoming.deadline_s - self._calls.now_s())
         try:
             async with asyncio.timeout(patience_s if is_long else self.timeout_s()):
                 return await self._calls.bridge.wait(future)
         except TimeoutError:
-            raise OutcomeUnknown("the time is up; it may still happen") from None
+            raise OutcomeUnknown("the request timed out; it may still take effect") from None
 
     def act(self, begin: Callable[[], Future[T]]) -> Awaitable[T]:
         return self.wait(begin())
@@ -231,25 +236,28 @@ class Call:
         return self._calls.read_keys(work, is_short=is_short)
 
     async def write(self, message: Message) -> None:
-        """Send one of many answers; waits while the client's flow-control window is full."""
+        """Serializes and sends one message of a response stream. Waits while the client's flow-control window is
+        full."""
         await self.incoming.write(message.SerializeToString())
 
     def write_now(self, message: bytes) -> bool:
-        """Send one of many answers at once. Returns False, and sends nothing, if that is not possible."""
+        """Sends one message of a response stream without waiting. Returns False and sends nothing if that is not
+        possible."""
         return self.incoming.write_now(message)
 
     async def write_bytes(self, message: bytes) -> None:
-        """Send one of many answers that is encoded already."""
+        """Sends one already serialized message of a response stream."""
         await self.incoming.write(message)
 
 
 def session_of(metadata: Iterable[tuple[str, Any]]) -> SessionRef | None:
-    """The client session named in a call's metadata, None where there is none. Raises InvalidArgument."""
+    """Returns the client session specified in a call's metadata, or None if there is none. Raises InvalidArgument."""
     return read_session({key: value for key, value in metadata if key.startswith("rocinante-") and key in SESSION_KEYS})
 
 
 class EagerExecutor(ThreadPoolExecutor):
-    """Starts all its threads at once, so that no call fails later because the process is at its thread limit."""
+    """A thread pool that starts all its threads up front, so that no call fails later because the process has reached
+    its thread limit."""
 
     def __init__(self, max_workers: int, thread_name_prefix: str) -> None:
         super().__init__(max_workers, thread_name_prefix)
@@ -265,7 +273,7 @@ class EagerExecutor(ThreadPoolExecutor):
             started.set()
 
     def close(self) -> None:
-        """Cancels queued work, and waits briefly so that the idle threads have ended."""
+        """Cancels queued work and waits briefly for the idle threads to exit."""
         threads = [each.result() for each in self._started]
         self.shutdown(wait=False, cancel_futures=True)
         deadline_s = time.monotonic() + bounds.GRPC_WORKERS_JOIN_S
@@ -274,14 +282,15 @@ class EagerExecutor(ThreadPoolExecutor):
 
 
 class Calls:
-    """The parts that all calls of a server share. Used on its event loop."""
+    """The resources that all calls of a gRPC server share: the node, thread pools, metrics and open streams. Used on
+    the server's event loop."""
 
     def __init__(
         self, node: NodePort, bridge: FutureBridge, leader: LeaderView, metrics: CallMetrics, keyring: AccessKeyring
     ) -> None:
         self.keyring = keyring
         self.tls: Tls | None = None
-        """The TLS of the port; None: plain text."""
+        """The TLS configuration of the port, or None for plaintext."""
         self.node = node
         self.bridge = bridge
         self.leader = leader
@@ -295,56 +304,61 @@ class Calls:
 
     @property
     def scheme(self) -> str:
-        """The scheme of the URL at which every client can reach a node."""
+        """The URL scheme (`http` or `https`) with which every client can reach a node."""
         return "https" if self.tls is not None and not self.tls.plain else "http"
 
     def close(self) -> None:
-        """End the worker threads, without waiting for their work."""
+        """Shuts down the thread pools without waiting for their work to finish."""
         for workers in (self._workers, self.readers, self._slow_worker):
             workers.close()
 
     async def offload(self, work: Callable[..., T], *arguments: Any) -> T:
-        """Do work that takes more than about a millisecond (a large answer, a large batch) on a worker thread.
+        """Runs work that takes more than about a millisecond, such as a large response or batch, on a worker thread.
 
-        The loop also carries the peers' heartbeats. The number of calls that may be under way bounds what waits here.
-        """
+        This keeps the event loop free, which also carries the peers' heartbeats. The limit on concurrent calls bounds
+        the queue."""
         return await asyncio.get_running_loop().run_in_executor(self._workers, partial(work, *arguments))
 
     async def read_keys(self, work: Callable[[], T], *, is_short: bool = True) -> T:
-        """Read keys. All reads of calls come by here or ask `keys_may_wait` themselves, so that the event loop does not
-        wait for a slow disk. `is_short`: if the keys are in memory, it takes less than about a millisecond."""
+        """Runs a function that reads keys, on a reader thread if the disk is slow.
+
+        Every key read of a call must use this method or check `keys_may_wait` itself, so that the event loop never
+        blocks on a slow disk. `is_cheap` means that the read takes less than about a millisecond if the keys are in
+        memory."""
         if self.node.state.keys_may_wait():
             return await self.bridge.wait(self.readers.submit(work))
         return work() if is_short else await self.offload(work)
 
     async def offload_slow(self, work: Callable[..., T], *arguments: Any) -> T:
-        """Do work that may take seconds, on a thread of its own. It does one piece at a time, and holds up nothing
-        else."""
+        """Runs work that may take seconds on a dedicated thread, one job at a time, so that it delays nothing else."""
         return await asyncio.get_running_loop().run_in_executor(self._slow_worker, partial(work, *arguments))
 
     def holder(self, incoming: Incoming) -> Holder:
-        """The caller, by the token in the call's metadata or the names in the client's certificate."""
+        """Returns the principal identified by the token in the call's metadata or by the names in the client's
+        certificate."""
         policy = self.keyring.policy
         if policy.is_open:
             return ANYBODY
         return policy.holder(offered_in_metadata(incoming.metadata), incoming.names)
 
     def fail(self, incoming: Incoming, error: Exception) -> str:
-        """Tell the client why there is no answer. Returns the name of the status."""
+        """Completes a call with the status that corresponds to `error`. Returns the name of the status."""
         metadata: Metadata
         if isinstance(error, RocinanteError):
             status, text, metadata = Status[error.code.value], error.message, self.leader.fresh_metadata()
         elif isinstance(error, CallFailed):
             status, text, metadata = error.status, error.text, error.metadata
         else:
-            logger.error("a call of %s failed unexpectedly", incoming.path, exc_info=error)
+            logger.error("unexpected error in gRPC method %s", incoming.path, exc_info=error)
             status, text, metadata = Status.INTERNAL, _INTERNAL_TEXT, ()
         incoming.finish(status, text, metadata)
         return status.name
 
     def timeout_s(self, incoming: Incoming, *, is_patient: bool) -> float:
-        """How long a call may wait: until the client's deadline, but not beyond a limit. The node's own time limit
-        counts if the client set none, or if it should have time to try another node (not `is_patient`)."""
+        """Returns the timeout of a call: the time until the client's deadline, capped at a maximum.
+
+        The node's own request timeout applies if the client set no deadline. It is also the cap if
+        `uses_client_deadline` is false, so that the client has time to try another node."""
         own_s = self.node.request_timeout_s
         if incoming.deadline_s is None:
             return own_s
@@ -355,7 +369,7 @@ LEADER_KEY = "rocinante-leader"
 
 
 class LeaderView:
-    """This node's picture of itself and its leader, at most `bounds.LEADER_VIEW_AGE_S_MAX` old. Used on the
+    """A cache of this node's status and its leader's address, at most `bounds.LEADER_CACHE_AGE_S_MAX` old. Used on the
     event loop only."""
 
     def __init__(self, node: NodePort, now_s: Callable[[], float]) -> None:
@@ -372,17 +386,17 @@ class LeaderView:
         return self._status
 
     def is_known(self) -> bool:
-        """Whether this node knows of a leader. A "no" is never an old answer."""
+        """Returns whether this node knows of a leader. A negative result never comes from the cache."""
         return bool(self.status().leader or self._refresh(self._now_s()).leader)
 
     def metadata(self) -> Metadata:
-        """The leader as trailing metadata; empty if it is not known."""
+        """Returns trailing metadata with the leader's address, or empty metadata if the leader is unknown."""
         self.status()
         return self._metadata
 
     def fresh_metadata(self) -> Metadata:
-        """The leader, looked up again, for the answer to a call that failed: perhaps because the leader has just
-        changed."""
+        """Refreshes the cache and returns trailing metadata with the leader's address. Used for failed calls, which a
+        leader change may have caused."""
         self._refresh(self._now_s())
         return self._metadata
 

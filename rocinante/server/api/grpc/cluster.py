@@ -1,8 +1,7 @@
-"""rocinante.v1.Cluster: members, leadership, the state of this node, client sessions, agents and events; and
-rocinante.v1.Admin, which acts on this one node.
+"""The rocinante.v1.Cluster service (members, leadership, node status, client sessions, agents and events) and the
+rocinante.v1.Admin service, which acts on the local node only.
 
-`Status`, `Members` and the lists answer from this node's own state, without a round among the nodes.
-"""
+`Status`, `Members` and the list methods respond from the local state, without contacting other nodes."""
 
 from __future__ import annotations
 
@@ -56,11 +55,12 @@ class ClusterService(Service):
         return message
 
     async def members(self, _call: Call, _request: pb.MembersRequest) -> pb.MembersResponse:
-        """A node that waits for its leader's first snapshot knows no members. The client asks another node then."""
+        """Lists the cluster members. Raises Unavailable while the node waits for the leader's first snapshot and knows
+        no members, so that the client tries another node."""
         found = self._members(0)
         if not found.members:
             raise Unavailable(
-                f"{protocol_texts.NOT_READY}: this node has heard of no members yet; it waits to be added"
+                f"{protocol_texts.NOT_READY}: this node knows no members yet; it is waiting to be added to a cluster"
             )
         return found
 
@@ -149,14 +149,14 @@ def status_message(status: NodeStatus) -> pb.StatusResponse:
 
 
 def _values(message: type[Message], value: object) -> dict[str, Any]:
-    """The fields of a message that a value has as attributes of the same name."""
+    """Returns the attributes of `value` whose names match fields of the protobuf message type."""
     names = message.DESCRIPTOR.fields_by_name
     return {name: getattr(value, name) for name in names if name != "peers" and hasattr(value, name)}
 
 
 def _check_id(field: str, identifier: int) -> None:
     if not identifier:
-        raise InvalidArgument(field, "missing (0 is nobody)")
+        raise InvalidArgument(field, "is required and must not be 0")
 
 
 class AdminService(Service):
@@ -173,7 +173,7 @@ class AdminService(Service):
         }
 
     async def set_grpc(self, _call: Call, request: admin_pb2.SetGrpcRequest) -> admin_pb2.SetGrpcResponse:
-        """Switch gRPC off, after the answer. It cannot be switched on in this way, only by REST."""
+        """Disables gRPC on this node after the response is sent. Only the REST API can enable it again."""
         asyncio.get_running_loop().call_soon(self._node.set_grpc, request.enabled)
         return admin_pb2.SetGrpcResponse(enabled=request.enabled)
 
@@ -187,7 +187,7 @@ class AdminService(Service):
 
     async def log(self, _call: Call, request: admin_pb2.LogRequest) -> admin_pb2.LogResponse:
         if request.last > limits.LOG_LINES_MAX:
-            raise InvalidArgument("last", f"{request.last} is more than {limits.LOG_LINES_MAX}")
+            raise InvalidArgument("last", f"must be at most {limits.LOG_LINES_MAX}, not {request.last}")
         lines = self._node.log(request.last or bounds.LOG_LINES_DEFAULT, committed=request.committed)
         entries = (admin_pb2.LogEntry(bytes=line.size_bytes, **_values(admin_pb2.LogEntry, line)) for line in lines)
         return admin_pb2.LogResponse(entries=entries)
@@ -197,7 +197,8 @@ class AdminService(Service):
         return admin_pb2.DigestResponse(index=index, digest=digest, revision=revision)
 
     async def save(self, call: Call, _request: admin_pb2.SaveRequest) -> None:
-        """The chunks are read from the disk on a worker thread, one at a time, as fast as the client takes them."""
+        """Streams a backup to the client. A worker thread reads the chunks from disk one at a time, as fast as the
+        client consumes them."""
         offload = self._calls.offload
         info, chunks = await self._calls.offload_slow(self._node.save)
         try:

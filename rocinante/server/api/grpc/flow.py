@@ -1,4 +1,5 @@
-"""rocinante.v1.Flow: the messages of `server/api/handlers/flows.py`, and the watches of `flow_watch.py`."""
+"""The rocinante.v1.Flow service. It translates protobuf messages for `server/api/handlers/flows.py` and starts the
+watches of `flow_watch.py`."""
 
 from __future__ import annotations
 
@@ -31,7 +32,7 @@ from rocinante.tables.flow_lookup import packed_keys_array
 from rocinante.tables.flow_rows import FlowEntry
 
 _INLINE_KEYS_BYTES_MAX: Final = 2_048 * KEY_V4_BYTES
-"""Up to this many packed keys are looked up at once (about 0.5 ms)."""
+"""Packed keys up to this total size are looked up directly on the event loop (about 0.5 ms)."""
 
 
 class FlowService(Service):
@@ -59,10 +60,10 @@ class FlowService(Service):
         }
 
     async def put_flows(self, call: Call, request: pb.PutFlowsRequest) -> pb.PutFlowsResponse:
-        batch = request.batch or call.lead  # if there are two, the second one counts, as in protobuf
+        batch = request.batch or call.lead  # If the field occurs twice, the last one wins, as in protobuf.
         during = partial(self._passed_on, request.reader) if request.early else None
         if batch and request.flows:
-            raise InvalidArgument("flows", "give either a batch or flows, not both")
+            raise InvalidArgument("flows", "specify either batch or flows, not both")
         if batch:
             done = await flows.put(call, batch, size_bytes=len(call.raw), origin=request.origin, during=during)
         else:
@@ -81,7 +82,7 @@ class FlowService(Service):
     async def update_flows(self, call: Call, request: pb.UpdateFlowsRequest) -> pb.UpdateFlowsResponse:
         batch = request.batch or call.lead
         if batch and request.flows:
-            raise InvalidArgument("flows", "give either a batch or flows, not both")
+            raise InvalidArgument("flows", "specify either batch or flows, not both")
         options = flow_updates.UpdateOptions(
             request.if_absent,
             request.if_present,
@@ -102,7 +103,8 @@ class FlowService(Service):
         return _with_results(response) if is_small else await call.offload(partial(_with_results, response))
 
     def _passed_on(self, reader: str, body: bytes) -> AbstractContextManager[None]:
-        """Passes the flows of a write on while it is under way. `body`: of its command."""
+        """Returns a context manager that publishes the flows of a write to watches while the write is uncommitted.
+        `body` is the body of its command."""
         if len(body) > bounds.FLOW_EARLY_BYTES_MAX:
             return nullcontext()
         origin, batch = read_put(body)
@@ -130,7 +132,7 @@ class FlowService(Service):
         if not request.packed_keys:
             return await flows.get(call, _keys_of(request), found, linearizable=is_linearizable)
         if request.keys or request.tuples:
-            raise InvalidArgument("packed_keys", "give either packed_keys or tuples and keys, not both")
+            raise InvalidArgument("packed_keys", "specify either packed_keys or tuples and keys, not both")
         keys = request.packed_keys
         call.by.check_zones(lambda: zones_of_array(packed_keys_array(keys)))
         point = await call.read(linearizable=is_linearizable)
@@ -153,7 +155,7 @@ class FlowService(Service):
 
     async def list_flows(self, call: Call, request: pb.ListFlowsRequest) -> bytes:
         if request.limit > limits.FLOW_LIST_RECORDS_MAX:
-            raise InvalidArgument("limit", f"{request.limit} is more than {limits.FLOW_LIST_RECORDS_MAX}")
+            raise InvalidArgument("limit", f"must be at most {limits.FLOW_LIST_RECORDS_MAX}, not {request.limit}")
         return await flows.page(
             call,
             flow_messages.filter_from_message(request.filter),
@@ -190,9 +192,9 @@ class FlowService(Service):
             deleted = flows.count_of(outcome)
             return pb.DeleteFlowsResponse(index=outcome.index, deleted=deleted, leader=self._status().leader)
         if request.tuples or request.keys:
-            raise InvalidArgument("filter", "give either a filter or tuples and keys, not both")
+            raise InvalidArgument("filter", "specify either filter or tuples and keys, not both")
         if request.filter.origin:
-            raise InvalidArgument("filter.origin", "name it in the request's own field origin")
+            raise InvalidArgument("filter.origin", "must be empty; use the request's top-level origin field instead")
         done = await flows.delete_where(
             call,
             flow_messages.filter_from_message(request.filter),
@@ -204,9 +206,10 @@ class FlowService(Service):
 
 
 def linearizable(consistency: pb.Consistency) -> bool:
-    """Whether the client wants a linearizable read. Raises InvalidArgument for a value that this node does not know."""
+    """Returns whether the client requested a linearizable read. Raises InvalidArgument for an unknown consistency
+    level."""
     if consistency not in (pb.LINEARIZABLE, pb.STALE):
-        raise InvalidArgument("consistency", f"{consistency} is neither LINEARIZABLE (0) nor STALE (1)")
+        raise InvalidArgument("consistency", f"must be LINEARIZABLE (0) or STALE (1), not {consistency}")
     return consistency == pb.LINEARIZABLE
 
 
@@ -225,7 +228,7 @@ def flow_message(entry: FlowEntry) -> pb.FlowRecord:
 
 
 def _with_results(packed: pb.UpdateFlowsResponse) -> pb.UpdateFlowsResponse:
-    """Converts a packed response to one with objects."""
+    """Converts a packed update response to one that lists each result as an object."""
     results = [
         pb.UpdateFlowsResponse.Result(applied=bool(applied), flow=flow_message(entry) if entry else None)
         for applied, entry in zip(packed.applied, flow_updates.live_entries(packed), strict=True)
@@ -241,7 +244,7 @@ def _count_message(group: Group, count: int) -> pb.FlowCount:
 
 
 def _keys_of(request: pb.GetFlowsRequest | pb.DeleteFlowsRequest) -> list[bytes]:
-    """The flows that a request names by tuples and by keys."""
+    """Returns the keys of the flows that a request specifies by tuple or by key."""
     return [*_tuple_keys(request.tuples), *_checked_keys(request.keys)]
 
 

@@ -1,9 +1,8 @@
-"""The watches of rocinante.v1.Flow (`log_watch.py`): changes of the flow table, filtered, as objects or as batches, in
-answers of a bounded size.
+"""Flow watches of rocinante.v1.Flow, built on `log_watch.py`. They stream filtered changes of the flow table, as
+objects or as batches, in responses of bounded size.
 
-Events are made as bytes (`rocinante.v1.FlowEvent`). So a batch that nobody filters is copied once, into the answer, and
-never parsed. The cost of a watch of everything does not depend on the number of records.
-"""
+Events are built directly as serialized `rocinante.v1.FlowEvent` messages. An unfiltered batch is therefore copied once,
+into the response, and never parsed, so the cost of an unfiltered watch does not depend on the number of records."""
 
 from __future__ import annotations
 
@@ -44,8 +43,10 @@ class FlowWatch(LogWatch[AppliedEvents]):
                 return
 
     def _page(self, cursor: bytes, index: int) -> tuple[list[EncodedEvent], bytes]:
-        """A part of the table, and the cursor for the next part. Batches have the records of all origins, as the writes
-        that follow do. Objects are the newest record of each flow."""
+        """Returns one page of the flow table as events, and the cursor of the next page.
+
+        Batches contain the records of all origins, like the writes that follow. Objects contain only the newest record
+        of each flow."""
         view, now_ms = self._view, self._calls.node.now_ms()
         if view.batches:
             origin, batches, cursor = self._state.flows_batches(view.flow_filter, cursor, now_ms)
@@ -68,8 +69,8 @@ class FlowWatch(LogWatch[AppliedEvents]):
     def _events(
         self, applied: list[AppliedEvents], early: list[AppliedEvents], told: int
     ) -> Iterator[tuple[int, Iterator[EncodedEvent]]]:
-        """Yields the events of each entry, with the index up to which the client has everything then. `early` are
-        entries that are not committed yet: they keep their places, and do not move the index."""
+        """Yields the events of each log entry, together with the index up to which the client is then up to date. The
+        `uncommitted` entries are merged in log order and do not advance the index."""
         for entry, is_early in merge(
             ((entry, False) for entry in applied if entry.flows),
             ((entry, True) for entry in early),
@@ -85,14 +86,14 @@ _EVENT_TYPES: Final = {
     FlowChange.EXPIRE: pb.FlowEvent.EXPIRE,
 }
 _WHOLE_BYTES_MAX: Final = 16 * limits.MIB
-"""A log entry up to this size comes in one answer, for clients that do not take it in pieces. Clients take messages of
-20 MiB."""
+"""Maximum size of a log entry that is sent in a single response to clients that do not accept split entries. Clients
+accept messages of up to 20 MiB."""
 _BATCH: Final = protobuf_wire.tag(pb.FlowEvent, "batch")
 _EVENTS: Final = protobuf_wire.tag(pb.WatchFlowsResponse, "events")
 
 
 class EncodedEvent:
-    """A FlowEvent's bytes, in parts that are joined once."""
+    """A serialized FlowEvent, kept as separate byte strings so that they are joined only once."""
 
     __slots__ = ("parts", "size")
 
@@ -112,20 +113,22 @@ class EncodedEvent:
 
 @dataclass(frozen=True)
 class FlowView:
-    """A watch's filter and form."""
+    """The filter and output format (batches or objects) of a flow watch."""
 
     flow_filter: FlowFilter
     batches: bool
     whole: bool = field(init=False)
-    """Batches are passed on as they were written. The only filter may be one for an origin."""
+    """Whether batches are forwarded exactly as they were written. This requires that the filter selects by origin at
+    most."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "whole", self.batches and replace(self.flow_filter, origin="").is_empty)
 
     def events(self, applied: AppliedEvents, *, early: bool = False) -> Iterator[EncodedEvent]:
-        """Yields the events of one log entry that this watch wants, and makes each when it is asked for. Flows and keys
-        have the same order on every node, so a reader that was cut off within an entry can count what it has. `early`:
-        the entry is not committed yet."""
+        """Lazily yields the events of one log entry that match this watch.
+
+        Flows and keys have the same order on every node, so a client that was disconnected in the middle of an entry
+        can count what it has already received. `early` marks an entry that is not committed yet."""
         origin = self.flow_filter.origin
         for change in applied.flows:
             if origin and change.origin != origin:
@@ -153,8 +156,8 @@ class FlowView:
             yield EncodedEvent.of(pb.FlowEvent(index=index, origin=change.origin, flows=flows, early=early))
 
     def _gone(self, change: FlowChanges, index: int) -> Iterator[EncodedEvent]:
-        """Yields the event for flows that are gone. Their values are not known any more, so it names every key that may
-        have matched."""
+        """Yields the event for deleted or expired flows. Their values are no longer known, so the event lists every key
+        that may have matched the filter."""
         key_bytes = change.keys.key_bytes
         packed = select_keys(change.keys.packed, key_bytes, self.flow_filter)
         if not packed:
@@ -167,7 +170,7 @@ class FlowView:
         yield EncodedEvent.of(event)
 
     def table(self, entries: Sequence[FlowEntry], index: int) -> list[EncodedEvent]:
-        """A page of the table as objects, in the same form as a write of it."""
+        """Encodes a page of the flow table as events with flow objects, in the same format as a write."""
         by_origin: dict[str, list[FlowEntry]] = {}
         for entry in entries:
             by_origin.setdefault(entry.origin, []).append(entry)
@@ -185,12 +188,12 @@ def responses(
     *,
     pieces: bool = True,
 ) -> Iterator[tuple[int, bytes]]:
-    """Packs log entries (index, events) into answers of about `bounds.FLOW_WATCH_RESPONSE_BYTES_MAX`. Yields the index
-    and the bytes of each WatchFlowsResponse. Without `pieces` an entry stays whole, up to _WHOLE_BYTES_MAX.
+    """Packs log entries, given as (index, events), into responses of about `bounds.FLOW_WATCH_RESPONSE_BYTES_MAX`.
+    Yields the index and the serialized form of each WatchFlowsResponse.
 
-    An answer's `index` is that of the last entry that is complete, so a client that resumes from it misses nothing.
-    `before` is the index that the client got last.
-    """
+    Without `split_entries`, an entry of up to `_UNSPLIT_ENTRY_BYTES_MAX` stays in one response. The `index` of a
+    response is that of the last complete entry, so a client that resumes from it misses nothing. `start_index` is the
+    last index that the client has received."""
     parts: list[bytes] = []
     size, told = 0, before
 

@@ -1,11 +1,10 @@
-"""Lets coroutines on the gRPC event loop wait for the node's threads: for a future (`FutureBridge`), or for anything
-that they signal (`Wake`).
+"""Lets coroutines on the gRPC event loop wait for the node's threads, either for a future (`FutureBridge`) or for a
+signal (`WakeupEvent`).
 
-The node completes many futures at once (one log entry carries the commands of many clients), and each wake-up of an
-event loop from another thread is a system call. So completed futures are put on a deque, and the loop is woken once for
-all of them: `call_soon_threadsafe` is only called when no wake-up is under way. The flag is cleared *before* the deque
-is emptied, so that nothing can be left behind.
-"""
+The node completes many futures at once, because one log entry carries the commands of many clients, and each
+cross-thread wakeup of an event loop costs a system call. Completed futures are therefore appended to a deque, and the
+loop is woken once for all of them: `call_soon_threadsafe` is called only if no wakeup is pending. The flag is cleared
+*before* the deque is drained, so that no future is missed."""
 
 from __future__ import annotations
 
@@ -24,27 +23,28 @@ T = TypeVar("T")
 
 
 class Leaving(Protocol):
-    """A caller that waits, and may leave before it has its answer."""
+    """A call in progress whose client may cancel it or disconnect before the response."""
 
     on_gone: Callable[[], object] | None
 
 
 class FutureBridge:
-    """A bridge belongs to one event loop, and is made on it. Any thread may complete the futures."""
+    """Delivers the results of `concurrent.futures` futures to one event loop. It must be created on that loop, but any
+    thread may complete the futures."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self.soon = turn_of(loop).soon
-        """Calls a function next, on the loop."""
+        """Schedules a function to run next on the event loop."""
         self.is_running = False
-        """A coroutine of `run` is running."""
+        """Whether a coroutine started by `run` is currently executing without a task."""
         self._thread_id = get_ident()
         self._done: deque[tuple[Callable[[Future[Any]], None], Future[Any]]] = deque()
         self._scheduled = False
 
     @coroutine
     def wait(self, future: Future[T]) -> Generator[Any, Any, T]:
-        """Wait for the outcome of a future. To give up waiting does not cancel the node's work."""
+        """Waits for a future and returns its result. Canceling the wait does not cancel the node's operation."""
         if not future.done():
             if self.is_running:
                 yield future
@@ -55,15 +55,17 @@ class FutureBridge:
         return future.result()
 
     def then(self, future: Future[T], act: Callable[[Future[T]], None]) -> None:
-        """Call `act` with the future when it is done, on the loop."""
+        """Calls `callback` with the future, on the event loop, once the future is done."""
         if future.done():
             act(future)
         else:
             future.add_done_callback(partial(self._completed, act))
 
     def run(self, work: Coroutine[Any, Any, None], caller: Leaving) -> None:
-        """Run a coroutine without a task, which would cost as much as a short call itself. From its first wait for
-        anything but the node it goes on in a task. `work` is cancelled when the caller leaves."""
+        """Runs a coroutine without an asyncio task, which would cost as much as a short call itself.
+
+        The coroutine moves to a task when it first waits for anything other than the node. It is canceled if the client
+        cancels the call or disconnects."""
         _Run(self, work, caller).go_on()
 
     def _completed(self, act: Callable[[Future[Any]], None], future: Future[Any]) -> None:
@@ -76,7 +78,7 @@ class FutureBridge:
             try:
                 self.loop.call_soon_threadsafe(self._drain)
             except RuntimeError:
-                # The loop is closed: the server has stopped, and nobody waits any more.
+                # The loop is closed, so the server has stopped and there are no waiters left.
                 self._done.clear()
 
     def _drain(self) -> None:
@@ -88,12 +90,12 @@ class FutureBridge:
 
 
 def _wake(waiter: asyncio.Future[None], _future: Future[Any]) -> None:
-    if not waiter.done():  # otherwise the client went away
+    if not waiter.done():  # otherwise the client has canceled the call
         waiter.set_result(None)
 
 
 class _Run:
-    """See `FutureBridge.run`."""
+    """Drives a coroutine step by step without an asyncio task, on behalf of `FutureBridge.run`."""
 
     __slots__ = ("_bridge", "_caller", "_work")
 
@@ -120,7 +122,7 @@ class _Run:
         elif awaited is None:  # asyncio.sleep(0)
             self._go_on_in_a_task()
         else:
-            # A task does the same when it begins to wait for a future.
+            # asyncio.Task also resets this flag when it starts to wait for a future.
             awaited._asyncio_future_blocking = False
             self._caller.on_gone = awaited.cancel
             awaited.add_done_callback(self._go_on_in_a_task)
@@ -140,7 +142,7 @@ class _Run:
 
 
 class Wake:
-    """An event of the loop that any thread may set; repeated setting costs nothing until the waiter has seen it."""
+    """An asyncio event that any thread may set. Setting it again costs nothing until the waiter has woken up."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -149,28 +151,29 @@ class Wake:
         self._set = False
 
     def __call__(self) -> None:
-        """Set the event. Any thread may call this."""
+        """Sets the event. Safe to call from any thread."""
         if self._set:
             return
         self._set = True
-        if get_ident() == self._thread_id:  # as mostly: small entries are applied on the loop's own thread
+        if get_ident() == self._thread_id:  # the common case: small entries are applied on the loop's thread
             self._event.set()
             return
         try:
             self._loop.call_soon_threadsafe(self._event.set)
         except RuntimeError:
-            # The loop is closed: the server has stopped, and nobody waits any more.
+            # The loop is closed, so the server has stopped and there are no waiters left.
             return
 
     @property
     def is_set(self) -> bool:
-        """Whether the waiter has something to do."""
+        """Whether the event is set, which means that the waiter has work to do."""
         return self._set
 
     async def wait(self, timeout_s: float | None) -> None:
-        """Wait until the event is set, or until the time is up. An event that comes after the return sets it again."""
+        """Waits until the event is set or the timeout expires, and then clears it. A signal that arrives after the
+        return sets it again."""
         try:
-            if timeout_s is None:  # as mostly: a time limit would double what this costs
+            if timeout_s is None:  # the common case: a timeout would double the cost of the wait
                 await self._event.wait()
                 return
             async with asyncio.timeout(timeout_s):

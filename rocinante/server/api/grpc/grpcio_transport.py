@@ -1,4 +1,5 @@
-"""Passes calls from a grpcio server to the router (`grpc: {transport: grpcio}`). The default is `net/server.py`."""
+"""The optional grpcio transport (`grpc: {transport: grpcio}`), which passes calls from a grpcio server to the router.
+The default transport is `net/server.py`."""
 
 from __future__ import annotations
 
@@ -21,14 +22,15 @@ from rocinante.server.api.grpc.local_transport import AdaptedCall
 from rocinante.server.api.grpc.router import Router
 
 GRPC_LOGGER: Final = grpc.aio.InternalError.__module__
-"""The library logs by the name of the module that has its errors, which is a private one."""
+"""The name of grpcio's logger, which is that of the private module that defines its errors."""
 
 
 class _Cancellations(logging.Filter):
-    """Drops the errors that gRPC logs, with a stack, for calls that are cancelled before their handler has begun.
+    """A log filter that drops the errors, with stack traces, that grpcio logs for calls canceled before their handler
+    started.
 
-    In that moment the client left, or this node stopped. Nothing was done, and nobody has to do anything.
-    """
+    They only mean that the client disconnected or this node stopped at that moment. Nothing was executed, and no action
+    is needed."""
 
     def filter(self, record: logging.LogRecord) -> bool:
         kind = record.exc_info[0] if record.exc_info else None
@@ -39,7 +41,8 @@ _CANCELLATIONS = _Cancellations()
 
 
 def options() -> list[tuple[str, int]]:
-    """gRPC's channel arguments: sizes both ways, keepalive, and no second process on the same port."""
+    """Returns grpcio's channel arguments: message size limits in both directions, keepalive settings, and no port
+    sharing with another process."""
     return [
         ("grpc.so_reuseport", 0),
         ("grpc.max_receive_message_length", limits.GRPC_MESSAGE_BYTES_MAX),
@@ -48,7 +51,7 @@ def options() -> list[tuple[str, int]]:
         ("grpc.max_concurrent_streams", bounds.CALLS_MAX),
         ("grpc.keepalive_time_ms", int(bounds.KEEPALIVE_AFTER_S * 1000)),
         ("grpc.keepalive_timeout_ms", int(bounds.KEEPALIVE_TIMEOUT_S * 1000)),
-        # Without this it is a minute, whatever the line above says.
+        # Without this option the timeout is one minute, regardless of `keepalive_timeout_ms`.
         ("grpc.http2.ping_timeout_ms", int(bounds.KEEPALIVE_TIMEOUT_S * 1000)),
         ("grpc.keepalive_permit_without_calls", 1),
         ("grpc.http2.max_pings_without_data", 0),
@@ -57,8 +60,8 @@ def options() -> list[tuple[str, int]]:
 
 
 def _credentials(tls: Tls) -> Any:
-    """The library asks for the certificate again for each connection. It cannot make a client's certificate optional,
-    so it asks clients for none."""
+    """Returns server credentials that fetch the current certificate for each connection. grpcio cannot make client
+    certificates optional, so it does not request any."""
 
     def now() -> Any:
         parts = tls.parts
@@ -68,10 +71,11 @@ def _credentials(tls: Tls) -> Any:
 
 
 class _StockCall(AdaptedCall):
-    """A call of the library, which takes messages only whole. `end` sends its outcome."""
+    """A call received through grpcio, which can only send complete messages. `send_outcome` sends its response and
+    status."""
 
     names: Sequence[str] = ()
-    """The library does not ask clients for a certificate."""
+    """Always empty, because the grpcio transport does not request client certificates."""
 
     def __init__(self, path: str, context: Any) -> None:
         remaining_s = context.time_remaining()
@@ -81,13 +85,14 @@ class _StockCall(AdaptedCall):
 
     @property
     def address(self) -> str:
-        """The library says `ipv4:10.1.0.7:40000`, or `ipv6:%5B::1%5D:40000`."""
+        """The client's address and port, converted from grpcio's format `ipv4:10.1.0.7:40000` or
+        `ipv6:%5B::1%5D:40000`."""
         return unquote(self._context.peer().removeprefix("ipv4:").removeprefix("ipv6:"))
 
     async def write(self, message: bytes) -> None:
         try:
             await self._context.write(message)
-        except grpc.aio.InternalError:  # the client went away
+        except grpc.aio.InternalError:  # the client has disconnected
             raise asyncio.CancelledError from None
 
     def write_now(self, _message: bytes) -> bool:
@@ -105,7 +110,8 @@ class _StockCall(AdaptedCall):
 
 
 class _Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no types
-    """On the wire all methods look the same, whatever they take and give, so one kind of handler serves all."""
+    """A grpcio handler that serves every method as a bidirectional stream. Unary and streaming methods are identical on
+    the wire."""
 
     def __init__(self, router: Router) -> None:
         self._router = router
@@ -118,30 +124,32 @@ class _Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no typ
         served = self._router.find(call)
         if served is not None:
             if served.gives_many:
-                # The library cannot end a call with a status while its initial metadata are on their way.
+                # grpcio cannot send a status while the initial metadata is still in flight.
                 await context.send_initial_metadata(())
             asked = requests if served.takes_many else await anext(requests, None)
             if asked is None:
-                call.finish(Status.UNIMPLEMENTED, "no request, expected one")
+                call.finish(Status.UNIMPLEMENTED, "expected one request message, received none")
             else:
                 await self._router.carry_out(served, call, asked)
         await call.end()
 
 
 class StockServer:
-    """Used on its event loop only."""
+    """A gRPC server based on the grpcio library. Used on its event loop only."""
 
     def __init__(self, router: Router, *, calls_max: int, tls: Tls | None = None) -> None:
         self._tls = tls
-        logging.getLogger(GRPC_LOGGER).addFilter(_CANCELLATIONS)  # always the same filter: the logger is shared
+        logging.getLogger(GRPC_LOGGER).addFilter(_CANCELLATIONS)  # the logger is shared, so reuse one filter instance
         self._server = grpc.aio.server(
             handlers=(_Methods(router),), options=options(), maximum_concurrent_rpcs=calls_max
         )
 
     def listen(self, host: str, port: int) -> int:
-        """Bind, and return the port, also if `port` was 0. Raises OSError with one clear line."""
+        """Binds the address and returns the bound port, which the OS chooses if `port` is 0. Raises OSError with a
+        one-line message."""
         if port:
-            # gRPC reports a taken port as a paragraph about its internals; a plain socket knows the reason in one word.
+            # grpcio reports a port in use with a paragraph about its internals. An ordinary socket gives a concise
+            # reason.
             bound_socket(host, port).close()
         try:
             bound: int
@@ -152,22 +160,23 @@ class StockServer:
         except RuntimeError:
             bound = 0
         if not bound:
-            raise OSError(f"cannot listen on {described(host, port)}: the address is taken or not of this host")
+            raise OSError(f"cannot listen on {described(host, port)}: the address is in use or does not belong to this host")
         return bound
 
     async def listen_also(self, host: str, port: int) -> None:
-        """Raises OSError always."""
-        raise OSError(f"gRPC's own library cannot listen on {described(host, port)} while it runs: restart the node")
+        """Always raises OSError, because grpcio cannot add a listening address while it runs."""
+        raise OSError(f"the grpcio transport cannot start listening on {described(host, port)} while it is running: restart the node")
 
     async def start(self) -> None:
         await self._server.start()
 
     def set_door(self, _door: Door) -> None:
-        """Does nothing: the library answers each connection at once."""
+        """Ignores the accept policy, because grpcio accepts every connection immediately."""
 
     async def send_away(self, _why: str, *, notice_s: float, finish_s: float) -> None:
-        """Does nothing: the library can send clients away only when it stops, other nodes too."""
+        """Skips draining, because grpcio can only drain connections when it stops, and then includes those of peers."""
 
     async def stop(self, grace_s: float) -> None:
-        """Take no more calls, give open calls up to `grace_s` seconds, end them, and close."""
+        """Stops accepting calls, gives in-flight calls up to `grace_s` seconds to finish, cancels the rest, and closes
+        the server."""
         await self._server.stop(grace_s)

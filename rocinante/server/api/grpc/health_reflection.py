@@ -1,12 +1,11 @@
-"""gRPC's own services: health (grpc.health.v1) and reflection (grpc.reflection.v1alpha), by which clients such as
-grpcurl learn the services and their messages.
+"""The standard gRPC health (grpc.health.v1) and reflection (grpc.reflection.v1alpha) services. Reflection lets clients
+such as grpcurl discover the services and their messages.
 
-Health is answered even when everything else is refused: every service is SERVING while the node is ready, as for
-`/readyz`, and NOT_SERVING otherwise.
+Health checks are served even while all other calls are rejected. Every service is SERVING while the node is ready, as
+reported by `/readyz`, and NOT_SERVING otherwise.
 
-Rocinante's messages live in a descriptor pool of their own (`rocinante/pb/pool.py`), those of health and reflection in
-protobuf's default one. Reflection answers from a third pool that holds a copy of both.
-"""
+Rocinante's messages are in a separate descriptor pool (`rocinante/pb/pool.py`), while the health and reflection
+messages are in protobuf's default pool. Reflection uses a third pool that holds a copy of both."""
 
 from __future__ import annotations
 
@@ -27,8 +26,8 @@ _STATUS: Final = health_pb2.HealthCheckResponse
 
 
 class HealthService(Service):
-    """One status for all services. Every caller may ask, because load balancers do, and the answer tells next to
-    nothing."""
+    """The gRPC health service, which reports the same status for all services. It requires no authentication, because
+    load balancers call it and the response reveals almost nothing."""
 
     contract = health_pb2.DESCRIPTOR.services_by_name["Health"]
 
@@ -47,12 +46,13 @@ class HealthService(Service):
         return methods
 
     def set_serving(self, serving: bool) -> None:
-        """Set whether the server accepts calls."""
+        """Sets whether the server accepts calls, and updates the health status."""
         self._is_open = serving
         self._refresh()
 
     def poll(self) -> None:
-        """Called regularly, so that watchers learn when the node's readiness changes."""
+        """Refreshes the health status if it is being watched. Must be called periodically so that watchers learn of
+        readiness changes."""
         if self._watchers:
             self._refresh()
 
@@ -66,7 +66,7 @@ class HealthService(Service):
     async def check(self, _call: Call, request: Any) -> Any:
         self._refresh()
         if request.service not in self._services:
-            raise NotFound(f"there is no service {request.service!r:.80}")
+            raise NotFound(f"unknown service {request.service!r:.80}")
         return _STATUS(status=self._status)
 
     async def list(self, _call: Call, _request: Any) -> Any:
@@ -74,8 +74,8 @@ class HealthService(Service):
         return health_pb2.HealthListResponse(statuses=dict.fromkeys(self._services, _STATUS(status=self._status)))
 
     async def watch(self, call: Call, request: Any) -> None:
-        """Send the status now, and whenever it changes. An unknown service is no error, because another version may
-        have it."""
+        """Streams the current health status and every later change. An unknown service is not an error, because another
+        version may provide it."""
         self._refresh()
         self._watchers += 1
         try:
@@ -97,12 +97,12 @@ def _add(pool: DescriptorPool, file: FileDescriptor, seen: set[str]) -> None:
 
 
 class ReflectionService(Service):
-    """gRPC's own servicer."""
+    """The gRPC reflection service, which delegates to the servicer of the grpcio-reflection package."""
 
     contract = reflection_pb2.DESCRIPTOR.services_by_name["ServerReflection"]
 
     def __init__(self, others: Iterable[ServiceDescriptor]) -> None:
-        """`others`: the contracts of all other services."""
+        """Builds the descriptor pool from this service's descriptor and those of all other services."""
         pool, seen, contracts = DescriptorPool(), set[str](), (*others, self.contract)
         for contract in contracts:
             _add(pool, contract.file, seen)

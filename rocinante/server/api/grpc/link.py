@@ -1,5 +1,5 @@
-"""rocinante.v1.Link: the methods for other datacenters, and those by which people look at the links and control
-them."""
+"""The rocinante.v1.Link service: the replication methods that other datacenters call, and the methods with which
+operators inspect and control links."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from rocinante.state.versions import FIRST
 from rocinante.tables.link_history import EpochPosition
 
 VERSION: Final = 1
-"""The version of the messages of `Pull`."""
+"""The protocol version of the `Pull` stream."""
 _NOT_THERE: Final = frozenset({LinkState.DOWN, LinkState.PAUSED, LinkState.REFUSED})
 
 
@@ -45,10 +45,10 @@ class LinkService(Service):
         self._check_asker(first.cluster, first.datacenter)
         if first.link_version != VERSION:
             raise FailedPrecondition(
-                f"link_version: {first.link_version} is not spoken here, {VERSION} is: upgrade the older datacenter"
+                f"link_version: version {first.link_version} is not supported, expected {VERSION}: upgrade the older datacenter"
             )
-        annotator = Annotator(self._calls, first)  # now, so that the wait below is no part of the round trip
-        # This node may be behind: it must not answer from a state that is out of date.
+        annotator = Annotator(self._calls, first)  # created first, so that the round-trip time excludes the wait below
+        # This node may lag behind the leader and must not respond from stale state.
         await call.read(linearizable=True)
         self._check_origin(first)
         reader = self._node.links.reader(first.datacenter)
@@ -62,29 +62,29 @@ class LinkService(Service):
             await asyncio.gather(hears, return_exceptions=True)
 
     def _check_asker(self, cluster: str, datacenter: str) -> None:
-        """Checks that the two datacenters can be linked. Raises FailedPrecondition, which says what to do."""
+        """Checks that the calling datacenter can be linked to this one. Raises FailedPrecondition with instructions
+        otherwise."""
         status = self._calls.leader.status()
         if cluster != status.cluster:
             raise FailedPrecondition(
-                f"name: {cluster!r:.80} is another cluster than {status.cluster!r}; datacenters of one cluster share "
-                "its name"
+                f"name: {cluster!r:.80} does not match the cluster name {status.cluster!r}; linked datacenters must use the same cluster name"
             )
         if datacenter == status.datacenter:
             raise FailedPrecondition(
-                f"datacenter: {datacenter!r} is this datacenter's name too: give each a name of its own"
+                f"datacenter: both datacenters are named {datacenter!r}: give each a unique name"
             )
 
     def _check_origin(self, first: pb.PullRequest) -> None:
         origin = first.origin
         is_own = origin == self._calls.leader.status().datacenter
         if is_own and self._state.rules == FIRST:
-            raise Unavailable("it has just begun, or not all of its nodes run a version that has links yet")
+            raise Unavailable("the source datacenter has just started, or some of its nodes run a version without link support")
         if not is_own and origin not in self._state.imports:
-            raise NotFound(f"origin: there are no flows of {origin!r:.80} here")
-        # Without an incarnation there are no positions to continue from. A datacenter that lost its own flows still
-        # gets what is here, and the others get what is written here.
+            raise NotFound(f"origin: the source datacenter has no flows from {origin!r:.80}")
+        # Without an incarnation there are no positions to resume from. Even so, a datacenter that lost its own flows
+        # can fetch this replica of them, and the others receive the flows written here.
         if not self._state.incarnation and not is_own and origin != first.datacenter:
-            raise Unavailable("this datacenter has just begun, and is not whole yet")
+            raise Unavailable("the source datacenter has just started and its data is still incomplete")
 
     @staticmethod
     async def _hear(requests: AsyncIterator[pb.PullRequest], export: Export) -> None:
@@ -92,7 +92,7 @@ class LinkService(Service):
             async for request in requests:
                 export.heard(request)
         except RocinanteError:
-            return  # the stream goes on without an invalid message
+            return  # an invalid message does not end the stream
 
     async def reached(self, call: Call, request: pb.ReachedRequest) -> pb.ReachedResponse:
         self._check_asker(request.cluster, request.datacenter)
@@ -102,13 +102,13 @@ class LinkService(Service):
         point = LinkPoint(request.place.incarnation, request.place.index, request.place.epoch)
         imported, hub = self._state.imports.get(request.datacenter), ""
         if imported is not None and imported.source != request.datacenter:
-            # Its flows come through a hub, and are known here by their position in the hub's log.
+            # That datacenter's flows arrive through a hub, so they are tracked here by their position in the hub's log.
             handed_on = self._node.links.wait_handed_on(imported.source, request.datacenter, point, timeout_s=timeout_s)
             point = await self._calls.bridge.wait(handed_on)
             hub = imported.source
         await self._wait_for(request.datacenter, lambda: self._has(request.datacenter, point), timeout_s)
         if hub:
-            # The deletion of a flow that the hub owns arrives with the hub's flows.
+            # The deletion of a flow that the hub owns is replicated with the hub's own flows.
             await self._wait_for(hub, lambda: self._has_hub_changes(hub, point), timeout_s)
         state = self._state
         return pb.ReachedResponse(
@@ -119,7 +119,8 @@ class LinkService(Service):
         )
 
     async def _wait_for(self, origin: str, has_arrived: Callable[[], bool], timeout_s: float) -> None:
-        """Waits for changes of an origin. Raises FailedPrecondition and Unavailable."""
+        """Waits until `has_arrived` reports that an origin's changes have been replicated here. Raises
+        FailedPrecondition or Unavailable."""
         if has_arrived():
             return
         source = self._node.watch(0)
@@ -131,7 +132,7 @@ class LinkService(Service):
                     self._check_link(origin)
                     await wake.wait(1.0)
         except TimeoutError:
-            raise Unavailable(f"the flows of {origin} did not come so far in {timeout_s:g} s") from None
+            raise Unavailable(f"replication from {origin} did not reach the requested position within {timeout_s:g} s") from None
         finally:
             source.close()
 
@@ -148,18 +149,18 @@ class LinkService(Service):
             return False
         has_epochs = point.epoch and imported.position.epoch not in (0, point.incarnation)
         if has_epochs and not imported.copy.covers(EpochPosition(point.epoch, point.index)):
-            return False  # a rewound log uses its indexes again
+            return False  # a rolled-back log reuses its indexes
         return imported.place.index >= point.index and not (imported.incomplete or imported.sweeping)
 
     def _check_link(self, datacenter: str) -> None:
-        """Raises FailedPrecondition if there is no link from that datacenter, and Unavailable if nothing comes over
-        it."""
+        """Raises FailedPrecondition if no link from `datacenter` is configured, and Unavailable if the link is not
+        delivering changes."""
         view = next((view for view in self._node.links.views() if view.datacenter == datacenter), None)
         if view is None:
             raise FailedPrecondition(f"datacenters: {datacenter!r:.80} is not in this datacenter's configuration")
         if view.state in _NOT_THERE:
             raise Unavailable(
-                f"the link from {datacenter} is {view.state}: {view.problem or 'nothing comes from there'}"
+                f"the link from {datacenter} is {view.state}: {view.problem or 'no data is being received'}"
             )
 
     async def list_links(self, _call: Call, _request: pb.ListLinksRequest) -> pb.ListLinksResponse:
@@ -169,7 +170,7 @@ class LinkService(Service):
         try:
             action = LinkAction[pb.ControlLinkRequest.Action.Name(request.action)]
         except (KeyError, ValueError):
-            raise InvalidArgument("action", f"{request.action} is none") from None
+            raise InvalidArgument("action", f"unknown value {request.action}") from None
         done = await call.wait(self._node.links.control(request.datacenter, action))
         return pb.ControlLinkResponse(index=done.index, flows=done.flows, left=done.left)
 

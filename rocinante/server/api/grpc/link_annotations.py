@@ -1,5 +1,5 @@
-"""Adds to the messages of a link what describes the source instead of changing flows: its history, its clock, the echo
-for the round trip, and the digests by which the reader verifies its copy."""
+"""Adds metadata about the source datacenter to link messages: its epoch history, its clock, the timestamp echo for
+measuring the round-trip time, and the digests with which the subscriber verifies its replica."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from rocinante.tables.link_history import History
 from rocinante.version import __version__
 
 _STATUS_S: Final = 0.5
-"""The status of this cluster's own links is read this often."""
+"""Interval at which the status of this cluster's own links is refreshed."""
 _EPOCH_WAIT_S: Final = 0.01
 _EXPIRY_MARGIN_MS: Final = 10_000
-"""A digest leaves out flows that expire within this time, because either side may have dropped them already."""
+"""A digest excludes flows that expire within this time, because either side may already have dropped them."""
 _REPORTED: Final = (LinkState.PAUSED, LinkState.DOWN, LinkState.REFUSED)
 
 
 class Annotator:
-    """Annotates the messages of one stream."""
+    """Adds the source's version, epoch, clock and link status to the responses of one `Pull` stream."""
 
     def __init__(self, calls: Calls, asked: pb.PullRequest) -> None:
         self._calls, self._node, self._state = calls, calls.node, calls.node.state
@@ -61,7 +61,8 @@ class Annotator:
         response.clock_ms = max(0, self._node.now_ms() + (imported.skew_ms if imported else 0))
 
     async def _add_epoch(self, response: pb.PullResponse) -> None:
-        """Waits until a new leader has started its epoch, which it does at once if the cluster has links."""
+        """Adds the current epoch to a response. Waits for a new leader to start its epoch, which it does immediately if
+        the cluster has links."""
         state = self._state
         while state.rules.causal_links and not state.links.history.current and self._node.links.views():
             await asyncio.sleep(_EPOCH_WAIT_S)
@@ -83,7 +84,7 @@ class Annotator:
 
 
 class Checkpoints:
-    """Makes the checkpoints and digests of one stream (`server/links/verification.py`)."""
+    """Produces the verification checkpoints and digests of one `Pull` stream (`server/links/verification.py`)."""
 
     def __init__(self, calls: Calls, origin: str) -> None:
         self._state, self._origin = calls.node.state, origin
@@ -92,15 +93,15 @@ class Checkpoints:
         self._task: asyncio.Task[None] | None = None
 
     def pending(self, now_ms: int) -> int:
-        """Returns the index at which the stream must stop for a checkpoint; 0: there is none."""
+        """Returns the log index at which the stream must stop for a checkpoint, or 0 if none is pending."""
         if self.is_requested and self._digest is None:
             self.is_requested = False
             self._digest = self._state.flows_digest(self._origin, now_ms + _EXPIRY_MARGIN_MS)
         return self._digest.index if self._digest is not None and self._task is None else 0
 
     def annotate(self, response: pb.PullResponse, last_change: int) -> None:
-        """Adds a checkpoint or a finished digest to a message that has a place. `last_change` is the index of the last
-        change that was sent."""
+        """Adds a checkpoint or a completed digest to a response that carries a position. `last_change_index` is the
+        index of the last change sent."""
         digest = self._digest
         if digest is None or response.place.index < digest.index:
             return

@@ -1,17 +1,18 @@
-"""Sends one origin's flows, stick tables, and the keys that travel, to another datacenter.
+"""Streams one origin's flows, stick tables and replicated keys to another datacenter.
 
-A stream has the changes since a position in this cluster's log. If the history does not reach back to that position,
-the stream first has what has changed since, each flow once. If that is not known either, it first has the whole table.
+A stream carries the changes after a position in this cluster's log. If the event history does not reach back to that
+position, the stream starts with an incremental sync, which sends each changed flow once. If the changed flows are not
+known either, it starts with a full sync.
 
-Everything is sent in the order in which it was applied here: a piece of the table that was read at an index of the log
-follows the changes up to that index. So the receiver never goes back to an older version of a flow.
+Everything is sent in the order in which it was applied here: a table chunk that was read at a log index follows the
+changes up to that index. The subscriber therefore never reverts to an older version of a flow.
 
-Backpressure: while the receiver does not read, nothing more is prepared. A slow receiver is served from the node's
-history. When that no longer reaches back to its position, it asks again, and gets what has changed since.
+Backpressure: nothing more is prepared while the subscriber does not read. A slow subscriber is served from the node's
+history. Once the history no longer reaches its position, it reconnects and gets an incremental sync.
 
-A table may take long, so a transfer that broke goes on where it was (`LinkStep` in the contract). It also goes on when
-the history does not reach back: then another pass sends what has changed since.
-"""
+A sync can take a long time, so an interrupted one resumes where it stopped (`LinkStep` in the protobuf definition). It
+also continues if the history does not reach back far enough: another pass then sends what has changed in the
+meantime."""
 
 from __future__ import annotations
 
@@ -39,40 +40,42 @@ from rocinante.tables.link_history import Copy, EpochPosition
 from rocinante.tables.links import Imported, LinkPlace
 
 PART_BYTES_MAX: Final = 4 << 20
-"""Changes are collected up to about this size. Only the last change of each flow is sent."""
+"""Approximate maximum size of the changes collected for one message. Only the last change of each flow is sent."""
 _INLINE_BYTES: Final = 128 * 1024
 """Changes up to this size are encoded on the event loop."""
 _GATHER_S: Final = 0.01
-"""The pause after a message. Each message is a command in the other cluster's log, and costs its nodes some
-milliseconds of processor time, whatever it contains. …"""
+"""The delay after each message, during which changes accumulate. Each message becomes a command in the other cluster's
+log and costs its nodes a few milliseconds of CPU time, regardless of its content."""
 _MUCH_BYTES: Final = 16 * 1024
 _GATHER_MUCH_S: Final = 0.02
-"""… The pause after a message of at least _MUCH_BYTES: with so many changes nobody waits for a single write."""
+"""The longer delay after a message of at least `_LARGE_BATCH_BYTES`. At such a change rate, no client is waiting for an
+individual write."""
 _TELL_S: Final = 0.5
-"""If nothing changes, the position and the time are sent this often, so that the other side sees that the link
-works."""
+"""Interval at which an idle stream sends its position and the time, so that the subscriber knows that the link is
+alive."""
 _LEADERLESS_MS_MAX: Final = 3000
-"""A node that has not heard from its leader for this long does not know the newest writes. The other side then asks
+"""A node without contact to its leader for longer than this may lack the latest writes. The subscriber then switches to
 another node."""
 _CURRENT_MS: Final = 2000
-"""A hub's copy counts as current when its link has been live for this long, and lags by less."""
+"""A hub's replica counts as current if its link has been live for this long and lags by less than this."""
 _RECOVERING_S: Final = 2.0
-"""While this datacenter recovers its flows and changes nothing, it sends a message this often."""
+"""Interval between keepalive messages while this datacenter is recovering its flows and has no changes to send."""
 Response = pb.PullResponse
 Step = pb.LinkStep
 
 
 @dataclass(slots=True)
 class _Part:
-    """The changes that go into one message."""
+    """The changes collected for one link message."""
 
     flows: list[FlowChanges] = field(default_factory=list)
     over: list[FlowChanges] = field(default_factory=list)
-    """Flows of all origins whose older records are over (`FlowChanges.over`)."""
+    """Changes of any origin that invalidate the older records of their flows in all datacenters
+    (`FlowChanges.over`)."""
     keys: list[KeyWrites] = field(default_factory=list)
     sticks: list[StickChange] = field(default_factory=list)
     lost: list[StickChange] = field(default_factory=list)
-    """Changes that the asking datacenter wrote itself, before it began anew."""
+    """Stick table changes that the subscribing datacenter wrote in an earlier incarnation and has lost."""
     size: int = 0
     """The approximate size in bytes."""
 
@@ -81,15 +84,16 @@ class _Part:
 
 
 def _copy_to_recover(calls: Calls, asked: pb.PullRequest) -> Copy:
-    """Returns the asker's copy of this datacenter's flows, if this datacenter can recover from it."""
+    """Returns the state of the subscriber's replica of this datacenter's flows, or an empty one if this datacenter
+    cannot recover from it."""
     node, copy = calls.node, copy_from_message(asked.copy, asked.datacenter)
     is_linked = any(view.datacenter == asked.datacenter for view in node.links.views())
-    can_compare = node.state.rules.causal_links or len(copy.history) > 1  # it had rules 5 before it was rewound
+    can_compare = node.state.rules.causal_links or len(copy.history) > 1  # it was at cluster version 5 before the rollback
     return copy if is_linked and can_compare and asked.origin != asked.datacenter else Copy()
 
 
 class Export:
-    """One stream. `run` goes on until the other side leaves."""
+    """The sending side of one `Pull` stream. `run` continues until the subscriber disconnects."""
 
     def __init__(
         self, calls: Calls, call: Call, asked: pb.PullRequest, reader: LinkReader, annotator: Annotator
@@ -102,50 +106,54 @@ class Export:
         self._reader = reader
         self._incarnation = self._state.incarnation
         self._to_owner = asked.origin == asked.datacenter
-        """The origin itself has lost its flows, and takes those that are here."""
+        """Whether the subscriber is the origin itself, which has lost its flows and restores them from this replica."""
         self._own = calls.leader.status().datacenter == asked.origin
         self._asker = asked.datacenter if self._own and asked.HasField("incarnation") else ""
-        """The asking datacenter, if this stream also returns the keys and stick entries that it wrote itself and has
-        lost. It asks nobody else for them."""
+        """The name of the subscribing datacenter, if this stream also returns the keys and stick table entries that it
+        wrote and then lost. It does not request them from any other source."""
         self._asker_incarnation = asked.incarnation
         self._clock = asyncio.get_running_loop().time
         self._sent_s = 0.0
         self._annotator, self._checkpoints = annotator, Checkpoints(calls, asked.origin)
         self._last_change = 0
-        """The index of the last entry that was taken from the history."""
+        """The index of the last log entry read from the history."""
         self._copy = _copy_to_recover(calls, asked)
         self._origin_ms = asked.origin_ms
         self._fork: int | None = None
-        """Set while only new writes are sent: the last index that the asker's copy shares with this log."""
-        self._keys_since = self._state.keys_since  # read first, so that a later change of the prefixes is noticed
+        """The last index that the subscriber's replica shares with this log. Set only during recovery, when only new
+        writes are sent."""
+        self._keys_since = self._state.keys_since  # read first, so that a later change of the prefixes is detected
         self._prefixes = [prefix for prefix in self._state.linked_prefixes if prefix in asked.prefixes]
         self._mode = Response.TABLE
-        """The mode of the messages of the table."""
+        """The mode of the sync messages: full (TABLE) or incremental (CHANGED)."""
         self._source: Watch | None = None
         self._wake = Wake()
         self._seen: Seen = {}
-        """By prefix and writer: the receiver has all writes up to here, once the next message with a place has come."""
+        """The progress per prefix and writer up to which the subscriber has all key writes, once it receives the next
+        message with a position."""
         self._rest = Rest()
-        """Deletions of keys that were taken from the history, and not sent yet. Until they are, no message has a
-        place."""
+        """Key deletions that were read from the history but not sent yet. No message carries a position until they are
+        sent."""
 
     def heard(self, request: pb.PullRequest) -> None:
-        """Takes a later message of the asker."""
+        """Handles a follow-up request from the subscriber, which acknowledges a position and may ask for
+        verification."""
         self._reader.reached(request.place.index)
         self._annotator.heard(request)
         self._checkpoints.is_requested |= request.verify
 
     async def run(self, place: pb.LinkPlace, step: pb.LinkStep) -> None:
-        """`step` is that of a transfer which broke at this place."""
+        """Streams changes from `position` until the subscriber disconnects. `step` is the progress of a sync that was
+        interrupted at that position."""
         if is_ahead := not self._state.covers(self._copy):
             self._reader.ahead()
         is_recovering = self._own and (is_ahead or not self._incarnation)
         if not is_recovering and (is_ahead or (self._prefixes and not self._incarnation)):
-            raise Unavailable("this datacenter has just begun, and is not whole yet")
+            raise Unavailable("the source datacenter has just started and its data is still incomplete")
         if self._to_owner and self._state.imports.get(self._origin, Imported()).sweeping:
             raise self._not_whole()
         if not (self._own or self._to_owner or self._state.has_time_of(self._origin)):
-            raise self._not_whole()  # the time there is not known either: by this clock its flows might end
+            raise self._not_whole()  # the origin's time is unknown too, and the local clock might expire its flows
         try:
             if is_recovering:
                 return await self._while_recovering()
@@ -163,21 +171,22 @@ class Export:
                 index = await self._table(Step(incarnation=self._incarnation, base=base, since=base))
             await self._live(index)
         except OutOfRange:
-            raise Unavailable("the reader fell behind what this node keeps: go on from your place") from None
+            raise Unavailable("the subscriber fell behind the history that this node retains: resume from the last position") from None
         finally:
             self._follow(None)
             self._checkpoints.close()
 
     def _check_relayed_copy(self) -> None:
-        """Raises Unavailable if this hub's copy, which may come from an old disk, would replace a better one."""
+        """Raises Unavailable if this hub's replica, which may come from an outdated disk, would replace a better one at
+        the subscriber."""
         imported = self._state.imports[self._origin]
         views = [view for view in self._node.links.views() if view.datacenter == self._origin]
         is_current = any(view.state is LinkState.LIVE and view.since_ms >= _CURRENT_MS > view.lag_ms for view in views)
         if self._origin_ms and (imported.incomplete or (imported.source_ms < self._origin_ms and not is_current)):
-            raise Unavailable(f"its copy of {self._origin} is older than the one here, or incomplete")
+            raise Unavailable(f"the hub's replica of {self._origin} is incomplete or older than the subscriber's")
 
     def _follow(self, source: Watch | None) -> None:
-        """Reads changes from this watch from now on."""
+        """Closes the current node watch, if any, and reads further changes from `source`."""
         if self._source is not None:
             self._source.close()
         self._source = source
@@ -185,9 +194,10 @@ class Export:
             source.on_events(self._wake)
 
     async def _from(self, place: pb.LinkPlace) -> Watch | None:
-        """A watch of the changes after a position. None if this node does not have them any more, or never had. None
-        also for a receiver that has a part of a table: it gets the rest by rows, because these changes would bring back
-        old versions."""
+        """Opens a node watch for the changes after `position`, or returns None if this node does not have them.
+
+        Also returns None if the subscriber has a partial table. It must get the rest as rows, because these changes
+        would restore old versions."""
         if not self._is_ours(place) or place.partly:
             return None
         if place.index > self._state.position.index:
@@ -198,10 +208,10 @@ class Export:
             return None
 
     def _is_ours(self, place: pb.LinkPlace) -> bool:
-        """Whether this is a position in this cluster's log from which changes can be sent."""
+        """Returns whether `position` is a position in this cluster's log from which changes can be sent."""
         if not place.index or place.incarnation != self._incarnation or not self._has(place.epoch, place.index):
             return False
-        return not self._prefixes or place.index >= self._keys_since  # before that, other keys travelled
+        return not self._prefixes or place.index >= self._keys_since  # earlier entries used other replicated prefixes
 
     def _has(self, epoch: int, index: int) -> bool:
         return not epoch or self._state.covers(Copy((EpochPosition(epoch, index),)))
@@ -210,7 +220,7 @@ class Export:
         return self._is_ours(place) and self._state.knows_changes(self._origin, place.index)
 
     def _goes_on(self, step: pb.LinkStep) -> bool:
-        """Whether the rest of this transfer can be sent."""
+        """Returns whether an interrupted sync can be resumed at `step`."""
         if (
             not step.index
             or step.incarnation != self._incarnation
@@ -220,10 +230,10 @@ class Export:
             return False
         return self._state.knows_changes(self._origin, step.since or step.index)
 
-    # --- the table
+    # --- full and incremental sync
 
     async def _table(self, step: pb.LinkStep) -> int:
-        """Sends the rest of a table, or of what has changed in it. Returns the index at which the receiver's copy is
+        """Sends the remainder of a full or incremental sync. Returns the index at which the subscriber's replica is
         complete."""
         self._reader.told(0)
         self._mode = Response.CHANGED if step.base else Response.TABLE
@@ -234,7 +244,7 @@ class Export:
             step = Step(incarnation=step.incarnation, base=step.base, since=step.index)
 
     async def _rows(self, step: pb.LinkStep) -> None:
-        """Sends the rest of the rows of a pass: those of the stick tables, then the flows."""
+        """Sends the remaining rows of a sync pass: first the stick table entries, then the flows."""
         self._reach_back(step)
         while step.stage == Step.STICKS:
             place = (step.definition, step.source, step.row) if step.definition else None
@@ -258,7 +268,8 @@ class Export:
             await self._send_part(step, flows.changes, flows.records, now_ms)
 
     def _reach_back(self, step: pb.LinkStep) -> None:
-        """Follows the changes after the last one that was sent; in a new pass, from now on."""
+        """Opens a node watch after the last change sent, or at the current index for a new pass. Sets `step.behind` if
+        the history is too short."""
         if step.behind:
             return
         try:
@@ -269,7 +280,8 @@ class Export:
             step.index = source.index
 
     async def _up_to(self, step: pb.LinkStep, index: int) -> bool:
-        """Sends the changes up to an index that is applied already. Returns whether the history reached back."""
+        """Sends the changes up to an index that is already applied. Returns whether the history reached back far
+        enough."""
         while not step.behind and (source := self._source) is not None and source.index < index:
             try:
                 part = self._take(source, index)
@@ -284,14 +296,15 @@ class Export:
         return not step.behind
 
     async def _send_part(self, step: pb.LinkStep, changes: bytes, records: int = 0, now_ms: int = 0) -> None:
-        """Sends a part of a table. There is none if flows have only ended; an empty message would begin a table."""
+        """Sends one chunk of a sync. Skips an empty chunk, which results if flows have only ended, because an empty
+        message would start a new sync."""
         if changes:
             now_ms, step.epoch = now_ms or self._now_ms(), self._state.links.history.current
             await self._send(Response(mode=self._mode, now_ms=now_ms, changes=changes, records=records, step=step))
 
     async def _end(self, step: pb.LinkStep) -> int:
-        """Sends the keys, and up to which index the receiver has everything now. Returns 0 if another pass has to
-        follow."""
+        """Finishes a sync pass by sending the keys and the index up to which the subscriber is now complete. Returns
+        that index, or 0 if another pass is needed."""
         if step.behind:
             return 0
         if not step.base or self._state.keys_changed > step.base:
@@ -313,7 +326,7 @@ class Export:
         return index
 
     async def _keys(self, step: pb.LinkStep, prefix: bytes) -> None:
-        """Sends all keys under a prefix, as long as the history reaches back."""
+        """Sends all keys under a prefix. Stops early if the history no longer reaches back far enough."""
         table = await self._calls.read_keys(partial(self._state.key_table, prefix), is_short=False)
         read = partial(self._state.key_piece, table)
         merge_seen(self._seen, {prefix: table.seen})
@@ -322,8 +335,10 @@ class Export:
             await self._send_part(step, await self._calls.offload(encode_keys, [piece.frame]))
 
     async def _while_recovering(self) -> None:
-        """Sends the new writes while this datacenter recovers the flows that it has lost. No message has a place, so
-        the receiver keeps its copy. Ends when this datacenter has everything that the receiver has."""
+        """Sends only new writes while this datacenter recovers the flows that it has lost.
+
+        No message carries a position, so the subscriber keeps its replica. Returns once this datacenter has everything
+        that the subscriber has."""
         fork = self._state.links.history.fork(self._copy)
         self._prefixes, self._mode, self._fork = [], Response.CHANGED, fork.last if fork else 0
         self._reader.told(0)
@@ -342,24 +357,25 @@ class Export:
         return bool(self._state.incarnation) and self._state.covers(self._copy)
 
     def _whole_at(self) -> int:
-        """The index that is applied. Raises Unavailable if this cluster has only a part of another datacenter's flows,
-        or never got any."""
+        """Returns the applied index at which a sync is complete. Raises Unavailable if this cluster has only some of
+        the other datacenter's flows, or never received any."""
         index, place = self._state.link_place(self._origin)
         if not (self._own or self._to_owner) and (place.part or place == LinkPlace()):
             raise self._not_whole()
         return index
 
     def _not_whole(self) -> Unavailable:
-        return Unavailable(f"the flows of {self._origin} are not whole here yet")
+        return Unavailable(f"the source's replica of the flows of {self._origin} is still incomplete")
 
-    # --- live
+    # --- live changes
 
     async def _live(self, told: int) -> None:
-        """Sends the changes as they come. `told`: the index up to which the other side has everything."""
+        """Streams changes as they are applied. `sent_index` is the index up to which the subscriber is up to date."""
         assert self._source is not None
         source = self._source
         while True:
-            # read before the changes: no flow may end by a time whose changes are not in the message
+            # Read the time before the changes, so that no flow expires based on a time whose changes are missing from
+            # the message.
             now_ms = self._now_ms()
             checkpoint = self._checkpoints.pending(now_ms)
             part = self._take(source, checkpoint)
@@ -377,25 +393,25 @@ class Export:
                 await self._tell(index, now_ms, encoded, records)
                 told = index
             if part.size >= PART_BYTES_MAX:
-                continue  # there is more already
+                continue  # more changes are already waiting
             await asyncio.sleep(_GATHER_S if part.size < _MUCH_BYTES else _GATHER_MUCH_S)
             if source.index == told or not part:
                 await self._wake.wait(max(0.0, _TELL_S - (self._clock() - self._sent_s)))
 
     async def _some_of_the_rest(self) -> bytes:
-        """Some of many deleted keys, encoded. b"": there are no more."""
+        """Encodes the next chunk of pending key deletions. Returns b"" if there are none left."""
         frame = await self._calls.offload(self._rest.take) if self._rest else None
         return b"" if frame is None else encode_keys([frame])
 
     async def _give_back(self, part: _Part) -> None:
-        """Send the asker's own entries apart from those that this datacenter wrote, because the asker has to tell the
-        others of them."""
+        """Sends the subscriber's own lost stick table entries in a separate message, because the subscriber must
+        forward them to the other datacenters."""
         changes = self._state.encode_sticks(part.lost, self._node.now_ms())
         part.lost = []
         await self._send(Response(mode=Response.CHANGED, now_ms=self._now_ms(), changes=changes))
 
     async def _tell(self, index: int, now_ms: int, changes: bytes, records: int) -> None:
-        """Send changes with which the other side has everything up to an index."""
+        """Sends changes together with the position up to which they bring the subscriber up to date."""
         self._reader.told(index)
         head = self._state.position.index
         since_ms = self._node.links.written_since(index) if head > index else 0
@@ -405,14 +421,16 @@ class Export:
         await self._send(response)
 
     def _now_ms(self) -> int:
-        """The time by which this origin's flows end, as far as this node knows it. Raises Unavailable."""
+        """Returns this node's estimate of the time against which the origin's flows expire. Raises Unavailable without
+        recent contact to the leader."""
         point = self._node.read(linearizable=False).result(0)
         if not 0 <= point.age_ms <= _LEADERLESS_MS_MAX:
-            raise Unavailable("this node has not heard from its leader for a while")
+            raise Unavailable("the source node has had no recent contact with its leader")
         return self._state.origin_now_ms(self._origin, self._node.now_ms() - point.age_ms)
 
     def _take(self, source: Watch, until: int = 0) -> _Part:
-        """The origin's changes in order. `until`: the last index to take; 0: no limit."""
+        """Collects the origin's next changes from the watch, in log order. `last_index` is the last entry to read, or 0
+        for no limit."""
         part = _Part()
         while part.size < PART_BYTES_MAX and (not until or source.index < until):
             events = source.get(0.0)
@@ -444,12 +462,13 @@ class Export:
         return writes._replace(entries=entries, seen=seen) if entries or seen else None
 
     def _has_lost(self, datacenter: str, incarnation: int) -> bool:
-        """Whether the asker wrote this before it was restored, or began with nothing: it had another incarnation
-        then."""
+        """Returns whether the subscriber made this write in an earlier incarnation, that is, before it was restored or
+        restarted without data."""
         return bool(self._asker) and datacenter == self._asker and incarnation != self._asker_incarnation
 
     async def _encoded(self, part: _Part) -> tuple[bytes, int]:
-        """The encoded changes, and the number of flow records in them."""
+        """Encodes the changes, on a worker thread if they are large. Returns the bytes and the number of flow records
+        in them."""
         if part.size <= _INLINE_BYTES:
             return self._encode(part)
         return await self._calls.offload(self._encode, part)
@@ -470,9 +489,9 @@ class Export:
 
     async def _send(self, response: pb.PullResponse) -> None:
         if self._state.keys_since != self._keys_since:
-            raise Unavailable("other keys travel now: ask again")
+            raise Unavailable("the replicated key prefixes have changed: reconnect")
         await self._annotator.annotate(response)
         if self._fork is None and self._incarnation not in (0, self._state.incarnation):
-            raise Unavailable("this datacenter has found that its disks were rewound: ask again")
+            raise Unavailable("the source datacenter has detected that its disks were rolled back: reconnect")
         await self._call.write(response)
         self._sent_s = self._clock()

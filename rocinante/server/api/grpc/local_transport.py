@@ -1,4 +1,5 @@
-"""Passes calls from this process to the router, without a connection (`rocinante.server.interfaces.MethodsPort`)."""
+"""The in-process transport, which passes calls to the router without a connection. Implements
+`rocinante.server.interfaces.LocalRpcPort`."""
 
 from __future__ import annotations
 
@@ -17,12 +18,12 @@ from rocinante.server.api.grpc.router import Router
 from rocinante.server.interfaces import Asker
 
 _FULL_S: Final = 0.01
-"""Seconds between two looks whether a slow reader has room again."""
+"""Interval at which a stream checks whether a slow consumer's queue has free space again."""
 _LATE_S: Final = 0.1
 
 
 class MethodFailed(RocinanteError):
-    """A call ended with this status."""
+    """The error for an in-process gRPC call that ended with a status other than OK."""
 
     def __init__(self, status: Status, message: str) -> None:
         super().__init__(message)
@@ -30,7 +31,8 @@ class MethodFailed(RocinanteError):
 
 
 class AdaptedCall:
-    """A call with the interface of `services.call.Incoming`, whose outcome is kept."""
+    """Base class for implementations of `TransportCall` that record the response and status instead of sending them
+    immediately."""
 
     takes_parts = False
 
@@ -42,10 +44,10 @@ class AdaptedCall:
         self.trailing: Sent = ()
 
     def begin(self) -> None:
-        """Does nothing: the initial metadata were sent, or nobody waits for them."""
+        """Does nothing, because the initial metadata was already sent or no client waits for it."""
 
     def announce(self, size: int) -> None:
-        """Does nothing: each part is a message, too, with some of the fields."""
+        """Ignores the announced size, because each chunk is itself a valid message with a subset of the fields."""
 
     async def write(self, message: bytes) -> None:
         raise NotImplementedError
@@ -61,10 +63,11 @@ class AdaptedCall:
 
 
 class _LocalCall(AdaptedCall):
-    """A call from this process."""
+    """A gRPC call made from within this process."""
 
     def __init__(self, path: str, asker: Asker, put: Callable[[bytes], bool] | None, deadline_s: float | None) -> None:
-        """`put`: takes the answers of a stream, or the parts of a large one; None: the caller wants one answer."""
+        """Creates the call. `put` receives the responses of a stream or the chunks of a large response, and is None if
+        the caller expects a single response."""
         super().__init__(path, (("token", asker.token),) if asker.token else (), deadline_s)
         self.takes_parts = put is not None
         self.names, self.address = asker.names, asker.address
@@ -80,7 +83,8 @@ class _LocalCall(AdaptedCall):
 
 
 class LocalMethods:
-    """The methods run on `loop`."""
+    """A client for calling the server's gRPC methods from within this process. The methods run on the server's event
+    loop."""
 
     def __init__(self, router: Router, loop: asyncio.AbstractEventLoop) -> None:
         self._router = router
@@ -97,13 +101,14 @@ class LocalMethods:
         served = self._router.find(call)
         if served is not None:
             if served.takes_many or served.gives_many:
-                raise InvalidArgument("", f"{path} is a stream")
+                raise InvalidArgument("", f"{path} is a streaming method and cannot be called as a unary method")
             try:
-                # The node's own wait ends before that; a lock waits for other callers.
+                # The node's own timeout expires earlier. This one covers calls such as Lock, which wait for other
+                # clients.
                 async with asyncio.timeout(None if timeout_s == inf else timeout_s + _LATE_S):
                     await self._router.carry_out(served, call, request)
             except TimeoutError:
-                raise MethodFailed(Status.DEADLINE_EXCEEDED, f"not within {timeout_s:g} s") from None
+                raise MethodFailed(Status.DEADLINE_EXCEEDED, f"the call did not complete within {timeout_s:g} s") from None
         if error := call.error:
             raise error
         return call.message or b""
@@ -130,6 +135,6 @@ class LocalMethods:
 
 
 async def _given(requests: Sequence[bytes]) -> AsyncIterator[bytes]:
-    """Yields these requests, and then ends."""
+    """Yields a fixed sequence of requests as a request stream."""
     for request in requests:
         yield request

@@ -1,31 +1,32 @@
-"""Sends the changes of tables to watches: those after an index of the log, or those that follow the present tables.
+"""The common implementation of flow and stick table watches. A watch streams the changes after a log index, or a
+snapshot of the current tables followed by changes.
 
-With `snapshot` the node's watch is opened before the tables are read, at the index that SNAPSHOT and SNAPSHOT_DONE
-name: all changes after it follow, in order. The tables are read in pages while writes go on, so a page may be newer
-than that index; the changes that follow bring everything to the same end.
+With `snapshot`, the node watch is opened before the tables are read, at the index that SNAPSHOT and SNAPSHOT_DONE
+report. All changes after that index follow in order. The tables are read in pages while writes continue, so a page may
+be newer than the index, but the subsequent changes converge on the same state.
 
-The client always knows the index from which it can continue at another node. A watch from now on gets this index at
-once. A watch without events gets the node's present index now and then.
+The client always knows the index from which it can resume on another node. A watch that starts at the current index
+receives that index immediately. A watch without events periodically receives the node's current index.
 
-Backpressure: answers are made piece by piece, as the client reads. A slow client is served from the node's history.
-When that no longer reaches back far enough, the stream ends with FELL_BEHIND.
+Backpressure: responses are built one at a time, as the client reads them. A slow client is served from the node's
+history. Once the history no longer reaches back far enough, the stream ends with FELL_BEHIND.
 
-**Early changes** reach watches of this node before they are committed, because a commit takes two disks and several
-threads. Some writers ask for this (`PutSticksRequest.early`, `PutFlowsRequest.early`):
+**Uncommitted changes** can reach the watches of this node before the commit, which involves two disks and several
+threads. Writers opt in with `PutSticksRequest.early` or `PutFlowsRequest.early`, in these cases:
 
-- Counts of rate limits are true whatever becomes of their write. Each millisecond in which others do not know them lets
-  requests through beyond the limit.
-- A client may come to another HAProxy at once. The agents correct an entry whose write was not committed.
-- A connection that a gateway's kernel has is true, too, and its packets may come to another gateway at once.
+- Rate limit counts are valid regardless of the outcome of their write. Every millisecond in which the other instances
+  do not know them lets requests through beyond the limit.
+- A client may connect to another HAProxy immediately. The agents correct an entry whose write was not committed.
+- A connection in a gateway's kernel also exists regardless of the write, and its packets may reach another gateway
+  immediately.
 
-Committed changes reach all watches as always: an early change that a watch misses follows later. An early change keeps
-its place in the log's order: it comes after everything that was committed before, and before everything that is
-committed later. So it never comes after its own outcome, nor before its writer's last one. Only a write that is
-repeated, because its answer was lost, may be passed on once more after it was committed.
+Committed changes still reach all watches, so a watch that misses an uncommitted change receives it later. An
+uncommitted change keeps its position in log order: after everything committed before it, and before everything
+committed later. It therefore never follows its own outcome or precedes that of its writer's previous write. Only a
+write that is retried because its response was lost may be published again after it was committed.
 
-A watch that has nothing else to send sends the change at once. The node then begins with the write, which keeps its
-event loop busy for longer than all the rest takes. Before that it gives way to the readers.
-"""
+An idle watch sends the change immediately. The node then starts the write, which occupies the event loop for longer
+than all the rest takes, so it first yields the CPU to the readers."""
 
 from __future__ import annotations
 
@@ -45,25 +46,30 @@ from rocinante.state.events import AppliedEvents
 
 
 class Change(Protocol):
+    """A change that is published to watches before its write is committed."""
     @property
     def index(self) -> int:
-        """The log index that this node had applied when the write began."""
+        """The log index that this node had applied when the write started."""
 
 
 E = TypeVar("E", bound=Change)
 
 
 class EarlyQueue(Generic[E]):
-    """The changes that one watch has not sent yet."""
+    """The uncommitted changes that one watch has not sent yet."""
 
     def __init__(self, name: str, wake: Wake, send_now: Callable[[E], bool], reader: str = "") -> None:
-        """`name`: of the stick tables, or of the flows' datacenter; "": all. `send_now` returns False if the change has
-        to wait here. `reader`: as in `WatchSticksRequest`."""
+        """Creates the queue of a watch.
+
+        `name` selects a stick table or, for flows, a datacenter, and "" selects all. `send_now` tries to send a change
+        immediately and returns False if it must be queued. `reader` is the field of that name in
+        `WatchSticksRequest`."""
         self._name, self._wake, self._send_now, self._reader = name, wake, send_now, reader
         self._changes: dict[int, E] = {}
 
     def add(self, number: int, name: str, change: E, reader: str) -> bool:
-        """Returns whether the change was sent at once."""
+        """Sends a matching change immediately if possible, and otherwise queues it if there is space. Returns whether
+        it was sent immediately."""
         if self._name not in ("", name) or (reader and reader == self._reader):
             return False
         was_sent = self._send_now(change)
@@ -81,7 +87,8 @@ class EarlyQueue(Generic[E]):
 
 
 class EarlyChanges(Generic[E]):
-    """The watches that want such changes of one kind of table. Used on the server's event loop."""
+    """Publishes the uncommitted changes of one kind of table to the watches that subscribed to them. Used on the
+    server's event loop."""
 
     def __init__(self) -> None:
         self._watches: dict[EarlyQueue[E], None] = {}
@@ -97,7 +104,8 @@ class EarlyChanges(Generic[E]):
 
     @contextmanager
     def writing(self, name: str, change: E, reader: str = "") -> Iterator[None]:
-        """Passes a change on, but not to its writer's own watches. Within the `with` block its write is under way."""
+        """Publishes a change to all watches except those of its writer. The write must run inside the `with` block, at
+        whose end unsent copies are dropped."""
         self._number = number = self._number + 1
         was_sent = False
         for watch in self._watches:
@@ -112,25 +120,26 @@ class EarlyChanges(Generic[E]):
 
 
 class LogWatch(ABC, Generic[E]):
-    """One stream. `answer` is the type of its messages."""
+    """Base class for one watch stream that follows the log. `response_type` is the type of its messages."""
 
     answer: type[Any]
 
     def __init__(self, calls: Calls, call: Call, name: str, reader: str = "") -> None:
-        """`name`, `reader`: as for `EarlyQueue`."""
+        """Creates the stream. `name` and `reader` filter uncommitted changes, as described for `UncommittedQueue`."""
         self._calls, self._call, self._state = calls, call, calls.node.state
         self._wake = Wake()
         self.early = EarlyQueue[E](name, self._wake, self._send_now, reader)
-        """Changes that are not committed yet. It stays empty unless the watch wants them (`EarlyChanges.watching`)."""
+        """The queue of uncommitted changes. It stays empty unless the watch subscribes with
+        `UncommittedPublisher.subscribe`."""
         self._rests_at: int | None = None
-        """While there is nothing to send: the index up to which the client has everything."""
+        """While the stream is idle, the index up to which the client is up to date. None while it is busy."""
 
     async def run(self, *, from_index: int, snapshot: bool) -> None:
-        """Runs until the client goes away, or falls behind."""
+        """Serves the watch until the client disconnects or falls behind."""
         from_index = 0 if snapshot else from_index
         if from_index > self._state.position.index:
-            # The reader has this index from a node that is ahead of this one: wait until this node has all committed
-            # entries. If the index is still ahead, it comes from another cluster's log.
+            # The client may have this index from a node that is ahead of this one, so wait until all committed entries
+            # are applied. If the index is still ahead then, it comes from another cluster's log.
             await self._call.read(linearizable=True)
         try:
             source = self._calls.node.watch(from_index)
@@ -144,7 +153,7 @@ class LogWatch(ABC, Generic[E]):
                 await self._tell("SNAPSHOT_DONE", index)
             elif not from_index:
                 await self._tell("EVENTS", index)
-            # The node may be ahead of `from_index` without any event for this watch.
+            # The node may be ahead of `from_index` without having any event for this watch.
             await self._follow(source, from_index or index)
         finally:
             source.close()
@@ -153,7 +162,7 @@ class LogWatch(ABC, Generic[E]):
         await self._call.write(self.answer(state=state, index=index))
 
     async def _follow(self, source: Watch, told: int) -> None:
-        """Sends the changes as they come. `told`: the index up to which the client has everything."""
+        """Streams changes as they are applied. `sent_index` is the index up to which the client is up to date."""
         wake, clock = self._wake, asyncio.get_running_loop().time
         source.on_events(wake)
         told_s = clock()
@@ -176,7 +185,7 @@ class LogWatch(ABC, Generic[E]):
                 self._rests_at = None
 
     async def send_early(self, told: int) -> bool:
-        """Send the changes that are not committed yet. They come after all committed ones. Returns whether there were
+        """Sends the queued uncommitted changes, which must follow all committed ones. Returns whether there were
         any."""
         changes = self.early.take()
         for answer in self.early_answers(changes, told):
@@ -184,14 +193,14 @@ class LogWatch(ABC, Generic[E]):
         return bool(changes)
 
     def _send_now(self, change: E) -> bool:
-        """Send such a change at once, if nothing has to come before it."""
+        """Sends an uncommitted change immediately if nothing has to precede it. Returns whether it was sent."""
         if self._rests_at is None or self._wake.is_set:
             return False
         return all(map(self._call.write_now, self.early_answers([change], self._rests_at)))
 
     @staticmethod
     def _take(source: Watch) -> list[AppliedEvents]:
-        """The next events, as many as fit into one answer."""
+        """Reads the next pending events from the node watch, up to the size of one response."""
         taken: list[AppliedEvents] = []
         size = 0
         while len(taken) < bounds.WATCH_DRAIN_ENTRIES_MAX and size < bounds.FLOW_WATCH_RESPONSE_BYTES_MAX:
@@ -204,12 +213,12 @@ class LogWatch(ABC, Generic[E]):
 
     @abstractmethod
     async def send_tables(self, index: int) -> None:
-        """Send the present tables, in answers with the state SNAPSHOT."""
+        """Sends the current contents of the tables in responses with the state SNAPSHOT."""
 
     @abstractmethod
     def early_answers(self, changes: list[E], told: int) -> Iterable[bytes]:
-        """Make the answers with changes that are not committed yet. `told`: the index that the client got last."""
+        """Encodes uncommitted changes as responses. `sent_index` is the last index that the client has received."""
 
     @abstractmethod
     async def send(self, applied: list[AppliedEvents], told: int) -> int:
-        """Send the events that the watch wants. Returns the last index up to which the client has everything then."""
+        """Sends the events that match the watch. Returns the index up to which the client is then up to date."""

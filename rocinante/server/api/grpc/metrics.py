@@ -1,8 +1,7 @@
-"""Counts the calls of the gRPC server.
+"""Request counters and latency histograms of the gRPC server.
 
-Only the server's own thread writes. Any thread may read (each number is one object, replaced atomically), and sees
-values that are at most a call apart. Nothing is allocated per call.
-"""
+Only the server's thread writes them. Any thread may read them, because each number is a single object that is replaced
+atomically. The values that a reader sees differ by at most one call. Nothing is allocated per call."""
 
 from __future__ import annotations
 
@@ -15,7 +14,8 @@ BUCKETS_S: Final = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 0.
 
 
 class MethodMetrics:
-    """Counters of one method. A call is `started`, then `finished` with its code."""
+    """The metrics of one gRPC method. A call increments `started` and is later recorded with its status code by
+    `finish`."""
 
     __slots__ = ("_latency", "handled", "method", "started")
 
@@ -26,7 +26,7 @@ class MethodMetrics:
         self._latency = Histogram(BUCKETS_S)
 
     def finish(self, code: str, latency_s: float, calls: int = 1) -> None:
-        """Count several calls that took the same time each."""
+        """Records the completion of `calls` calls that had the same status code and latency."""
         handled = self.handled
         handled[code] = handled.get(code, 0) + calls
         self._latency.observe(latency_s, calls)
@@ -42,19 +42,20 @@ class MethodMetrics:
 
 
 class CallMetrics:
-    """Counters of all methods of a server."""
+    """The metrics of all methods of a gRPC server."""
 
     def __init__(self) -> None:
         self._methods: dict[str, MethodMetrics] = {}
         self.refused_not_ready = 0
-        """Calls that were turned away because the node was not ready."""
+        """The number of calls rejected because the node was not ready."""
 
     def method(self, path: str) -> MethodMetrics:
-        """The counters of the method at `path` (`/package.Service/Method`); the same object for the same path."""
+        """Returns the metrics of the method at `path` (`/package.Service/Method`). The same path always yields the same
+        object."""
         return self._methods.setdefault(path, MethodMetrics(path.removeprefix("/")))
 
     def values(self) -> dict[str, float]:
-        """The counters by Prometheus name without the `rocinante_` prefix, with labels in braces."""
+        """Returns all samples, keyed by Prometheus name without the `rocinante_` prefix and with labels in braces."""
         values: dict[str, float] = {"grpc_requests_refused_not_ready_total": self.refused_not_ready}
         for method in list(self._methods.values()):
             values.update(method.values())

@@ -1,12 +1,11 @@
-"""A request before it is parsed: its size, and the field of bytes that it begins with.
+"""Inspects serialized requests before they are parsed: checks their size and locates a leading bytes field.
 
-Parsing holds up the event loop, which carries the peers' heartbeats, too: 20 MiB of empty operations take a second. So
-the size is checked first.
+Parsing blocks the event loop, which also carries the peers' heartbeats, and 20 MiB of empty operations take a second to
+parse. The size is therefore checked first.
 
-protobuf copies a field of bytes twice, once into its message and once out of it, and a batch of flows has megabytes.
-Every known encoder writes fields in the order of their numbers, so field 1 comes first and is taken from the request
-itself. If it does not come first, `leading_field` says so, and the request is parsed as a whole.
-"""
+protobuf copies a bytes field twice, into the message and out of it, and a flow batch can be several megabytes. Every
+known encoder writes fields in numerical order, so field 1 comes first and can be sliced from the serialized request. If
+it does not come first, `find_leading_field` reports that, and the entire request is parsed."""
 
 from __future__ import annotations
 
@@ -16,37 +15,38 @@ from typing import Final
 from rocinante.errors import InvalidArgument
 
 TOO_LARGE: Final = "etcdserver: request is too large"
-"""The exact text of etcd's error: its clients recognise the error by it (api/v3rpc/rpctypes)."""
+"""The exact text of etcd's error, by which etcd clients recognize it (api/v3rpc/rpctypes)."""
 _OTHER_FIELDS_MAX: Final = 16
-"""Fields of a request beside its flows."""
+"""The number of top-level fields that a request may have in addition to its flows."""
 _FIXED: Final = {1: 8, 5: 4}
-"""Bytes of a value, by its wire type."""
+"""The size in bytes of a fixed-width protobuf value, by wire type."""
 Check = Callable[[bytes], None]
 
 
 def refuse_large(_raw: bytes) -> None:
-    """Raises InvalidArgument with etcd's text."""
+    """Rejects an oversized request by raising InvalidArgument with etcd's error text."""
     raise InvalidArgument("", TOO_LARGE)
 
 
 def entries_checked(most: int, what: str) -> Check:
-    """A check for a method whose requests may be larger because they have many flows. It refuses one with more than
-    `most` of them."""
+    """Returns a size check for methods whose requests may be oversized because they contain many flows. The check
+    rejects a request with more than `entries_max` entries."""
 
     def check(raw: bytes) -> None:
         if _has_more_fields(raw, most + _OTHER_FIELDS_MAX):
-            raise InvalidArgument(what, f"more than {most}")
+            raise InvalidArgument(what, f"must have at most {most} entries")
 
     return check
 
 
 def _has_more_fields(raw: bytes, most: int) -> bool:
-    """Whether a message has more than `most` fields at its top. One that is malformed is left to the parser."""
+    """Returns whether a serialized message has more than `fields_max` top-level fields. Malformed messages are left to
+    the parser."""
     at, end, entry = 0, len(raw), -1
     for _ in range(most + 1):
         if at >= end:
             return False
-        if raw[at] == entry and at + 1 < end and raw[at + 1] < 0x80:  # another short field like the last one
+        if raw[at] == entry and at + 1 < end and raw[at + 1] < 0x80:  # another short field with the same tag
             at += 2 + raw[at + 1]
             continue
         entry = raw[at] if raw[at] & 0x87 == 2 else -1
@@ -62,7 +62,8 @@ def _has_more_fields(raw: bytes, most: int) -> bool:
 
 
 def _varint(raw: bytes, at: int) -> tuple[int, int]:
-    """The number at `at`, and the position after it. That is the end of the message if the number is cut off."""
+    """Decodes the varint at `offset`. Returns its value and the offset after it, which is the end of the message if the
+    varint is truncated."""
     value = shift = 0
     for byte in raw[at : at + 10]:
         value |= (byte & 0x7F) << shift
@@ -74,13 +75,13 @@ def _varint(raw: bytes, at: int) -> tuple[int, int]:
 
 
 _FIELD_1: Final = 1 << 3 | 2
-"""Number 1, wire type 2: a length follows."""
+"""The protobuf tag of field 1 with wire type 2 (length-delimited)."""
 _LENGTH_BYTES_MAX: Final = 5
 
 
 def leading_field(raw: bytes) -> tuple[int, int]:
-    """The positions at which the content of field 1 begins and ends. (0, 0) if the message does not begin with it, or
-    is cut off."""
+    """Returns the start and end offsets of the content of field 1, or (0, 0) if the message does not start with that
+    field or is truncated."""
     if len(raw) <= _LENGTH_BYTES_MAX or raw[0] != _FIELD_1:
         return 0, 0
     length, at = _varint(raw, 1)

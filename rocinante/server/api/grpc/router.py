@@ -1,9 +1,8 @@
-"""Finds the method of a call, checks the caller's right to it, and carries it out.
+"""Routes each gRPC call to its method, checks the caller's permission and runs the handler.
 
-Everything around a call is here once, for all transports: the gate, which is closed while the node is not ready,
-rights, sizes, parsing, errors, the leader in the trailing metadata, counting, the audit log. Requests come in and
-answers go out as bytes: a request's bytes are also the body of its command.
-"""
+All transports share the steps around a call that are implemented here: rejecting calls while the node is not ready,
+authorization, size checks, parsing, error mapping, the leader in the trailing metadata, metrics and the audit log.
+Requests and responses are passed as bytes, because a serialized request is also the body of its command."""
 
 from __future__ import annotations
 
@@ -32,42 +31,42 @@ from rocinante.server.auth.audit import Change
 from rocinante.server.auth.permissions import EVERYBODY, KNOWN, LINK, PEER, Need
 
 OfNodes = Mapping[str, Callable[[AsyncIterator[bytes]], Awaitable[Message | bytes]]]
-"""Methods for other nodes, by path: each takes many requests, as bytes, and gives one answer. They may raise
-CallFailed."""
+"""The handlers of the methods that peers call, by path. Each takes a stream of serialized requests, returns one
+response, and may raise `CallFailed`."""
 _FOR_NODES: Final = frozenset((PEER, LINK))
-_NO_CERTIFICATE: Final = "other nodes show a certificate of the authority here (tls.certificate)"
+_NO_CERTIFICATE: Final = "this method is for nodes and requires a client certificate signed by the CA (tls.certificate)"
 
 
 @dataclass(slots=True)
 class Served:
-    """A method that is served."""
+    """An entry of the routing table: a gRPC method with its request type, streaming mode and metrics."""
 
     method: Method
     stats: MethodMetrics
     request: type[Message] | None = None
-    """None: it takes bytes."""
+    """The protobuf class of the request, or None if the handler takes raw bytes."""
     takes_many: bool = True
     gives_many: bool = False
     is_open: bool = False
-    """It is served even while the node is not ready."""
+    """Whether the method is served even while the node is not ready."""
     is_long: bool = field(init=False)
-    """The call is a stream, which may last."""
+    """Whether the method streams in either direction, so that a call may be long-lived."""
 
     def __post_init__(self) -> None:
         self.is_long = self.takes_many or self.gives_many
 
     def read(self, raw: bytes, call: Call | None = None) -> Any:
-        """Parse a request. Raises InvalidArgument."""
+        """Parses a serialized request after checking its size. Raises InvalidArgument."""
         if self.method.has_lead and call is not None:
             start, end = leading_field(raw)
             call.lead, raw = memoryview(raw)[start:end], raw[end:]
         if len(raw) > limits.REQUEST_BYTES_MAX:
             self.method.check(raw)
         try:
-            return self.request.FromString(raw)  # type: ignore[union-attr]  # not called for bytes
+            return self.request.FromString(raw)  # type: ignore[union-attr]  # never called for raw methods
         except DecodeError:
             name = self.request.DESCRIPTOR.full_name  # type: ignore[union-attr]
-            raise InvalidArgument(name, "the bytes are not such a message") from None
+            raise InvalidArgument(name, "cannot be parsed as a protobuf message of this type") from None
 
     async def read_all(self, raws: AsyncIterator[bytes]) -> AsyncIterator[Any]:
         async for raw in raws:
@@ -75,20 +74,21 @@ class Served:
 
 
 class Router:
-    """Used on the event loop of its calls."""
+    """Dispatches the gRPC calls of all transports to their handlers. Used on the server's event loop."""
 
     def __init__(self, calls: Calls, *, of_nodes: OfNodes) -> None:
         self._calls = calls
         self.served: dict[str, Served] = {}
-        """The methods by path. Any other path is refused."""
+        """The routing table, keyed by method path. Calls to any other path are rejected."""
         self.is_serving = False
         self.reason = "starting"
-        """The reason why it does not serve."""
+        """The reason that clients are given while `is_serving` is false."""
         for path, answer in of_nodes.items():
             self.served[path] = Served(Method(PEER, _of_node(answer)), MethodMetrics(path))
 
     def add(self, service: Service, *, is_open: bool = False) -> None:
-        """`is_open`: its methods answer also while the node is not ready, and are not counted."""
+        """Registers the methods of a service. With `is_always_served`, they also respond while the node is not ready
+        and are excluded from the metrics."""
         for name, method in service.methods().items():
             described, path = service.contract.methods_by_name[name], f"/{service.contract.full_name}/{name}"
             self.served[path] = Served(
@@ -101,7 +101,7 @@ class Router:
             )
 
     def take(self, call: IncomingCall) -> None:
-        """Begin a call of our own gRPC (`net/server.py`)."""
+        """Starts handling a call from the built-in gRPC transport (`net/server.py`)."""
         served = self.find(call)
         if served is None:
             return
@@ -119,7 +119,8 @@ class Router:
             self._calls.bridge.run(self.carry_out(served, call, raw), call)
 
     def find(self, call: Incoming) -> Served | None:
-        """The method of a call that may be carried out; None: the call was refused."""
+        """Returns the route of a call if it is authorized and can be served. Otherwise rejects the call and returns
+        None."""
         served, calls = self.served.get(call.path), self._calls
         need = KNOWN if served is None else served.method.need
         holder = calls.holder(call)
@@ -131,7 +132,7 @@ class Router:
             calls.metrics.refused_not_ready += 1
             call.finish(Status.UNAVAILABLE, f"{protocol_texts.NOT_READY}: {self.reason}", calls.leader.fresh_metadata())
         elif served is None:
-            call.finish(Status.UNIMPLEMENTED, f"no such method: {call.path}")
+            call.finish(Status.UNIMPLEMENTED, f"unknown method {call.path}")
         else:
             return served
         return None
@@ -141,8 +142,10 @@ class Router:
         call.finish(Status[refusal.code.value], refusal.message)
 
     def _lacks(self, call: Incoming, refusal: RocinanteError, served: Served | None) -> Served | None:
-        """Refuse a caller without the right. If etcd's users are enabled, etcd's clients get etcd's text, and a watch
-        gets the refusal on its stream."""
+        """Rejects a caller that lacks the required permission.
+
+        If etcd authentication is enabled, etcd clients get etcd's error text. For a watch, this returns a route that
+        reports the error on the stream."""
         if self._calls.keyring.policy.users and call.path.startswith(OF_ETCD):
             refusal = in_words_of_etcd(refusal)
             if served is not None and call.path == watch.PATH:
@@ -153,12 +156,14 @@ class Router:
         return None
 
     def _is_unproven(self, call: Incoming) -> bool:
-        """Whether a caller on a port that speaks only TLS has shown no certificate. Other nodes have to show one."""
+        """Returns whether a caller on a TLS-only port presented no client certificate. Other nodes are required to
+        present one."""
         tls = self._calls.tls
         return tls is not None and not tls.plain and not call.names
 
     async def carry_out(self, served: Served, call: Incoming, asked: Any) -> None:
-        """`asked`: a request's bytes, or an iterator of them. Raises nothing but CancelledError."""
+        """Runs the handler of a call and sends its response or error. `payload` is the serialized request, or an
+        iterator of them. Raises only CancelledError."""
         began_s, code = perf_counter(), Status.OK.name
         stats, leader = served.stats, self._calls.leader
         stats.started += 1
@@ -178,7 +183,7 @@ class Router:
                 call.answer(answer if isinstance(answer, bytes) else answer.SerializeToString(), leader.metadata())
         except asyncio.CancelledError:
             code = Status.CANCELLED.name
-            call.finish(Status.CANCELLED, "the call was cancelled")  # no effect where the client has left
+            call.finish(Status.CANCELLED, "the call was canceled")  # no effect if the client has disconnected
             raise
         except Exception as error:  # noqa: BLE001  (the top of a request)
             if isinstance(error, RocinanteError):
@@ -188,7 +193,7 @@ class Router:
             stats.finish(code, perf_counter() - began_s)
 
     async def _carry_out_noted(self, served: Served, call: Call, request: Message) -> Done:
-        """Carry out a call that changes something, and note it in the audit log."""
+        """Runs the handler of a mutating call and records the call in the audit log."""
         done: Done = None
 
         def change() -> Change | None:
@@ -202,7 +207,8 @@ class Router:
         return done
 
     async def _carry_out_long(self, served: Served, call: Incoming, asked: Any) -> Message | bytes | None:
-        """A call that may last: it ends when the node stops being ready, or the caller loses the right to it."""
+        """Runs the handler of a streaming call, which is aborted when the node stops being ready or the caller loses
+        its permission."""
         if served.gives_many:
             call.begin()
         if served.request is None:
@@ -216,7 +222,7 @@ class Router:
         return await self._calls.streams.run(work, partial(self._lasts_s, served.method.need, call))  # type: ignore[arg-type]
 
     def _lasts_s(self, need: Need, call: Incoming) -> float:
-        """How long the caller still has the right to this call."""
+        """Returns the number of seconds for which the caller still has the permission that this call requires."""
         holder = self._calls.holder(call)
         return holder.lasts_s(time()) if need in holder.met else 0.0
 
@@ -226,11 +232,11 @@ def _of_node(answer: Callable[[AsyncIterator[bytes]], Awaitable[Message | bytes]
 
 
 Done = Message | bytes | None
-"""An answer; None: there is none."""
+"""The response that a handler returns, or None if there is none."""
 _COUNTS: Final = ("records", "deleted", "entries", "cleared")
-"""Fields of answers that say how much was changed."""
+"""The response fields that report how many items a request changed."""
 _HIDDEN: Final = frozenset({"batch", "flows", "definition", "tuples", "keys", "cursor", "password", "hashedPassword"})
-"""Fields of requests that the audit log does not show: written values, long lists of deleted things, and secrets."""
+"""The request fields that the audit log omits: written values, long lists of deleted items, and secrets."""
 
 
 def _number(done: Done) -> int:
@@ -239,7 +245,7 @@ def _number(done: Done) -> int:
 
 
 def _about(request: Message, done: Done) -> str | None:
-    """The things that a request changes; None: it is a transaction that changes nothing."""
+    """Describes for the audit log what a request changes. Returns None for a transaction that changes nothing."""
     if isinstance(request, rpc_pb2.TxnRequest):
         if isinstance(done, rpc_pb2.TxnResponse):
             return ", ".join(_written(request.success if done.succeeded else request.failure)) or None

@@ -1,15 +1,14 @@
-"""The gRPC server: one event loop in one thread, for clients and peers alike. A node gives it the thread `driver`,
-which also runs the Raft core.
+"""The gRPC server, which serves both clients and peers on one event loop in one thread. In a node this is the `driver`
+thread, which also runs the Raft core.
 
-Handlers are coroutines that never block. Work that takes time runs on the node's threads, and its futures come back
-through `FutureBridge`. `router.py` takes the calls of our own gRPC (`wire/`), or of gRPC's library
+Handlers are coroutines that never block. Slow work runs on the node's threads, and its results come back through
+`FutureBridge`. `router.py` receives calls from the built-in transport (`net/server.py`) or from grpcio
 (`grpcio_transport.py`).
 
-The server starts *not serving*: until `set_serving(True)` everything but health and reflection is refused with
-UNAVAILABLE, and open streams are ended. Clients of other programs than Rocinante's would report such a refusal to their
-users, so a node does not let them in before it can serve them (`set_door`), and sends them to other nodes before it
-stops (`send_away`). The server begins with its own thread and ends with it: `stop` leaves no thread and no port behind.
-"""
+The server starts in the *not serving* state. Until `set_serving(True)`, everything except health and reflection is
+rejected with UNAVAILABLE, and open streams are closed. Third-party clients would report such errors to their users, so
+a node does not accept their connections before it can serve them (`set_accept_policy`), and drains them to other nodes
+before it stops (`drain_clients`). The server owns its thread, and `stop` leaves no thread or open port behind."""
 
 from __future__ import annotations
 
@@ -66,11 +65,11 @@ _SERVICES: Final = (
     StickService,
 )
 SERVICES: Final = tuple(dict.fromkeys(service.contract.full_name for service in _SERVICES))
-"""The services for clients. The methods for other nodes come with `of_nodes`."""
+"""The full names of the client-facing services. The methods that peers call are registered through `peer_handlers`."""
 
 
 class _Running(NamedTuple):
-    """The parts of a server from its start to its end. They belong to its event loop."""
+    """The components of a gRPC server that exist only while it runs. They belong to its event loop."""
 
     loop: asyncio.AbstractEventLoop
     server: Server | StockServer
@@ -88,7 +87,8 @@ class _Running(NamedTuple):
 
 
 class GrpcServer:
-    """Any thread but the server's own may call `start`, `set_serving`, `send_away`, `stop` and `metrics`."""
+    """The node's gRPC server, which runs in a dedicated thread. Any other thread may call `start`, `set_serving`,
+    `drain_clients`, `stop` and `metrics`."""
 
     def __init__(
         self,
@@ -104,9 +104,11 @@ class GrpcServer:
         door: Door = Door.OPEN,
         thread_name: str = "grpc",
     ) -> None:
-        """`host`: one IP address, or several. `port` 0 takes a free one. `of_nodes`: the methods for other nodes. Not
-        `lean`: gRPC's own library. `door`: for other programs than Rocinante's, as long as `set_door` does not change
-        it."""
+        """Configures the server without starting it.
+
+        `host` is one or more IP addresses, and `port` 0 picks a free port. `peer_handlers` are the methods that other
+        nodes call. If `use_builtin_transport` is false, the server uses grpcio. `accept_policy` applies to third-party
+        clients until `set_accept_policy` changes it."""
         self.host = host
         self.port = port
         self._hosts = (host,) if isinstance(host, str) else tuple(host)
@@ -126,19 +128,19 @@ class GrpcServer:
 
     @property
     def running(self) -> _Running:
-        """Raises RuntimeError before the start, and after the end."""
+        """The components of the running server. Raises RuntimeError before `start` and after `stop`."""
         if self._running is None:
             raise RuntimeError("the gRPC server is not running")
         return self._running
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
-        """The event loop of the server's thread. Raises RuntimeError unless started."""
+        """The event loop of the server's thread. Raises RuntimeError if the server is not running."""
         return self.running.loop
 
     def start(self) -> None:
-        """Bind and serve, in a thread of its own. Raises OSError, with one clear line, when the address cannot
-        be had."""
+        """Binds the addresses and starts serving in a new thread. Raises OSError with a one-line message if an address
+        cannot be bound."""
         started: Future[None] = Future()
         self._thread = threading.Thread(target=self._run, args=(started,), name=self._thread_name, daemon=True)
         self._thread.start()
@@ -150,13 +152,13 @@ class GrpcServer:
             raise
 
     def listen_also(self, host: str) -> None:
-        """Serve one more address, with the same port. Raises OSError."""
+        """Starts listening on an additional address with the same port. Raises OSError."""
         opening = self.running.server.listen_also(host, self.port)
         asyncio.run_coroutine_threadsafe(opening, self.loop).result(bounds.GRPC_START_TIMEOUT_S)
 
     def serve_http(self, http: Http) -> None:
-        """Pass connections that speak HTTP/1 to REST from now on, so that one port serves both, as etcd's does. gRPC's
-        own library cannot do that."""
+        """Forwards HTTP/1 connections to the REST API from now on, so that one port serves both protocols, as in etcd.
+        The grpcio transport does not support this."""
         self._http = http
 
     def _give_http(self, connection: socket.socket, client: tuple[Any, ...], names: Sequence[str] | None) -> None:
@@ -166,8 +168,8 @@ class GrpcServer:
             self._http(connection, client, names)
 
     def set_serving(self, serving: bool, reason: str = "") -> None:
-        """Open or close the gate. Closed: calls get UNAVAILABLE `not ready: <reason>`, and so do the streams
-        that are open."""
+        """Starts or stops accepting calls. While the server is not serving, new calls and open streams fail with
+        UNAVAILABLE `not ready: <reason>`."""
         running = self.running
         running.router.reason = reason or "the node is not ready"
         running.router.is_serving = serving
@@ -178,13 +180,14 @@ class GrpcServer:
         return self._running is not None and self._running.router.is_serving
 
     def set_door(self, door: Door) -> None:
-        """Decide about the clients of other programs than Rocinante's. Called on the server's event loop."""
+        """Sets the accept policy for connections from third-party clients. Must be called on the server's event
+        loop."""
         if self._running is not None:
             self._running.server.set_door(door)
 
     def send_away(self, reason: str) -> None:
-        """Send the clients of other programs than Rocinante's to other nodes, and take no new ones. Returns when their
-        calls are answered, or after a while. Health checks fail from now on."""
+        """Drains third-party clients to other nodes and accepts no new ones. Returns when their calls have completed,
+        or after a timeout. Health checks fail from now on."""
         if (running := self._running) is None:
             return
 
@@ -197,13 +200,13 @@ class GrpcServer:
         asyncio.run_coroutine_threadsafe(send_away(), running.loop).result()
 
     def end_streams(self, reason: str) -> None:
-        """End the open streams. Clients may begin them again at once."""
+        """Closes all open streams. Clients may reopen them immediately."""
         if (running := self._running) is not None:
             running.loop.call_soon_threadsafe(running.calls.streams.end, reason)
 
     def stop(self, grace_s: float) -> None:
-        """Refuse new calls, end the streams, give calls in flight up to `grace_s` seconds, and close. A second call has
-        no effect."""
+        """Stops the server: rejects new calls, closes the streams, and gives in-flight calls up to `grace_s` seconds. A
+        second call has no effect."""
         thread, running = self._thread, self._running
         if thread is None or running is None:
             return
@@ -214,11 +217,13 @@ class GrpcServer:
 
     @property
     def methods(self) -> LocalMethods:
-        """The methods for callers in this process. Raises RuntimeError unless started."""
+        """A client for calling the gRPC methods from within this process. Raises RuntimeError if the server is not
+        running."""
         return LocalMethods(self.running.router, self.loop)
 
     def metrics(self) -> dict[str, float]:
-        """Calls started, handled by code and in flight, and their latency, by Prometheus name without prefix."""
+        """Returns the counts of started, completed (by code) and in-flight calls and their latencies, keyed by
+        Prometheus name without the prefix."""
         return self._metrics.values()
 
     # --- the server's thread
@@ -235,7 +240,7 @@ class GrpcServer:
             for host in self._hosts:
                 self.port = running.server.listen(host, self.port)
             await running.server.start()
-        except BaseException as error:  # noqa: BLE001  (handed to the caller of `start`)
+        except BaseException as error:  # noqa: BLE001  # re-raised in the caller of `start`
             if running is not None:
                 running.calls.close()
             started.set_exception(error)
@@ -250,8 +255,10 @@ class GrpcServer:
         self._running = None
 
     async def _look_at_streams(self, calls: Calls, health: HealthService) -> None:
-        """End streams whose callers have lost the right to them, because the rights of etcd's users change while the
-        node runs. End watches that wait in vain here, because there is no leader. Update health watches."""
+        """Periodically checks the open streams.
+
+        Closes streams whose callers have lost their permission, since etcd users' permissions can change at run time.
+        Closes watches that cannot make progress because there is no leader. Updates health watches."""
         state, now_s = self._node.state, asyncio.get_running_loop().time
         seen = state.accounts
         while True:

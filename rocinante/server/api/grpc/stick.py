@@ -1,9 +1,9 @@
-"""rocinante.v1.Stick: the messages of `server/api/handlers/sticks.py`, and the watches of stick tables (`log_watch.py`).
+"""The rocinante.v1.Stick service. It translates protobuf messages for `server/api/handlers/sticks.py` and implements
+stick table watches on top of `log_watch.py`.
 
-An answer of a watch has whole entries of the log, so a reader can continue after the index of the last one, at any
-node. An entry that is too long comes in several answers. All but the last of them have the index before the entry, so a
-client that loses the rest gets the entry from its beginning.
-"""
+A watch response contains complete log entries, so a client can resume on any node after the index of the last one. An
+oversized entry is split across several responses. All but the last carry the index before that entry, so a client that
+misses the rest receives the entry again from its start."""
 
 from __future__ import annotations
 
@@ -44,14 +44,15 @@ class StickService(Service):
 
     async def put(self, call: Call, request: pb.PutSticksRequest) -> pb.PutSticksResponse:
         await until_known(call, sticks.STICK_RULES, "stick tables")
-        batch = request.batch or call.lead  # if there are two, the second one counts, as in protobuf
+        batch = request.batch or call.lead  # If the field occurs twice, the last one wins, as in protobuf.
         definition, source, writer = request.definition, request.source, request.writer
         during = self._passed_on(request, batch) if request.early else None
         done = await sticks.put(call, definition, source, writer, batch, request.seen, during=during)
         return pb.PutSticksResponse(index=done.index, entries=done.entries, leader=self._status().leader)
 
     def _passed_on(self, request: pb.PutSticksRequest, batch: Buffer) -> AbstractContextManager[None] | None:
-        """Raises InvalidArgument."""
+        """Returns a context manager that publishes a batch to watches while it is uncommitted, or None if the batch is
+        too large. Raises InvalidArgument."""
         if len(batch) > bounds.STICK_EARLY_BYTES_MAX:
             return None
         told = pb.StickBatch(
@@ -73,7 +74,7 @@ class StickService(Service):
     async def list_entries(self, call: Call, request: pb.ListSticksRequest) -> bytes:
         limit = request.limit or bounds.STICK_LIST_ENTRIES_DEFAULT
         if limit > bounds.STICK_LIST_ENTRIES_MAX:
-            raise InvalidArgument("limit", f"{limit} is more than {bounds.STICK_LIST_ENTRIES_MAX}")
+            raise InvalidArgument("limit", f"must be at most {bounds.STICK_LIST_ENTRIES_MAX}, not {limit}")
         point = await call.read(linearizable=not request.stale)
         source = request.source if request.one_source else None
         server = request.server or None
@@ -167,7 +168,7 @@ class _StickWatch(LogWatch[pb.StickBatch]):
 
 
 def parts_of(batches: list[pb.StickBatch]) -> list[list[pb.StickBatch]]:
-    """Splits batches into parts that fit into one answer each. There is at least one part."""
+    """Splits batches into groups that each fit into one response. Always returns at least one group."""
     parts: list[list[pb.StickBatch]] = [[]]
     size = 0
     for batch in batches:

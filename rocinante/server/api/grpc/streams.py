@@ -1,15 +1,15 @@
-"""Ends calls in progress: all streams when the node stops being ready, those whose callers have lost the right to them,
-and calls that wait in vain while there is no leader.
+"""Aborts calls in progress: all streams when the node stops being ready, streams whose callers have lost their
+permission, and calls that cannot make progress without a leader.
 
-A stream's handler may be anywhere: waiting for events, reading, blocked in a write to a client that does not read. So
-it has a time limit, which ends at once when the stream has to end. gRPC must have sent the initial metadata before that
-(`Router` sees to it): it cannot send a status while they are on their way.
+A stream's handler may be suspended anywhere: waiting for events, reading, or blocked in a write to a client that does
+not read. It therefore runs under a timeout, which is made to expire immediately when the stream must be aborted. gRPC
+must have sent the initial metadata by then (`GrpcRouter` ensures this), because it cannot send a status while the
+metadata is in flight.
 
-A node that is cut off from the others gets no new changes, while its clients may still reach it. A reader that can
-continue elsewhere says so in its call's metadata (`MOVES`). For all others such a watch is silent until the leader is
-back, as with etcd. This differs from etcd's `hasleader` (`etcd/service.py`): a watch may begin without a leader, and
-gets everything that this node has. So while no node has a leader, readers still get the tables and the history.
-"""
+A partitioned node receives no new changes, although its clients may still reach it. A client that can resume on another
+node declares this in the call's metadata (`CAN_FAIL_OVER`). For all other clients, such a watch stays idle until the
+leader is back, as in etcd. Unlike with etcd's `hasleader` (`etcd/service.py`), a watch may start without a leader and
+receives everything that this node has. Clients thus still get the tables and the history while no node has a leader."""
 
 from __future__ import annotations
 
@@ -26,19 +26,19 @@ from rocinante.server.api.grpc.futures import Wake
 
 T = TypeVar("T")
 A = TypeVar("A")
-_EXPIRED: Final = "the right to it has expired"
+_EXPIRED: Final = "the permission for this stream has expired"
 
 
 class _Limited(Generic[A]):
-    """Calls in progress that may be ended. Used on the event loop only."""
+    """A set of in-flight calls that can be aborted with an error. Used on the event loop only."""
 
     def __init__(self) -> None:
         self.calls: dict[asyncio.Timeout, A] = {}
-        """The time limit of each call, with what is known about it."""
+        """Maps the timeout that guards each call to the information registered for that call."""
         self._errors: dict[asyncio.Timeout, RocinanteError] = {}
 
     async def run(self, work: Awaitable[T], about: A, left_s: float | None = None) -> T:
-        """Wait for `work` in the current task. Raises the error with which it is ended."""
+        """Awaits `work` in the current task. If the call is aborted, raises the error that was passed to `abort`."""
         limit = asyncio.timeout(left_s)
         try:
             async with limit:
@@ -59,33 +59,32 @@ class _Limited(Generic[A]):
 
 
 class Streams:
-    """The registry of open streams. It begins closed. Used on the event loop only."""
+    """The registry of open streams. It rejects new streams until `open` is called. Used on the event loop only."""
 
     def __init__(self) -> None:
         self._open = _Limited[Callable[[], float]]()
-        """Each stream has a function that says how long its caller still has the right to it."""
+        """The open streams, each with a function that returns how long its caller's permission remains valid."""
         self._closed_reason = f"{protocol_texts.NOT_READY}: starting"
 
     def open(self) -> None:
-        """Streams may begin (again)."""
+        """Allows new streams to start."""
         self._closed_reason = ""
 
     def cut(self, reason: str) -> None:
-        """End every stream with `reason`, and those that begin until `open`."""
+        """Aborts every stream with `reason` and rejects new ones until `open` is called."""
         self._closed_reason = reason
         self.end(reason)
 
     def end(self, reason: str) -> None:
-        """End every stream with `reason`; others may begin."""
+        """Aborts every open stream with `reason`, but still allows new ones."""
         for limit in self._open.calls:
             self._open.end(limit, Unavailable(reason))
 
     async def run(self, work: Coroutine[Any, Any, T], lasts_s: Callable[[], float]) -> T:
-        """Run a stream's handler in the current task. Raises Unavailable when it is ended.
+        """Runs a stream's handler in the current task. Raises Unavailable if the stream is aborted.
 
-        `lasts_s` says how long the caller has the right to the stream. It is called here once more, because the right
-        may have been taken away since the call was let in.
-        """
+        `permission_remaining_s` returns how long the caller's permission remains valid. It is checked again here,
+        because the permission may have been revoked since the call was admitted."""
         left_s = 0.0 if self._closed_reason else lasts_s()
         if not left_s:
             work.close()
@@ -93,7 +92,7 @@ class Streams:
         return await self._open.run(work, lasts_s, None if left_s == inf else left_s)
 
     def look(self) -> None:
-        """End the streams whose callers have lost the right to them."""
+        """Aborts the streams whose callers have lost their permission."""
         for limit, lasts_s in self._open.calls.items():
             if not lasts_s():
                 self._open.end(limit, Unavailable(_EXPIRED))
@@ -103,25 +102,27 @@ MOVES: Final = ("rocinante-moves", "true")
 
 
 class LeaderLoss:
-    """Ends calls that need a leader, and watches that have nothing to send and whose readers can continue elsewhere.
-    Used on the event loop only."""
+    """Aborts calls that require a leader, and idle watches whose clients can fail over, after a period without a
+    leader. Used on the event loop only."""
 
     def __init__(self, has_leader: Callable[[], bool], now_s: Callable[[], float]) -> None:
         self._has_leader, self._now_s = has_leader, now_s
         self._waiting = _Limited[tuple[float, RocinanteError]]()
-        """When each of them began to wait, and the error with which it ends."""
+        """The calls that require a leader, each with the time at which it started waiting and the error to abort it
+        with."""
         self._resting: dict[Wake, float] = {}
-        """When each watch began to rest. One rests after each event, and waking it costs less than a time limit."""
+        """The time at which each watch became idle. A watch becomes idle after every event, and waking it is cheaper
+        than a timeout."""
         self._led_s = now_s()
-        """When there was a leader, or no call that needed one."""
+        """The last time at which there was a leader, or no call required one."""
 
     async def run(self, work: Awaitable[T], error: RocinanteError) -> T:
-        """Wait for `work`. Raises `error` when there has been no leader for a while."""
+        """Awaits `work`. Raises `error` once there has been no leader for `bounds.NO_LEADER_TIMEOUT_S`."""
         return await self._waiting.run(work, (self._now_s(), error))
 
     async def rest(self, wake: Wake, timeout_s: float | None, metadata: Metadata) -> None:
-        """Wait as `Wake.wait` does. `metadata`: that of the watch's call. Raises Unavailable if the reader should
-        continue elsewhere."""
+        """Waits like `WakeupEvent.wait` on behalf of an idle watch with the given call metadata. Raises Unavailable if
+        the client should fail over to another node."""
         if MOVES not in metadata:
             await wake.wait(timeout_s)
             return
@@ -131,10 +132,10 @@ class LeaderLoss:
         finally:
             is_over = self._resting.pop(wake, None) is None
         if is_over:
-            raise Unavailable(f"{protocol_texts.NO_LEADER} for {bounds.LEADERLESS_S:g} s: this node gets no changes")
+            raise Unavailable(f"{protocol_texts.NO_LEADER} for {bounds.LEADERLESS_S:g} s: this node is not receiving changes")
 
     def look(self) -> None:
-        """Called regularly: ends the calls that have waited for a while without a leader."""
+        """Aborts the calls that have waited too long without a leader. Must be called periodically."""
         now_s = self._now_s()
         if not (self._waiting.calls or self._resting) or self._has_leader():
             self._led_s = now_s

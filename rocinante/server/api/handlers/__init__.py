@@ -1,9 +1,8 @@
-"""The operations that gRPC and REST both offer. Each is here once, with its rights, its checks, its command or read,
-and its answer. One that only etcd's API has is beside its messages, in `services/etcd`.
+"""The request handlers that the gRPC and REST APIs share. Each operation is implemented once, with its permission
+checks, validation, command or read, and result.
 
-gRPC (`services/`) and REST (`rest/`) only translate into these functions and out of them. A request in progress is an
-`Asking`.
-"""
+The gRPC (`server/api/grpc`) and REST (`server/api/rest`) layers only translate requests and responses for these
+functions, and pass them a `RequestContext`. Operations that only the etcd API offers are in `server/api/grpc/etcd`."""
 
 from rocinante.server.api.handlers.context import Asking
 

@@ -1,5 +1,5 @@
-"""Adds members, sets the cluster's time, opens client sessions, shows events, and waits until a write has reached a
-node or a datacenter."""
+"""Request handlers for cluster operations: adding members, setting the cluster time, managing client sessions, listing
+events, and waiting for a write to reach a node or datacenter."""
 
 from __future__ import annotations
 
@@ -18,31 +18,31 @@ from rocinante.state.command import Kind
 T = TypeVar("T")
 _CLOCKS_AGREE_MS: Final = 60_000
 _TIME_CORRECT_MS: Final = 1_000
-"""A smaller error of the cluster's time is left to the leader, which slews it."""
+"""An error of the cluster time up to this size is not stepped. The leader slews it instead."""
 
 
 async def add_member(ask: Asking, address: str, port: int, *, name: str, rest: int, voter: bool) -> int:
-    """Add a node, as a learner unless `voter`. Returns the log index of the change. Raises InvalidArgument,
-    AlreadyExists, FailedPrecondition."""
+    """Adds a node to the cluster, as a learner unless `voter` is set. Returns the log index of the change. Raises
+    InvalidArgument, AlreadyExists or FailedPrecondition."""
     member = described_member(address, port, name=name, rest=rest)
     return await ask.act(lambda: ask.node.add_member(member, voter=voter))
 
 
 async def set_time(ask: Asking, expected_ms: int) -> tuple[int, int]:
-    """Set the cluster's time to the clock of this node's host. Returns the time before and after. Raises
-    FailedPrecondition if that clock is far from `expected_ms` (0: no check), or during an upgrade."""
-    await until_known(ask, time_correction.RULES, "corrections of its time")
+    """Sets the cluster time to this host's clock, and returns the time before and after. Raises FailedPrecondition
+    during an upgrade, or if the clock differs too much from `expected_ms` (0 skips this check)."""
+    await until_known(ask, time_correction.RULES, "cluster time corrections")
     await ask.read(linearizable=True)
     correction = ask.node.time_correction()
     if expected_ms and abs(offset_ms := correction.correct_ms - expected_ms) > _CLOCKS_AGREE_MS:
         where = f"{abs(offset_ms) // 1000} s {'ahead of' if offset_ms > 0 else 'behind'}"
         raise FailedPrecondition(
-            f"the clock of {ask.node.status().name} is {where} the caller's: correct the wrong one, then try again"
+            f"the clock of {ask.node.status().name} is {where} the caller's clock: correct whichever is wrong, then retry"
         )
     if abs(correction.step_ms) <= _TIME_CORRECT_MS:
         return correction.wrong_ms, correction.wrong_ms
     outcome = await ask.propose(Kind.CLOCK_SET, correction.encode(), is_one_of_several=True)
-    await ask.wait_until(partial(ask.node.wait_applied, outcome.index), ask.timeout_s())  # the node's clock has it then
+    await ask.wait_until(partial(ask.node.wait_applied, outcome.index), ask.timeout_s())  # so that this node's clock is corrected too
     return correction.wrong_ms, correction.correct_ms
 
 
@@ -52,28 +52,28 @@ class Session(NamedTuple):
 
 
 async def open_session(ask: Asking) -> Session:
-    """Open a session: with one, a write that is sent again applies once (dissertation, section 6.3)."""
+    """Opens a client session, which ensures that a retried write is applied only once (Raft dissertation, section
+    6.3)."""
     until_s = monotonic() + ask.timeout_s()
     while True:
-        number = secrets.randbits(64) or 1  # 0 is the system's
+        number = secrets.randbits(64) or 1  # 0 is reserved for the system
         try:
             outcome = await ask.propose(Kind.SESSION_OPEN, b"", SessionRef(number, 0))
         except OutcomeUnknown:
             if monotonic() >= until_s:
                 raise
-            continue  # under another number: the first may be open already, and ends when it is not used
+            continue  # retry with a new ID: the first may already be open, and expires if unused
         return Session(number, outcome.index)
 
 
 async def close_session(ask: Asking, number: int) -> Outcome:
-    """Close a session. If it is not open, nothing changes."""
+    """Closes a client session. Has no effect if the session is not open."""
     return await ask.propose(Kind.SESSION_CLOSE, b"", SessionRef(number, 0))
 
 
 async def wait_applied(ask: Asking, index: int, *, datacenter: str, timeout_s: float) -> int:
-    """Wait until this node has applied a log index, or until another `datacenter` has applied that write. Returns the
-    index that is applied there then. Raises Unavailable if it takes too long, and NotFound for an unknown
-    datacenter."""
+    """Waits until this node has applied a log index, or until another `datacenter` has applied that write. Returns the
+    index applied there. Raises Unavailable on timeout and NotFound for an unknown datacenter."""
     node = ask.node
     if datacenter and datacenter != ask.datacenter:
         begin = partial(node.links.wait_reached, datacenter, index, timeout_s=timeout_s)
@@ -83,8 +83,8 @@ async def wait_applied(ask: Asking, index: int, *, datacenter: str, timeout_s: f
 
 
 async def events(ask: Asking, since_ms: int, limit: int, form: Callable[[Sequence[Event], Sequence[Incident]], T]) -> T:
-    """Show the newest events and incidents of all nodes, at most `limit` of each (0: all). Only a caller that may
-    read all flows learns which backend has most of them."""
+    """Lists the newest events and incidents of all nodes, at most `limit` of each (0 for all). Only a caller that may
+    read all flows learns which backend has the most flows."""
     monitor, with_flows = ask.node.monitor, may_read_all_flows(ask)
 
     def read() -> T:

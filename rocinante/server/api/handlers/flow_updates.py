@@ -1,4 +1,4 @@
-"""Conditional and partial writes of flows (`state/flow_update.py`)."""
+"""The request handler for conditional and partial flow writes (`state/flow_update.py`)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Given = Buffer | Callable[[], Sequence[FlowRecord]]
 
 
 class UpdateOptions(NamedTuple):
-    """The options of an UpdateFlowsRequest, which flow.proto describes."""
+    """The options of an UpdateFlowsRequest, as documented in flow.proto."""
 
     if_absent: bool = False
     if_present: bool = False
@@ -39,25 +39,27 @@ class UpdateOptions(NamedTuple):
 async def update(
     ask: Asking, given: Given, options: UpdateOptions, *, size_bytes: int, origin: str = "", where: str = "batch"
 ) -> pb.UpdateFlowsResponse:
-    """Writes the records whose condition holds, in one command. The other arguments are those of `flows.put`. The
-    response has `applied` and `packed`. Raises FailedPrecondition until all nodes know the command."""
+    """Writes the flow records whose condition holds, in a single command.
+
+    The arguments other than `options` are the same as for `flows.put`. The response has `applied` and `packed` set.
+    Raises FailedPrecondition until all nodes support the command."""
     parsed = _parse(options)
     prepare = partial(_put_body, ask, given, origin or ask.datacenter, where)
     is_inline = size_bytes <= INLINE_BYTES_MAX or (not callable(given) and is_quick(given))
     put_body = prepare() if is_inline else await ask.prepare(prepare)
-    await until_known(ask, _RULES, "conditional and partial writes of flows")
+    await until_known(ask, _RULES, "conditional and partial flow writes")
     now_ms, links = ask.node.now_ms(), ask.node.state.links
     deadline_ms = options.ttl_ms and now_ms + options.ttl_ms
     parsed = FlowUpdate(*parsed[:3], deadline_ms, now_ms, links.hold_ms, links.began_ms)
     outcome = await ask.propose(Kind.FLOW_UPDATE, encode_update(parsed, put_body))
     if not isinstance(response := outcome.result, pb.UpdateFlowsResponse):
-        raise InvalidArgument("rocinante-seq", "was already used for another kind of request")
+        raise InvalidArgument("rocinante-seq", "was already used for a different type of request")
     response.index = outcome.index
     return response
 
 
 def live_entries(response: pb.UpdateFlowsResponse) -> Iterator[FlowEntry | None]:
-    """Yields the live record of each flow of the request."""
+    """Yields the live record of each flow in the update request, or None for a flow that has none."""
     packed = response.packed
     fixed, variable = _pairs(packed.batch), _pairs(packed.variable)
     for mark in packed.found:
@@ -75,15 +77,15 @@ def _put_body(ask: Asking, given: Given, origin: str, where: str) -> bytes:
     body, _ = prepared(ask, given, origin, where)
     _, batch = read_put(body)
     if (count := claim_of(batch).count) > limits.FLOW_UPDATE_RECORDS_MAX:
-        limit = f"a conditional or partial write takes at most {limits.FLOW_UPDATE_RECORDS_MAX}"
-        raise InvalidArgument(where, f"{count} flows; {limit}")
+        limit = f"a conditional or partial write allows at most {limits.FLOW_UPDATE_RECORDS_MAX}"
+        raise InvalidArgument(where, f"has {count} flows; {limit}")
     return body
 
 
 @lru_cache(maxsize=256)
 def _parse(options: UpdateOptions) -> FlowUpdate:
     if options.ttl_ms > limits.FLOW_TTL_MS_MAX:
-        raise InvalidArgument("ttl_ms", f"{options.ttl_ms} is more than {limits.FLOW_TTL_MS_MAX} (100 years)")
+        raise InvalidArgument("ttl_ms", f"must be at most {limits.FLOW_TTL_MS_MAX} (100 years), not {options.ttl_ms}")
     try:
         fields = parse_fields(options.fields)
         if_backend = BackendMatch.parse(options.if_backend, "if_backend") if options.if_backend else None

@@ -1,8 +1,7 @@
-"""Writes, reads and deletes flows, and cuts connections off.
+"""Request handlers that write, read and delete flows, and that cut connections.
 
-A read passes its result to `form`, which makes the interface's answer and may run on another thread. An invalid request
-raises InvalidArgument.
-"""
+A read passes its result to `build_response`, which creates the API's response and may run on another thread. An invalid
+request raises InvalidArgument."""
 
 from __future__ import annotations
 
@@ -34,22 +33,26 @@ from rocinante.tables.flow_rows import FlowEntry
 
 T = TypeVar("T")
 _EVERY_ORIGIN: Final = "*"
-"""As the origin of a deletion, this means all origins. No datacenter has such a name."""
+"""The origin of a deletion that selects all origins. It is not a valid datacenter name."""
 INLINE_BYTES_MAX: Final = 32 * limits.KIB
-"""A batch up to this size is checked at once (about 0.3 ms). A larger one goes through `Asking.prepare`, …"""
+"""A batch up to this size is validated inline (about 0.3 ms). A larger one goes through
+`RequestContext.prepare_command`, unless its record count is low enough (`INLINE_RECORDS_MAX`)."""
 INLINE_RECORDS_MAX: Final = 2_048
-"""… unless it is of a fixed kind and has no more records than this. numpy checks them together (0.2 ms, or 0.5 ms if it
-is packed and gets its deadlines here), and two hand-overs between threads cost more. …"""
+"""A batch of a fixed-size kind with up to this many records is validated inline regardless of its size. numpy checks
+them all at once (0.2 ms, or 0.5 ms for a packed batch that gets its deadlines here), which costs less than two thread
+handoffs."""
 _INLINE_PACKED_RECORDS_MAX: Final = 32_768
-"""… The limit is this if the batch is packed and states its deadlines: its columns are checked as they are (0.7 ms)."""
+"""The record limit for inline validation of a packed batch that specifies its deadlines. Its columns are checked
+without conversion (0.7 ms)."""
 INLINE_FLOWS_MAX: Final = 64
-"""Up to this many flows are looked up and returned at once. More go through `Asking.offload`."""
+"""Up to this many flows are looked up and returned inline. More go through `RequestContext.offload`."""
 _PAGES_MAX: Final = 256
-"""Short pages of the state machine that one answer joins. If a filter matches few flows, the answer then ends with a
-cursor."""
+"""Maximum number of short state machine pages that are combined into one response. If a filter matches few flows, the
+response then ends with a cursor."""
 _CUT_PAGE_RECORDS: Final = 4_096
 _CUT_TIME_BYTES: Final = 8
-"""The cursor of `cut` begins with the time of the first request: connections that began later are not cut off."""
+"""Size of the timestamp at the start of a `cut` cursor. It is the time of the first request, and connections that
+started later are not cut."""
 _RANKED_CURSOR: Final = re.compile(rb"(\d{1,5})\.(\d{1,5})")
 
 
@@ -60,7 +63,7 @@ class FlowsWritten(NamedTuple):
     records: int
     index: int  # type: ignore[assignment]  # hides tuple.index
     ended: int
-    """Records whose deadline has passed already, so that no reader will see them."""
+    """The number of records whose deadline had already passed, so that no reader will see them."""
 
 
 async def put(
@@ -72,14 +75,15 @@ async def put(
     where: str = "batch",
     during: Callable[[bytes], AbstractContextManager[None]] | None = None,
 ) -> FlowsWritten:
-    """Write flows in one command: all of them or none. `given` is an encoded batch, which is checked strictly, or a
-    function that returns records. Records without an update time get the present one, so that they win over older ones;
-    those without a deadline get the configured one.
+    """Writes flows atomically, in a single command.
 
-    `size_bytes`: the size of the request. `origin`: the datacenter that owns the flows; "": the node's own. `where`:
-    the name of the flows in the request, for an error. `during` gets the command's body when it is valid; the result is
-    entered then, and left when the flows are written.
-    """
+    `batch` is an encoded batch, which is validated strictly, or a function that returns records. Records without an
+    update time get the current time, so that they win over older ones. Records without a deadline get the configured
+    one.
+
+    `size_bytes` is the size of the request. `origin` is the datacenter that owns the flows, or "" for this node's.
+    `field_name` names the flows in error messages. `write_scope` is called with the command's body after validation,
+    and the context manager that it returns is held until the flows are written."""
     prepare = partial(prepared, ask, given, origin or ask.datacenter, where)
     is_inline = size_bytes <= INLINE_BYTES_MAX or (not callable(given) and is_quick(given))
     body, ended = prepare() if is_inline else await ask.prepare(prepare)
@@ -91,17 +95,18 @@ async def put(
 def prepared(
     ask: Asking, given: Buffer | Callable[[], Sequence[FlowRecord]], origin: str, where: str
 ) -> tuple[bytes, int]:
-    """The body of a FLOW_PUT command, and how many of its records have ended already."""
+    """Validates a batch and builds the body of its FLOW_PUT command. Returns the body and the number of records that
+    have already expired."""
     if not is_name(origin):
         write_origin(origin)  # raises if it is too long
-        raise InvalidArgument("origin", f"{origin!r:.80} is no datacenter's name, which has {NAME}")
+        raise InvalidArgument("origin", f"{origin!r:.80} is not a valid datacenter name, which consists of {NAME}")
     ended = 0
     if callable(given):
         records, now_ms = given(), ask.node.now_ms()
         for record in records:
             ended += 0 < record.deadline_ms <= now_ms
         batch: Buffer = flow_messages.encode_put(records, where)
-    elif len(given) <= INLINE_BYTES_MAX and is_complete(given):  # so it has fewer records than the limit
+    elif len(given) <= INLINE_BYTES_MAX and is_complete(given):  # this size implies a record count below the limit
         ask.by.check_zones(lambda: zones_of_batch(given), write=True)
         return encode_put(origin, given), 0
     else:
@@ -111,8 +116,8 @@ def prepared(
 
 
 def is_quick(batch: Buffer) -> bool:
-    """Whether the check of this batch takes little time, judging by its header. A batch that has more records than its
-    header says is refused."""
+    """Returns whether a batch is cheap to validate, judging by its header. A batch with more records than its header
+    declares is rejected later."""
     try:
         kind, count = claim_of(batch)
         if kind == BatchKind.VARIABLE or count > _INLINE_PACKED_RECORDS_MAX:
@@ -121,13 +126,13 @@ def is_quick(batch: Buffer) -> bool:
             is_packed(batch) and min(least(batch, "deadline_ms"), least(batch, "updated_ms")) > 0
         )
     except FlowError:
-        return False  # no batch, or one that will be refused
+        return False  # not a batch, or one that will be rejected
 
 
 def count_of(outcome: Outcome) -> int:
-    """How many flows a command wrote or deleted."""
+    """Returns the number of flows that a command wrote or deleted."""
     if not isinstance(outcome.result, int):
-        raise TypeError(f"a flow command answered {outcome.result!r}")
+        raise TypeError(f"expected a count as the result of a flow command, got {outcome.result!r}")
     return outcome.result
 
 
@@ -135,11 +140,11 @@ def count_of(outcome: Outcome) -> int:
 
 
 class Page(NamedTuple):
-    """Some flows. A page may be short, or even empty, and still have a cursor: the next page continues there."""
+    """One page of a flow listing. A page may be short or even empty and still have a cursor for the next page."""
 
     flows: Sequence[FlowEntry]
     cursor: bytes
-    """The cursor for the next page; empty: this is the last one."""
+    """The cursor of the next page. Empty if this is the last page."""
     point: ReadPoint
 
 
@@ -151,8 +156,8 @@ async def get(
     linearizable: bool,
     origin: str = "",
 ) -> T:
-    """Look up flows by their keys, in the order of the keys. If several origins have a flow, the newest record
-    counts."""
+    """Looks up flows by key, and returns them in the order of the keys. If several origins have a flow, the newest
+    record wins."""
     _check_count(keys)
     ask.by.check_zones(lambda: zones_of_keys(keys))
     point = await ask.read(linearizable=linearizable)
@@ -173,8 +178,8 @@ async def page(
     linearizable: bool,
     fill_s: float = 0.0,
 ) -> T:
-    """List the flows that match a filter, in the order in which they were added. A short page is filled up for at most
-    `fill_s`."""
+    """Lists one page of the flows that match a filter, in insertion order. Keeps filling a short page for at most
+    `fill_s` seconds."""
     ask.by.check_zone(asked.zone)
     point = await ask.read(linearizable=linearizable)
 
@@ -190,14 +195,14 @@ async def page(
                 break
         return form(Page(flows, at, point._replace(index=index)))
 
-    # A filter may have to look at many flows to find a few.
+    # A filter may have to scan many flows to find a few.
     return await ask.offload(found)
 
 
 async def first(
     ask: Asking, asked: FlowFilter, form: Callable[[Page], T], *, order: str, limit: int, linearizable: bool
 ) -> T:
-    """List the first flows of an order (`state.tally.ORDERS`)."""
+    """Lists the top `limit` flows that match a filter, in a sort order from `state.tally.ORDERS`."""
     ask.by.check_zone(asked.zone)
     point = await ask.read(linearizable=linearizable)
     node = ask.node
@@ -214,12 +219,11 @@ async def ranked(
     cursor: bytes,
     linearizable: bool,
 ) -> T:
-    """List a page of an order, and count the flows that match the filter. Each page uses the order as it is now. The
-    list ends after FLOW_LIST_RECORDS_MAX places.
+    """Lists one page of flows in a sort order, and counts the flows that match the filter.
 
-    A cursor has the number of places that were passed, and the number of flows found in them. A place is empty if
-    another datacenter has a newer record of its flow.
-    """
+    Each page is sorted by the current state. The list ends after `FLOW_LIST_RECORDS_MAX` ranks. The cursor holds the
+    number of ranks already passed and the number of flows found in them. A rank is empty if another datacenter has a
+    newer record of its flow."""
     places, given = _read_ranked(cursor)
     most = min(places + limit, limits.FLOW_LIST_RECORDS_MAX)
 
@@ -237,7 +241,7 @@ def _read_ranked(cursor: bytes) -> tuple[int, int]:
         return 0, 0
     parts = _RANKED_CURSOR.fullmatch(cursor)
     if parts is None:
-        raise InvalidArgument("cursor", "is of a list in another order")
+        raise InvalidArgument("cursor", "belongs to a listing with a different sort order")
     places, given = map(int, parts.groups())
     return places, given
 
@@ -245,8 +249,8 @@ def _read_ranked(cursor: bytes) -> tuple[int, int]:
 async def survey(
     ask: Asking, asked: FlowFilter, form: Callable[[Counter[Group], ReadPoint], T], *, linearizable: bool
 ) -> T:
-    """Count the flows that match a filter, by TCP state and backend. A flow that several datacenters have counts
-    once."""
+    """Counts the flows that match a filter, by TCP state and backend. A flow that exists in several datacenters is
+    counted once."""
     ask.by.check_zone(asked.zone)
     point = await ask.read(linearizable=linearizable)
     return await ask.offload(lambda: form(ask.node.state.flows_survey(asked, ask.node.now_ms()), point))
@@ -254,33 +258,35 @@ async def survey(
 
 def _check_count(keys: Sequence[bytes]) -> None:
     if not 1 <= len(keys) <= limits.FLOW_GET_KEYS_MAX:
-        raise InvalidArgument("tuples", f"{len(keys)} tuples and keys; expected 1 to {limits.FLOW_GET_KEYS_MAX}")
+        raise InvalidArgument("tuples", f"must list 1 to {limits.FLOW_GET_KEYS_MAX} tuples and keys in total, not {len(keys)}")
 
 
 # --- deleting
 
 
 class Deleted(NamedTuple):
-    """The fields are named as in the answers."""
+    """The result of deleting flows by filter. The field names must match those of the gRPC and REST responses."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index
     deleted: int
     cursor: bytes
-    """The cursor for the next request, which continues there; empty: everything is done."""
+    """The cursor with which the next request continues. Empty if the deletion is complete."""
     looked_at: int
     places: int
 
 
 def _whose(ask: Asking, origin: str) -> str:
-    """The origin whose flows a deletion takes; "": all origins."""
+    """Returns the origin whose flows a deletion removes, or "" for all origins."""
     whose = "" if origin == _EVERY_ORIGIN else origin or ask.datacenter
     write_origin(whose)
     return whose
 
 
 async def delete(ask: Asking, keys: Sequence[bytes], *, origin: str) -> Outcome:
-    """Delete flows by their keys, which were checked already. `origin`: the datacenter that owns them; "": the node's
-    own and the linked ones, so that the flows end everywhere; "*": all."""
+    """Deletes flows by their keys, which must already be validated.
+
+    `origin` is the datacenter that owns the flows. "" means this node's datacenter and the linked ones, so that the
+    flows end everywhere. "*" means all origins."""
     _check_count(keys)
     ask.by.check_zones(lambda: zones_of_keys(keys), write=True)
     whose = _whose(ask, origin)
@@ -293,12 +299,13 @@ async def delete(ask: Asking, keys: Sequence[bytes], *, origin: str) -> Outcome:
 
 
 async def delete_where(ask: Asking, asked: FlowFilter, *, origin: str, cursor: bytes, everything: bool) -> Deleted:
-    """Delete the flows that match a filter, in several commands, one after the other. If the time does not suffice, or
-    the node refuses a command after others, the next request does the rest, with the cursor of this one. `everything`:
-    the request says that it means all flows."""
+    """Deletes the flows that match a filter, in a sequence of commands.
+
+    If time runs out, or the node rejects a command after earlier ones succeeded, the result has a cursor with which the
+    next request continues. `match_all` confirms that the request is meant to delete all flows."""
     ask.by.check_zone(asked.zone, write=True)
     if asked.is_empty and not (everything or origin):
-        raise InvalidArgument("all", "without any filter this would delete all flows: say so with all=true")
+        raise InvalidArgument("all", "must be true to delete all flows without a filter")
     asked = replace(asked, origin=_whose(ask, origin))
     state, point = ask.node.state, await ask.read(linearizable=True)
     done, until_s = Deletion(state, asked, cursor), monotonic() + min(limits.FLOW_DELETE_CALL_S, ask.timeout_s() / 2)
@@ -310,7 +317,7 @@ async def delete_where(ask: Asking, asked: FlowFilter, *, origin: str, cursor: b
             except RocinanteError:
                 if not (done.deleted and done.cursor):
                     raise
-                break  # an error would hide how many were deleted
+                break  # raising would hide how many flows were already deleted
             done.took(outcome.index, count_of(outcome))
         if monotonic() > until_s:
             break
@@ -318,30 +325,31 @@ async def delete_where(ask: Asking, asked: FlowFilter, *, origin: str, cursor: b
     return Deleted(max(point.index, done.index), done.deleted, done.cursor, done.looked_at, places)
 
 
-# --- cutting connections off on all gateways, by replacing the record of each (flows/extensions.py)
+# --- cutting connections on all gateways by replacing their records (flows/extensions.py)
 
 
 class CutOff(NamedTuple):
-    """The fields are named as in the answer."""
+    """The result of cutting connections. The field names must match those of the API response."""
 
     cut: int
     index: int  # type: ignore[assignment]  # hides tuple.index
     cursor: bytes
-    """The cursor for the next request, which continues there; empty: everything is done."""
+    """The cursor with which the next request continues. Empty if all connections were processed."""
 
 
 async def cut(ask: Asking, keys: Sequence[bytes], asked: FlowFilter, *, cursor: bytes, everything: bool) -> CutOff:
-    """Cut off the connections with these keys, or all that match a filter. If the time does not suffice, or the node
-    refuses a command after others, the next request does the rest. `everything`: the request says that it means all
-    connections."""
+    """Cuts the connections with the given keys, or all that match a filter.
+
+    If time runs out, or the node rejects a command after earlier ones succeeded, the result has a cursor with which the
+    next request continues. `match_all` confirms that the request is meant to cut all connections."""
     if keys:
         if not asked.is_empty or everything:
-            raise InvalidArgument("id", "names flows: give no filter beside it")
+            raise InvalidArgument("id", "cannot be combined with a filter")
         ask.by.check_zones(lambda: zones_of_keys(keys), write=True)
     else:
         ask.by.check_zone(asked.zone, write=True)
         if asked.is_empty and not everything:
-            raise InvalidArgument("all", "without any filter this would cut off all connections: say so with all=true")
+            raise InvalidArgument("all", "must be true to cut all connections without a filter")
     await ask.read(linearizable=True)
     node = ask.node
     cut_ms = int.from_bytes(cursor[:_CUT_TIME_BYTES]) or node.now_ms()
@@ -357,7 +365,7 @@ async def cut(ask: Asking, keys: Sequence[bytes], asked: FlowFilter, *, cursor: 
             except RocinanteError:
                 if not done:
                     raise
-                break  # an error would hide how many were cut off
+                break  # raising would hide how many connections were already cut
             done, index = done + count_of(outcome), outcome.index
         cursor = following
         if monotonic() > until_s:
@@ -368,7 +376,7 @@ async def cut(ask: Asking, keys: Sequence[bytes], asked: FlowFilter, *, cursor: 
 def _pages(
     ask: Asking, keys: Sequence[bytes], asked: FlowFilter, at: bytes
 ) -> Iterator[tuple[Sequence[FlowEntry], bytes]]:
-    """Yields flows, each time with the cursor for the flows after them."""
+    """Yields pages of the flows to cut, each with the cursor of the next page."""
     state, now_ms = ask.node.state, ask.node.now_ms()
     if keys:
         yield [entry for entry in state.flows_get(keys, now_ms) if entry is not None], b""

@@ -1,11 +1,12 @@
-"""Reads and writes keys, and grants their leases, for all interfaces; what only etcd's API has is in `services/etcd`.
-Requests and answers are etcd's messages. An invalid request raises InvalidArgument.
+"""Request handlers that read and write keys and grant leases, shared by all APIs. Operations that only the etcd API
+offers are in `server/api/grpc/etcd`.
 
-A request is checked before it is proposed, as far as that needs no state. The state machine checks the rest when it
-applies the command, equally on every node.
+Requests and responses are etcd's messages. An invalid request raises InvalidArgument. A request is validated before it
+is proposed, as far as that needs no state. The state machine validates the rest when it applies the command,
+identically on every node.
 
-`body`: the bytes of the request, if the interface has them. A command has the same form, so they are used as they are.
-"""
+The `body` argument is the serialized request, if the API has it. A command body has the same format, so these bytes are
+used unchanged."""
 
 from __future__ import annotations
 
@@ -28,22 +29,24 @@ from rocinante.state.leases import LEASE_RULES, TTL_S_MAX, TTL_S_MIN, encode_lea
 
 T = TypeVar("T")
 _SHORT_KEYS_MAX: Final = 64
-"""To read a range that is limited to this many keys takes a short time."""
+"""A range read that is limited to at most this many keys is considered cheap."""
 _LARGE_VALUE_RULES: Final = 2
-"""Clusters that apply older rules (`state/versions.py`) take smaller values only."""
+"""The minimum cluster version (`state/versions.py`) that accepts large values."""
 _REFUSAL_RULES: Final = 3
-"""Clusters that apply older rules do not know KV_REFUSED. They may have nodes that would repeat an outcome without its
-values."""
+"""The minimum cluster version that supports KV_REFUSED. Older clusters may have nodes that would replay an outcome
+without its values."""
 
 
 async def read(
     ask: Asking, request: pb.RangeRequest, form: Callable[[pb.RangeResponse, ReadPoint], T], *, may_cut: bool = False
 ) -> T:
-    """Read the keys of a range. `form` makes the interface's answer, and may run on another thread. Raises
-    `response_too_large`, or with `may_cut` returns fewer keys, and `more`."""
+    """Reads the keys in a range. `build_response` creates the API's response and may run on another thread.
+
+    If the result is too large, this raises `response_too_large` or, with `may_truncate`, returns fewer keys and sets
+    `more`."""
     check_range(request)
     ask.by.check_keys(request.key, request.range_end)
-    # A serializable read needs no round among the nodes, but a node that is not ready still refuses it.
+    # A serializable read does not contact other nodes, but a node that is not ready still rejects it.
     point = await ask.read(linearizable=not request.serializable)
     ask.by_now().check_keys(request.key, request.range_end)
     is_short = not request.range_end or 0 < request.limit <= _SHORT_KEYS_MAX
@@ -53,7 +56,7 @@ async def read(
 
 
 async def check(ask: Asking, request: pb.PutRequest) -> None:
-    """Raise the errors of `put` that are known before the command is proposed."""
+    """Validates and authorizes a put, raising the errors that can be detected before the command is proposed."""
     state = ask.node.state
     if len(request.value) > state.rules.value_bytes_max:
         await is_known(ask, _LARGE_VALUE_RULES)
@@ -62,17 +65,18 @@ async def check(ask: Asking, request: pb.PutRequest) -> None:
 
 
 async def put(ask: Asking, request: pb.PutRequest, body: bytes = b"") -> Outcome:
-    """Write a key. The outcome's result is a PutResponse."""
+    """Writes a key. The result of the outcome is a PutResponse."""
     await check(ask, request)
     return await ask.propose(Kind.KV_PUT, body or request.SerializeToString())
 
 
 Answered = tuple[Outcome, Sequence[bytes]]
-"""An outcome, and the deleted values that its result lacks (`state/kv/prev_kv.py`). `with_values` adds them."""
+"""The outcome of a write, and the deleted values that its result omits (`state/kv/prev_kv.py`). `with_values` merges
+them into the response."""
 
 
 async def delete(ask: Asking, request: pb.DeleteRangeRequest, body: bytes = b"") -> Answered:
-    """Delete keys. The outcome's result is a DeleteRangeResponse."""
+    """Deletes a key or a range of keys. The result of the outcome is a DeleteRangeResponse."""
     check_delete(request)
     check_delete_rights(ask.by, request)
     body = body or request.SerializeToString()
@@ -82,10 +86,11 @@ async def delete(ask: Asking, request: pb.DeleteRangeRequest, body: bytes = b"")
 
 
 async def _delete_and_read(ask: Asking, kind: Kind, request: Write, body: bytes) -> Answered:
-    """Carry out a write that asks for the values of ranges that it deletes. If they are many, this node reads them
-    beside the service. It begins before the deletion, because an answer that is too large has to be refused then.
+    """Executes a write that requests the previous values of the ranges that it deletes.
 
-    A retry may get an outcome without values, though there are no longer many keys."""
+    If there are many values, this node reads them in the background. It starts before the deletion, because an
+    oversized response must be rejected at that point. A retry may get an outcome without values even though few keys
+    remain."""
     state = ask.node.state
     is_large = state.rules.number >= _REFUSAL_RULES and state.kv_deletes_many(request)
     if is_large:
@@ -105,7 +110,7 @@ async def _delete_and_read(ask: Asking, kind: Kind, request: Write, body: bytes)
 
 
 async def transact(ask: Asking, request: pb.TxnRequest, body: bytes = b"") -> Answered:
-    """Execute a transaction that may write. The outcome's result is a TxnResponse."""
+    """Executes a transaction that may contain writes. The result of the outcome is a TxnResponse."""
     state = ask.node.state
     if state.rules.number < _LARGE_VALUE_RULES and request.ByteSize() > state.rules.value_bytes_max:
         await is_known(ask, _LARGE_VALUE_RULES)
@@ -117,12 +122,12 @@ async def transact(ask: Asking, request: pb.TxnRequest, body: bytes = b"") -> An
     return await ask.propose(Kind.KV_TXN, body), ()
 
 
-# --- the rights of a request, as etcd checks them. The functions raise PermissionDenied or Unauthenticated.
+# --- permission checks, as in etcd. These functions raise PermissionDenied or Unauthenticated.
 
 
 async def allow(ask: Asking, by: Holder, check: Callable[[Holder], None]) -> None:
-    """Check a caller's rights by one of the functions below. The right to a lease is that to its keys, for which the
-    disk may have to be read."""
+    """Runs a permission check for a principal, as a key read unless it is an administrator. Access to a lease requires
+    access to its keys, which may have to be read from disk."""
     if by.is_admin:
         check(by)
     else:
@@ -130,8 +135,10 @@ async def allow(ask: Asking, by: Holder, check: Callable[[Holder], None]) -> Non
 
 
 def check_put_rights(by: Holder, request: pb.PutRequest, state: LeaseReads) -> None:
-    """A request for the previous value needs the right to read, too: some of etcd's users may only write. A put that
-    attaches a key to a lease needs the right to all keys of the lease, since they end together."""
+    """Checks the permissions for a put.
+
+    Requesting the previous value also requires read permission, because some etcd users may only write. Attaching the
+    key to a lease requires permission for all keys of that lease, since they expire together."""
     by.check_keys(request.key, write=True)
     if request.prev_kv:
         by.check_keys(request.key)
@@ -146,14 +153,15 @@ def check_delete_rights(by: Holder, request: pb.DeleteRangeRequest) -> None:
 
 
 def check_lease_rights(by: Holder, identifier: int, state: LeaseReads, *, write: bool = True) -> None:
-    """Check the right to all keys of a lease. A lease that does not exist has none."""
+    """Checks that the principal may access all keys of a lease. A lease that does not exist has no keys."""
     if not by.is_admin and (lease := state.lease(identifier, keys=True)) is not None:
         for key in lease.keys:
             by.check_keys(key, write=write)
 
 
 def check_rights(by: Holder, request: pb.TxnRequest, state: LeaseReads) -> None:
-    """Check the rights for both branches, at any depth, because it is decided later which branch is executed."""
+    """Checks the permissions for both branches of a transaction, recursively, because the branch to execute is chosen
+    later."""
     if by.is_admin:
         return
     for compare in request.compare:
@@ -176,9 +184,10 @@ def check_rights(by: Holder, request: pb.TxnRequest, state: LeaseReads) -> None:
 async def grant_lease(
     ask: Asking, ttl_s: int, identifier: int = 0, *, is_one_of_several: bool = False
 ) -> tuple[int, int]:
-    """Make a lease. Returns its identifier and its time to live in seconds. `is_one_of_several`: the request has
-    another command, which uses its session. If such a request is sent again, it gets another lease, and the first one
-    expires."""
+    """Grants a lease. Returns its ID and its TTL in seconds.
+
+    `is_multi_command` means that another command of the request uses the client session. A retry of such a request gets
+    a new lease, and the first one expires."""
     if ttl_s > TTL_S_MAX:
         raise errors.lease_ttl_too_large()
     await until_known(ask, LEASE_RULES, "leases")

@@ -1,7 +1,7 @@
-"""Writes and clears stick tables. A read looks at the state (`state/sticks/reads.py`) at a read point.
+"""Request handlers that write and clear stick tables. Reads query the state machine (`state/sticks/reads.py`) at a read
+point.
 
-An invalid request raises InvalidArgument, and an unknown table NotFound.
-"""
+An invalid request raises InvalidArgument, and an unknown table raises NotFound."""
 
 from __future__ import annotations
 
@@ -27,23 +27,24 @@ from rocinante.sticks import bounds
 from rocinante.sticks.batch import Buffer, read_columns
 
 STICK_RULES: Final = 2
-"""Clusters that apply older rules (`state/versions.py`) have no stick tables."""
+"""The minimum cluster version (`state/versions.py`) that supports stick tables."""
 _INLINE_BYTES_MAX: Final = 256 * limits.KIB
-"""Entries up to this size are checked at once (about 0.2 ms). More go through `Asking.prepare`."""
+"""A batch up to this size is validated inline (about 0.2 ms). A larger one goes through
+`RequestContext.prepare_command`."""
 _STEP_ENTRIES: Final = 16 * CLEAR_KEYS_MAX
-"""Entries that are found, and then cleared together, before the search continues. Their commands fit into one entry of
-the log."""
+"""The number of entries that are found and cleared together before the search continues. Their commands fit into one
+log entry."""
 
 
 class Changed(NamedTuple):
     index: int  # type: ignore[assignment]  # hides tuple.index
     entries: int
-    """Entries that were written or cleared."""
+    """The number of entries that were written or cleared."""
 
 
 def _changed(outcome: Outcome) -> Changed:
     if not isinstance(outcome.result, int):
-        raise TypeError(f"a command for stick tables answered {outcome.result!r}")
+        raise TypeError(f"expected a count as the result of a stick table command, got {outcome.result!r}")
     return Changed(outcome.index, outcome.result)
 
 
@@ -60,8 +61,10 @@ async def put(
     *,
     during: AbstractContextManager[None] | None = None,
 ) -> Changed:
-    """Check and write entries. Their lifetimes begin now. `seen`: as in `StickPut`. `during` is entered when they are
-    valid, and left when they are written."""
+    """Validates and writes stick table entries, whose lifetimes start now.
+
+    `seen` is described in `StickPut`. The context manager `write_scope` is entered after validation and exited once the
+    entries are written."""
     prepare = partial(put_body, ask.node, definition, source, writer, batch, seen)
     body = prepare() if len(batch) <= _INLINE_BYTES_MAX else await ask.prepare(prepare)
     with during or nullcontext():
@@ -69,9 +72,9 @@ async def put(
 
 
 def put_body(node: NodePort, definition: bytes, source: str, writer: str, batch: Buffer, seen: int = 0) -> bytes:
-    """The body of a STICK_PUT command."""
+    """Validates a batch of entries and builds the body of its STICK_PUT command."""
     if len(batch) > bounds.BATCH_BYTES_MAX:
-        raise InvalidArgument("batch", f"has {len(batch)} bytes; at most {bounds.BATCH_BYTES_MAX}")
+        raise InvalidArgument("batch", f"must be at most {bounds.BATCH_BYTES_MAX} bytes, not {len(batch)}")
     check_entries(table_of(definition), read_batch(batch))
     known = min(seen, STAMP_MAX) if node.state.rules.clears_stay else 0
     return encode_put(node.now_ms(), definition, source, writer, batch, known)
@@ -81,29 +84,30 @@ def put_body(node: NodePort, definition: bytes, source: str, writer: str, batch:
 
 
 def found_by_key(state: StateMachine, name: str, key: str, source: str | None, now_ms: int) -> list[StickChange]:
-    """A key's entries in the tables of this name ("": all tables). `source` None: of all sources."""
+    """Returns the entries for a key in the tables called `name`, or in all tables if it is "". A `source` of None
+    selects all sources."""
     pieces = state.sticks_get(name, _known_keys(state, name, key), now_ms)
     return [piece for piece in pieces if source in (None, piece.source)]
 
 
 def _known_keys(state: StateMachine, name: str, key: str) -> list[tuple[int, bytes]]:
-    """The keys that a text stands for, in the tables of this name."""
+    """Returns the typed keys that the text `key` can denote in the tables called `name`."""
     check_table(state, name)
     return state.sticks_keys(name, key)
 
 
 def check_table(state: StateMachine, name: str) -> None:
-    """Checks that there is a table of this name. Raises NotFound. The empty name stands for all tables, if any."""
+    """Raises NotFound if no stick table is called `name`. The empty name selects all tables and is always accepted."""
     if name and not state.sticks_tables(name):
-        raise NotFound(f"there is no stick table {name!r:.300}")
+        raise NotFound(f"stick table {name!r:.300} does not exist")
 
 
 # --- clearing
 
 
 async def clear(ask: Asking, name: str, key: str | None, source: str | None) -> Changed:
-    """Clear a table, or one key of it (None: all keys). `source` None: of all sources."""
-    await ask.read(linearizable=True)  # so that a table that was just written is known
+    """Clears one key of a stick table, or the entire table if `key` is None. A `source` of None selects all sources."""
+    await ask.read(linearizable=True)  # so that a table that was just written is visible
     state, now_ms = ask.node.state, ask.node.now_ms()
     _check_one(state, name)
     keys = () if key is None else _there(state, name, _known_keys(state, name, key), now_ms)
@@ -112,13 +116,13 @@ async def clear(ask: Asking, name: str, key: str | None, source: str | None) -> 
 
 def _check_one(state: StateMachine, name: str) -> None:
     if not name:
-        raise InvalidArgument("table", "is empty: clear one at a time")
+        raise InvalidArgument("table", "must not be empty: tables are cleared one at a time")
     check_table(state, name)
 
 
 def _there(state: StateMachine, name: str, keys: Sequence[tuple[int, bytes]], now_ms: int) -> list[tuple[int, bytes]]:
-    """The keys that are in the tables. If a text stands for several keys of one type and none is there, the plain
-    one."""
+    """Narrows candidate keys to those that exist in the tables. If none of the candidates of a key type exists, keeps
+    the first, which is the plain interpretation."""
     found = {
         (int(piece.table.key_type), key)
         for piece in (state.sticks_get(name, keys, now_ms) if len(keys) > 1 else ())
@@ -132,25 +136,27 @@ def _there(state: StateMachine, name: str, keys: Sequence[tuple[int, bytes]], no
 
 
 class ClearedOfServer(NamedTuple):
-    """The fields are named as in the answers."""
+    """The result of clearing a server's stick table entries. The field names must match those of the gRPC and REST
+    responses."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index
     cleared: int
     cursor: bytes
-    """The cursor for the next request, which continues there; empty: everything is done."""
+    """The cursor with which the next request continues. Empty if all entries were processed."""
 
 
 async def clear_server(ask: Asking, name: str, server: str, source: str | None, cursor: bytes) -> ClearedOfServer:
-    """Clear the entries that stick to a server, in several commands. If the time does not suffice, or the node refuses
-    a command after others, the next request does the rest, with the cursor of this one.
+    """Clears the entries that stick to a server, in several commands.
 
-    This node finds the entries. Each is then cleared by its key, if it has not changed since. Half-way through an
-    upgrade a command cannot state this condition: a client that goes to another server in these milliseconds is then
-    balanced once more.
-    """
+    If time runs out, or the node rejects a command after earlier ones succeeded, the result has a cursor with which the
+    next request continues.
+
+    This node finds the entries, and each is then cleared by key unless it has changed since. During a rolling upgrade a
+    command cannot express this condition, so a client that moves to another server within those milliseconds is load
+    balanced once more."""
     index, cleared = (await ask.read(linearizable=True)).index, 0
     if not server:
-        raise InvalidArgument("server", "is empty")
+        raise InvalidArgument("server", "must not be empty")
     _check_one(ask.node.state, name)
     until_s = monotonic() + min(limits.FLOW_DELETE_CALL_S, ask.timeout_s() / 2)
     while True:
@@ -162,7 +168,7 @@ async def clear_server(ask: Asking, name: str, server: str, source: str | None, 
         except RocinanteError:
             if not (cleared and cursor):
                 raise
-            return ClearedOfServer(index, cleared, cursor)  # an error would hide how many were cleared
+            return ClearedOfServer(index, cleared, cursor)  # raising would hide how many were already cleared
         cursor = following
         if not cursor or monotonic() > until_s:
             return ClearedOfServer(index, cleared, cursor)
@@ -171,7 +177,8 @@ async def clear_server(ask: Asking, name: str, server: str, source: str | None, 
 def clear_bodies(
     node: NodePort, name: str, server: str, source: str | None, cursor: bytes
 ) -> tuple[list[bytes], bytes]:
-    """The bodies of the next STICK_CLEAR commands, if any, and the cursor for the entries after them."""
+    """Builds the bodies of the next STICK_CLEAR commands for a server, if any. Returns them with the cursor of the
+    remaining entries."""
     state, now_ms = node.state, node.now_ms()
     pieces, cursor = state.sticks_list(name, source, _STEP_ENTRIES, cursor, now_ms, server)
     bodies = []

@@ -1,3 +1,3 @@
-"""etcd v3's API over gRPC, with etcd's messages, revisions, codes and texts."""
+"""The etcd v3 gRPC API, compatible with etcd's messages, revisions, status codes and error texts."""
 
 __all__: list[str] = []

@@ -1,14 +1,15 @@
-"""etcdserverpb.Auth: users and roles that clients create (`state/auth_store.py`), and the token for a password.
+"""The etcdserverpb.Auth service, which manages users and roles (`state/auth_store.py`) and exchanges passwords for
+tokens.
 
-The node that gets a password makes the secret that the cluster keeps, and the token that the user gets. The password
-itself goes no further.
+The node that receives a password derives both the secret that the cluster stores and the token that the user gets. The
+password itself never leaves that node.
 
-scrypt with a salt makes the token from the password, and a fast hash makes the secret from the token. A stolen secret
-cannot be presented as a token, and is slow to guess passwords by. Every node can check a token without asking another
-one, and the token ends with the password.
+The token is the salted scrypt hash of the password, and the secret is a fast hash of the token. A stolen secret cannot
+be presented as a token, and guessing passwords against it is slow. Every node can verify a token locally, and changing
+the password invalidates the token.
 
-A client may also give an access token of the access file as its password, with any name. It gets the same token back.
-"""
+A client may also send an access token from the access file as its password, with any user name. It gets the same token
+back."""
 
 from __future__ import annotations
 
@@ -43,9 +44,9 @@ _CHANGES: Final = (
 _NOT_ENABLED: Final = "etcdserver: authentication is not enabled"
 _FAILED: Final = "etcdserver: authentication failed, invalid user ID or password"
 _RULES: Final = 2
-"""Clusters that apply older rules (`state/versions.py`) have no users."""
+"""The minimum cluster version (`state/versions.py`) that supports users and roles."""
 _KIND: Final = "scrypt-14-8-1"
-"""Names the parameters that made the token: scrypt with n = 2**14, r = 8, p = 1, about 40 ms."""
+"""Identifies the key derivation parameters of a token: scrypt with n = 2**14, r = 8, p = 1, which takes about 40 ms."""
 _SALT_BYTES: Final = 16
 _TOKEN_BYTES: Final = 32
 _OF_NOBODY: Final = f"{_KIND}:{'00' * _SALT_BYTES}:"
@@ -57,7 +58,8 @@ class AuthService(EtcdService):
     def __init__(self, calls: Calls) -> None:
         super().__init__(calls)
         self._one = asyncio.Semaphore()
-        """One password is checked at a time, so that a client that tries many leaves a worker to the others."""
+        """Limits password checks to one at a time, so that a client that tries many passwords cannot occupy all
+        workers."""
 
     def methods(self) -> dict[str, Method]:
         found = {name: self._writes(ADMIN, self._changing(name)) for name in _CHANGES}
@@ -71,9 +73,11 @@ class AuthService(EtcdService):
         }
 
     async def authenticate(self, call: Call, request: pb.AuthenticateRequest) -> pb.AuthenticateResponse:
-        """Returns the token for a name and a password. Raises InvalidArgument if they are wrong, and FailedPrecondition
-        if no token is needed. The texts are etcd's, by which its clients tell the two apart
-        (api/v3rpc/rpctypes/error.go): after the second they go on without a token."""
+        """Returns the token for a user name and password.
+
+        Raises InvalidArgument if they are wrong, and FailedPrecondition if authentication is disabled. Both use etcd's
+        texts (api/v3rpc/rpctypes/error.go), by which etcd clients tell them apart. After the second error, they
+        continue without a token."""
         keyring = self._calls.keyring
         token = request.password if keyring.policy.knows(request.password) else await self._token_of(call, request)
         if not token:
@@ -84,8 +88,8 @@ class AuthService(EtcdService):
         return pb.AuthenticateResponse(header=self._header(), token=token)
 
     async def _token_of(self, call: Call, request: pb.AuthenticateRequest) -> str:
-        """The token of a user; "": there is no user with this name and password. The read is linearizable, because the
-        user may have been added at another node a moment ago."""
+        """Returns the user's token, or "" if no user has this name and password. The read is linearizable, because the
+        user may just have been added through another node."""
         await call.read(linearizable=True)
         accounts = self._state.accounts
         if not accounts.enabled:
@@ -95,7 +99,7 @@ class AuthService(EtcdService):
             return await call.offload(partial(token_for, secret, request.password))
 
     def _changing(self, name: str) -> Callable[[Call, Any], Awaitable[Message]]:
-        """The method with this name, which changes users or roles."""
+        """Returns the handler for the method `name`, which modifies users or roles."""
         response: Any = GetMessageClass(self.contract.methods_by_name[name].output_type)
 
         async def change(call: Call, request: Any) -> Message:
@@ -132,7 +136,7 @@ class AuthService(EtcdService):
             raise in_words_of_etcd(error) if self._calls.keyring.policy.users else error from None
 
     async def get_user(self, call: Call, request: pb.AuthUserGetRequest) -> pb.AuthUserGetResponse:
-        """Show a user. Only administrators may look at other users than themselves."""
+        """Returns the roles of a user. Only administrators may query users other than themselves."""
         await call.read(linearizable=True)
         by = call.by_now()
         if by.user is None or by.name != request.name:
@@ -140,28 +144,28 @@ class AuthService(EtcdService):
         return pb.AuthUserGetResponse(header=self._header(), roles=self._state.accounts.user(request.name).roles)
 
     async def get_role(self, call: Call, request: pb.AuthRoleGetRequest) -> pb.AuthRoleGetResponse:
-        """Show a role. Only administrators may look at roles that they do not have."""
+        """Returns the permissions of a role. Only administrators may query roles that they do not have."""
         await call.read(linearizable=True)
         by = call.by_now()
         if by.user is None or request.role not in by.user.roles:
             self._check_admin(by)
         grants = self._state.accounts.role(request.role)
-        found = [auth_pb2.Permission(key=key, range_end=end, permType=kind) for key, end, kind in grants]  # type: ignore[arg-type]  # a number is one
+        found = [auth_pb2.Permission(key=key, range_end=end, permType=kind) for key, end, kind in grants]  # type: ignore[arg-type]  # enum as int
         return pb.AuthRoleGetResponse(header=self._header(), perm=[_ALL_KEYS] if request.role == ROOT else found)
 
 
 def make_secret(password: str) -> str:
-    """The secret that is kept. Each call gives another one, by its salt."""
+    """Derives the secret that is stored for a password. Each call uses a new random salt."""
     salt = secrets.token_hex(_SALT_BYTES)
     return f"{_KIND}:{salt}:{hash_of(_token(salt, password))}"
 
 
 def token_for(secret: str, password: str) -> str:
-    """The token for a password; "": the password is wrong. A wrong password, or a user without a secret, takes as long
-    as a right one."""
+    """Verifies a password against a secret. Returns its token, or "" if the password is wrong. A wrong password or a
+    missing secret takes as long as a correct password."""
     kind, salt, token_hash = (secret or _OF_NOBODY).split(":")
     if kind != _KIND:
-        raise ValueError(f"a password was kept by a newer version, as {kind}")
+        raise ValueError(f"a password was stored by a newer version in the unsupported format {kind}")
     token = _token(salt, password)
     return token if hash_of(token) == token_hash else ""
 

@@ -1,12 +1,11 @@
-"""The file of a bbolt database, which etcd's is, written from its beginning to its end.
+"""Writes a bbolt database file, the format that etcd uses, sequentially from start to end.
 
-A file is pages of 4096 bytes, numbers little endian: two that say where all begins, a list of free pages (none), a page
-with the buckets, and for each bucket a tree whose leaves have its items in order of their keys. A page is a header, an
-element for each item, then their keys and values. A larger item takes several pages, one behind the other.
+The file consists of 4096-byte pages with little-endian integers: two meta pages, an empty freelist, a root page that
+lists the buckets, and a B+tree per bucket whose leaves hold its items in key order. A page has a header, one element
+per item, and then the keys and values. A large item spans several consecutive pages.
 
-The first pages name places behind them, so all are given their numbers before anything is written. For that each item
-is made twice, and none has to wait in a file or in memory: only its size does.
-"""
+The first pages refer to later ones, so all page IDs are assigned before anything is written. To this end each item is
+generated twice. Only its size is kept in between, so items need not be buffered in memory or in a file."""
 
 from __future__ import annotations
 
@@ -24,15 +23,16 @@ from rocinante.limits import KIB
 
 PAGE_BYTES: Final = 4096
 _HEADER: Final = struct.Struct("<QHHI")
-"""Number of the page, what it is, its elements, further pages that belong to it."""
+"""The page header: page ID, flags, number of elements, and number of overflow pages."""
 _LEAF_ELEMENT: Final = np.dtype([("is_bucket", "<u4"), ("at", "<u4"), ("key", "<u4"), ("value", "<u4")])
-"""Whether it is a bucket, where its key begins (from here), lengths of key and value."""
+"""A leaf element: bucket flag, offset of the key relative to the element, key length and value length."""
 _BRANCH_ELEMENT: Final = struct.Struct("<IIQ")
-"""Where its key begins (from here), its length, the page."""
+"""A branch element: offset of the key relative to the element, key length and child page ID."""
 _BUCKET: Final = struct.Struct("<QQ")
-"""The root of its tree, and a sequence that nobody uses."""
+"""A bucket header: the root page of its tree, and an unused sequence number."""
 _META: Final = struct.Struct("<IIIIQQQQQ")
-"""Magic number, version, size of a page, flags, root of the buckets, its sequence, free pages, pages, transaction."""
+"""The meta page: magic number, version, page size, flags, root bucket page, root bucket sequence, freelist page, page
+count and transaction ID."""
 _CHECKSUM: Final = struct.Struct("<Q")
 _BRANCH, _LEAF, _IS_META, _FREE = 1, 2, 4, 16
 _MAGIC: Final = 0xED0CDAED
@@ -48,8 +48,8 @@ _PAUSE_S: Final = 0.0001
 
 
 def giving_way(items: Iterable[T]) -> Iterator[T]:
-    """The same items, with a pause for other threads after half a millisecond of work. Without it they would wait ten
-    times as long for the interpreter."""
+    """Yields the items, sleeping briefly after about half a millisecond of work to release the GIL. Other threads would
+    otherwise wait ten times as long for it."""
     for number, item in enumerate(items):
         if not number % _TURN_ITEMS:
             sleep(_PAUSE_S)
@@ -57,16 +57,16 @@ def giving_way(items: Iterable[T]) -> Iterator[T]:
 
 
 class Piece(NamedTuple):
-    """Items in order, with the sizes of each one's key, and of key and value together."""
+    """A run of consecutive bucket items, with the key size and the total (key plus value) size of each."""
 
     content: bytes
-    """Each key with its value behind it."""
+    """The concatenated items, each as its key followed by its value."""
     key_sizes: Numbers
     sizes: Numbers
 
 
 def pieces_of(items: Iterable[Item]) -> Iterator[Piece]:
-    """The same items in pieces of about _PIECE_BYTES."""
+    """Groups items into chunks of about `_CHUNK_BYTES`."""
     parts: list[bytes] = []
     size = 0
     for item in items:
@@ -93,55 +93,57 @@ def _joined(one: Piece, other: Piece) -> Piece:
 
 
 def _behind(piece: Piece, items: int) -> Piece:
-    """The piece without its first items."""
+    """Returns the chunk without its first `count` items."""
     done = int(piece.sizes[:items].sum(dtype=np.int64))
     return Piece(piece.content[done:], piece.key_sizes[items:], piece.sizes[items:])
 
 
 class Bucket:
-    """Items in order of their keys, which are made anew each time."""
+    """A named bbolt bucket whose items are generated in key order, again for each pass."""
 
     def __init__(self, name: bytes, pieces: Callable[[], Iterable[Piece]], key: Callable[[int], bytes]) -> None:
-        """`key` gives that of any item."""
+        """Measures the items in a first pass over `chunks`. `key` returns the key of the item at a given position."""
         self.name, self.pieces, self.key = name, pieces, key
         sizes = [piece.sizes for piece in pieces()]
         self.sizes = _LEAF_ELEMENT.itemsize + (np.concatenate(sizes) if sizes else np.zeros(0, np.uint32))
 
 
 class _Level:
-    """Pages that stand one behind the other. Numbers only, since there may be one for each item."""
+    """The layout of the consecutive pages that form one level of a B+tree. Stores only integer arrays, because there
+    may be one page per item."""
 
     def __init__(self, sizes: Numbers, first_page: int, below: _Level | None = None) -> None:
-        """`sizes`: of the elements; these are items, or the pages of the level below."""
+        """Distributes elements of the given `sizes` over pages. The elements are items, or the pages of the level
+        `below`."""
         ends = np.cumsum(sizes, dtype=np.int64)
         starts = _filled(ends)
         if below is not None and len(starts) > 1 and starts[-1] == len(sizes) - 1:
-            starts[-1] -= 1  # a branch has two at least
+            starts[-1] -= 1  # a branch page needs at least two children
         self._starts = np.frombuffer(starts, np.int64)
         self._stops = np.append(self._starts[1:], len(sizes))
         self.first_items: Numbers = self._starts if below is None else below.first_items[self._starts]
-        """That each page's part of the tree begins with."""
+        """For each page, the position of the first item in its subtree."""
         contents = np.diff(ends[self._starts[1:] - 1], prepend=0, append=ends[-1]) if len(ends) else np.zeros(1, int)
         pages = -(-(_HEADER.size + contents) // PAGE_BYTES)
         self.end = first_page + int(pages.sum())
-        """The page behind them."""
+        """The ID of the first page after this level."""
         self.numbers = first_page + np.cumsum(pages) - pages
 
     def __len__(self) -> int:
         return len(self.numbers)
 
     def pages(self, first: int = 0, last: int | None = None) -> Iterator[tuple[int, int, int]]:
-        """The number of each, its first element, and the one behind its last."""
+        """Returns the ID, the first element and the end element (exclusive) of each page in a range."""
         some = slice(first, last)
         return zip(self.numbers[some].tolist(), self._starts[some].tolist(), self._stops[some].tolist(), strict=True)
 
     def full(self, elements: int) -> int:
-        """The number of pages that have only the first elements."""
+        """Returns the number of pages that are completely filled by the first `elements` elements."""
         return int(np.searchsorted(self._stops, elements, "right"))
 
 
 class _Tree:
-    """The pages of a bucket: its leaves, then each level above them. The last page is its root."""
+    """The B+tree pages of a bucket: first its leaves, then each level above them. The last page is the root."""
 
     def __init__(self, bucket: Bucket, first_page: int) -> None:
         self._bucket = bucket
@@ -151,7 +153,7 @@ class _Tree:
             self._levels.append(_Level(np.fromiter(sizes, np.uint32, len(below)), below.end, below))
         self.root = int(self._levels[-1].numbers[0])
         self.end = self._levels[-1].end
-        """The page behind it."""
+        """The ID of the first page after this tree."""
 
     def content(self) -> Iterator[bytes]:
         yield from self._leaves()
@@ -161,9 +163,10 @@ class _Tree:
                 yield _branch(number, list(zip(map(self._bucket.key, firsts), numbers, strict=True)))
 
     def _leaves(self) -> Iterator[bytes]:
-        """Makes all pages together that end in a piece, because a table has a page for every few items."""
+        """Yields the encoded leaf pages. All pages that end within a chunk are encoded together, because there is a
+        page for every few items."""
         level, page, first = self._levels[0], 0, 0
-        rest: Piece | None = None  # the items behind the last full page
+        rest: Piece | None = None  # the items after the last complete page
         for piece in self._bucket.pieces():
             some = piece if rest is None else _joined(rest, piece)
             full = level.full(first + len(some.sizes))
@@ -173,13 +176,13 @@ class _Tree:
                 done = pages[-1][2]
                 some, first, page = _behind(some, done), first + done, full
             rest = some
-        if rest is None:  # a bucket without items has an empty page
+        if rest is None:  # an empty bucket has one empty page
             yield _page(int(level.numbers[0]), _LEAF, 0, b"")
 
 
 def _filled(ends: Numbers) -> array[int]:
-    """The first element of each page. A page has as many elements as fit, and one at least. `ends`: where each element
-    would end if all stood in one page."""
+    """Returns the index of the first element of each page. A page holds as many elements as fit, but at least one.
+    `ends` is the cumulative size of the elements."""
     starts, at, room = array("q", (0,)), 0, PAGE_BYTES - _HEADER.size
     for _ in giving_way(repeat(None)):
         before = int(ends[at - 1]) if at else 0
@@ -191,7 +194,8 @@ def _filled(ends: Numbers) -> array[int]:
 
 
 def _leaf_pages(piece: Piece, pages: list[tuple[int, int, int]], *, is_bucket: bool = False) -> Iterator[bytes]:
-    """The pages of these items: the number of each, its first item, and the one behind its last."""
+    """Yields the encoded leaf pages for a chunk. `pages` lists the ID, the first item and the end item (exclusive) of
+    each page."""
     _, starts, stops = np.array(pages).T
     count = int(stops[-1])
     ends = np.cumsum(piece.sizes[:count], dtype=np.int64)
@@ -230,7 +234,8 @@ def _fnv1a(content: bytes) -> int:
 
 
 class Database:
-    """A file with these buckets. Making it looks at every item."""
+    """A bbolt database file with the given buckets. The constructor computes the page layout, which visits every
+    item."""
 
     def __init__(self, buckets: Sequence[Bucket]) -> None:
         self._trees: dict[bytes, _Tree] = {}
@@ -244,7 +249,7 @@ class Database:
         return self._pages * PAGE_BYTES
 
     def chunks(self, chunk_bytes: int) -> Iterator[bytes]:
-        """The whole file, in pieces of about this size."""
+        """Yields the complete file in chunks of about `chunk_bytes`."""
         parts: list[bytes] = []
         size = 0
         for page in self._content():
@@ -257,7 +262,7 @@ class Database:
             yield b"".join(parts)
 
     def _content(self) -> Iterator[bytes]:
-        for number in (0, 1):  # etcd goes by the one with the later transaction
+        for number in (0, 1):  # etcd uses the meta page with the higher transaction ID
             meta = _META.pack(
                 _MAGIC, _VERSION, PAGE_BYTES, 0, _ROOT_PAGE, 0, _FREE_PAGE, self._pages, number
             )  # fmt: skip

@@ -1,9 +1,10 @@
-"""Keeps the cost of a log entry independent of the number of watch streams that do not want it.
+"""Parks idle watch streams, so that the cost of a log entry does not depend on the number of streams that it does not
+affect.
 
-A stream reads every log entry to find its events, which is too slow for hundreds of streams. So when many are open, an
-idle stream is *parked*: its watch of the node is paused, and one shared watch looks up the changed keys among those of
-all parked streams. A stream resumes just before the first entry that concerns it. Everything runs on the event loop.
-"""
+Normally a stream reads every log entry to find its events, which is too slow for hundreds of streams. When many are
+open, an idle stream is therefore *parked*: its node watch is paused, and one shared watch looks up the changed keys in
+an index of all parked streams. A stream resumes just before the first entry that affects it. Everything runs on the
+event loop."""
 
 from __future__ import annotations
 
@@ -20,7 +21,7 @@ from rocinante.server.interfaces import NodePort, Watch
 from rocinante.state.events import AppliedEvents
 
 _ENTRY_BYTES_MAX: Final = 64 * limits.KIB
-"""A larger entry is not decoded on the event loop: it resumes all streams."""
+"""Maximum size of a log entry that is decoded on the event loop. A larger entry resumes all parked streams instead."""
 
 
 @dataclass(eq=False, slots=True)
@@ -29,7 +30,7 @@ class ParkedStream:
     watchers: Sequence[Watcher]
     wake: Callable[[], None]
     revision: int = 0
-    """Once it has resumed: the revision up to which it has skipped the changes."""
+    """The revision up to which the stream has skipped changes. Set when the stream resumes."""
 
 
 class Parking:
@@ -40,7 +41,7 @@ class Parking:
         self._places = Places[ParkedStream]()
         self._source: Watch | None = None
         self._index = self._revision = 0
-        """The last log entry and revision that were looked up."""
+        """The last log index and revision that the shared watch has processed."""
         self._is_scheduled = False
 
     def stream_opened(self) -> None:
@@ -52,7 +53,8 @@ class Parking:
             self._stop()
 
     def park(self, source: Watch, watchers: Sequence[Watcher], wake: Callable[[], None]) -> ParkedStream | None:
-        """Parks a stream, if that is possible and worthwhile. The caller must `resume` it before it reads `source`."""
+        """Parks a stream if that is possible and worthwhile, and otherwise returns None. The caller must `resume` the
+        stream before it reads from `source` again."""
         if self._streams < bounds.WATCH_PARKING_STREAMS_MIN or any(map(is_other_range, watchers)):
             return None
         if self._source is None:
@@ -63,7 +65,7 @@ class Parking:
             self._index, self._revision = self._source.index, 0
             self._source.on_events(self._schedule)
         if self._index > source.index:
-            return None  # entries that the stream has not read were already looked up
+            return None  # the shared watch is already past entries that this stream has not read
         source.pause()
         stream = ParkedStream(source, watchers, wake)
         self._parked.add(stream)
@@ -72,7 +74,8 @@ class Parking:
         return stream
 
     def resume(self, stream: ParkedStream) -> None:
-        """Continues a stream's watch after the entries that were looked up. Does nothing the second time."""
+        """Resumes a parked stream's watch after the entries that the shared watch has processed. A second call has no
+        effect."""
         if stream not in self._parked:
             return
         self._parked.remove(stream)
@@ -82,7 +85,7 @@ class Parking:
         stream.revision = self._revision
 
     def _schedule(self) -> None:
-        """Any thread may call this."""
+        """Schedules `_process_entries` on the event loop. Safe to call from any thread."""
         if not self._is_scheduled and not self._loop.is_closed():
             self._is_scheduled = True
             try:
@@ -97,7 +100,7 @@ class Parking:
                 if self._source is None or (events := self._source.get(0.0)) is None:
                     return
                 self._dispatch(events)
-        except (RocinanteError, StorageError):  # each stream gets the error from its own watch, and handles it
+        except (RocinanteError, StorageError):  # each stream gets the error from its own watch and handles it
             self._stop()
         else:
             self._schedule()

@@ -1,14 +1,14 @@
-"""etcdserverpb.KV: the messages of `server/api/handlers/keys.py`, and a short way for frequent calls (`Together`).
+"""The etcdserverpb.KV service. It translates protobuf messages for `server/api/handlers/keys.py` and has a fast path
+for frequent calls (`RequestBatcher`).
 
-Gets and writes of single keys (`state/kv/single_key.py`) are carried out together. All that come in one turn of the event
-loop share what would otherwise be done for each: the question to the node, its future, the look at the leader, an
-update of the metrics. Each is answered as if it had come alone. Every other call, and every one that is refused, is
-handled by `Router`: ranges, several operations, client sessions, etcd's users, an audit log.
+Single-key gets and writes (`state/kv/single_key.py`) are batched. All calls that arrive in one event loop iteration
+share the per-call overhead: the request to the node, its future, the leader lookup and the metrics update. Each call
+gets the same response as if it had arrived alone. `GrpcRouter` handles all other calls, including those that must be
+rejected: ranges, multiple operations, client sessions, etcd users and audited calls.
 
-Calls that are answered together mostly come together again. Where their clients need more time than the node, both
-would then wait for each other. So such calls become two questions, and the clients of one half are busy while the node
-carries out the other.
-"""
+Clients that get their responses together usually send their next requests together. If the clients need more time than
+the node, each side would then wait for the other. Such a batch is therefore split in two, so that the clients of one
+half are busy while the node executes the other."""
 
 from __future__ import annotations
 
@@ -74,12 +74,12 @@ class KvService(EtcdService):
         except ResourceExhausted as error:
             if not (is_response_too_large(error) and call.incoming.takes_parts):
                 raise
-            await asyncio.sleep(0)  # a time limit needs a task (`Method.is_quick`)
+            await asyncio.sleep(0)  # asyncio.timeout needs a task (`RpcMethod.runs_without_task`)
             await self._range_in_parts(call, request)
             return None
 
     async def _range_in_parts(self, call: Call, request: pb.RangeRequest) -> None:
-        """Answer with all keys of a range, however many, in parts."""
+        """Sends all keys of a range, however many there are, as one response in chunks."""
         await call.read(linearizable=not request.serializable)
         call.by_now().check_keys(request.key, request.range_end)
         with closing(self._state.kv_large_range(request)) as found:
@@ -88,7 +88,7 @@ class KvService(EtcdService):
             while piece := await call.read_keys(found.piece, is_short=False):
                 size += len(piece)
             if size > limits.GRPC_ANSWER_BYTES_MAX:
-                raise ResourceExhausted(f"the answer would have {size} bytes, more than gRPC's clients take: use limit")
+                raise ResourceExhausted(f"the response would be {size} bytes, which exceeds what gRPC clients accept: set a limit")
             call.incoming.announce(size)
             await _write_part(call, begin)
             found.rewind()
@@ -120,16 +120,17 @@ class KvService(EtcdService):
 
 
 async def _write_part(call: Call, part: bytes) -> None:
-    """Raises Unavailable if the client takes too long. The keys of the range are kept from compactions."""
+    """Sends one chunk of a large Range response. Raises Unavailable if the client stalls, because the range's keys
+    cannot be compacted during the transfer."""
     try:
         async with asyncio.timeout(bounds.RANGE_STALL_S):
             await call.incoming.write_part(part)
     except TimeoutError:
-        raise Unavailable(f"the client took nothing for {bounds.RANGE_STALL_S:g} s") from None
+        raise Unavailable(f"the client has not read any of the response for {bounds.RANGE_STALL_S:g} s") from None
 
 
 def is_serializable(request: pb.TxnRequest) -> bool:
-    """Whether every operation of a transaction that only reads is a serializable range (etcd's IsTxnSerializable)."""
+    """Returns whether every operation of a read-only transaction is a serializable range (etcd's IsTxnSerializable)."""
     return all(
         is_serializable(operation.request_txn)
         if operation.HasField("request_txn")
@@ -139,36 +140,40 @@ def is_serializable(request: pb.TxnRequest) -> bool:
 
 
 _STEP_S: Final = 0.1
-"""Calls whose time limits differ by less than this are carried out together."""
+"""Granularity of timeouts for batching. Calls whose timeouts fall into the same step are executed together."""
 _BYTES_MAX: Final = 256 * limits.KIB
-"""Calls that ask for more than this are not carried out together …"""
+"""The pending calls are submitted immediately once their total size exceeds this limit."""
 _HALF_MIN: Final = 15
-"""Calls in each half. With fewer, the second question would cost more than it gives."""
+"""Minimum number of calls in each half of a split batch. With fewer, the second request to the node costs more than it
+gains."""
 _HELD_S: Final = 0.02
-"""The second half waits for the answers to the first, but no longer than this."""
+"""Maximum time for which the second half of a split batch waits for the responses to the first."""
 _CALL_BYTES: Final = 256
-"""… where each counts this much beside its bytes."""
+"""The size that each call counts toward `_BATCH_BYTES_MAX` in addition to its payload."""
 _Calls = Sequence[IncomingCall]
 
 
 def _gone() -> None:
-    """Called when the client leaves. The call then has no `on_gone` any more, by which `_answer` notices it."""
+    """Serves as a no-op `on_gone` callback. The transport clears that attribute when the client disconnects, which is
+    how `_send_responses` detects a canceled call."""
 
 
 class _Question(NamedTuple):
+    """A group of calls that is submitted to the node as one request."""
     calls: _Calls
     asked: Sequence[bytes]
     timeout_s: float
     began_s: float
-    """When the first call came."""
+    """The time at which the first call of the batch arrived."""
 
 
 class Together(ABC):
-    """See the module. Used on the event loop only."""
+    """Base class that combines the single-key calls of one event loop iteration into one request to the node. Used on
+    the event loop only."""
 
     method: str
     in_halves: ClassVar[bool] = False
-    """Whether many calls become two questions where it helps their clients."""
+    """Whether a large batch is split in two when that keeps its clients busy."""
 
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
@@ -176,30 +181,30 @@ class Together(ABC):
         self._headers = Headers(calls.leader)
         self._stats = calls.metrics.method(self.method)
         self._waiting: dict[int, tuple[list[IncomingCall], list[bytes]]] = {}
-        """Calls, and what each asks for, by their time limit in steps."""
+        """The pending calls and their payloads, keyed by their timeout in steps of `_TIMEOUT_STEP_S`."""
         self._bytes = self._under_way = 0
         self._busy_s = self._free_s = 0.0
-        """When the node last began to have questions, and when it had answered all of them."""
+        """The times at which the node last became busy with batches and last completed all of them."""
         self._held: list[_Question] = []
-        """The second halves."""
+        """The second halves of split batches, which have not been submitted yet."""
         self._began_s = 0.0
-        """The time at which the first of them came."""
+        """The time at which the first pending call arrived."""
 
     @abstractmethod
     def take(self, call: IncomingCall, raw: bytes) -> bool:
-        """Take a call if it can be carried out here. Returns whether it was taken."""
+        """Adds a call to the pending batch if it qualifies for the fast path. Returns whether it was accepted."""
 
     @abstractmethod
     def _begin(self, asked: Sequence[bytes], timeout_s: float) -> Future[Any]:
-        """Give the node all that was asked at once. May raise RocinanteError."""
+        """Submits the payloads of a batch to the node as one request. May raise RocinanteError."""
 
     @abstractmethod
     def _answers(self, done: Any, asked: Sequence[bytes]) -> Sequence[bytes | Exception]:
-        """The encoded answer to each, or its error. `done`: the outcome of `_begin`."""
+        """Returns the encoded response or the error for each payload. `outcome` is the result of `_submit_to_node`."""
 
     @abstractmethod
     def _told(self, metadata: Metadata, error: RocinanteError) -> RocinanteError:
-        """The error for a client that sent this metadata."""
+        """Converts an error to the one that the client should receive, based on the call's metadata."""
 
     def _add(self, call: IncomingCall, asked: bytes) -> None:
         if not self._waiting:
@@ -216,7 +221,7 @@ class Together(ABC):
             self._ask_all()
 
     def _ask_all(self) -> None:
-        self._ask_held()  # they came before
+        self._ask_held()  # they arrived earlier
         waiting, self._waiting, self._bytes = self._waiting, {}, 0
         awaits_clients = self.in_halves and not self._under_way and self._was_free_longer()
         for steps, (calls, asked) in waiting.items():
@@ -228,7 +233,7 @@ class Together(ABC):
             self._ask(_Question(calls[:count], asked[:count], timeout_s, self._began_s))
 
     def _was_free_longer(self) -> bool:
-        """Whether the node has had no questions for longer than it took to answer the last ones."""
+        """Returns whether the node has been idle for longer than it took to complete the previous batches."""
         return perf_counter() - self._free_s > self._free_s - self._busy_s
 
     def _ask_held(self) -> None:
@@ -240,7 +245,7 @@ class Together(ABC):
         done: Future[Any]
         try:
             done = self._begin(question.asked, question.timeout_s)
-        except Exception as error:  # noqa: BLE001  (the top of many requests)
+        except Exception as error:  # noqa: BLE001  (top-level handler of a batch)
             done = Future()
             done.set_exception(error)
         if not self._under_way:
@@ -254,7 +259,7 @@ class Together(ABC):
         if not self._under_way:
             self._free_s = perf_counter()
         if isinstance(done.exception(), ResourceExhausted) and len(question.calls) > 1:
-            # Nothing was carried out. There may be room for some: a deletion is accepted by a full node.
+            # Nothing was executed, but some calls may succeed on their own. For example, a full node accepts deletes.
             for call, each in zip(question.calls, question.asked, strict=True):
                 self._ask(question._replace(calls=[call], asked=[each]))
             return
@@ -264,7 +269,7 @@ class Together(ABC):
         answers: Sequence[bytes | Exception]
         try:
             answers = self._answers(done.result(), asked)
-        except Exception as error:  # noqa: BLE001  (the top of many requests)
+        except Exception as error:  # noqa: BLE001  (top-level handler of a batch)
             answers = [error] * len(calls)
         metadata, took_s, answered = self._leader.metadata(), perf_counter() - began_s, 0
         for call, answer in zip(calls, answers, strict=True):
@@ -284,9 +289,9 @@ class Together(ABC):
 
 _KEY_TAG: Final = 1 << 3 | 2
 _SHORT_BYTES: Final = 0x80
-"""The length of a shorter key is one byte."""
+"""Keys shorter than this have a one-byte length prefix in protobuf."""
 _READ_TOGETHER: Final = 4
-"""The keys that one thread reads."""
+"""The number of keys in each job for a reader thread."""
 _ONE: Final = rpc_pb2.RangeResponse(count=1).SerializeToString()
 
 
@@ -296,7 +301,7 @@ class _Found(NamedTuple):
 
 
 class KeyGets(Together):
-    """Takes care of calls of `KV/Range`."""
+    """Batches `KV/Range` calls that get a single key."""
 
     method = "/etcdserverpb.KV/Range"
 
@@ -306,7 +311,7 @@ class KeyGets(Together):
             return False
         key = raw[2:]
         by = self._calls.holder(call)
-        if by.user:  # the rights of etcd's users are checked again before the answer
+        if by.user:  # an etcd user's permissions must be rechecked before the response
             return False
         try:
             by.check_keys(key)
@@ -337,7 +342,7 @@ class KeyGets(Together):
             if version is None:
                 messages.append(begin)
                 continue
-            messages.append(begin + encoded([(key, version)]) + _ONE)  # the fields of a message may come in pieces
+            messages.append(begin + encoded([(key, version)]) + _ONE)  # concatenated protobuf messages merge into one
         return messages
 
     def _told(self, metadata: Metadata, error: RocinanteError) -> RocinanteError:
@@ -345,12 +350,12 @@ class KeyGets(Together):
 
 
 class SingleKeyWrites(Together):
-    """Takes care of calls of one method, `KV/Put`, `KV/DeleteRange` or `KV/Txn`, that write a single key."""
+    """Batches the single-key writes of one method: `KV/Put`, `KV/DeleteRange` or `KV/Txn`."""
 
     in_halves = True
 
     def __init__(self, calls: Calls, kind: Kind) -> None:
-        """`kind`: that of the method's commands."""
+        """Creates the batcher for the method whose commands are of the given `kind`."""
         self.method = f"/etcdserverpb.KV/{_METHODS[kind]}"
         super().__init__(calls)
         self._kind = kind
@@ -361,9 +366,9 @@ class SingleKeyWrites(Together):
             return False
         key, _, lease, _, condition = write
         by = calls.holder(call)
-        if by.user is not None:  # the command would have to name the revision of its rights
+        if by.user is not None:  # the command would have to carry the user's auth revision
             return False
-        if lease and not by.is_admin:  # the right to a lease is that to all of its keys
+        if lease and not by.is_admin:  # using a lease requires permission for all of its keys
             return False
         try:
             if session_of(call.metadata) is not None:

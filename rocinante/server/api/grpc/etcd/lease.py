@@ -1,6 +1,6 @@
-"""etcdserverpb.Lease, and the stream that renews leases.
+"""The etcdserverpb.Lease service, including the keepalive stream.
 
-Renewals go into the log in groups: while one is under way, the next one gathers."""
+Renewals are written to the log in batches. While one batch is in flight, the next one accumulates."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from rocinante.state.leases import encode_leases
 
 
 class _Keeper:
-    """Renews leases for all callers."""
+    """Batches the lease renewals of all callers into shared commands."""
 
     def __init__(self, node: NodePort, bridge: FutureBridge) -> None:
         self._node = node
@@ -34,7 +34,7 @@ class _Keeper:
         self._under_way: asyncio.Task[None] | None = None
 
     async def renew(self, identifier: int) -> None:
-        """Renew a lease together with others. Raises RocinanteError."""
+        """Renews a lease as part of the next batch. Raises RocinanteError."""
         self._next.add(identifier)
         if self._round is None or self._round.done():
             self._round = asyncio.create_task(self._run(self._under_way))
@@ -78,7 +78,8 @@ class LeaseService(EtcdService):
         return pb.LeaseRevokeResponse(header=self._header())
 
     async def time_to_live(self, call: Call, request: pb.LeaseTimeToLiveRequest) -> pb.LeaseTimeToLiveResponse:
-        """Show a lease. One that does not exist has -1 seconds."""
+        """Returns the remaining and granted TTL of a lease, and optionally its keys. The TTL is -1 if the lease does
+        not exist."""
         await call.read(linearizable=True)
         found = await call.read_keys(
             lambda: self._state.lease(request.ID, keys=request.keys), is_short=not request.keys
@@ -92,7 +93,7 @@ class LeaseService(EtcdService):
         )
 
     async def leases(self, call: Call, _request: pb.LeaseLeasesRequest) -> pb.LeaseLeasesResponse:
-        """List all leases. The caller needs the right to read all of their keys."""
+        """Lists all leases. The caller needs read permission for all of their keys."""
         await call.read(linearizable=True)
         by = call.by_now()
 
@@ -109,7 +110,7 @@ class LeaseService(EtcdService):
         await self._led(call, lambda: self._keep(call, requests), NO_LEADER)
 
     async def _keep(self, call: Call, requests: AsyncIterator[pb.LeaseKeepAliveRequest]) -> None:
-        """Renew leases as the client asks. One that does not exist (any more) has 0 seconds left."""
+        """Renews a lease for each request on the stream. The response has a TTL of 0 if the lease does not exist."""
         async for request in requests:
             answer = pb.LeaseKeepAliveResponse(header=self._header(), ID=request.ID)
             await keys.allow(call, call.by_now(), partial(self._check_rights, request.ID))
@@ -121,8 +122,9 @@ class LeaseService(EtcdService):
         check_lease_rights(by, identifier, self._state)
 
     async def _renewed_s(self, identifier: int) -> int:
-        """Renew a lease. Returns how long it lasts from now on. To renew a lease twice does no harm, so the client may
-        try again if the outcome is not known: Go's client does that after UNAVAILABLE."""
+        """Renews a lease and returns its new TTL in seconds.
+
+        Renewal is idempotent, so an unknown outcome is reported as UNAVAILABLE, which etcd's Go client retries."""
         try:
             await self._keeper.renew(identifier)
         except OutcomeUnknown as error:
@@ -131,8 +133,8 @@ class LeaseService(EtcdService):
         return found.ttl_s if found else 0
 
     async def _is_gone(self, call: Call, identifier: int) -> bool:
-        """Whether the cluster has no such lease. This node may be behind, so it waits for a read point before it
-        looks."""
+        """Returns whether the lease does not exist in the cluster. Performs a linearizable read first, because this
+        node may lag."""
         try:
             await call.read(linearizable=True)
         except RocinanteError:

@@ -1,9 +1,9 @@
-"""v3lockpb.Lock and v3electionpb.Election, as in etcd's recipes: each caller puts a key of its own under a common name,
-with its lease at the end. The caller with the oldest key has the lock or leads.
+"""The v3lockpb.Lock and v3electionpb.Election services, which follow etcd's concurrency recipes.
 
-A client that implements the recipe itself uses the same keys, so it stands in the same queue. All calls that wait for
-other callers share one watch of the node (`KeyChanges`), which lasts while any of them waits.
-"""
+Each caller puts its own key under a common name, with its lease ID as the suffix. The caller with the oldest key holds
+the lock or is the leader. A client that implements the recipe itself uses the same keys and therefore joins the same
+queue. All calls that wait for other callers share one node watch (`KeyChangeNotifier`), which stays open while any of
+them waits."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ from rocinante.state.events import AppliedEvents
 from rocinante.state.kv.validation import check_put
 
 _SHORT_BYTES_MAX: Final = 1 * limits.MIB
-"""To make larger events takes long: one entry may delete a million keys."""
+"""Maximum size of a log entry whose events are built on the event loop. Larger ones take too long: one entry may delete
+a million keys."""
 _KEYS_TOGETHER: Final = 1000
 
 
@@ -37,7 +38,7 @@ def _keys_in(events: AppliedEvents) -> list[bytes]:
 
 
 class KeyChanges:
-    """See the module. Used on the event loop."""
+    """Notifies waiting lock and election calls of key changes through one shared node watch. Used on the event loop."""
 
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
@@ -45,8 +46,10 @@ class KeyChanges:
         self._task: asyncio.Task[None] | None = None
 
     def next(self, *places: bytes) -> asyncio.Future[None]:
-        """A future that is done at the next change after this call, or earlier. A place is a key, or a prefix that ends
-        with `/`, which means all keys under it. Cancel the future when it is not needed. Raises ResourceExhausted."""
+        """Returns a future that completes at the next change to any of `targets`, or spuriously before it.
+
+        A target is a key, or a prefix that ends with `/` and matches all keys under it. Cancel the future when it is no
+        longer needed. Raises ResourceExhausted."""
         if self._task is None or self._task.done():
             source = self._calls.node.watch(0)
             self._task = asyncio.create_task(self._run(source))
@@ -74,7 +77,7 @@ class KeyChanges:
                                 _end(self._waiting.around(key))
                             await asyncio.sleep(0)
                 except (OutOfRange, Unavailable):
-                    return  # the calls look themselves, and begin another watch
+                    return  # the waiting calls recheck their keys and open a new watch
                 await wake.wait(None)
         finally:
             source.close()
@@ -88,27 +91,27 @@ def _end(waiting: Iterable[asyncio.Future[None]]) -> None:
 
 
 SESSION_S: Final = 60
-"""The time to live of a lease for a caller that brings none."""
+"""The TTL of the lease that is granted to a caller that does not provide one."""
 _OLDEST: Final = {"sort_target": pb.RangeRequest.CREATE, "sort_order": pb.RangeRequest.ASCEND, "limit": 1}
-"""Finds the key of the caller that has the lock or leads."""
+"""Range options that select the oldest key, whose owner holds the lock or is the leader."""
 _YOUNGEST: Final = {"sort_target": pb.RangeRequest.CREATE, "sort_order": pb.RangeRequest.DESCEND, "limit": 1}
 
 
 def under(name: bytes) -> tuple[bytes, bytes]:
-    """The range of the queue's keys."""
+    """Returns the key range of the wait queue of a lock or election."""
     return name + b"/", name + b"0"
 
 
 class QueuePlace(NamedTuple):
-    """A caller's place in a queue."""
+    """A caller's entry in the wait queue of a lock or election."""
 
     key: kv_pb2.KeyValue
     lease: int
-    """The caller's lease. A key that was there before may have another one."""
+    """The caller's lease. A key that already existed may be attached to a different one."""
     is_new: bool
-    """This call has created the key."""
+    """Whether this call created the key."""
     revision: int
-    """The store's revision when the caller joined the queue."""
+    """The store's revision at the time when the caller joined the queue."""
 
 
 class _QueueService(EtcdService):
@@ -118,8 +121,8 @@ class _QueueService(EtcdService):
         self._joining: set[asyncio.Task[pb.TxnResponse]] = set()
 
     async def _join(self, call: Call, name: bytes, lease: int, value: bytes = b"") -> QueuePlace:
-        """Find or create the caller's key in the queue, which is named by its lease. If the caller hangs up meanwhile,
-        a new key is deleted again."""
+        """Finds or creates the caller's key in the queue. The key is named after the lease. If the caller disconnects
+        during the write, a newly created key is deleted again."""
         start, end = under(name)
         call.by.check_keys(start, end, write=True)
         if not lease:
@@ -147,25 +150,27 @@ class _QueueService(EtcdService):
             self._leave(key, joining.result().header.revision)
 
     async def _commit(self, call: Call, request: pb.TxnRequest) -> pb.TxnResponse:
-        """Commit a transaction that does no harm if it is carried out twice."""
+        """Commits an idempotent transaction, without using the client session."""
         outcome = await call.propose(Kind.KV_TXN, request.SerializeToString(), is_one_of_several=True)
         return outcome.result  # type: ignore[return-value]
 
     async def _wait_first(self, call: Call, name: bytes, place: QueuePlace) -> None:
-        """Wait until every older key is gone. If the caller leaves before that, a key that this call created is
-        deleted. Raises FailedPrecondition if the caller's own key ends meanwhile."""
+        """Waits until all older keys in the queue are deleted.
+
+        If the caller disconnects first, a key that this call created is deleted. Raises FailedPrecondition if the
+        caller's own key disappears during the wait."""
         own = place.key
         try:
             await call.read(linearizable=True)
             older = _YOUNGEST | {"max_create_revision": own.create_revision - 1}
             while (before := await self._one(call, name, **older)) is not None:
                 await self._gone(call, before, own)
-                # The older key may have ended with its lease, and the caller's own key since then: this node may be
-                # behind.
+                # The older key may have expired with its lease, and the caller's own key since then. This node may lag,
+                # so catch up first.
                 await call.read(linearizable=True)
             await self._check_own(call, own)
         except BaseException:
-            # This is also for a caller that hung up. If even the deletion fails, the key ends with its lease.
+            # This also covers a caller that disconnected. If the deletion fails too, the key expires with its lease.
             if place.is_new:
                 self._leave(own.key, own.create_revision)
             raise
@@ -199,13 +204,14 @@ class _QueueService(EtcdService):
         return found[0] if found else None
 
     async def _has(self, call: Call, key: kv_pb2.KeyValue) -> bool:
-        """Whether the key is still the one that was created then."""
+        """Returns whether the key still exists with the same create revision."""
         request = pb.RangeRequest(key=key.key, keys_only=True)
         found = (await call.read_keys(lambda: self._state.kv_range(request))).kvs
         return bool(found) and found[0].create_revision == key.create_revision
 
     async def _change(self, call: Call, leader: election_pb2.LeaderKey, operation: pb.RequestOp) -> bool:
-        """Carry out an operation if the leader's key is still the one that was created then. Returns whether it was."""
+        """Executes an operation if the leader's key still has its original create revision. Returns whether it was
+        executed."""
         return (await self._commit(call, _if_created(leader.key, leader.rev, operation))).succeeded
 
 
@@ -238,7 +244,8 @@ class ElectionService(_QueueService):
         }
 
     async def campaign(self, call: Call, request: election_pb2.CampaignRequest) -> election_pb2.CampaignResponse:
-        """Wait until the caller leads. The header has the revision at which it began to wait."""
+        """Waits until the caller is elected leader. The response header has the revision at which it joined the
+        queue."""
         place = await self._join(call, request.name, request.lease, request.value)
         own = place.key
         leader = election_pb2.LeaderKey(name=request.name, key=own.key, rev=own.create_revision, lease=place.lease)
@@ -256,7 +263,7 @@ class ElectionService(_QueueService):
         return election_pb2.ProclaimResponse(header=self._header())
 
     async def _set_value(self, call: Call, leader: election_pb2.LeaderKey, value: bytes) -> None:
-        """Give a leader's key another value. Raises FailedPrecondition where the caller does not lead."""
+        """Updates the value of the leader's key. Raises FailedPrecondition if the caller is not the leader."""
         _check(call, leader)
         put = pb.PutRequest(key=leader.key, value=value, lease=leader.lease)
         check_put(put, self._state.rules)
@@ -264,7 +271,7 @@ class ElectionService(_QueueService):
             raise FailedPrecondition("election: not leader")
 
     async def resign(self, call: Call, request: election_pb2.ResignRequest) -> election_pb2.ResignResponse:
-        """Give up leadership. If the caller does not lead any more, nothing changes."""
+        """Gives up the leadership of an election. Has no effect if the caller is no longer the leader."""
         _check(call, request.leader)
         await self._change(call, request.leader, _delete(request.leader.key))
         return election_pb2.ResignResponse(header=self._header())
@@ -280,8 +287,8 @@ class ElectionService(_QueueService):
         await self._led(call, lambda: self._observe(call, request.name), NO_LEADER)
 
     async def _observe(self, call: Call, name: bytes) -> None:
-        """Send the leader's key, now and whenever it is another key or has another value. Of several changes in a short
-        time, only the last one is sent."""
+        """Streams the leader's key, initially and whenever the leader or its value changes. Of several changes in quick
+        succession, only the last is sent."""
         await call.read(linearizable=True)
         told = 0
         while True:

@@ -1,8 +1,8 @@
-"""etcdserverpb.Maintenance, by which etcd's tools look after one node, and etcdserverpb.Cluster, the members.
+"""The etcdserverpb.Maintenance service, with which etcd's tools administer a single node, and the etcdserverpb.Cluster
+service, which manages members.
 
-A node has one port for its peers and for clients, so its URL is both. Its id comes from its address, so a node that
-moves is another member.
-"""
+A node uses one port for both peers and clients, so its peer URL and client URL are the same. Its ID is derived from its
+address, so a node that changes its address becomes a different member."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class MaintenanceService(EtcdService):
     def __init__(self, calls: Calls) -> None:
         super().__init__(calls)
         self._snapshots = 0
-        """Snapshots that are being read now."""
+        """The number of snapshot downloads in progress."""
 
     def methods(self) -> dict[str, Method]:
         return {
@@ -50,8 +50,8 @@ class MaintenanceService(EtcdService):
         }
 
     async def alarm(self, call: Call, request: pb.AlarmRequest) -> pb.AlarmResponse:
-        """Lists, activates or deactivates alarms. A node that is out of space lists NOSPACE for as long as it is, even
-        after a deactivation."""
+        """Lists, activates or deactivates alarms. A node reports NOSPACE for as long as it is out of space, even after
+        a deactivation."""
         if request.action == pb.AlarmRequest.GET:
             found = await self._active_alarms(call)
             alarms = [each for each in sorted(found) if request.alarm in (pb.NONE, each[1])]
@@ -62,13 +62,14 @@ class MaintenanceService(EtcdService):
 
     async def _active_alarms(self, call: Call) -> set[tuple[int, int]]:
         status = self._node.status()
-        if status.leader:  # without one, the node's own alarms are still of use
+        if status.leader:  # without a leader, the node's local alarms are still useful
             await call.read(linearizable=True)
         is_full = any(alarm.startswith(_FULL) for alarm in status.alarms)
         return {*self._state.etcd_alarms, *([(status.id, pb.NOSPACE)] if is_full else [])}
 
     async def _change_alarm(self, call: Call, request: pb.AlarmRequest) -> bool:
-        """Returns whether the response lists the alarm. Only a request that can change something needs `admin`."""
+        """Activates or deactivates an alarm, and returns whether the response should list it. Only a request that can
+        change something requires `admin`."""
         if request.action not in pb.AlarmRequest.AlarmAction.values() or request.alarm not in pb.AlarmType.values():
             raise InvalidArgument("", "unknown alarm action or type")
         activate = request.action == pb.AlarmRequest.ACTIVATE
@@ -104,16 +105,17 @@ class MaintenanceService(EtcdService):
         )
 
     async def defragment(self, _call: Call, _request: pb.DefragmentRequest) -> pb.DefragmentResponse:
-        """Does nothing: the storage gives room back by itself."""
+        """Responds to Defragment without doing anything, because the storage reclaims space automatically."""
         return pb.DefragmentResponse(header=self._header())
 
     async def hash(self, call: Call, _request: pb.HashRequest) -> pb.HashResponse:
-        """A hash of the whole state. It is equal on all nodes that have applied the same entries."""
+        """Returns a hash of the entire state. It is identical on all nodes that have applied the same entries."""
         _, digest, _ = await call.wait(self._node.digest(), is_long=True)
         return pb.HashResponse(header=self._header(), hash=int.from_bytes(digest[:4]))
 
     async def hash_kv(self, call: Call, request: pb.HashKVRequest) -> pb.HashKVResponse:
-        """A hash of all keys at a revision (0: now). It is equal on all nodes, and at an etcd with the same keys."""
+        """Returns a hash of all keys at a revision (0 for the current one). It is identical on all nodes and on an etcd
+        with the same keys."""
         await call.read(linearizable=False)
         over = Event()
         try:
@@ -127,10 +129,10 @@ class MaintenanceService(EtcdService):
         return pb.MoveLeaderResponse(header=self._header())
 
     async def snapshot(self, call: Call, _request: pb.SnapshotRequest) -> None:
-        """The keys as etcd's database file. While a slow client reads it, replaced values stay where they are: on the
-        disk, or in memory."""
+        """Streams the keys as an etcd database file. Overwritten values are retained, on disk or in memory, until a
+        slow client has read it."""
         if self._snapshots >= bounds.ETCD_SNAPSHOTS_MAX:
-            raise ResourceExhausted(f"{self._snapshots} snapshots for etcd are being read already")
+            raise ResourceExhausted(f"{self._snapshots} etcd snapshot downloads are already in progress: retry later")
         self._snapshots += 1
         answers = SnapshotAnswers()
         try:
@@ -143,7 +145,7 @@ class MaintenanceService(EtcdService):
 
 
 _REST_BEHIND: Final = 1
-"""etcd's requests have no field for the REST port. It is assumed to be this much above gRPC's port."""
+"""The assumed offset of a member's REST port from its gRPC port. etcd's requests have no field for the REST port."""
 
 
 class MemberService(EtcdService):
@@ -189,7 +191,7 @@ class MemberService(EtcdService):
     async def update(self, _call: Call, request: pb.MemberUpdateRequest) -> pb.MemberUpdateResponse:
         self._check(request.ID)
         if _member_at(request.peerURLs).id != request.ID:
-            raise FailedPrecondition("a member's id comes from its address: add the new one, then remove the old one")
+            raise FailedPrecondition("a member's address cannot be changed, because its ID is derived from it: add a member with the new address, then remove the old one")
         return pb.MemberUpdateResponse(header=self._header(), members=self._members())
 
     async def promote(self, call: Call, request: pb.MemberPromoteRequest) -> pb.MemberPromoteResponse:
@@ -199,15 +201,15 @@ class MemberService(EtcdService):
 
 
 def _member_at(urls: Iterable[str]) -> Member:
-    """The member at a URL. Raises InvalidArgument."""
+    """Builds the member that a list with exactly one peer URL describes. Raises InvalidArgument."""
     found = list(urls)
     if len(found) != 1:
-        raise InvalidArgument("peerURLs", f"{len(found)} are given, one is expected")
+        raise InvalidArgument("peerURLs", f"must contain exactly one URL, not {len(found)}")
     try:
         parts = urlsplit(found[0])
         host, port = parts.hostname, parts.port
     except ValueError:
         host = port = None
     if not host or not port:
-        raise InvalidArgument("peerURLs", f"{found[0]!r:.80}: expected http://ADDRESS:PORT of gRPC")
+        raise InvalidArgument("peerURLs", f"must have the form http://ADDRESS:PORT with the gRPC port, not {found[0]!r:.80}")
     return described_member(host, port, name="", rest=port + _REST_BEHIND)

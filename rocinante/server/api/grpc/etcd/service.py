@@ -1,18 +1,17 @@
-"""The common parts of etcd's services: errors as etcd's own clients expect them, `hasleader`, and the header of
-answers.
+"""Code shared by the etcd services: errors in the form that etcd clients expect, `hasleader` handling, and response
+headers.
 
-The clients know an error by its code and its whole text (api/v3rpc/rpctypes). They repeat a write by themselves where
-the code is DEADLINE_EXCEEDED or CANCELLED and their own time is not up (clientv3/retry_interceptor.go). So a write
-whose outcome is not known ends for them as at etcd, with UNAVAILABLE, which they only repeat where nothing was sent. A
-client with a session may repeat it safely, and gets the same error as from every other service.
+etcd clients recognize an error by its code and its full text (api/v3rpc/rpctypes). They automatically retry a write
+that fails with DEADLINE_EXCEEDED or CANCELLED if their own deadline has not passed (clientv3/retry_interceptor.go). A
+write with an unknown outcome therefore fails with UNAVAILABLE, as in etcd, which they retry only if nothing was sent. A
+client with a session can retry safely and gets the same error as from any other service.
 
-The clients also wait as long as their own time limit says, and go on to another node only when this one gives up. So no
-request waits here for longer than the node's own time limit, as by etcd. Otherwise a node that has lost its leader
-would keep its clients from the other nodes.
+etcd clients also wait until their own deadline, and switch to another node only if this one fails the request. As in
+etcd, no request therefore waits longer than the node's own request timeout. Otherwise a node that has lost its leader
+would keep its clients from reaching the other nodes.
 
-With the metadata `hasleader: true` (clientv3.WithRequireLeader) a call would rather fail than wait at a node that has
-no leader.
-"""
+With the metadata `hasleader: true` (clientv3.WithRequireLeader), a call fails instead of waiting on a node that has no
+leader."""
 
 from __future__ import annotations
 
@@ -39,7 +38,7 @@ T = TypeVar("T")
 
 class EtcdService(Service):
     def _reads(self, need: Need, handler: Unary[Request]) -> Method:
-        """A method that changes nothing."""
+        """Wraps a handler as a read-only method with etcd's timeout, `hasleader` and error behavior."""
 
         def answer(call: Call, request: Request) -> Awaitable[Message | bytes | None]:
             call.is_patient = False
@@ -55,25 +54,27 @@ class EtcdService(Service):
         return Method(need, answer, told=of_write)
 
     def _led(self, call: Call, work: Callable[[], Awaitable[T]], ends_with: str) -> Awaitable[T]:
-        """Returns the outcome of `work`. If the call requires a leader, this raises EtcdUnavailable: at once if there
-        is none, and with the text `ends_with` when there has been none for a while."""
+        """Runs `work`, honoring the call's `hasleader` metadata.
+
+        If the call requires a leader, this raises `EtcdUnavailable` immediately if there is none, or with
+        `error_message` if the leader is lost for some time during the call."""
         return self._with_leader(work, ends_with) if HAS_LEADER in call.metadata else work()
 
     async def _with_leader(self, work: Callable[[], Awaitable[T]], ends_with: str) -> T:
         if not self._calls.leader.is_known():
             raise EtcdUnavailable(NO_LEADER)
-        await asyncio.sleep(0)  # a time limit needs a task (`Method.is_quick`)
+        await asyncio.sleep(0)  # asyncio.timeout needs a task (`RpcMethod.runs_without_task`)
         return await self._calls.loss.run(work(), EtcdUnavailable(ends_with))
 
     def _header(self, revision: int = 0) -> pb.ResponseHeader:
-        """`revision` 0: the store's present one."""
+        """Builds a response header for `revision`, or for the store's current revision if it is 0."""
         made = pb.ResponseHeader(revision=revision or self._state.revision)
         fill_header(made, self._calls.leader)
         return made
 
     def _answer(self, kind: type[Response], outcome: Outcome) -> Response:
-        """The result of a command, with the rest of its header. The node may keep the result for a retry of the same
-        request: it is copied, never changed."""
+        """Returns a copy of a command's result with a completed header. The original must not be modified, because the
+        node may cache it for retries of the same request."""
         response = kind()
         response.CopyFrom(outcome.result)  # type: ignore[arg-type]
         fill_header(response.header, self._calls.leader, outcome.term)  # type: ignore[attr-defined]
@@ -85,11 +86,12 @@ TIMED_OUT: Final = protocol_texts.ETCD_TIMED_OUT
 LEADER_FAILED: Final = f"{TIMED_OUT}, possibly due to previous leader failure"
 HAS_LEADER: Final = ("hasleader", "true")
 OF_ETCD: Final = ("/etcdserverpb.", "/v3lockpb.", "/v3electionpb.")
-"""The paths of etcd's methods begin with one of these."""
+"""The path prefixes of the methods of the etcd API."""
 
 
 class EtcdUnavailable(RocinanteError):
-    """UNAVAILABLE with a text of etcd's. Only the text says whether the request may have been carried out."""
+    """An UNAVAILABLE error with one of etcd's texts. Only the text indicates whether the request may have been
+    executed."""
 
     code = Code.UNAVAILABLE
 
@@ -99,7 +101,8 @@ class EtcdUnavailable(RocinanteError):
 
 
 def in_words_of_etcd(refusal: RocinanteError) -> RocinanteError:
-    """The error for a caller without a valid token, where authentication is enabled."""
+    """Converts an authentication error to the one that etcd returns for a missing or invalid token. Other errors are
+    returned unchanged."""
     if not isinstance(refusal, Unauthenticated):
         return refusal
     if refusal.message == NO_TOKEN:
@@ -108,31 +111,34 @@ def in_words_of_etcd(refusal: RocinanteError) -> RocinanteError:
 
 
 def takes_little(metadata: Metadata) -> bool:
-    """Whether the client refuses answers of many megabytes: gRPC's C library does (Python, Ruby, PHP) unless it is told
-    otherwise, and so does Rocinante's own client. Both request the rest if an answer has `more`."""
+    """Returns whether the client rejects responses of many megabytes, judging by its user agent.
+
+    This applies to gRPC's C library (Python, Ruby, PHP) unless configured otherwise, and to Rocinante's own client.
+    Both request the remainder if a response sets `more`."""
     agent = next((str(value) for key, value in metadata if key == "user-agent"), "")
     return agent.startswith("rocinante/") or " grpc-c/" in agent
 
 
 def as_reason(refusal: RocinanteError) -> str:
-    """The reason why a watch was canceled, in the form of Go's errors. It tells etcd's client that it needs a new
-    token."""
+    """Formats an error as the cancel reason of a watch, in the style of Go's gRPC errors. The etcd client learns from
+    it that it needs a new token."""
     return f"rpc error: code = {refusal.code.value.title().replace('_', '')} desc = {refusal.message}"
 
 
 def of_read(_metadata: Metadata, error: RocinanteError) -> RocinanteError:
-    """The error for a client whose request changes nothing, or may be carried out twice."""
+    """Converts an unknown outcome to etcd's timeout error, for read-only or idempotent requests."""
     return EtcdUnavailable(TIMED_OUT) if isinstance(error, OutcomeUnknown) else error
 
 
 def of_write(metadata: Metadata, error: RocinanteError) -> RocinanteError:
-    """The error for a client that sent this metadata with a write."""
+    """Converts an unknown outcome of a write to etcd's timeout error, unless the metadata specifies a client
+    session."""
     return of_read(metadata, error) if isinstance(error, OutcomeUnknown) and session_of(metadata) is None else error
 
 
 def as_of_now(handler: Unary[Request], call: Call, request: Request) -> Awaitable[Message | bytes | None]:
-    """Carries out a write by the present rights. If users or roles change meanwhile, nothing is written, and the rights
-    are checked again, as in etcd."""
+    """Executes a write under the caller's current permissions. If users or roles change concurrently, nothing is
+    written and the permissions are checked again, as in etcd."""
     return _repeated(handler, call, request) if call.by.revision else handler(call, request)
 
 
@@ -150,7 +156,8 @@ _HEADER_TAG: Final = 1 << 3 | 2
 
 
 def fill_header(header: rpc_pb2.ResponseHeader, leader: LeaderView, term: int = 0) -> None:
-    """Complete a header that has its revision already. `term` 0: the one this node knows of."""
+    """Fills in the cluster ID, member ID and term of a header that already has its revision. If `term` is 0, uses this
+    node's current term."""
     status = leader.status()
     header.cluster_id = status.cluster_id
     header.member_id = status.id
@@ -158,7 +165,8 @@ def fill_header(header: rpc_pb2.ResponseHeader, leader: LeaderView, term: int = 
 
 
 class Headers:
-    """The headers of many answers, which mostly differ only in their revision. They are encoded without protobuf."""
+    """Encodes the headers of many responses, which usually differ only in their revision, without using protobuf for
+    each one."""
 
     def __init__(self, leader: LeaderView) -> None:
         self._leader = leader
@@ -166,8 +174,8 @@ class Headers:
         self._before = self._after = b""
 
     def completing(self, term: int = 0) -> Callable[[bytes], bytes]:
-        """A function that completes encoded answers. They begin with a header that has only a revision. `term` 0: the
-        one this node knows of."""
+        """Returns a function that completes the header of an encoded response, which must start with a header that has
+        only a revision. If `term` is 0, uses this node's current term."""
         status = self._leader.status()
         place = cluster, member, term = status.cluster_id, status.id, term or status.term
         if place != self._place:
@@ -177,6 +185,6 @@ class Headers:
         return self._complete
 
     def _complete(self, answer: bytes) -> bytes:
-        end = 2 + answer[1]  # after its tag and its length, which is one byte
+        end = 2 + answer[1]  # skip the header's tag and its one-byte length
         header = self._before + answer[2:end] + self._after
         return bytes((_HEADER_TAG, len(header))) + header + answer[end:]

@@ -1,8 +1,8 @@
-"""This cluster's keys, leases, users and roles as the database file that etcd itself takes for a snapshot.
+"""Exports this cluster's keys, leases, users and roles as a database file that etcd accepts as a snapshot.
 
-The versions of keys stand there in order of revision. Members are not in it, since `etcdctl snapshot restore` names new
-ones. Nor are passwords: etcd could not check the secrets that are kept here. So authentication is disabled there.
-"""
+Key versions are stored in revision order. Members are omitted, because `etcdctl snapshot restore` defines new ones.
+Passwords are omitted too, because etcd could not verify the secrets stored here, so authentication is disabled in the
+file."""
 
 from __future__ import annotations
 
@@ -37,11 +37,12 @@ _TOMBSTONE: Final = b"t"
 T = TypeVar("T")
 _KEYS: Final = b"key"
 _EMPTY: Final = (b"alarm", b"cluster", b"members", b"members_removed")
-"""etcd looks into them when it starts."""
+"""Buckets that etcd reads at startup, so they must exist even though they are empty."""
 
 
 class SnapshotAnswers:
-    """The answers to a call of `Snapshot`: the file, and its SHA-256 behind it. To be closed."""
+    """Produces the responses of a `Snapshot` call: the database file, followed by its SHA-256 hash. Must be closed
+    after use."""
 
     def __init__(self) -> None:
         self._over = Event()
@@ -52,8 +53,10 @@ class SnapshotAnswers:
         self._is_over = False
 
     def begin(self, state: StateMachine) -> None:
-        """Raises ResourceExhausted, StorageError. Reads every version of a key, and holds some tens of bytes for each;
-        the state goes on. Not for the event loop."""
+        """Freezes the state and computes the layout of the file. Must not run on the event loop.
+
+        Reads every key version and keeps a few tens of bytes for each, while the state machine continues to apply
+        commands. Raises ResourceExhausted or StorageError."""
         with state.freeze() as frozen:
             state.write_keys(frozen.revision)
             versions = _Versions(frozen, frozen.revision, self._over)
@@ -66,7 +69,7 @@ class SnapshotAnswers:
         self._chunks = made.chunks(CHUNK_BYTES)
 
     def next(self) -> bytes:
-        """b"": there are no more. Not for the event loop."""
+        """Returns the next serialized response, or b"" after the last one. Must not run on the event loop."""
         if self._is_over:
             return b""
         chunk = next(self._chunks, b"")
@@ -77,7 +80,7 @@ class SnapshotAnswers:
         return answer.SerializeToString()
 
     def close(self) -> None:
-        """Keys that are on the disk may be compacted again. Reads that are under way for this call end."""
+        """Cancels this call's reads in progress and allows the keys on disk to be compacted again."""
         self._over.set()
         self._release()
 
@@ -88,8 +91,10 @@ class KeysHash(NamedTuple):
 
 
 def hash_of_keys(state: StateMachine, revision: int, over: Event) -> KeysHash:
-    """The answer to `HashKV` of an etcd with the same keys, at a revision (0: now). Not for the event loop. `over`:
-    nobody waits for it any more. Raises OutOfRange, ResourceExhausted, StorageError."""
+    """Computes the `HashKV` result that an etcd with the same keys would return at a revision (0 for the current one).
+
+    Must not run on the event loop. Setting `canceled` aborts the computation. Raises OutOfRange, ResourceExhausted or
+    StorageError."""
     with state.freeze() as frozen:
         if revision > frozen.revision:
             raise errors.future_revision()
@@ -107,8 +112,10 @@ def hash_of_keys(state: StateMachine, revision: int, over: Event) -> KeysHash:
 
 
 def _counted(found: Located, compacted: int) -> NDArray[np.bool_]:
-    """Of the versions up to the compacted revision only what holds now, unless nothing does (etcd's `kvHasher`). A
-    deletion at the compacted revision is kept for watches alone."""
+    """Returns a mask of the key versions that etcd's `kvHasher` includes in the hash.
+
+    Of the versions up to the compacted revision, only the live ones count, unless there are no live versions at all. A
+    deletion at the compacted revision is excluded, because it is kept only for watches."""
     deletions = found.deletions
     holds = found.newest & ~deletions
     counted = (found.mains > compacted) | holds | (not holds.any())
@@ -121,7 +128,7 @@ def _revision(main: int, sub: int = 0) -> bytes:
 
 
 class _Versions:
-    """Versions of keys as etcd has them, in order of revision. They are there until `release` is called."""
+    """The key versions in etcd's storage format, in revision order. They stay pinned until `release` is called."""
 
     def __init__(
         self,
@@ -130,8 +137,8 @@ class _Versions:
         over: Event,
         choose: Callable[[Located, int], NDArray[np.bool_]] | None = None,
     ) -> None:
-        """Those that are needed at this revision. `choose` gets them with the compacted revision, and may leave some
-        out."""
+        """Collects the key versions that are needed at `revision`. The optional `select` function gets them with the
+        compacted revision and returns a mask of those to keep."""
         self._over = over
         found = frozen.located(revision, self._while_wanted)
         chosen = None if choose is None else choose(found, frozen.compacted)
@@ -174,8 +181,8 @@ def _version_key(main: int, sub: int, *, is_deletion: bool) -> bytes:
 
 
 def _leases(leases: dict[int, Lease]) -> Bucket:
-    """Each with its whole time, as after any start of etcd."""
-    # A negative number is behind the others.
+    """Builds the lease bucket. Each lease has its full TTL, as after any restart of etcd."""
+    # Keys sort as unsigned integers, so negative IDs come last.
     order = np.sort(np.fromiter(leases, np.int64, len(leases)).view(np.uint64)).view(np.int64)
 
     def item(number: int) -> Item:
@@ -198,7 +205,7 @@ def _accounts(accounts: Accounts) -> list[Bucket]:
         options = auth_pb2.UserAddOptions(no_password=not user.secret)
         users[name.encode()] = auth_pb2.User(name=name.encode(), roles=user.roles, options=options).SerializeToString()
     for name, grants in accounts.roles.items():
-        permissions = [auth_pb2.Permission(key=key, range_end=end, permType=kind) for key, end, kind in grants]  # type: ignore[arg-type]  # a number is one
+        permissions = [auth_pb2.Permission(key=key, range_end=end, permType=kind) for key, end, kind in grants]  # type: ignore[arg-type]  # enum as int
         roles[name.encode()] = auth_pb2.Role(name=name.encode(), keyPermission=permissions).SerializeToString()
     if users:
         roles.setdefault(ROOT.encode(), auth_pb2.Role(name=ROOT.encode()).SerializeToString())

@@ -1,13 +1,13 @@
-"""etcdserverpb.Watch: several watches on one stream, each from now on or from a revision of the history.
+"""The etcdserverpb.Watch service. A stream carries several watches, each of which starts at the current revision or at
+one in the history.
 
-One coroutine owns a stream's watches and writes its answers. Another one only reads requests, into a bounded queue. The
-live events of a stream come from one watch of the node. It is opened before the store's revision is read, so history
-and live events overlap, and no event is missed.
+One coroutine owns a stream's watches and writes its responses. A second one only reads requests into a bounded queue. A
+stream's live events come from one node watch, which is opened before the store's revision is read. History and live
+events therefore overlap, and no event is missed.
 
-Backpressure: while a client does not read, nothing more is taken from the node's queue. When that overflows, or the
-leader's snapshot replaces the node's state, the watches of the stream continue from the history, each from its own
-revision. A watch is canceled only if that revision has been compacted.
-"""
+Backpressure: while a client does not read, nothing more is taken from the node's queue. If that queue overflows, or a
+snapshot from the leader replaces the node's state, the stream's watches continue from the history, each from its own
+revision. A watch is canceled only if that revision has been compacted."""
 
 from __future__ import annotations
 
@@ -33,16 +33,17 @@ from rocinante.state.events import AppliedEvents, KvChanges
 
 PATH: Final = "/etcdserverpb.Watch/Watch"
 NO_WATCH = -1
-"""The watch_id of an answer for no watch (clientv3.InvalidWatchID), or for all of them (progress)."""
+"""The `watch_id` of a response that belongs to no watch (clientv3.InvalidWatchID) or, for progress responses, to all of
+them."""
 COMPACTED = "etcdserver: mvcc: required revision has been compacted"
 DUPLICATE_ID = "mvcc: duplicate watch ID provided on the WatchStream"
 EMPTY_RANGE = "mvcc: watcher range is empty"
 _INLINE_BYTES_MAX: Final = 1 * limits.MIB
-"""If live events are larger than this, a worker thread makes the answers, because the loop also carries the peers'
-heartbeats."""
+"""Maximum size of live events whose responses are built on the event loop, which also carries the peers' heartbeats.
+Larger ones go to a worker thread."""
 _PAGE_BYTES_MAX: Final = 8 * limits.MIB
-"""After this much was sent, the history is read again from that revision on, so that a slow client does not keep old
-values in memory."""
+"""After this many bytes were sent, the rest of a history page is discarded and read again later, so that a slow client
+does not keep old values in memory."""
 
 WatchResponse = rpc_pb2.WatchResponse
 
@@ -58,8 +59,8 @@ class WatchService(EtcdService):
         return Parking(self._calls.node)
 
     async def watch(self, call: Call, requests: AsyncIterator[rpc_pb2.WatchRequest]) -> None:
-        """Runs until the client leaves, or a request cannot be read. A client that closes only its own side still gets
-        events, as long as it has a watch."""
+        """Serves a watch stream until the client disconnects or a request cannot be read. A client that half-closes the
+        stream still receives events as long as it has a watch."""
         await self._led(call, lambda: self._serve(call, requests), NO_LEADER)
 
     async def _serve(self, call: Call, requests: AsyncIterator[rpc_pb2.WatchRequest]) -> None:
@@ -70,7 +71,7 @@ class WatchService(EtcdService):
             while await stream.turn():
                 pass
         finally:
-            # The source is closed first, because the wait below may be cancelled once more.
+            # Close the node watch first, because the wait below may be canceled again.
             stream.close()
             self._parking.stream_closed()
             reader.cancel()
@@ -80,8 +81,8 @@ class WatchService(EtcdService):
 async def refuse(
     refusal: RocinanteError, calls: Calls, call: Call, requests: AsyncIterator[rpc_pb2.WatchRequest]
 ) -> None:
-    """Serve a caller who may watch nothing, as etcd does: the stream goes on, and each watch is canceled. The answers
-    have a header, without which Go's client would panic."""
+    """Serves a watch stream for an unauthorized caller as etcd does: the stream stays open, and each new watch is
+    canceled. The responses need a header, or etcd's Go client would panic."""
     async for request in requests:
         if request.HasField("create_request"):
             answer = WatchResponse(watch_id=NO_WATCH, created=True, canceled=True, cancel_reason=as_reason(refusal))
@@ -91,7 +92,7 @@ async def refuse(
 
 
 class _Stream:
-    """The watches of one stream. All but `read` is called by one coroutine."""
+    """One etcd Watch stream and its watches. All methods except `read_requests` are called by a single coroutine."""
 
     def __init__(self, calls: Calls, call: Call, parking: Parking) -> None:
         self._calls = calls
@@ -105,30 +106,32 @@ class _Stream:
         self._wake = Wake()
         self._thread_id = get_ident()
         self._rests = False
-        """Whether the coroutine waits, and has nothing to do but to send live events."""
+        """Whether the coroutine is waiting and only a live event would give it work."""
         self._silent_to = inf
-        """At this revision the stream reports its progress to a client."""
+        """The revision at which the stream must wake up to send a progress notification."""
         self._source: Watch | None = None
         self._taken: AppliedEvents | None = None
-        """Taken from the source, and still to be sent."""
+        """Events that were read from the node watch but not sent yet."""
         self._seen_revision = 0
-        """Everything up to here was taken from the source (or lies before it), and told to all live watches."""
+        """The revision up to which all changes were read from the node watch (or precede it) and sent to all live
+        watches."""
         self._watchers: dict[int, Watcher] = {}
         self._behind: dict[int, Watcher] = {}
-        """Watches that still read the history. The others are live, and found by `_interest`."""
+        """The watches that are still catching up from the history. The others are live and indexed in
+        `_live_watchers`."""
         self._interest = Interest()
         self._notified: dict[int, Watcher] = {}
-        """Watches that asked for progress."""
+        """The watches that requested progress notifications."""
         self._last_start = 0
-        """No watch begins at a later revision."""
+        """An upper bound on the start revisions of the stream's watches."""
         self._next_id = 0
         self._progress_asked = False
         self._requests_over = False
         self._policy = calls.keyring.policy
-        """The policy by which the watches were let in."""
+        """The access policy under which the watches were authorized."""
 
     async def read(self, requests: AsyncIterator[rpc_pb2.WatchRequest]) -> None:
-        """Queue the client's requests; None at their end."""
+        """Queues the client's requests, followed by None at the end of the stream or by the error that ended it."""
         end: RocinanteError | None = None
         try:
             async for request in requests:
@@ -140,8 +143,8 @@ class _Stream:
         self._wake()
 
     async def turn(self) -> bool:
-        """Do the work that there is, or wait for some. Returns False when the client has no watch and can ask for
-        none."""
+        """Runs one iteration of the stream: does the pending work, or waits for some. Returns False once the client has
+        no watches and cannot create any."""
         while not self._requests.empty():
             request = self._requests.get_nowait()
             if isinstance(request, RocinanteError):
@@ -171,7 +174,7 @@ class _Stream:
         return True
 
     def _park(self) -> ParkedStream | None:
-        """Parks the stream if only an event or a request can give it work."""
+        """Parks the stream if only an event or a request can give it work. Returns None if it was not parked."""
         is_idle = self._rests and self._taken is None and not (self._notified or self._wake.is_set)
         if not is_idle or self._source is None or len(self._watchers) > bounds.WATCH_PARKING_WATCHES_MAX:
             return None
@@ -212,17 +215,17 @@ class _Stream:
         elif watcher.id and watcher.id in self._watchers:
             await self._refuse(DUPLICATE_ID)
         elif len(watcher.key) > limits.KEY_BYTES_MAX or len(watcher.range_end) > limits.KEY_BYTES_MAX:
-            await self._refuse(f"key: at most {limits.KEY_BYTES_MAX} bytes")
+            await self._refuse(f"key: must be at most {limits.KEY_BYTES_MAX} bytes long")
         else:
             watcher.id = watcher.id or self._free_id()
             watcher.progress_due_s = self._loop.time() + bounds.WATCH_PROGRESS_INTERVAL_S
-            # Some clients (npm's etcd3) continue after this revision. So it is not the store's, if the watch begins in
-            # the history.
+            # Some clients (etcd3 on npm) resume after this revision, so a watch that starts in the history must not
+            # report the store's current one.
             await self._send(WatchResponse(watch_id=watcher.id, created=True), watcher.known_revision)
             self._add(watcher, is_live=watcher.next_revision > revision)
 
     def _refusal_of(self, watcher: Watcher) -> str:
-        """Why the caller may not watch these keys; "": it may."""
+        """Returns the reason why the caller may not watch these keys, or "" if it is authorized."""
         by = self._call.by_now()
         try:
             by.check_keys(watcher.key, watcher.range_end)
@@ -231,7 +234,8 @@ class _Stream:
         return ""
 
     async def _look_at_rights(self) -> None:
-        """Rights have changed: a watch ends before the first event that its caller may not see."""
+        """Cancels the watches that are no longer authorized after a policy change, before they receive an event that
+        their caller may not see."""
         self._policy = self._calls.keyring.policy
         for watcher in list(self._watchers.values()):
             if refusal := self._refusal_of(watcher):
@@ -263,7 +267,7 @@ class _Stream:
             self._interest.remove(watcher)
 
     def _fall_behind(self) -> None:
-        """Let all watches continue from the history, each from its own revision."""
+        """Switches all live watches to catching up from the history, each from its own revision."""
         for identifier, watcher in self._watchers.items():
             if identifier not in self._behind:
                 watcher.passed(self._seen_revision)
@@ -286,15 +290,17 @@ class _Stream:
             self._seen_revision = self._state.revision
 
     def _on_events(self) -> None:
-        """Wakes the stream. Any thread may call this. Small entries are applied on the loop's own thread: then changes
-        that no watch of this stream wants are passed over here. An API server of Kubernetes has a stream for each kind
-        of object, and a change concerns one or two of them."""
+        """Wakes the stream when the node watch has events. Safe to call from any thread.
+
+        Small entries are applied on the event loop's thread. In that case, changes that match no watch of this stream
+        are skipped here without a wakeup. This matters for a Kubernetes API server, which has one stream per kind of
+        object, of which a change affects only one or two."""
         if self._rests and not self._wake.is_set and get_ident() == self._thread_id and self._passes_over():
             return
         self._wake()
 
     def _passes_over(self) -> bool:
-        """Takes the changes up to the first one that a watch wants. Returns False if the stream has something to do."""
+        """Skips changes up to the first one that matches a watch. Returns False if the stream has work to do."""
         source, has_passed = self._source, False
         assert source is not None
         if self._state.keys_may_wait():
@@ -307,13 +313,13 @@ class _Stream:
                 self._taken, has_passed = None, True
                 if changes:
                     self._seen_revision = max(self._seen_revision, changes[-1].revision)
-        except (RocinanteError, StorageError):  # the stream gets it again, and only that call ends
+        except (RocinanteError, StorageError):  # the stream gets the error again, so only its call fails
             return False
         return has_passed and self._seen_revision < self._silent_to
 
     async def _catch_up(self, watcher: Watcher) -> None:
-        """Send one page of the history. After the last page the watcher gets live events, if these were collected since
-        before that page was read."""
+        """Sends one page of the history to a watch. After the last page the watch becomes live, provided that the node
+        watch was open before that page was read."""
         gathered = self._source is not None
         try:
             place = watcher.next_revision, watcher.key, watcher.range_end, bounds.WATCH_PAGE_EVENTS_MAX
@@ -332,19 +338,19 @@ class _Stream:
             try:
                 self._open_source()
             except ResourceExhausted as error:
-                # This is not the client's fault: with this status it continues at another node.
+                # The client is not at fault. This status makes it resume on another node.
                 raise Unavailable(error.message) from None
 
     async def _take_live(self) -> bool:
-        """Send the events that the node's watch has. Returns whether there may be more."""
+        """Sends the pending events of the node watch. Returns whether more may be pending."""
         source = self._source
         if source is None:
             return False
         changes: list[KvChanges] = []
         taken = size = 0
         try:
-            # Take no more than is sent at once: events that wait here do not count towards the limit of the node's
-            # queue.
+            # Read no more than can be sent at once, because events buffered here do not count toward the limit of the
+            # node's queue.
             while taken < bounds.WATCH_DRAIN_ENTRIES_MAX and size < bounds.WATCH_RESPONSE_BYTES_MAX:
                 events, self._taken = self._taken or source.get(0.0), None
                 if events is None:
@@ -353,7 +359,7 @@ class _Stream:
                 taken += 1
                 size += events.size_bytes
         except OutOfRange:
-            # The history has the events that were taken, too.
+            # The events that were already read are in the history too.
             self.close()
             self._fall_behind()
             return True
@@ -363,7 +369,7 @@ class _Stream:
 
     async def _tell_live(self, changes: list[KvChanges], *, large: bool) -> None:
         told = max(self._seen_revision, changes[-1].revision)
-        sort = self._interest.sort  # makes the events, whose previous values may be on the disk
+        sort = self._interest.sort  # builds the events, which may read previous values from disk
         wanted = await self._calls.read_keys(partial(sort, changes), is_short=not large)
         changes.clear()
         for identifier in list(wanted):
@@ -376,8 +382,9 @@ class _Stream:
     async def _send_events(
         self, watcher: Watcher, changes: list[KvChanges], told: int, *, large: bool, bytes_max: int | None = None
     ) -> bool:
-        """Send the changes that the watcher wants. `changes` has all of them up to the revision `told`. Returns False
-        when the watcher has ended, or was sent `bytes_max` and there may be more."""
+        """Sends the changes that match a watch. `changes` must be complete up to `up_to_revision`.
+
+        Returns False if the watch was canceled, or if `bytes_max` was exceeded and more changes may remain."""
         if self._calls.keyring.policy is not self._policy:
             await self._look_at_rights()
             if self._watchers.get(watcher.id) is not watcher:
@@ -399,7 +406,7 @@ class _Stream:
             sent += len(body)
             if bytes_max is not None and sent > bytes_max and not answer.fragment:
                 return answer.revision == told
-            del made, answer, body  # not held while the next one is made
+            del made, answer, body  # free them before building the next response
 
     async def _end(self, watcher: Watcher, reason: str, compacted: int = 0) -> None:
         self._remove(watcher)
@@ -423,9 +430,10 @@ class _Stream:
                     await self._send(WatchResponse(watch_id=watcher.id), watcher.known_revision)
 
     async def _answer_progress(self) -> None:
-        """Send one progress answer for all watches of the stream. It waits until the watch with the latest start has
-        begun, because the client takes the answer to be about that one, too. Without any watch there is no answer, as
-        in etcd."""
+        """Responds to a progress request with one response for all watches of the stream.
+
+        The response is deferred until the watch with the latest start revision has started, because the client applies
+        it to that watch too. As in etcd, a stream without watches gets no response."""
         if self._seen_revision < self._last_start:
             self._last_start = max((watcher.start_revision for watcher in self._watchers.values()), default=0)
             if self._seen_revision < self._last_start:
@@ -439,7 +447,8 @@ class _Stream:
         return max(0.0, min(due_s) - self._loop.time()) if due_s else None
 
     async def _send(self, response: WatchResponse, revision: int, body: bytes = b"") -> None:
-        """`body`: the rest of the message, encoded already."""
+        """Fills in the header of a response and sends it. `body` holds further fields of the message that are already
+        encoded."""
         response.header.revision = revision
         fill_header(response.header, self._calls.leader)
         await self._call.write_bytes(response.SerializeToString() + body)
@@ -454,8 +463,8 @@ def _next(identifier: int, answers: Iterator[Answer]) -> tuple[Answer, bytes] | 
 
 
 def _taken_out(changes: list[KvChanges]) -> Iterator[KvChanges]:
-    """Yields the changes in turn, and removes each from the list: a page of large values is not kept while the client
-    reads."""
+    """Yields the changes in order and removes each from the list, so that a page of large values is not retained while
+    the client reads."""
     changes.reverse()
     while changes:
         yield changes.pop()

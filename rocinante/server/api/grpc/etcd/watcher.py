@@ -1,17 +1,16 @@
-"""One watch of a stream: its request, its position and its answers; and the watches of a stream that want an event. No
+"""The state of a single etcd watch, and the index that finds the watches of a stream that match an event. Performs no
 I/O.
 
-`next_revision` is the first revision whose events the client has not got. Earlier events are skipped, whether they come
-from the history or live. So the two may overlap, and every event is sent once.
+`next_revision` is the first revision whose events the client has not received. Earlier events are skipped, whether they
+come from the history or are live. The two sources may therefore overlap, and each event is still sent exactly once.
 
-Clients continue after a whole revision: after that of the last event, or after the one in an answer's header. So the
-events of a revision come in one answer, however many they are, unless the client asked for `fragment`. And the header
-has the revision up to which the client has everything, never a later one.
+Clients resume after a complete revision: that of the last event, or the one in a response header. All events of a
+revision are therefore sent in one response, however many there are, unless the client requested `fragment`. The header
+carries the revision up to which the client is up to date, never a later one.
 
-Go's client puts all of its watches on one stream, so there may be tens of thousands (`Interest`). A watch of one key is
-found by that key. A watch of a prefix is found by the beginnings of the event's key, cut to the lengths of the watched
-prefixes. Watches of other ranges are compared one by one; a stream usually has few.
-"""
+etcd's Go client puts all of its watches on one stream, so there may be tens of thousands (`WatcherIndex`). A single-key
+watch is looked up by its key. A prefix watch is looked up by truncating the event's key to each watched prefix length.
+Watches of other ranges are checked one by one, since a stream usually has few."""
 
 from __future__ import annotations
 
@@ -28,15 +27,15 @@ from rocinante.server.auth.principal import with_prefix
 from rocinante.state.events import KvChanges
 
 _ANSWER_BYTES_MAX: Final = 1024 * limits.MIB
-"""Bytes of events of one revision in one answer. A message can have 2 GiB at most, and gRPC holds it three times
-over."""
+"""Maximum size of the events of one revision in a single response. A message is limited to 2 GiB, and gRPC holds three
+copies of it."""
 FROM_KEY = b"\0"
-"""A `range_end` for every key from `key` on; a `key` for the smallest one."""
+"""The special value that means "all keys from `key` on" as a `range_end`, and the smallest key as a `key`."""
 
 
 class Answer(NamedTuple):
-    """Events for the client. `revision`: after this answer the client has everything up to it, or with `fragment`, once
-    the rest has come."""
+    """The events for one watch response. After receiving them, the client is up to date through `revision`. If
+    `fragment` is set, this holds only once the remaining fragments have arrived."""
 
     events: list[kv_pb2.Event]
     revision: int
@@ -44,15 +43,17 @@ class Answer(NamedTuple):
 
 
 class Watcher:
+    """One etcd watch: its key range, its options and the revision that it has reached."""
     def __init__(self, request: rpc_pb2.WatchCreateRequest, revision: int) -> None:
-        """`revision` is the store's present one: later events come live, earlier ones from the history."""
+        """Creates a watch from a request. `revision` is the store's current revision: later events are delivered live,
+        earlier ones from the history."""
         self.id = request.watch_id
         self.key, self.range_end = request.key or FROM_KEY, request.range_end
         self.start_revision = request.start_revision
-        """The revision from which on the client wants events; 0: from the creation of the watch on."""
+        """The first revision for which the client wants events, or 0 to start when the watch is created."""
         self.next_revision = request.start_revision or revision + 1
         self.known_revision = min(self.next_revision - 1, revision)
-        """The client knows that it has everything up to this revision."""
+        """The revision up to which the client knows that it is up to date."""
         self.prev_kv, self.progress_notify, self.fragment = request.prev_kv, request.progress_notify, request.fragment
         self.skip_puts = request.NOPUT in request.filters
         self.skip_deletes = request.NODELETE in request.filters
@@ -60,7 +61,7 @@ class Watcher:
 
     @property
     def is_empty_range(self) -> bool:
-        """Whether the range can have no key."""
+        """Whether the watched range cannot contain any key."""
         return self.range_end not in (b"", FROM_KEY) and self.range_end <= self.key
 
     def wants(self, event: kv_pb2.Event) -> bool:
@@ -73,11 +74,11 @@ class Watcher:
         return not (self.skip_deletes if event.type == kv_pb2.Event.DELETE else self.skip_puts)
 
     def answers(self, changes: Iterable[KvChanges], told: int) -> Iterator[Answer]:
-        """Yields the answers for `changes`, which are all changes from `next_revision` up to the revision `told`.
+        """Yields the updates for `changes`, which must be all changes from `next_revision` through `up_to_revision`.
 
-        Only `sent` moves `next_revision`. Changes are looked at one revision at a time, so that nothing is copied for a
-        client that does not read it. Raises ResourceExhausted for a revision that no message can hold.
-        """
+        This does not advance `next_revision`; `mark_sent` does. Changes are processed one revision at a time, so that
+        nothing is copied for a client that does not read. Raises ResourceExhausted for a revision that does not fit
+        into a message."""
         gathered: list[kv_pb2.Event] = []
         size = 0
         for change in changes:
@@ -86,15 +87,14 @@ class Watcher:
                 continue
             added = sum(event.ByteSize() for event in events)
             if gathered and size + added > bounds.WATCH_RESPONSE_BYTES_MAX:
-                # The events are not kept here while the client reads.
+                # Do not keep a reference to the events while the client reads.
                 answer, gathered, size = Answer(gathered, gathered[-1].kv.mod_revision), [], 0
                 yield answer
             if self.fragment and added > bounds.WATCH_RESPONSE_BYTES_MAX:
                 yield from _fragments(events)
             elif added > _ANSWER_BYTES_MAX:
                 raise ResourceExhausted(
-                    f"revision {change.revision} has {added} bytes of events, a message at most {_ANSWER_BYTES_MAX}; "
-                    "watch with `fragment`"
+                    f"revision {change.revision} has {added} bytes of events, but a message is limited to {_ANSWER_BYTES_MAX}; create the watch with `fragment`"
                 )
             else:
                 gathered.extend(events)
@@ -113,24 +113,24 @@ class Watcher:
         return kv_pb2.Event(type=event.type, kv=event.kv)
 
     def sent(self, answer: Answer) -> None:
-        """Note that the client was given an answer."""
+        """Records that an update was sent to the client, and advances the watch."""
         self.known_revision = answer.events[-1].kv.mod_revision - answer.fragment
         self.passed(answer.revision - answer.fragment)
 
     def passed(self, revision: int) -> None:
-        """Note that there is nothing more for the client up to this revision."""
+        """Records that the client needs no more events up to and including `revision`."""
         self.next_revision = max(self.next_revision, revision + 1)
 
     def needs_progress(self, compacted: int) -> bool:
-        """Whether the client has to be told how far it is. A client that got no event for long would otherwise continue
-        from a revision whose history is compacted, or soon will be."""
+        """Returns whether the client needs a progress notification. Without one, a client that has had no event for a
+        long time would resume from a revision that is compacted, or soon will be."""
         told = self.next_revision - 1
         behind = told - self.known_revision
         return behind > 0 and (behind >= bounds.WATCH_SILENT_REVISIONS_MAX or self.known_revision + 1 < compacted)
 
 
 def _fragments(events: list[kv_pb2.Event]) -> Iterator[Answer]:
-    """The events of one revision in parts."""
+    """Splits the events of one revision into fragments of bounded size."""
     revision = events[-1].kv.mod_revision
     part: list[kv_pb2.Event] = []
     size = 0
@@ -148,13 +148,13 @@ T = TypeVar("T")
 
 
 class Places(Generic[T]):
-    """Watches and locks, by the key or prefix for which they wait."""
+    """An index of waiters, such as watches and locks, by the key or prefix that they wait on."""
 
     def __init__(self) -> None:
         self._found: defaultdict[tuple[bytes, bool], dict[T, None]] = defaultdict(dict)
-        """By the key or prefix, and whether it is a prefix."""
+        """The waiters, keyed by their key or prefix and by whether it is a prefix."""
         self._lengths: Counter[int] = Counter()
-        """Lengths of the prefixes, each counted once for each that waits."""
+        """The number of waiters for each prefix length."""
 
     def __iter__(self) -> Iterator[T]:
         return chain.from_iterable(self._found.values())
@@ -165,7 +165,7 @@ class Places(Generic[T]):
             self._lengths[len(key)] += 1
 
     def remove(self, one: T, key: bytes, *, is_prefix: bool) -> None:
-        """`one` must have been added there."""
+        """Removes a waiter, which must have been added with the same `key` and `is_prefix`."""
         del self._found[key, is_prefix][one]
         if not self._found[key, is_prefix]:
             del self._found[key, is_prefix]
@@ -173,7 +173,7 @@ class Places(Generic[T]):
             self._lengths -= Counter([len(key)])
 
     def around(self, key: bytes) -> Iterator[T]:
-        """Everything that waits for this key."""
+        """Yields all waiters whose key or prefix matches `key`."""
         yield from self._found.get((key, False), ())
         for length in self._lengths:
             if length <= len(key):
@@ -181,15 +181,16 @@ class Places(Generic[T]):
 
 
 def is_other_range(watcher: Watcher) -> bool:
-    """Whether a watch is for neither a single key nor a prefix."""
+    """Returns whether a watch covers a range that is neither a single key nor a prefix."""
     return bool(watcher.range_end) and with_prefix(watcher.key)[1] != watcher.range_end
 
 
 class Interest:
+    """An index of the live watches of a stream, which finds those that match an event."""
     def __init__(self) -> None:
         self._places = Places[Watcher]()
         self._others: dict[Watcher, None] = {}
-        """Watches of ranges that are no prefix."""
+        """The watches whose range is neither a single key nor a prefix."""
 
     def add(self, watcher: Watcher) -> None:
         if is_other_range(watcher):
@@ -198,14 +199,14 @@ class Interest:
             self._places.add(watcher, watcher.key, is_prefix=bool(watcher.range_end))
 
     def remove(self, watcher: Watcher) -> None:
-        """Remove a watch, which must have been added."""
+        """Removes a watch, which must have been added before."""
         if is_other_range(watcher):
             del self._others[watcher]
         else:
             self._places.remove(watcher, watcher.key, is_prefix=bool(watcher.range_end))
 
     def wants_any(self, changes: Iterable[KvChanges]) -> bool:
-        """Whether a watch wants any of these changes."""
+        """Returns whether any watch matches any of these changes."""
         events = (event for change in changes for event in change.events)
         return any(watcher.wants(event) for event in events for watcher in self._around(event))
 
@@ -213,7 +214,7 @@ class Interest:
         return chain(self._places.around(event.kv.key), self._others)
 
     def sort(self, changes: Iterable[KvChanges]) -> dict[int, list[KvChanges]]:
-        """The changes that each watch wants, by the watch's id. Watches that want none are left out."""
+        """Returns the matching changes for each watch, keyed by watch ID. Watches without a match are omitted."""
         found: defaultdict[int, list[KvChanges]] = defaultdict(list)
         for change in changes:
             wanted: defaultdict[int, list[kv_pb2.Event]] = defaultdict(list)
