@@ -1,3 +1,3 @@
-"""The client API: `grpc` and `rest` translate requests into calls of the shared `handlers`."""
+"""The client API. The `grpc` and `rest` packages translate requests into calls to the shared `handlers` package."""
 
 __all__: list[str] = []

@@ -1,8 +1,12 @@
-"""Access control: this package alone decides what a caller may do.
+"""Access control. All decisions about what a caller may do are made in this package.
 
-`need` has the rights of callers and the right that a method asks for, `holder` a caller with its rights,
-`policy` finds the caller of a request, `keyring` has the policy that holds now. `file` reads the access file, `audit`
-writes the audit log, `sessions` keeps browsers logged in.
+- `permissions`: the permissions that callers hold and that methods require.
+- `principal`: an authenticated caller with its permissions.
+- `policy`: maps a request's credentials to a principal.
+- `policy_store`: holds the current policy.
+- `access_file`: reads the access file.
+- `audit`: writes the audit log.
+- `browser_sessions`: keeps browsers logged in.
 """
 
 __all__: list[str] = []

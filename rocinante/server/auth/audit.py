@@ -1,11 +1,11 @@
-"""The audit log: a line of JSON for each change, with its caller and the right. It goes to the node's log or a file.
+"""The audit log: one JSON line per change, with the caller and the permission used. It is written to the node's log or
+to a file.
 
     {"time": "2027-01-31T12:00:00.123Z", "by": "balancer", "shown_by": "token", "from": "10.1.0.7",
      "right": "keys: write /lb/", "did": "etcdserverpb.KV/Put", "what": "/lb/a", "count": 1, "outcome": "OK"}
 
-Refused requests are not in it, nor are values, batches and tokens; a batch is one line with a count. A thread writes
-the lines, so that no request waits for the disk.
-"""
+It omits rejected requests, values, batch contents and tokens; a batch is one line with a count. A background thread
+writes the lines, so requests never wait for the disk."""
 
 from __future__ import annotations
 
@@ -31,21 +31,22 @@ _NO_FILE: Final = Path()
 
 
 class Change(NamedTuple):
+    """One change to record in the audit log."""
     by: Holder
     address: str
-    """The address of the caller."""
+    """The caller's network address."""
     right: str
     did: str
-    """The method or route."""
+    """The gRPC method or REST route that was called."""
     what: str = ""
-    """The key or member that was changed, and the like."""
+    """The object that was changed, such as a key or a member."""
     number: int = 1
     outcome: str = "OK"
-    """OK, or an error after which the change may have been made all the same, such as DEADLINE_EXCEEDED."""
+    """"OK", or an error code after which the change may still have taken effect, such as DEADLINE_EXCEEDED."""
 
 
 class Audit:
-    """Writes the audit log. It is off until `adopt` turns it on. Any thread may use it."""
+    """Writes the audit log. It is disabled until `configure` enables it. Thread-safe."""
 
     def __init__(self) -> None:
         self.is_on = False
@@ -56,8 +57,8 @@ class Audit:
         self._to_log = False
 
     def adopt(self, *, to_log: bool, file: Path) -> None:
-        """Writes to the node's log, to `file`, or to both from now on. Raises ConfigError, and changes nothing, if the
-        file cannot be written."""
+        """Directs the audit log to the node's log, to `file`, or to both. If the file is not writable, raises
+        ConfigError and leaves the configuration unchanged."""
         if file != self._file:
             handler = logging.Handler() if file == _NO_FILE else _opened(file)
             old, self._handler, self._file = self._handler, handler, file
@@ -70,8 +71,9 @@ class Audit:
 
     @contextmanager
     def noting(self, change: Callable[[], Change | None]) -> Iterator[None]:
-        """Notes the change that is made within the `with` block, also if its outcome is unknown: it may go on after its
-        client has hung up, or its time was over. `change` describes it at the end; None: nothing was changed."""
+        """Records the change made in the `with` block, even if its outcome is unknown: a change can still take effect
+        after the client disconnects or times out. `build_record` is called at the end of the block, and returns None if
+        nothing was changed."""
 
         def note(outcome: str) -> None:
             if (made := change()) is not None:
@@ -86,14 +88,14 @@ class Audit:
         note("OK")
 
     def note(self, change: Change) -> None:
-        """Queues a change for the thread that writes. Drops and counts it if too many are waiting."""
+        """Queues a record for the writer thread. If the queue is full, drops the record and counts it."""
         if self._queue.qsize() < bounds.AUDIT_LINES_MAX:
             self._queue.put((datetime.now(UTC), change))
         else:
             self._lost += 1
 
     def close(self) -> None:
-        """Writes the queued changes and ends the thread."""
+        """Flushes the queued records and stops the writer thread."""
         self.is_on = False
         if self._thread is not None:
             self._queue.put(None)
@@ -105,7 +107,7 @@ class Audit:
         while (noted := self._queue.get()) is not None:
             if self._lost:
                 lost, self._lost = self._lost, 0
-                logger.warning("%d changes are missing in the audit log: it is written too slowly", lost)
+                logger.warning("dropped %d audit records because the audit log could not be written fast enough", lost)
             self._write(_line(*noted))
 
     def _write(self, line: str) -> None:
@@ -117,8 +119,8 @@ class Audit:
 
 
 class _File(WatchedFileHandler):
-    """A log file that is opened again after logrotate has moved it. A failing disk is reported once in the node's
-    log."""
+    """A log handler for the audit file that reopens it after logrotate has moved it. A write failure is reported once
+    in the node's log."""
 
     _is_broken = False
 
@@ -131,17 +133,17 @@ class _File(WatchedFileHandler):
             self._is_broken = False
         except OSError as error:
             if not self._is_broken:
-                logger.error("the audit log cannot be written: %s", error)  # noqa: TRY400  (it says it all)
+                logger.error("cannot write the audit log: %s", error)  # noqa: TRY400  # no traceback needed
             self._is_broken = True
 
 
 def _opened(file: Path) -> logging.Handler:
-    """Opens the audit log. Raises ConfigError."""
+    """Opens the audit log file and returns its log handler. Raises ConfigError."""
     try:
         os.close(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o640))
         return _File(file, encoding="utf-8")
     except OSError as error:
-        raise ConfigError([f"{file}: the audit log cannot be written: {error.strerror}"]) from None
+        raise ConfigError([f"{file}: cannot write the audit log: {error.strerror}"]) from None
 
 
 def _line(at: datetime, change: Change) -> str:

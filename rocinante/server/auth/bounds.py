@@ -1,4 +1,5 @@
-"""How large an access file may be, how long browsers stay logged in, and how much the audit log may hold back."""
+"""Limits of access control: the size of the access file, the lifetime of browser sessions, and the audit log's
+queue."""
 
 from __future__ import annotations
 
@@ -7,16 +8,16 @@ from typing import Final
 CALLERS_MAX: Final = 1_000
 RIGHTS_PER_CALLER_MAX: Final = 100
 TOKENS_PER_CALLER_MAX: Final = 8
-"""A caller has one token, two while it is being changed, and room for some more."""
+"""Maximum number of tokens per caller. A caller normally has one, or two during a rotation."""
 SHOWN_CHARACTERS_MAX: Final = 100
-"""Characters of a key or of a datacenter's name that an error message shows."""
+"""Maximum number of characters of a key or datacenter name that an error message quotes."""
 SESSION_S: Final = 3_600.0
-"""A browser that sends no request for this long is logged out."""
+"""Idle timeout of a browser session."""
 SESSION_RENEWED_AFTER_S: Final = 300.0
 SESSIONS_ENDED_MAX: Final = 100_000
-"""Sessions that were logged out. Each is remembered until its cookie has expired."""
+"""Maximum number of logged-out browser sessions that are remembered. Each is kept until its cookie expires."""
 AUDIT_LINES_MAX: Final = 100_000
-"""Lines that wait for the disk. More are dropped, and counted."""
+"""Maximum number of audit records waiting to be written. Further records are dropped and counted."""
 AUDIT_CHARACTERS_MAX: Final = 1_000
-"""Characters of the key or member that a line of the audit log shows."""
+"""Maximum number of characters of the changed key or member in an audit record."""
 AUDIT_CLOSE_S: Final = 5.0

@@ -1,10 +1,9 @@
-"""Keeps browsers logged in, by a cookie in place of the token.
+"""Browser sessions, which replace the access token with a signed cookie.
 
-The cookie has the hash of the token and the time of the login, and a signature over both. A browser has the rights of
-the token, and loses them with it. The nodes sign by their own tokens, which they share, so a cookie holds at each of
-them, behind a load balancer and after a restart. People may choose these tokens, and a stolen cookie would allow to
-guess them by its signature: so scrypt makes the key of a token, once.
-"""
+The cookie contains the token's hash, the login time and a signature over both. The browser has the token's permissions
+and loses them when the token does. Nodes sign with keys derived from their own tokens, which they share, so a cookie is
+valid on every node, behind a load balancer and after a restart. Operators may choose those tokens themselves, and the
+signature of a stolen cookie would allow guessing them, so each key is derived with scrypt, once per token."""
 
 from __future__ import annotations
 
@@ -29,30 +28,30 @@ _SIGNATURE_BYTES: Final = 32
 class Session(NamedTuple):
     holder: Holder
     is_aging: bool
-    """The browser should get a new cookie."""
+    """Whether the browser should be sent a new cookie."""
 
 
 class Sessions:
-    """The browser sessions of one node. For any thread."""
+    """Issues and verifies the browser session cookies of one node. Thread-safe."""
 
     def __init__(self) -> None:
         self._own_key = secrets.token_bytes(_SIGNATURE_BYTES)
-        """The key that signs the cookies if the nodes have no tokens."""
+        """The random signing key that is used if the nodes have no tokens."""
         self._keys: dict[str, bytes] = {}
         self._ended: dict[bytes, float] = {}
-        """Sessions that were logged out, by name, and when their cookies would have expired."""
+        """Maps the IDs of logged-out sessions to the time when their cookies expire."""
 
     def begin(self, policy: Policy, token_hash: str) -> str:
-        """The cookie for a browser that has presented this token."""
+        """Starts a session for the token with the given hash and returns its cookie."""
         return self._signed(policy, secrets.token_bytes(8), bytes.fromhex(token_hash))
 
     def renewed(self, policy: Policy, cookie: str) -> str:
-        """Another cookie for a session that `find` has found."""
+        """Returns a fresh cookie for a session that `find_session` has validated."""
         _, name, token_hash = _PAYLOAD.unpack_from(_decoded(cookie))
         return self._signed(policy, name, token_hash)
 
     def find(self, policy: Policy, cookie: str) -> Session | None:
-        """The session of a cookie; None: the cookie is invalid, expired or logged out."""
+        """Returns the session of a cookie, or None if the cookie is invalid, expired or logged out."""
         raw = _decoded(cookie)
         if len(raw) != _PAYLOAD.size + _SIGNATURE_BYTES:
             return None
@@ -67,7 +66,7 @@ class Sessions:
         return None if holder is None else Session(holder, age_s > bounds.SESSION_RENEWED_AFTER_S)
 
     def end(self, policy: Policy, cookie: str) -> None:
-        """End a session at this node. Copies of its cookie end, too."""
+        """Revokes a session on this node, which also invalidates any copies of its cookie."""
         if self.find(policy, cookie) is None:
             return
         now_s = time.time()
@@ -80,7 +79,7 @@ class Sessions:
         return base64.urlsafe_b64encode(payload + _sign(self._keys_of(policy)[0], payload)).decode().rstrip("=")
 
     def _keys_of(self, policy: Policy) -> list[bytes]:
-        """The keys for signatures. All are accepted, and the first one signs."""
+        """Returns the keys for cookie signatures. The first one signs, and all are accepted for verification."""
         tokens = policy.tokens.accepted
         if not tokens:
             return [self._own_key]
@@ -95,7 +94,7 @@ def _sign(key: bytes, payload: bytes) -> bytes:
 
 
 def _decoded(cookie: str) -> bytes:
-    """Decodes a cookie; empty if it is not base64."""
+    """Decodes a cookie from base64. Returns empty bytes if it is not valid base64."""
     try:
         return base64.b64decode(cookie + "=" * (-len(cookie) % 4), altchars=b"-_", validate=True)
     except (binascii.Error, ValueError):

@@ -1,19 +1,20 @@
-"""The rights of callers, and the need of a method of gRPC or a route of REST: the right that it asks of its caller.
-Each states one need beside its own definition; one that states none is not served.
+"""The permissions that callers hold (`GrantedPermission`) and that gRPC methods and REST routes require
+(`RequiredPermission`). Every method and route declares one requirement at its definition; one that declares none is not
+served.
 
-A need with `part` lets in a caller that has the right for some keys, one zone of flows or one datacenter. The handler
-then checks the keys, the zone or the datacenter of the request (`Holder.check_keys` and the like) before it does
-anything.
+A requirement with `allows_scoped` also admits a caller whose permission covers only some keys, one flow zone or one
+datacenter. The handler must then check the request's keys, zone or datacenter (`Principal.check_keys` and similar
+methods) before it does anything else.
 
-A right is one thing that a caller may do. It has the same form in the access file, in messages and in the audit log:
+A permission has the same syntax in the access file, in messages and in the audit log:
 
-admin                    everything, the rights of nodes and links too
-peer                     be a node of this cluster
-link: DATACENTER         be that datacenter, and take what this one gives it
-flows: read              or `flows: write`, which reads too; `flows: write zone 7` of one zone alone
-keys: read /config/      or `keys: write …`, which reads too; without a prefix all keys
-sticks: read             or `sticks: write`, which reads too
-metrics                  /metrics
+    admin                    everything, including the permissions of nodes and links
+    peer                     act as a node of this cluster
+    link: DATACENTER         act as that datacenter, and receive what this one replicates to it
+    flows: read              or `flows: write`, which includes read; `flows: write zone 7` covers one zone
+    keys: read /config/      or `keys: write …`, which includes read; without a prefix, all keys
+    sticks: read             or `sticks: write`, which includes read
+    metrics                  read /metrics
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class Kind(StrEnum):
 
 
 OF_DATA: Final = frozenset({Kind.FLOWS, Kind.KEYS, Kind.STICKS})
-"""Kinds with a right to read and a right to write."""
+"""The permission kinds that distinguish read and write access."""
 _EXPECTED: Final = (
     "expected admin, peer, link: DATACENTER, flows: read, flows: write, keys: read PREFIX, keys: write PREFIX, "
     "sticks: read, sticks: write or metrics"
@@ -48,17 +49,18 @@ _ZONE_MAX: Final = 0xFFFF
 
 
 class Right(NamedTuple):
+    """One permission that a caller holds, optionally limited to a key prefix, a flow zone or a datacenter."""
     kind: Kind
     write: bool = False
-    """For flows, keys and sticks. The right to write includes the right to read."""
+    """Whether a flows, keys or sticks permission allows writing. Write access includes read access."""
     part: str = ""
-    """The datacenter, or the prefix of the keys; "": all."""
+    """The datacenter or key prefix that the permission is limited to, or "" for all."""
     zone: int | None = None
-    """The zone of flows; None: all zones."""
+    """The flow zone that the permission is limited to, or None for all zones."""
 
     @property
     def is_whole(self) -> bool:
-        """Whether the right covers everything of its kind."""
+        """Whether the permission covers all resources of its kind."""
         return not self.part and self.zone is None
 
     def covers(self, other: Right) -> bool:
@@ -80,8 +82,8 @@ class Right(NamedTuple):
 
 
 def parse_right(text: str) -> Right:
-    """Reads a right. Raises ValueError with a text that says what was expected. `orders/*` means the same as `orders/`,
-    and the colon may be left out."""
+    """Parses a permission in access file syntax. Raises ValueError with a message that states what was expected.
+    `orders/*` is equivalent to `orders/`, and the colon is optional."""
     text = text.strip()
     rest = text.lstrip(ascii_letters)
     word, rest = text[: len(text) - len(rest)].lower(), rest.lstrip().removeprefix(":").lstrip()
@@ -90,11 +92,11 @@ def parse_right(text: str) -> Right:
     kind = Kind(word)
     if kind is Kind.LINK:
         if not is_name(rest):
-            raise ValueError("expected link: and the name of a datacenter")
+            raise ValueError("expected link: followed by a datacenter name")
         return Right(kind, part=rest)
     if kind not in OF_DATA:
         if rest:
-            raise ValueError(f"expected {kind} alone")
+            raise ValueError(f"expected {kind} without arguments")
         return Right(kind)
     mode, _, part = rest.partition(" ")
     mode = mode.lower()
@@ -107,19 +109,20 @@ def parse_right(text: str) -> Right:
         return Right(kind, write)
     zone = _ZONE.fullmatch(part) if kind is Kind.FLOWS else None
     if zone is None or int(zone[1]) > _ZONE_MAX:
-        more = f", perhaps with `zone` and a number up to {_ZONE_MAX}" if kind is Kind.FLOWS else ""
+        more = f", optionally followed by `zone` and a number up to {_ZONE_MAX}" if kind is Kind.FLOWS else ""
         raise ValueError(f"expected {kind}: {mode}{more}")
     return Right(kind, write, zone=int(zone[1]))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Need:
+    """The permission that a gRPC method or REST route requires of its caller."""
     text: str
-    """The right that a caller lacks, for people."""
+    """The required permission as it appears in error messages."""
     right: Right | None = None
     part: bool = False
     changes: bool = False
-    """The method changes something: its calls are in the audit log."""
+    """Whether the method changes state, in which case its calls are recorded in the audit log."""
 
     def is_met_by(self, rights: tuple[Right, ...]) -> bool:
         if self is EVERYBODY:
@@ -140,13 +143,13 @@ def _need(right: Right, *, part: bool = False, changes: bool = False) -> Need:
 
 
 EVERYBODY: Final = Need("")
-"""For health and the login page: callers without any right are served, too."""
+"""The requirement for health checks and the login page, which also serve callers without any permission."""
 KNOWN: Final = Need("any")
-"""For callers with any right: the state of the cluster, and the addresses of its nodes."""
+"""The requirement that any permission satisfies. It guards the cluster status and the node addresses."""
 WRITER: Final = Need("flows: write, keys: write or sticks: write")
 ADMIN: Final = _need(Right(Kind.ADMIN), changes=True)
 INSPECT: Final = _need(Right(Kind.ADMIN))
-"""For methods that only administrators may call, and that change nothing."""
+"""The requirement for read-only methods that only administrators may call."""
 PEER: Final = _need(Right(Kind.PEER))
 LINK: Final = Need("link: DATACENTER", Right(Kind.LINK), part=True)
 METRICS: Final = _need(Right(Kind.METRICS))
@@ -155,7 +158,7 @@ WRITE_FLOWS: Final = _need(Right(Kind.FLOWS, write=True), part=True, changes=Tru
 READ_KEYS: Final = _need(Right(Kind.KEYS), part=True)
 WRITE_KEYS: Final = _need(Right(Kind.KEYS, write=True), part=True, changes=True)
 TRANSACT: Final = _need(Right(Kind.KEYS), part=True, changes=True)
-"""The handler finds out which keys a transaction reads and writes."""
+"""The requirement for transactions. The handler determines which keys a transaction reads and writes."""
 READ_ALL_KEYS: Final = _need(Right(Kind.KEYS))
 WRITE_ALL_KEYS: Final = _need(Right(Kind.KEYS, write=True), changes=True)
 READ_STICKS: Final = _need(Right(Kind.STICKS))

@@ -1,13 +1,12 @@
-"""Finds the caller of a request by its token, or by the names in its certificate.
+"""The access policy, which maps a request's token or certificate names to a principal.
 
-The access file has hashes of tokens. The machine makes these tokens of 256 random bits, so nobody can guess one. A slow
-hash with a salt (scrypt) protects passwords that people choose; here it would only cost tens of milliseconds. A fast
-hash is as safe, and a key of our own makes it differ from the hashes of other programs.
+The access file stores token hashes. Tokens are generated from 256 random bits and cannot be guessed. A slow, salted
+hash such as scrypt protects passwords that people choose; here it would only add tens of milliseconds. A fast hash is
+equally safe, and a project-specific key makes it differ from the hashes of other applications.
 
-A decision costs a look-up in a dictionary, because the callers of known tokens are remembered. The time that it takes
-does not tell how close a wrong token is to a right one: the dictionary finds a token by a hash under a random key of
-the process.
-"""
+Authentication costs one dictionary lookup, because the principals of known tokens are cached. Its timing does not
+reveal how close an invalid token is to a valid one, because the dictionary hashes tokens with a random per-process
+key."""
 
 from __future__ import annotations
 
@@ -22,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 
 from rocinante import protocol_texts
 from rocinante.net.tokens import ANONYMOUS, REFUSAL, Tokens
-from rocinante.pb.etcd.auth_pb2 import Permission
+from rocinante.pb.etcd import auth_pb2
 from rocinante.server.auth.permissions import Kind, Right
 from rocinante.server.auth.principal import ANYBODY, Holder, KeyRanges, OfUser
 
@@ -35,10 +34,10 @@ _HASH_BYTES: Final = 32
 _TOKEN_BYTES: Final = 32
 BY_TOKEN: Final = "token"
 BY_CERTIFICATE: Final = "certificate"
-NO_TOKEN: Final = f"{REFUSAL}: none was presented"
-UNKNOWN_TOKEN: Final = f"{REFUSAL}: the one that was presented is unknown"
+NO_TOKEN: Final = f"{REFUSAL}: no token was presented"
+UNKNOWN_TOKEN: Final = f"{REFUSAL}: the presented token is unknown"
 ROOT: Final = "root"
-"""The role that may do everything."""
+"""The etcd role that has all permissions."""
 WITHOUT_NAME: Final = (
     Right(Kind.PEER),
     Right(Kind.LINK),
@@ -46,40 +45,40 @@ WITHOUT_NAME: Final = (
     Right(Kind.STICKS, write=True),
     Right(Kind.METRICS),
 )
-"""The rights of callers without credentials where they had all rights before authentication was enabled: all but keys
-and administration."""
+"""The permissions that anonymous callers keep once etcd authentication is enabled, if they had full access before:
+everything except keys and administration."""
 
 
 def hash_of(token: str) -> str:
-    """The hash of a token, as the access file has it: 64 hex digits."""
+    """Returns the hash of a token as stored in the access file: 64 hex digits."""
     return blake2b(token.encode(errors="surrogateescape"), digest_size=_HASH_BYTES, key=_HASH_KEY).hexdigest()
 
 
 def make_token() -> str:
-    """Makes a token that nobody can guess. Secret scanners recognise it in published files by its prefix."""
+    """Generates a random access token. Its prefix lets secret scanners recognize it in published files."""
     return f"roc_{secrets.token_urlsafe(_TOKEN_BYTES)}"
 
 
 @dataclass(frozen=True, slots=True)
 class Listed:
-    """One caller of the access file."""
+    """One caller entry in the access file."""
 
     name: str
-    """`anonymous` stands for callers without a known token or certificate."""
+    """The caller's name. `anonymous` matches callers without a known token or certificate."""
     hashes: tuple[str, ...] = ()
     certificates: tuple[str, ...] = ()
     rights: tuple[Right, ...] = ()
     expires_s: float = 0.0
     expires: str = field(default="", compare=False)
-    """The text in the file."""
+    """The expiry time as written in the access file."""
 
 
 class Policy:
-    """The access rules of a node. A policy never changes, but is replaced by another one, so any thread may use it."""
+    """The access rules of a node. A policy is immutable and is replaced on change, so it is thread-safe."""
 
     def __init__(self, tokens: Tokens | None = None, listed: Sequence[Listed] = ()) -> None:
-        """Each of `tokens` gives all rights. Callers without credentials have the rights that `listed` gives to
-        `anonymous`, and all rights if `tokens` lets them in."""
+        """Builds a policy. Each of `tokens` grants all permissions. Callers without credentials get the permissions of
+        the `anonymous` entry in `callers`, or all permissions if `tokens` allows anonymous access."""
         tokens = tokens or Tokens()
         self._listed = tuple(listed)
         self.tokens = tokens
@@ -91,7 +90,7 @@ class Policy:
         self._by_name: dict[str, Holder] = {}
         self._expired: dict[str, Holder] = {}
         self._nameless: tuple[Right, ...] = ()
-        """The rights of callers without credentials, by the access file."""
+        """The permissions that the access file grants to callers without credentials."""
         for each in self._listed:
             if each.name == ANONYMOUS:
                 self._nameless += each.rights
@@ -102,37 +101,37 @@ class Policy:
             self._expired[each.name] = Holder(
                 each.name,
                 BY_TOKEN,
-                refusal=f"the access of {each.name} has {protocol_texts.ACCESS_EXPIRED}: it was until {each.expires}",
+                refusal=f"access for {each.name} {protocol_texts.ACCESS_EXPIRED}: it was valid until {each.expires}",
             )
         self._by_hash |= {hash_of(token): holder for token, holder in self._own.items()}
         self._follow(None)
 
     def _follow(self, accounts: Accounts | None) -> None:
         self.accounts = accounts
-        """etcd's users and roles; None: not known yet."""
+        """The etcd users and roles, or None if they are not known yet."""
         asks_names = accounts is not None and accounts.enabled
         self._known = dict(self._own)
-        """Callers by their token: those of the token file, and others that have called already."""
+        """A cache of principals by token: those from the token file, and others that have already authenticated."""
         rights = self._nameless
         if self.tokens.anonymous:
             rights += WITHOUT_NAME if asks_names else (Right(Kind.ADMIN),)
         self.users = Users(accounts, rights) if accounts is not None and asks_names else None
-        """None: etcd's users are switched off."""
+        """The etcd users, or None if etcd authentication is disabled."""
         self.is_open = self.tokens.anonymous and not self._listed and not asks_names
-        """Every caller may do everything, and none is looked up."""
+        """Whether every caller has all permissions, so that no credentials are looked up."""
         anonymous = Holder(ANONYMOUS, "nothing", rights, refusal=NO_TOKEN)
         self._anonymous = ANYBODY if self.is_open and not self.tokens.accepted else anonymous
-        self._stranger = replace(anonymous, refusal=UNKNOWN_TOKEN)
+        self._stranger = replace(anonymous, auth_failure=UNKNOWN_TOKEN)
 
     def following(self, accounts: Accounts) -> Policy:
-        """This policy with etcd's users as they are now."""
+        """Returns a copy of this policy that uses the given etcd users and roles."""
         made = copy.copy(self)
         made._follow(accounts)
         return made
 
     def holder(self, token: str, names: Iterable[str] = ()) -> Holder:
-        """The caller with this token ("": none) and a certificate of these names. A known token decides; otherwise the
-        certificate does."""
+        """Returns the principal for a token ("" for none) and the names in a client certificate. A known token takes
+        precedence over the certificate."""
         found = self._known.get(token) or self._look_up(token, names)
         if found.expires_s and time.time() >= found.expires_s:
             return self._expired[found.name]
@@ -165,7 +164,7 @@ class Policy:
         return found if found is None or found.lasts_s(time.time()) else None
 
     def lets_in_fewer_than(self, before: Policy) -> bool:
-        """Whether a caller has lost a right that it has by `before`."""
+        """Returns whether any caller has lost a permission that it had under the `previous` policy."""
         if self.is_open:
             return False
         now = self._by_key()
@@ -178,7 +177,7 @@ class Policy:
         )
 
     def _by_key(self) -> dict[str, Holder]:
-        """The callers by their credentials."""
+        """Returns all principals, keyed by their credential."""
         by_name = {f"certificate {name}": holder for name, holder in self._by_name.items()}
         return {**self._by_hash, **by_name, ANONYMOUS: self._anonymous}
 
@@ -190,17 +189,19 @@ class Policy:
 
     @property
     def described(self) -> str:
-        """The number of tokens and callers, for people; never the tokens."""
-        return self.tokens.described + (f"; {len(self._listed)} callers with rights" if self._listed else "")
+        """A human-readable summary with the number of tokens and callers. It never includes the tokens."""
+        return self.tokens.described + (f"; {len(self._listed)} callers in the access file" if self._listed else "")
 
 
 class Users:
-    """etcd's users as callers, with the rights that their roles give, once authentication is enabled. Users are state
-    of the cluster (`state/auth_store.py`), as the callers of the access file are state of a host. An object has the users
-    of one revision. A user's rights are worked out with the first call."""
+    """Resolves etcd users to principals with the permissions of their roles, once etcd authentication is enabled.
+
+    Users are cluster state (`state/auth_store.py`), whereas the callers in the access file are local to a host. An
+    instance holds the users of one revision. A user's permissions are computed on first use."""
 
     def __init__(self, accounts: Accounts, others_may: Iterable[Right]) -> None:
-        """`others_may`: the rights of every caller, also of those without a name."""
+        """Initializes the resolver. `base_permissions` are the permissions of every caller, including anonymous
+        ones."""
         self._accounts = accounts
         self._by_hash = {user.secret.rpartition(":")[2]: name for name, user in accounts.users.items() if user.secret}
         rights = tuple(right for right in others_may if right.kind is not Kind.KEYS)
@@ -216,7 +217,7 @@ class Users:
 def _holder(accounts: Accounts, others_may: tuple[Right, ...], name: str, how: str) -> Holder:
     roles = accounts.users[name].roles
     grants = [grant for role in roles for grant in accounts.roles.get(role, ())]
-    read = KeyRanges(grant[:2] for grant in grants if grant.kind != Permission.WRITE)
-    write = KeyRanges(grant[:2] for grant in grants if grant.kind != Permission.READ)
+    read = KeyRanges(grant[:2] for grant in grants if grant.kind != auth_pb2.Permission.WRITE)
+    write = KeyRanges(grant[:2] for grant in grants if grant.kind != auth_pb2.Permission.READ)
     rights = (Right(Kind.ADMIN),) if ROOT in roles else others_may
     return Holder(name, how, rights, user=OfUser(accounts.revision, roles, read, write))

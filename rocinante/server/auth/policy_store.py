@@ -1,4 +1,4 @@
-"""Holds the access policy that a node applies now. Any thread may read it: it is replaced as a whole."""
+"""Holds a node's current access policy. The policy is replaced atomically, so any thread may read it."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ if TYPE_CHECKING:
 
 
 class HasAccounts(Protocol):
-    """The part of the cluster's state that has etcd's users and roles."""
+    """The part of the cluster state that holds the etcd users and roles."""
 
     @property
     def accounts(self) -> Accounts: ...
 
 
 class AccessKeyring(Keyring):
-    """A keyring with the node's own tokens, the callers of the access file, and etcd's users."""
+    """Holds the current access policy, built from the node's own tokens, the access file and the etcd users."""
 
     def __init__(self, tokens: Tokens | None = None, listed: Sequence[Listed] = ()) -> None:
         self._listed = listed
@@ -32,7 +32,7 @@ class AccessKeyring(Keyring):
         super().__init__(tokens)
         self.audit = Audit()
         self.denied = 0
-        """Requests of known callers that lacked the right, by gRPC and REST."""
+        """Number of gRPC and REST requests from authenticated callers that lacked the required permission."""
 
     @property
     def tokens(self) -> Tokens:
@@ -43,34 +43,35 @@ class AccessKeyring(Keyring):
         self.adopt(tokens, self._listed)
 
     def adopt(self, tokens: Tokens, listed: Sequence[Listed]) -> None:
-        """Applies these tokens and callers from now on."""
+        """Replaces the policy with one built from these tokens and caller entries."""
         self._tokens, self._listed = tokens, listed
         self._policy = Policy(tokens, listed)
 
     def follow(self, state: HasAccounts) -> None:
-        """Lets in etcd's users, too, as this state has them."""
+        """Makes the policy track the etcd users and roles in `state`."""
         self._state = state
 
     @property
     def policy(self) -> Policy:
-        """The policy for requests that come now."""
+        """The current policy, to be used for new requests."""
         policy, state = self._policy, self._state
         if state is None or state.accounts is policy.accounts:
             return policy
         made = policy.following(state.accounts)
-        if self._policy is policy:  # otherwise new files were adopted meanwhile
+        if self._policy is policy:  # otherwise the access files were reloaded concurrently
             self._policy = made
         return made
 
     def admit(self, need: Need, holder: Holder) -> Holder:
-        """Returns the caller if it meets the need. Raises Unauthenticated, PermissionDenied."""
+        """Returns the principal if it has the required permission. Raises Unauthenticated or PermissionDenied
+        otherwise."""
         if need not in holder.met:
             self.count(error := holder.lacks(need.text))
             raise error
         return holder
 
     def count(self, refusal: Exception) -> None:
-        if isinstance(refusal, Unauthenticated | InvalidArgument):  # etcd's code for a request without a name
+        if isinstance(refusal, Unauthenticated | InvalidArgument):  # InvalidArgument is etcd's error for a request without a user name
             self.refused += 1
         else:
             self.denied += 1

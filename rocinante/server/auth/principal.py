@@ -1,8 +1,8 @@
-"""A caller and its rights.
+"""The authenticated caller (`Principal`) and its permission checks.
 
-The need of a method (`permissions.py`) is looked up in a set that is made once for each caller. Rights to some of the keys or
-flows are compared for each request. Rights to keys are kept as ranges that do not touch each other (`KeyRanges`).
-"""
+A method's required permission (see `permissions.py`) is looked up in a set that is computed once per principal.
+Permissions limited to some keys or flows are checked on every request. Key permissions are stored as merged, disjoint
+ranges (`KeyRanges`)."""
 
 from __future__ import annotations
 
@@ -32,23 +32,23 @@ from rocinante.server.auth.permissions import (
 )
 
 ALL_FROM: Final = b"\0"
-"""As the end of a range, this includes all keys from the range's beginning on, as in etcd."""
+"""The range end that selects all keys from the start of the range onward, as in etcd."""
 _BEHIND_ALL: Final = b"\xff" * (limits.KEY_BYTES_MAX + 1)
 
 
 class KeyRanges:
-    """A set of keys that never changes."""
+    """An immutable set of keys, stored as sorted, disjoint ranges."""
 
     __slots__ = ("_ends", "_starts")
 
     def __init__(self, ranges: Iterable[tuple[bytes, bytes]] = ()) -> None:
-        """Each range is a key and an end, which is not included. An empty end means the key alone."""
+        """Builds the set from (key, exclusive end) pairs. An empty end selects only that key."""
         self._starts: list[bytes] = []
         self._ends: list[bytes] = []
         for start, end in sorted((key, _end(key, range_end)) for key, range_end in ranges):
             if end <= start:
                 continue
-            if self._ends and start <= self._ends[-1]:  # merged, so that `holds` has to look at one range only
+            if self._ends and start <= self._ends[-1]:  # merge them, so that `contains_range` needs to check only one range
                 self._ends[-1] = max(self._ends[-1], end)
             else:
                 self._starts.append(start)
@@ -58,7 +58,7 @@ class KeyRanges:
         return bool(self._starts)
 
     def holds(self, key: bytes, range_end: bytes = b"") -> bool:
-        """Whether the set has all keys of a range. It has all keys of an empty range."""
+        """Returns whether the set contains every key in a range. This is always true for an empty range."""
         if b"\0" < range_end <= key:
             return True
         at = bisect_right(self._starts, key) - 1
@@ -66,7 +66,7 @@ class KeyRanges:
 
 
 def with_prefix(prefix: bytes) -> tuple[bytes, bytes]:
-    """The range of all keys that begin with the prefix."""
+    """Returns the key range that covers all keys with the given prefix."""
     trimmed = prefix.rstrip(b"\xff")
     return prefix, trimmed[:-1] + bytes([trimmed[-1] + 1]) if trimmed else ALL_FROM
 
@@ -78,22 +78,22 @@ def _end(key: bytes, range_end: bytes) -> bytes:
 
 
 DENIED: Final = "etcdserver: permission denied"
-"""The exact text of etcd's error: its clients recognise the error by it."""
+"""The exact text of etcd's permission error, which etcd clients match on."""
 
 
 class OfUser(NamedTuple):
-    """The rights of one of etcd's users, by the roles of that user."""
+    """The key permissions of an etcd user, derived from the user's roles."""
 
     revision: int
-    """The revision of all users and roles. Commands by an older one are refused."""
+    """The auth store revision that the permissions derive from. Commands with an older revision are rejected."""
     roles: tuple[str, ...]
     read: KeyRanges
     write: KeyRanges
 
     @property
     def met(self) -> frozenset[Need]:
-        """The needs that the user meets. Methods for some keys are always among them: the handler refuses, and names
-        the keys."""
+        """The required permissions that this user satisfies. Those of methods on specific keys are always included, so
+        that the handler rejects the request and can name the keys."""
         found = {EVERYBODY, KNOWN, READ_KEYS, WRITE_KEYS, TRANSACT}
         if self.write:
             found.add(WRITER)
@@ -107,26 +107,27 @@ _ALL_KEYS: Final = (b"\0", ALL_FROM)
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Holder:
+    """The identity of a caller and its permissions."""
     name: str
-    """The caller's name, for people and the audit log. It is never a token."""
+    """The caller's name, for messages and the audit log. It is never a token."""
     how: str
-    """The way in which the caller was known: by a token, by a certificate, or not at all."""
+    """How the caller was authenticated: by token, by certificate, or not at all."""
     rights: tuple[Right, ...] = ()
     expires_s: float = 0.0
-    """When the rights end, in seconds since 1970; 0: never."""
+    """Unix time at which the permissions expire, or 0 if they never do."""
     refusal: str = ""
-    """Why the caller is not known; "": it is known."""
+    """Why authentication failed, or "" if the caller is authenticated."""
     user: OfUser | None = None
-    """None: the caller is none of etcd's users."""
+    """The caller's etcd user permissions, or None if it is not an etcd user."""
     met: frozenset[Need] = field(init=False)
-    """The needs that the caller meets."""
+    """The required permissions that this caller satisfies."""
     is_admin: bool = field(init=False)
     _keys: tuple[KeyRanges, KeyRanges] = field(init=False)
-    """The keys that the caller may read, and those that it may write."""
+    """The key ranges that the caller may read and write, in that order."""
 
     def __post_init__(self) -> None:
         met = frozenset(need for need in NEEDS if need.is_met_by(self.rights))
-        object.__setattr__(self, "met", met | self.user.met if self.user else met)
+        object.__setattr__(self, "satisfied", met | self.user.met if self.user else met)
         object.__setattr__(self, "is_admin", any(right.kind is Kind.ADMIN for right in self.rights))
         of_keys = [right for right in self.rights if right.kind is Kind.KEYS]
         keys = tuple(
@@ -137,34 +138,34 @@ class Holder:
 
     @property
     def revision(self) -> int:
-        """The revision of users and roles that gives the rights; 0: they come from the access file."""
+        """The auth store revision that the permissions derive from, or 0 if they come from the access file."""
         return self.user.revision if self.user else 0
 
     @property
     def described(self) -> list[str]:
-        """The rights, for people."""
+        """The caller's permissions, or its etcd roles, as human-readable strings."""
         return [f"role {role}" for role in self.user.roles] if self.user else [*map(str, self.rights)]
 
     def lasts_s(self, now_s: float) -> float:
-        """How long the rights last; infinite where nothing ends them."""
+        """Returns the seconds until the permissions expire, or infinity if they never do."""
         return max(0.0, self.expires_s - now_s) if self.expires_s else inf
 
     def check(self, need: Need) -> None:
-        """Raises PermissionDenied if the caller does not meet the need, or Unauthenticated if a token, or a different
-        one, might help."""
+        """Checks that the caller has the required permission. Raises PermissionDenied, or Unauthenticated if presenting
+        a valid token might help."""
         if need not in self.met:
             raise self.lacks(need.text)
 
     def lacks(self, right: str) -> RocinanteError:
-        """The error for a caller without this right."""
+        """Returns the error to raise when the caller lacks the given permission."""
         if self.refusal:
             return Unauthenticated(self.refusal)
         if self.user:
             return PermissionDenied(DENIED)
-        return PermissionDenied(f"{self.name} has no right to this: it needs `{right}`")
+        return PermissionDenied(f"{self.name} lacks the required permission `{right}`")
 
     def right_for(self, need: Need) -> str:
-        """The rights by which the caller may call a method, for the audit log."""
+        """Formats the permissions that allow the caller to call a method, for the audit log."""
         if self.user:
             return ", ".join(self.described)
         wanted = need.right
@@ -175,27 +176,28 @@ class Holder:
         return Kind.ADMIN if self.is_admin else ", ".join(map(str, fitting))
 
     def check_keys(self, key: bytes, end: bytes = b"", *, write: bool = False) -> None:
-        """Checks the right to all keys from `key` up to `end`, which is not included. An empty `end` means `key` alone.
-        Raises the same errors as `check`."""
+        """Checks that the caller may access all keys from `key` up to, but not including, `end`. An empty `end` selects
+        only `key`. Raises the same errors as `check`."""
         if self.is_admin or self._keys[write].holds(key, end):
             return
         raise self.lacks(str(Right(Kind.KEYS, write, _shown(_common(key, end) if end else key))))
 
     def check_zone(self, zone: int | None, *, write: bool = False) -> None:
-        """Checks the right to flows of this zone; None: of any zone. Raises the same errors as `check`."""
+        """Checks that the caller may access the flows in `zone`, or in all zones if it is None. Raises the same errors
+        as `check`."""
         if not self.is_admin and not self._has_zone(zone, write):
             raise self.lacks(str(Right(Kind.FLOWS, write, zone=zone)))
 
     def check_zones(self, zones: Callable[[], Iterable[int]], *, write: bool = False) -> None:
-        """Checks the right to flows of these zones. `zones` is called only if the caller's rights depend on the zone.
-        Raises the same errors as `check`."""
+        """Checks that the caller may access the flows in several zones. `zones` is called only if the caller's
+        permissions are limited by zone. Raises the same errors as `check`."""
         if self.is_admin or self._has_zone(None, write):
             return
         for zone in zones():
             self.check_zone(zone, write=write)
 
     def check_link(self, datacenter: str) -> None:
-        """Checks that the caller is that datacenter. Raises the same errors as `check`."""
+        """Checks that the caller may act as the given datacenter on a link. Raises the same errors as `check`."""
         right = Right(Kind.LINK, part=datacenter)
         if not any(own.covers(right) for own in self.rights):
             raise self.lacks(f"{Kind.LINK}: {datacenter[: bounds.SHOWN_CHARACTERS_MAX]}")
@@ -207,7 +209,7 @@ class Holder:
 
 
 def _common(key: bytes, end: bytes) -> bytes:
-    """The longest prefix that all keys of a range have."""
+    """Returns the longest prefix that all keys in a range share."""
     for length in range(len(key), 0, -1):
         if KeyRanges([with_prefix(key[:length])]).holds(key, end):
             return key[:length]
@@ -220,5 +222,5 @@ def _shown(key: bytes) -> str:
 
 
 ANYBODY: Final = Holder("anybody", "not asked", (Right(Kind.ADMIN),))
-"""Every caller, where no credentials are asked for."""
+"""The principal of every caller on a node that requires no credentials."""
 assert EVERYBODY in ANYBODY.met

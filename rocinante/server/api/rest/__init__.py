@@ -1,14 +1,16 @@
-"""REST and the web page: a Bottle application on waitress that sees the node through `rocinante.server.interfaces`.
+"""The REST API and the web UI: a Bottle application served by waitress. It accesses the node through
+`rocinante.server.interfaces`.
 
-app, routing, context  what all routes share; openapi: their description
-flows, kv, sticks      the routes of the data; `sticks` also has `/v1/limits`, whose counts are in stick tables
-cluster, events        members, status, links and actions; changes as they happen
-gateway                etcd's API as JSON
-health, metrics        for load balancers and Prometheus
-login, security        callers and their browsers
-server, front          start and stop; the ports, with TLS
-connections, requests  the clients' connections and their limits; where a request ends
-workers                waitress's threads, which run the application
+    app, routing, context  code shared by all routes
+    openapi                the OpenAPI document
+    flows, kv, sticks      data routes; `sticks` also serves `/v1/limits`, whose counters are in stick tables
+    cluster, events        members, status, links and admin operations; the event stream
+    etcd_gateway           etcd's JSON API
+    health, metrics        endpoints for load balancers and Prometheus
+    login, security        authentication and browser security
+    server, listener       startup and shutdown; listening ports and TLS
+    connections, requests  client connections and their limits; request framing
+    workers                the waitress thread pools that run the application
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""The WSGI application. Bottle finds the route, and this module does the work that all routes share.
+"""The WSGI application of the REST API. Bottle matches the route, and this module does the processing common to all
+routes.
 
-Every answer, also an error, has the fixed headers of `security.py`, and `Rocinante-Leader` if a leader is known. Errors
-are JSON: `{"error": {"code", "message"}}`. `errors.HTTP_STATUS` has the HTTP status for every error that a handler
-raises.
-"""
+Every response, including an error, has the security headers from `security.py`, and `Rocinante-Leader` if a leader is
+known. Errors are JSON: `{"error": {"code", "message"}}`. `errors.HTTP_STATUS` maps every error that a handler raises to
+an HTTP status."""
 
 from __future__ import annotations
 
@@ -36,15 +36,15 @@ from rocinante.server.interfaces import NodeStatus
 logger = logging.getLogger(__name__)
 bottle.BaseRequest.MEMFILE_MAX = bounds.REST_BODY_BYTES_MAX
 BASIC: Final = 'Basic realm="Rocinante: any name, and the token", charset="UTF-8"'
-"""The challenge for programs that send their credentials only after one (`wget`)."""
+"""The `WWW-Authenticate` challenge for clients such as `wget`, which send credentials only after a challenge."""
 BEARER: Final = 'Bearer realm="Rocinante"'
-"""The challenge for browsers. They should not ask their users themselves: the answer has the login page, or goes to a
-script that tells its user."""
+"""The `WWW-Authenticate` challenge for browsers. It does not trigger the browser's password prompt, because the
+response either contains the login page or goes to a script that informs the user."""
 HTTP_CODES: Final = {404: Code.NOT_FOUND, 405: Code.UNIMPLEMENTED}
 
 
 class RestApp:
-    """The routes over one node. `wsgi` is the application."""
+    """The Bottle application that serves all REST routes of one node. `wsgi` is the WSGI entry point."""
 
     def __init__(self, context: RestContext) -> None:
         self._context = context
@@ -55,7 +55,7 @@ class RestApp:
             self._bottle.route(route.pattern, method=route.method, callback=self._callback(route))
 
     def wsgi(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
-        if environ["PATH_INFO"] == "*":  # OPTIONS of the server as a whole
+        if environ["PATH_INFO"] == "*":  # "OPTIONS *" addresses the server as a whole
             environ["PATH_INFO"] = "/"
         answer: Iterable[bytes] = self._bottle(environ, start_response)
         return answer
@@ -81,10 +81,10 @@ class RestApp:
             if route.needs_name and not is_host_allowed(host, self._context.allowed_hosts):
                 self._context.statistics.refused.labels("host").inc()
                 raise InvalidArgument(
-                    "host", f"{host[:100]!r} is not a name of this node (see allowedHosts in the configuration)"
+                    "host", f"{host[:100]!r} is not an allowed name for this node (see allowedHosts in the configuration)"
                 )
             if is_foreign_change(environ, self._context.allowed_hosts):
-                raise PermissionDenied("a page of another site may change nothing here")
+                raise PermissionDenied("cross-site write requests are not allowed")
             return self._serve(route, environ, arguments)
         except Unauthenticated as error:
             return self._ask_for_token(error, environ)
@@ -92,10 +92,10 @@ class RestApp:
             return self._error(error)
         except Exception:
             logger.exception("%s %s failed", route.method, route.path)
-            return self._error(Internal("unexpected error, see the node's log"))
+            return self._error(Internal("internal error; see the node's log for details"))
 
     def _serve(self, route: Route, environ: dict[str, Any], arguments: dict[str, str]) -> Reply:
-        """Carry out a request, if its caller has the right to it. Raises RocinanteError."""
+        """Authorizes a request and runs its route handler. Raises RocinanteError."""
         caller = Caller(self._context, environ)
         by = self._context.keyring.admit(route.need, caller.now())
         ask = Ask(self._context, environ, arguments, by, caller)
@@ -109,7 +109,7 @@ class RestApp:
         return reply
 
     def _ask_for_token(self, error: Unauthenticated, environ: dict[str, Any]) -> Reply:
-        """The answer to a caller without a valid token. A browser gets the login page."""
+        """Builds the 401 response for a caller without a valid token. A browser receives the login page."""
         root, reply = self._context.loginroot, self._error(error)
         if root is not None and "text/html" in environ.get("HTTP_ACCEPT", ""):
             reply = Reply((root / login.PAGE).read_bytes(), reply.status, "text/html; charset=utf-8")
@@ -128,23 +128,24 @@ class RestApp:
             headers["Rocinante-Index"] = str(reply.index)
         headers.setdefault("Cache-Control", "no-store")
         if not isinstance(reply.body, bytes):
-            headers["X-Accel-Buffering"] = "no"  # nginx would hold a stream back until its buffer is full
+            headers["X-Accel-Buffering"] = "no"  # otherwise nginx delays the stream until its buffer is full
         return bottle.HTTPResponse(reply.body, reply.status, headers)
 
     def _framework_error(self, error: Any) -> bytes:
-        """The answer to a request that Bottle refuses itself: for an unknown path, a wrong method, or a defect."""
+        """Builds the error body for a request that fails in Bottle itself: an unknown path, a wrong method, or an
+        internal error."""
         status = error.status_code
         self._context.statistics.requests.labels(bottle.request.method[:16], "(none)", str(status)).inc()
         path = bottle.request.path[:200]
         if status == 405:
             allowed = {name.strip() for name in error.headers.get("Allow", "").split(",")}
             bottle.response.set_header("Allow", ", ".join(sorted(allowed | ({"HEAD"} if "GET" in allowed else set()))))
-            message = f"{bottle.request.method[:16]} is not a method of {path}"
+            message = f"method {bottle.request.method[:16]} is not allowed for {path}"
         elif status == 404:
             message = f"{protocol_texts.NO_SUCH_PATH}{path}"
         else:
-            message = "unexpected error, see the node's log"
-            logger.error("%s %s failed in the framework: %s", bottle.request.method, path, error.exception)
+            message = "internal error; see the node's log for details"
+            logger.error("%s %s failed in Bottle: %s", bottle.request.method, path, error.exception)
         for name, value in (self._common_headers() | {"Content-Type": JSON_TYPE, "Cache-Control": "no-store"}).items():
             bottle.response.set_header(name, value)
         return error_body(HTTP_CODES.get(status, Code.INTERNAL), message)
@@ -157,7 +158,7 @@ class RestApp:
 
 
 def _handle(route: Route, ask: Ask, environ: dict[str, Any]) -> Reply:
-    """Carry out a request. If it changes something and there is an audit log, note it there."""
+    """Runs the route handler. If the route is a write and auditing is enabled, records the request in the audit log."""
     audit, by = ask.context.keyring.audit, ask.by
     if not (audit.is_on and route.need.changes):
         return route.answer(ask)

@@ -1,10 +1,9 @@
-"""The routes about the cluster: this node and its view of the others, the members, client sessions, the links to other
-datacenters, what the monitoring knows, and the actions on one node or on the leadership.
+"""REST routes for cluster status, membership, client sessions, links to other datacenters, monitoring data, and
+administrative operations on a node or on leadership.
 
-Routes that only show something need no consensus, and answer in every state, even `not_ready`. Only the leader takes a
-change of the members; another node answers 503 and names the leader. The answer comes when the change is committed.
-Every request that changes something is a DELETE, or a POST with a JSON body, so that no foreign page can send it.
-"""
+Read-only routes need no consensus and respond in every state, including `not_ready`. Only the leader accepts a
+membership change; any other node responds with 503 and the leader's endpoint. The response is sent once the change is
+committed. Every write is a DELETE, or a POST with a JSON body, so that a cross-site page cannot send it."""
 
 from __future__ import annotations
 
@@ -48,50 +47,50 @@ from rocinante.server.auth.permissions import ADMIN, INSPECT, KNOWN, READ_ALL_KE
 from rocinante.server.interfaces import Member, NodePort
 
 routes, admin, sessions, of_links, traffic = map(Routes, ("status", "admin", "sessions", "links", "flows"))
-LAST: Final = integer("last", 1, bounds.REST_LOG_LINES_MAX, bounds.REST_LOG_LINES_DEFAULT, "How many entries")
-INDEX: Final = integer("index", 0, 2**63 - 1, 0, "As the answer to a write has it")
+LAST: Final = integer("last", 1, bounds.REST_LOG_LINES_MAX, bounds.REST_LOG_LINES_DEFAULT, "Number of log entries to return")
+INDEX: Final = integer("index", 0, 2**63 - 1, 0, "The log index to wait for, as returned by a write")
 ELSEWHERE: Final = text(
-    "datacenter", "Not this node but that datacenter: its leader has applied it. 503 at once while the link is down"
+    "datacenter", "Wait until the leader of this datacenter, instead of the local node, has applied the index. Fails immediately with 503 while the link is down"
 )
 TIMEOUT_MS: Final = integer(
     "timeout_ms",
     1,
     int(limits.REQUEST_TIMEOUT_S_MAX * 1000),
     int(limits.REQUEST_TIMEOUT_S * 1000),
-    "How long to wait",
+    "Maximum time to wait, in milliseconds",
 )
-APPLIED: Final = answer("What is applied, at least the index asked for", "Applied")
+APPLIED: Final = answer("The applied index, which is at least the requested one", "Applied")
 
 
-@routes("GET /v1/leader", KNOWN, gives=answer("null where not known", "Leader"))
+@routes("GET /v1/leader", KNOWN, gives=answer("The leader; its fields are null if no leader is known", "Leader"))
 def leader(ask: Ask) -> JsonObject:
-    """The leader of the cluster."""
+    """Returns the current leader of the cluster."""
     found = ask.node.status()
     return LEADER(found) | {"term": found.term}
 
 
-@routes("GET /v1/role", KNOWN, gives=answer("Role", "Role"))
+@routes("GET /v1/role", KNOWN, gives=answer("The role and term of this node", "Role"))
 def role(ask: Ask) -> JsonObject:
-    """The role of this node."""
+    """Returns the Raft role of this node."""
     found = ask.node.status()
     return {"role": found.role, "term": found.term, "not_ready_reason": found.not_ready_reason}
 
 
-@routes("GET /v1/peers", KNOWN, gives=answer("Peers", "Peers"))
+@routes("GET /v1/peers", KNOWN, gives=answer("The peers of this node", "Peers"))
 def peers(ask: Ask) -> JsonObject:
-    """The other members, and this node's connections to them."""
+    """Lists the other members and the state of this node's connections to them."""
     return {"peers": [peer_to_json(peer) for peer in ask.node.status().peers]}
 
 
-@routes("GET /v1/agents", KNOWN, gives=answer("All agents", "Agents"))
+@routes("GET /v1/agents", KNOWN, gives=answer("All known agents", "Agents"))
 def agents(ask: Ask) -> JsonObject:
-    """The agents beside the cluster, by their last reports to this node."""
+    """Lists the agents of the cluster, based on their latest reports to this node."""
     return {"agents": [agent_to_json(view) for view in ask.node.agents.views()]}
 
 
-@routes("GET /v1/size", KNOWN, gives=answer("Sizes", "Size"))
+@routes("GET /v1/size", KNOWN, gives=answer("Member counts and state sizes", "Size"))
 def size(ask: Ask) -> JsonObject:
-    """The size of the cluster and of this node's state."""
+    """Returns the size of the cluster and of this node's state."""
     members, _ = ask.node.members()
     found = ask.node.status()
     voters = sum(not member.learner for member in members)
@@ -108,15 +107,15 @@ def size(ask: Ask) -> JsonObject:
     }
 
 
-@routes("GET /v1/log", READ_ALL_KEYS, LAST, gives=answer("Entries", "Log"))
+@routes("GET /v1/log", READ_ALL_KEYS, LAST, gives=answer("The log entries", "Log"))
 def log(ask: Ask) -> JsonObject:
-    """The last entries of this node's log."""
+    """Returns the most recent entries of this node's Raft log."""
     return _log(ask, committed=False)
 
 
-@routes("GET /v1/committed", READ_ALL_KEYS, LAST, gives=answer("Entries", "Log"))
+@routes("GET /v1/committed", READ_ALL_KEYS, LAST, gives=answer("The log entries", "Log"))
 def committed(ask: Ask) -> JsonObject:
-    """The last committed entries."""
+    """Returns the most recent committed log entries."""
     return _log(ask, committed=True)
 
 
@@ -132,7 +131,7 @@ def _log(ask: Ask, *, committed: bool) -> JsonObject:
 
 @routes("GET /v1/applied", KNOWN, INDEX, ELSEWHERE, TIMEOUT_MS, gives=APPLIED, errors=(404, 429, 503))
 def applied(ask: Ask) -> JsonObject:
-    """Wait until this node's own state, or another datacenter, has everything up to a log index."""
+    """Waits until this node, or another datacenter, has applied the log up to an index."""
     index, datacenter, timeout_s = ask[INDEX], ask[ELSEWHERE], ask[TIMEOUT_MS] / 1000
     return {"index": ask.run(cluster.wait_applied(ask, index, datacenter=datacenter, timeout_s=timeout_s))}
 
@@ -140,15 +139,15 @@ def applied(ask: Ask) -> JsonObject:
 # --- members
 
 
-MEMBER: Final = in_path("member", "Its name, IP:PORT or id")
+MEMBER: Final = in_path("member", "The member's name, IP:PORT or ID")
 NEW: Final = Body("NewMember", {"address": "192.0.2.14", "port": 35001, "name": "node4", "rest": 8001})
-MEMBERS: Final = answer("The members", "Members")
-OTHERS: Final = answer("The members without it", "Members")
+MEMBERS: Final = answer("The updated member list", "Members")
+OTHERS: Final = answer("The remaining members", "Members")
 
 
-@routes("GET /v1/members", KNOWN, gives=answer("Members", "Members"))
+@routes("GET /v1/members", KNOWN, gives=answer("The member list", "Members"))
 def members(ask: Ask) -> Reply:
-    """The members of the cluster."""
+    """Lists the members of the cluster."""
     return _members(ask)
 
 
@@ -159,9 +158,9 @@ def _members(ask: Ask, index: int = 0, status: int = 200) -> Reply:
     return json_reply(answered, status, index=index)
 
 
-@admin("POST /v1/members", ADMIN, TIMEOUT, body=NEW, gives=answer("The members with it", "Members", status=201))
+@admin("POST /v1/members", ADMIN, TIMEOUT, body=NEW, gives=answer("The member list, including the new member", "Members", status=201))
 def add_member(ask: Ask) -> Reply:
-    """Add a node, as a learner unless `voter`; to be asked of the leader."""
+    """Adds a member, as a learner unless `voter` is set. Must be sent to the leader."""
     new: dict[str, Any] = {"name": "", "rest": 0, "voter": False} | ask.fields
     ask.about = f"{new['name']} {new['address']}:{new['port']}".strip()
     return _members(ask, ask.run(cluster.add_member(ask, **new)), 201)
@@ -169,27 +168,27 @@ def add_member(ask: Ask) -> Reply:
 
 @admin("POST /v1/members/{member}/promote", ADMIN, MEMBER, TIMEOUT, body=EMPTY, gives=MEMBERS, errors=(404,))
 def promote_member(ask: Ask) -> Reply:
-    """Make a learner that has caught up a voter."""
+    """Promotes a learner that has caught up to voter."""
     return _change(ask, ask.node.promote_member)
 
 
 @admin("DELETE /v1/members/{member}", ADMIN, MEMBER, TIMEOUT, gives=OTHERS, errors=(404,))
 def remove_member(ask: Ask) -> Reply:
-    """Remove a node; its data must not be used for this cluster again."""
+    """Removes a member. Its data must not be reused in this cluster."""
     return _change(ask, ask.node.remove_member)
 
 
 def _change(ask: Ask, change: Callable[[int], Future[int]]) -> Reply:
-    """Carry out a change of the member that the path names."""
+    """Applies a membership change to the member named in the request path."""
     text, (there, _) = ask[MEMBER], ask.node.members()
     found = find_member(there, text)
     if found is None:
-        raise NotFound(f"{text[:100]!r} is not a member; there is {', '.join(member.name for member in there)}")
+        raise NotFound(f"{text[:100]!r} is not a member; the members are {', '.join(member.name for member in there)}")
     return _members(ask, ask.run(ask.act(partial(change, found.id))))
 
 
 def find_member(members: tuple[Member, ...], text: str) -> Member | None:
-    """The member with this name, IP:PORT or id."""
+    """Returns the member with the given name, IP:PORT or ID, or None."""
     for member in members:
         if text in {member.name, member.endpoint}:
             return member
@@ -200,23 +199,23 @@ def find_member(members: tuple[Member, ...], text: str) -> Member | None:
     return next((member for member in members if member.id == identifier), None)
 
 
-# --- client sessions: with one, a write that is sent again applies once
+# --- client sessions, which make a retried write apply only once
 
 
-SESSION: Final = in_path("session", "As it was opened", SESSION_ID)
+SESSION: Final = in_path("session", "The session ID returned by POST /v1/sessions", SESSION_ID)
 
 
-@sessions("POST /v1/sessions", WRITER, TIMEOUT, body=EMPTY, gives=answer("Its number", "Session", status=201))
+@sessions("POST /v1/sessions", WRITER, TIMEOUT, body=EMPTY, gives=answer("The ID of the new session", "Session", status=201))
 def open_session(ask: Ask) -> Reply:
-    """Open a session."""
+    """Opens a client session."""
     opened = ask.run(cluster.open_session(ask))
     told = {"session": format_id(opened.number), "idle_ms_max": limits.SESSION_IDLE_MS_MAX}
     return json_reply(told, 201, index=opened.index)
 
 
-@sessions("DELETE /v1/sessions/{session}", WRITER, SESSION, TIMEOUT, gives=answer("Closed", "SessionClosed"))
+@sessions("DELETE /v1/sessions/{session}", WRITER, SESSION, TIMEOUT, gives=answer("The session was closed", "SessionClosed"))
 def close_session(ask: Ask) -> Reply:
-    """Close a session."""
+    """Closes a client session."""
     number = parse_session(ask[SESSION], "session")
     return json_reply({"session": format_id(number)}, index=ask.run(cluster.close_session(ask, number)).index)
 
@@ -224,22 +223,22 @@ def close_session(ask: Ask) -> Reply:
 # --- links to other datacenters
 
 
-DATACENTER: Final = in_path("datacenter", "The other one")
-ACTION: Final = in_path("action", "What to do", {"type": "string", "enum": list(LinkAction)})
-DONE: Final = answer("Done", "LinkDone")
+DATACENTER: Final = in_path("datacenter", "The name of the remote datacenter")
+ACTION: Final = in_path("action", "The action to perform on the link", {"type": "string", "enum": list(LinkAction)})
+DONE: Final = answer("The result of the action", "LinkDone")
 
 
 @of_links("GET /v1/links", KNOWN, gives=answer("All links", "Links"))
 def links(ask: Ask) -> JsonObject:
-    """The links to the other datacenters."""
+    """Lists the links to other datacenters."""
     return {"datacenter": ask.datacenter, "links": [link_to_json(view) for view in ask.node.monitor.links()]}
 
 
-@of_links("GET /v1/links/conflicts", READ_ALL_KEYS, gives=answer("The conflicts", "KeyConflicts"))
+@of_links("GET /v1/links/conflicts", READ_ALL_KEYS, gives=answer("The recent key conflicts", "KeyConflicts"))
 def key_conflicts(ask: Ask) -> JsonObject:
-    """Keys that several datacenters wrote without knowing of each other's write.
+    """Lists conflicts in which several datacenters wrote the same key concurrently.
 
-    The last 1,000 of these conflicts, the newest first."""
+    Returns the last 1,000 conflicts, newest first."""
     found = ask.node.links.conflicts()
     return {"total": found.total, "conflicts": [conflict_to_json(one) for one in found.conflicts]}
 
@@ -248,34 +247,34 @@ def key_conflicts(ask: Ask) -> JsonObject:
     "POST /v1/links/{datacenter}/{action}", ADMIN, DATACENTER, ACTION, TIMEOUT, body=EMPTY, gives=DONE, errors=(404,)
 )
 def control_link(ask: Ask) -> Reply:
-    """Pause or resume a link, or do something with the copy of the other datacenter's flows.
+    """Pauses or resumes a link, or resyncs, takes over or deletes the replica of the remote datacenter's flows.
 
-    `resync` copies the whole table again, `takeover` makes the flows this datacenter's own, and `forget` deletes the
-    copy. `takeover` does not pause the link."""
+    `resync` starts a full sync, `takeover` transfers ownership of the flows to this datacenter, and `forget` deletes
+    the replica. `takeover` does not pause the link."""
     text = ask[ACTION]
     if text not in set(LinkAction):
-        raise InvalidArgument("action", f"is one of {', '.join(LinkAction)}, not {text[:40]!r}")
+        raise InvalidArgument("action", f"must be one of {', '.join(LinkAction)}, not {text[:40]!r}")
     done = ask.run(ask.act(partial(ask.node.links.control, ask[DATACENTER], LinkAction(text))))
     return json_reply(done._asdict(), index=done.index)
 
 
-# --- the health of the cluster, its events, its figures over a day, and its traffic
+# --- cluster health, events, 24-hour metric history and traffic
 
 
 DAY_S: Final = 86_400
-SPAN: Final = integer("seconds", 60, DAY_S, 3_600, "How far back")
-POINTS: Final = integer("points", 10, 720, 300, "At most so many values of each figure")
-FIGURES: Final = several("figure", STRING | {"enum": [*FIGURE_NAMES]}, "Which ones; all by default")
-SINCE: Final = integer("seconds", 1, 400 * DAY_S, DAY_S, "How far back")
-LIMIT: Final = integer("limit", 1, 5_000, 1_000, "The newest so many")
+SPAN: Final = integer("seconds", 60, DAY_S, 3_600, "Length of the time range, in seconds before now")
+POINTS: Final = integer("points", 10, 720, 300, "Maximum number of data points per metric")
+FIGURES: Final = several("figure", STRING | {"enum": [*FIGURE_NAMES]}, "The metrics to return; default: all")
+SINCE: Final = integer("seconds", 1, 400 * DAY_S, DAY_S, "Length of the time range, in seconds before now")
+LIMIT: Final = integer("limit", 1, 5_000, 1_000, "Maximum number of events; the newest are returned")
 _DIGITS: Final = 7
-"""Digits of a figure. No curve shows more."""
-HISTORY: Final = answer("A value for each step of time; null where it is not known", "History")
+"""Significant digits of a metric value in a response. Charts do not show more."""
+HISTORY: Final = answer("One value per time step; null if the value is unknown", "History")
 
 
-@routes("GET /v1/status", KNOWN, gives=answer("Status", "Status"))
+@routes("GET /v1/status", KNOWN, gives=answer("The node status and cluster health", "Status"))
 def status(ask: Ask) -> JsonObject:
-    """The health of the cluster: this node's figures, and the last reports of the others."""
+    """Returns the cluster health, this node's status and metrics, and the latest reports from its peers."""
     return whole_status(ask.node, with_flows=cluster.may_read_all_flows(ask))
 
 
@@ -291,9 +290,9 @@ def whole_status(node: NodePort, *, with_flows: bool) -> JsonObject:
     }
 
 
-@routes("GET /v1/history/events", KNOWN, SINCE, LIMIT, gives=answer("Events and incidents", "Events"))
+@routes("GET /v1/history/events", KNOWN, SINCE, LIMIT, gives=answer("The events and incidents", "Events"))
 def history_events(ask: Ask) -> JsonObject:
-    """The events of all nodes, and the same as incidents: each problem once, with its beginning and its end."""
+    """Lists the events of all nodes, also grouped into incidents: one per problem, with its start and end."""
     now_ms = ask.node.now_ms()
 
     def told(events: Sequence[Event], incidents: Sequence[Incident]) -> JsonObject:
@@ -305,7 +304,7 @@ def history_events(ask: Ask) -> JsonObject:
 
 @routes("GET /v1/history", KNOWN, SPAN, POINTS, FIGURES, gives=HISTORY)
 def history(ask: Ask) -> JsonObject:
-    """The history of all nodes' figures."""
+    """Returns the metric history of all nodes."""
     node = ask.node
     found = node.monitor.history(1000 * ask[SPAN], ask[FIGURES] or list(FIGURE_NAMES), ask[POINTS])
     known = {member.id: member.name for member in node.members()[0]}
@@ -321,9 +320,9 @@ def history(ask: Ask) -> JsonObject:
     return steps | {"nodes": series, "now_ms": node.now_ms()}
 
 
-@traffic("GET /v1/backends", READ_FLOWS, gives=answer("The first hundred, that with most flows first", "Backends"))
+@traffic("GET /v1/backends", READ_FLOWS, gives=answer("The top 100 backends, by number of flows", "Backends"))
 def backends(ask: Ask) -> JsonObject:
-    """The flows and traffic of each backend."""
+    """Returns the flow count and traffic of each backend."""
     ask.by.check_zone(None)
     monitor = ask.node.monitor
     view = monitor.traffic("backend")
@@ -331,16 +330,16 @@ def backends(ask: Ask) -> JsonObject:
     return values_of(view) | {"first_since_ms": since_ms, "now_ms": ask.node.now_ms()}
 
 
-@traffic("GET /v1/services", READ_FLOWS, gives=answer("The first hundred, that with most flows first", "Services"))
+@traffic("GET /v1/services", READ_FLOWS, gives=answer("The top 100 services, by number of flows", "Services"))
 def services(ask: Ask) -> JsonObject:
-    """The flows and traffic of each service: the address and port that clients connect to."""
+    """Returns the flow count and traffic of each service (the address and port that clients connect to)."""
     ask.by.check_zone(None)
     return values_of(ask.node.monitor.traffic("service")) | {"now_ms": ask.node.now_ms()}
 
 
-@traffic("GET /v1/history/changes", READ_FLOWS, gives=answer("The largest change first", "Changes"))
+@traffic("GET /v1/history/changes", READ_FLOWS, gives=answer("The changes, largest first", "Changes"))
 def changes(ask: Ask) -> JsonObject:
-    """The backends, services and clients whose flows differ most from those of the hour before."""
+    """Lists the backends, services and clients whose flows changed most compared with the previous hour."""
     ask.by.check_zone(None)
     return values_of(ask.node.monitor.changes()) | {"now_ms": ask.node.now_ms()}
 
@@ -354,56 +353,56 @@ TIME: Final = Body("SetTimeRequest", {})
 TO: Final = Body("TransferRequest", {"to": "node2"})
 
 
-@admin("POST /v1/admin/grpc", ADMIN, body=SWITCH, gives=answer("It is being switched", "GrpcSwitch", status=202))
+@admin("POST /v1/admin/grpc", ADMIN, body=SWITCH, gives=answer("The change was accepted and is in progress", "GrpcSwitch", status=202))
 def set_grpc(ask: Ask) -> JsonObject:
-    """Switch this node's gRPC interface; off, the node is not ready."""
+    """Enables or disables this node's gRPC interface. While it is disabled, the node is not ready."""
     enabled = ask.fields["enabled"]
     ask.about = f"enabled: {enabled}"
     ask.node.set_grpc(enabled)
     return {"enabled": enabled}
 
 
-@admin("POST /v1/admin/stop", ADMIN, body=EMPTY, gives=answer("It stops", "Stopping", status=202))
+@admin("POST /v1/admin/stop", ADMIN, body=EMPTY, gives=answer("The node is stopping", "Stopping", status=202))
 def stop(ask: Ask) -> JsonObject:
-    """Stop this node gracefully."""
+    """Stops this node gracefully."""
     ask.node.stop()
     return {"stopping": True}
 
 
-@admin("POST /v1/admin/transfer", ADMIN, TIMEOUT, body=TO, gives=answer("Who leads now", "Transferred"))
+@admin("POST /v1/admin/transfer", ADMIN, TIMEOUT, body=TO, gives=answer("The new leader", "Transferred"))
 def transfer(ask: Ask) -> JsonObject:
-    """Hand leadership over."""
+    """Transfers leadership to another member."""
     to, (members, _) = ask.fields.get("to", ""), ask.node.members()
     ask.about = f"to: {to or 'the best'}"
     target = find_member(members, to) if to else None
     if to and target is None:
-        raise InvalidArgument("to", f"{to[:100]!r} is not a member; there is {', '.join(m.name for m in members)}")
+        raise InvalidArgument("to", f"{to[:100]!r} is not a member; the members are {', '.join(m.name for m in members)}")
     leader = ask.run(ask.act(lambda: ask.node.transfer_leader(target.id if target else 0)))
     name, endpoint = next(((member.name, member.endpoint) for member in members if member.id == leader), ("", ""))
     return {"leader": format_id(leader), "leader_name": name, "leader_endpoint": endpoint}
 
 
-@admin("POST /v1/admin/time", ADMIN, TIMEOUT, body=TIME, gives=answer("The time before and after", "TimeChange"))
+@admin("POST /v1/admin/time", ADMIN, TIMEOUT, body=TIME, gives=answer("The cluster time before and after the change", "TimeChange"))
 def set_time(ask: Ask) -> JsonObject:
-    """Set the cluster's time to the clock of this node."""
+    """Sets the cluster time to this node's clock."""
     previous_ms, now_ms = ask.run(cluster.set_time(ask, ask.fields.get("expected_ms", 0)))
     ask.about = f"from {previous_ms} ms to {now_ms} ms"
     return {"previous_ms": previous_ms, "now_ms": now_ms}
 
 
-@admin("POST /v1/admin/snapshot", ADMIN, TIMEOUT, body=EMPTY, gives=answer("The snapshot", "Snapshot"))
+@admin("POST /v1/admin/snapshot", ADMIN, TIMEOUT, body=EMPTY, gives=answer("The metadata of the new snapshot", "Snapshot"))
 def snapshot(ask: Ask) -> Reply:
-    """Take a snapshot now, and compact the log behind it."""
+    """Takes a snapshot and compacts the log up to it."""
     info = ask.run(ask.act(ask.node.snapshot))
     return json_reply(info._asdict() | {"digest": info.digest.hex()}, index=info.index)
 
 
-@admin("GET /v1/snapshot", INSPECT, gives=answer("The file", content=BINARY), errors=(429, 503))
+@admin("GET /v1/snapshot", INSPECT, gives=answer("The snapshot file", content=BINARY), errors=(429, 503))
 def save_snapshot(ask: Ask) -> Reply:
-    """Take a snapshot now, and send it as the file that `rocinante snapshot` verifies and restores.
+    """Takes a snapshot and sends it as a file that `rocinante snapshot` can verify and restore.
 
-    The answer has the length of the file, so that a client sees when the end is missing (curl: exit status 18). The
-    download takes the place of an event stream, not of a request."""
+    The response has a `Content-Length`, so a client can detect truncation (curl exits with status 18). The download
+    counts against the limit for event streams, not the limit for regular requests."""
     if ask.method == "HEAD":
         return head_reply(BYTES_TYPE)
     give_back = ask.context.open_download()

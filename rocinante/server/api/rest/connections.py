@@ -1,10 +1,9 @@
-"""The clients' connections, on the front's loop. Each reads a whole request, sends it to a worker, and relays the
-answer. So a slow or silent client holds no thread.
+"""Client connections of the REST server, handled on the listener's event loop. Each connection reads a complete
+request, sends it to a worker, and relays the response, so a slow or idle client does not occupy a thread.
 
-When the number of connections has reached its limit, a new one replaces the one that was silent for longest. If none is
-silent, or the process has few descriptors left, the new one is a spare: it serves one request, for health or for the
-renewal of a lease. Streams and lock requests have a limit of their own (`workers.py`).
-"""
+At the connection limit, a new connection evicts the one that has been idle longest. If none is idle, or file
+descriptors are scarce, the new connection is a spare: it serves a single health check or lease renewal. Streams and
+lock requests have a separate limit (see `workers.py`)."""
 
 from __future__ import annotations
 
@@ -25,15 +24,17 @@ from rocinante.server.api.rest.login import NAMES
 from rocinante.server.api.rest.requests import Lane, Request, read_head, refusal
 from rocinante.server.api.rest.workers import Line, Workers
 
-_TOO_MANY: Final = "this node has too many connections; use another one, or try again"
+_TOO_MANY: Final = "this node has too many connections; retry or use another node"
 _LENGTH: Final = re.compile(rb"\r\nContent-Length: (\d+)")
 _CLOSE: Final = b"\r\nConnection: close"
 _RETRY_S: Final = 0.01
 
 
 class Connection(asyncio.Protocol):
+    """One client connection: reads HTTP requests, dispatches them to workers and relays the responses."""
     def __init__(self, workers: Workers, others: set[Connection], address: str, names: Sequence[str] | None) -> None:
-        """`others`: all open connections. `names`: those in the client's certificate, if TLS has ended elsewhere."""
+        """Initializes the connection. `all_connections` is the set of open connections. `cert_names` holds the names in
+        the client certificate if TLS was terminated elsewhere."""
         self._workers, self._others = workers, others
         self._gone = threading.Event()
         scheme = "http" if names is None else "https"
@@ -45,13 +46,14 @@ class Connection(asyncio.Protocol):
         self._line: Line | None = None
         self._head = b""
         self._left: float | None = None
-        """Bytes of the answer that the line still has; None: the answer's head is not complete."""
+        """Response bytes still expected from the worker, or None until the response head is complete."""
         self._since_s = monotonic()
-        """The start of the present state, or the last time at which the client took data."""
+        """When the current state began, or when the client last read data."""
         self._unsent = 0
         self._is_spare = self._is_refused = self._is_full = self._line_ends = False
         self._has_eof = False
-        """The client has closed the connection, or only its sending side. The two cannot be distinguished."""
+        """Whether the client has closed the connection or only its sending side. The two cases are
+        indistinguishable."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -71,8 +73,8 @@ class Connection(asyncio.Protocol):
         return over >= min(waiting, bounds.REST_WAITING_CONNECTIONS_MAX)
 
     def _make_room(self, *, is_crowded: bool) -> None:
-        """Closes a silent connection, or a spare one. `is_crowded`: this one has a reserved descriptor, so no regular
-        connection has to end for it."""
+        """Closes an idle or spare connection to admit this one. If `is_low_on_fds` is set, this connection uses a
+        reserved file descriptor, so no regular connection is closed for it."""
         before_s = monotonic() - bounds.REST_SILENCE_S
         silent = [each for each in self._others if each._since_s < before_s and not (each.is_busy or each._is_begun)]
         spare = [each for each in self._others if each._is_spare]
@@ -83,7 +85,7 @@ class Connection(asyncio.Protocol):
 
     @property
     def is_busy(self) -> bool:
-        """Whether a request runs, or its answer is not sent completely."""
+        """Whether a request is running or its response has not been fully sent."""
         return bool(self._running or self._transport.get_write_buffer_size())
 
     @property
@@ -91,7 +93,7 @@ class Connection(asyncio.Protocol):
         return bool(self._came or self._arriving)
 
     def check_time(self, now_s: float) -> None:
-        """Closes the connection if the client takes too long for its next step."""
+        """Closes the connection if the client has exceeded the timeout for the current state."""
         unsent, before = self._transport.get_write_buffer_size(), self._unsent
         self._unsent = unsent
         if unsent < before or (unsent and not before):
@@ -111,24 +113,25 @@ class Connection(asyncio.Protocol):
 
     def close(self) -> None:
         self._others.discard(self)
-        self._transport.close()  # ends TLS in good order
+        self._transport.close()  # shuts down TLS cleanly
         self._transport.abort()
 
     def eof_received(self) -> bool:
-        """Serves the requests that were received completely (RFC 9112, 9.6); TLS transports cannot do that. As the
-        client may have exited, a stream or lock request ends, and `check_time` refuses one that stays queued."""
+        """Handles a half-close by still serving the requests that were received in full (RFC 9112, 9.6), which TLS
+        transports do not support. Because the client may have exited, a stream or lock request is ended, and
+        `check_timeouts` rejects a request that remains queued."""
         self._has_eof = True
         if self._running and self._running.lane is Lane.WAITING:
             self._gone.set()
         return bool(self._running or self._is_full) and self._transport.can_write_eof()
 
-    def connection_lost(self, error: Exception | None) -> None:  # noqa: ARG002  (asyncio's interface)
+    def connection_lost(self, error: Exception | None) -> None:  # noqa: ARG002  # required by asyncio.Protocol
         self._others.discard(self)
         self._gone.set()
         if self._line is None or self._line.withdraw():
             self._end()
         else:
-            self._line.resume()  # the line stays busy for as long as its thread does
+            self._line.resume()  # the pool connection stays busy until its worker thread finishes
 
     # --- requests
 
@@ -141,7 +144,7 @@ class Connection(asyncio.Protocol):
         self._read()
 
     def _read(self) -> None:
-        """Goes on with the next request, once the client has taken the last answer."""
+        """Processes the next buffered request once the client has read the previous response."""
         if not (self._running or self._is_full or self._is_refused or self._transport.is_closing()):
             self._read_request()
         if self._has_eof:
@@ -174,7 +177,7 @@ class Connection(asyncio.Protocol):
                 self._transport.write(CONTINUE)
 
     def _start(self, request: Request) -> None:
-        """Sends the request to a worker. While descriptors are short it waits a moment for an idle line."""
+        """Sends the request to a worker. If file descriptors are scarce, waits briefly for an idle pool connection."""
         if self._transport.is_closing():
             return
         try:
@@ -190,13 +193,13 @@ class Connection(asyncio.Protocol):
             return
         if self._has_eof and request.lane is Lane.WAITING:
             self._gone.set()
-        body, request.body = request.body, None  # the worker closes it
+        body, request.body = request.body, None  # the worker closes the body
         added = self._client | {"wsgi.input": body.data} if body else self._client
         self._line.send(request.head, request.lane, added, self._relay)
 
     def _refuse(self, refused: Refused) -> None:
-        """Answers with an error, and drops the client's data for a while. To close at once would reset the connection
-        under a client that is still sending, and it would never see the refusal (RFC 9112, 9.6)."""
+        """Sends an error response, then discards client data for a while. Closing immediately would reset the
+        connection while the client is still sending, and the client would never see the error (RFC 9112, 9.6)."""
         self._transport.write(refusal(refused, self._running or self._arriving))
         self._end()
         self._is_refused, self._came = True, b""
@@ -208,7 +211,7 @@ class Connection(asyncio.Protocol):
             self._transport.write_eof()
 
     def _end(self) -> None:
-        """Releases what the present request holds."""
+        """Releases the body and the pool connection of the current request."""
         if (request := self._running or self._arriving) and request.body:
             request.body.data.close()
         if self._line is not None:
@@ -216,10 +219,11 @@ class Connection(asyncio.Protocol):
         self._arriving = self._running = self._line = self._left = None
         self._head, self._since_s = b"", monotonic()
 
-    # --- answers
+    # --- responses
 
     def _relay(self, data: bytes) -> None:
-        """Passes a piece of the answer on. An answer of waitress has a length, or ends with its line."""
+        """Forwards a chunk of the worker's response to the client. A waitress response either has a `Content-Length` or
+        ends when the pool connection closes."""
         request, line = self._running, self._line
         assert request is not None
         assert line is not None
@@ -232,7 +236,7 @@ class Connection(asyncio.Protocol):
             head, end, body = self._head.partition(b"\r\n\r\n")
             length, is_head = _LENGTH.search(head), request.http.method == "HEAD"
             size = 0 if is_head else int(length[1]) if length else inf
-            if not end or (0 < size < inf and not body):  # one packet for the head and a small body
+            if not end or (0 < size < inf and not body):  # send the head and a small body in one packet
                 return
             self._line_ends = _CLOSE in head
             request.is_last |= self._gone.is_set() or (self._has_eof and b"\r\n\r\n" not in self._came)

@@ -1,10 +1,10 @@
-"""A REST request as the function of its route and the operations see it (`Ask`), and the parts that all requests of one
-server share: the node, and the places for requests that wait for it.
+"""The per-request context of the REST API (`RestContext`) and the state that all requests of a server share
+(`RestServerState`).
 
-A request that waits for consensus holds a thread. Only some of the threads may wait (`consensus_slots`), so that health
-and status answer while nothing commits. A request that gets no place within a short time has to come again; if no
-leader is known, it is refused at once. Urgent requests have threads of their own (`workers.py`).
-"""
+A request that waits for consensus blocks a thread. Only some threads may do so (`consensus_slots`), so that health and
+status respond even while nothing commits. A request that does not get a slot within a short time is rejected and must
+be retried; if no leader is known, it is rejected immediately. Urgent requests have dedicated threads (see
+`workers.py`)."""
 
 from __future__ import annotations
 
@@ -36,69 +36,72 @@ from rocinante.state.command import Kind, as_of
 if TYPE_CHECKING:
     from rocinante.server.api.rest.routing import Parameter
 
-disable_created_metrics()  # type: ignore[no-untyped-call]  # nobody needs a `_created` beside each counter
+disable_created_metrics()  # type: ignore[no-untyped-call]  # omit the unused `_created` series of each counter
 
 LATENCY_BUCKETS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
 
 
 class RestStatistics:
-    """Counters of one server, in a registry of their own (several nodes may live in one process in tests)."""
+    """The Prometheus metrics of one REST server. They have their own registry because tests run several nodes in one
+    process."""
 
     def __init__(self) -> None:
         self.registry: Final = CollectorRegistry()
         self.requests: Final = Counter(
             "rocinante_rest_requests",
-            "REST requests answered, by route and HTTP status.",
+            "Completed REST requests, by route and HTTP status.",
             ("method", "route", "status"),
             registry=self.registry,
         )
         self.latency: Final = Histogram(
             "rocinante_rest_request_duration_seconds",
-            "Time from the start of a REST request's work to its answer (event streams are left out).",
+            "Time to process a REST request, excluding event streams.",
             ("route",),
             buckets=LATENCY_BUCKETS_S,
             registry=self.registry,
         )
         self.refused: Final = Counter(
             "rocinante_rest_refused",
-            "REST requests refused before any work, by reason: busy, streams (too many), host (not allowed).",
+            "REST requests rejected before processing, by reason: busy, streams (too many), host (not allowed).",
             ("reason",),
             registry=self.registry,
         )
         for reason in ("busy", "streams", "host"):
             self.refused.labels(reason)
         self.in_flight: Final = Gauge(
-            "rocinante_rest_requests_in_flight", "REST requests at work now.", registry=self.registry
+            "rocinante_rest_requests_in_flight", "REST requests currently being processed.", registry=self.registry
         )
-        self.streams: Final = Gauge("rocinante_rest_event_streams", "Event streams open now.", registry=self.registry)
+        self.streams: Final = Gauge("rocinante_rest_event_streams", "Event streams currently open.", registry=self.registry)
 
 
 T = TypeVar("T")
 WAIT_MARGIN_S: Final = 1.0
-"""The node itself ends a wait at its time limit. If it does not, the wait ends here, this much later."""
+"""Extra time to wait for a future after its timeout, in case the node does not enforce the timeout itself."""
 LARGE_BODY_BYTES: Final = 64 * limits.KIB
-"""A larger body is read by one thread at a time. The Python code of several threads would keep the driver from the
-interpreter for as long as they take."""
+"""Request bodies above this size are parsed by one thread at a time. Several parsing threads would starve the Raft
+driver of the GIL until they finish."""
 GONE: Final = "rocinante.client_gone"
-"""The key of a request's environment with an event that is set when the client has disconnected."""
+"""The WSGI environ key of an event that is set when the client disconnects."""
 MetricsSource = Callable[[], Mapping[str, float]]
 
 
 @dataclass(eq=False)
 class RestContext:
+    """The state that all requests of one REST server share: the node, access control, metrics and concurrency
+    limits."""
     node: NodePort
     _: KW_ONLY
     consensus_slots: InitVar[int]
     allowed_hosts: Container[str] = frozenset({"localhost"})
     wwwroot: Path | None = None
     loginroot: Path | None = None
-    """The directory with the login page; None: there is none."""
+    """The directory that contains the login page, or None if there is none."""
     metrics_sources: Sequence[MetricsSource] = ()
     keyring: AccessKeyring = field(default_factory=AccessKeyring)
     methods: MethodsPort | None = None
-    """gRPC's methods; None: gRPC has not started."""
+    """The gRPC methods for etcd's JSON gateway, or None until the gRPC server has started."""
     streams_ended: int = 0
-    """How often all event streams were ended because fewer tokens are accepted."""
+    """Number of times that all event streams were closed because tokens were revoked."""
     queue_depth: Callable[[], int] = lambda: 0
 
     def __post_init__(self, consensus_slots: int) -> None:
@@ -118,27 +121,29 @@ class RestContext:
 
     @contextmanager
     def consensus_slot(self) -> Iterator[None]:
-        """Hold one of the places for requests that wait. Raises ResourceExhausted."""
+        """Holds one of the slots for requests that wait for consensus. Raises ResourceExhausted if none is
+        available."""
         if not self._slots.acquire(blocking=False) and not (
             self.node.status().leader and self._slots.acquire(timeout=bounds.REST_SLOT_WAIT_S)
         ):
             self.statistics.refused.labels("busy").inc()
-            raise ResourceExhausted("too many requests wait for consensus on this node; try again later")
+            raise ResourceExhausted("too many requests are waiting for consensus on this node; try again later")
         try:
             yield
         finally:
             self._slots.release()
 
     def place_for(self, body: bytes) -> AbstractContextManager[None]:
-        """Hold this while a body is read."""
+        """Returns the context manager to hold while parsing `body`. It is a no-op unless the body is large."""
         return self.place_for_large() if len(body) > LARGE_BODY_BYTES else nullcontext()
 
     @contextmanager
     def place_for_large(self) -> Iterator[None]:
-        """Hold this while a large body is made into a command. Raises ResourceExhausted where too many wait."""
+        """Holds the exclusive slot for converting a large body into a command. Raises ResourceExhausted if too many
+        requests are waiting for it."""
         if not self._large_bodies.acquire(timeout=bounds.REST_SLOT_WAIT_S):
             self.statistics.refused.labels("busy").inc()
-            raise ResourceExhausted("too many large requests wait on this node; try again later")
+            raise ResourceExhausted("too many large requests are queued on this node; try again later")
         try:
             with self.consensus_slot(), self._large_body:
                 yield
@@ -146,19 +151,20 @@ class RestContext:
             self._large_bodies.release()
 
     def close(self) -> None:
-        """End the event streams, also those that wait."""
+        """Closes all event streams for shutdown, including those that are blocked waiting."""
         self.closing.set()
         self.end_streams()
 
     def end_streams(self) -> None:
-        """End the event streams that are open; they may begin again at once."""
+        """Closes the open event streams. Clients can reconnect immediately."""
         self.streams_ended += 1
         with self._wake_ups_lock:
             for wake_up in self._wake_ups.values():
                 wake_up()
 
     def open_download(self) -> Callable[[], None]:
-        """Begin a snapshot download. Returns a function that ends it. Raises ResourceExhausted."""
+        """Registers a snapshot download and returns a function that releases it. Raises ResourceExhausted if too many
+        are running."""
         if not self._downloads.acquire(blocking=False):
             self.statistics.refused.labels("streams").inc()
             raise ResourceExhausted(
@@ -169,8 +175,8 @@ class RestContext:
     def open_stream(
         self, wake_up: Callable[[], None], place: threading.BoundedSemaphore | None = None
     ) -> Callable[[], None]:
-        """Begin a stream, which the front has admitted (`workers.py`). Returns a function that ends the stream, and may
-        be called again. `wake_up` is called when the server stops."""
+        """Registers a stream that the listener has admitted (see `workers.py`), and returns an idempotent function that
+        unregisters it. `wake_up` is called when the server stops."""
         key = object()
         self.statistics.streams.inc()
         with self._wake_ups_lock:
@@ -188,45 +194,46 @@ class RestContext:
 
 
 def wait(future: Future[T], timeout_s: float, *, changes: bool = True) -> T:
-    """The result of a future. If it does not come in time, this raises OutcomeUnknown if the future `changes`
-    something, and Unavailable otherwise."""
+    """Returns the result of a future. On timeout, raises OutcomeUnknown if `is_write` is set, and Unavailable
+    otherwise."""
     try:
         return future.result(timeout_s + WAIT_MARGIN_S)
     except FutureTimeoutError:
         if not changes:
-            raise Unavailable(f"no answer within {timeout_s:g} s") from None
-        raise OutcomeUnknown(f"no answer within {timeout_s:g} s: it may or may not be carried out") from None
+            raise Unavailable(f"timed out after {timeout_s:g} s") from None
+        raise OutcomeUnknown(f"timed out after {timeout_s:g} s; the request may or may not take effect") from None
 
 
 class Ask:
-    """A request, as the function of its route and the operations get it: `ask[PARAMETER]` is the value of a parameter.
+    """The context of one REST request, passed to its route handler and to the shared operations. `ctx[PARAMETER]`
+    returns the value of a parameter.
 
-    Operations run on the request's own thread, which may wait. So the methods for them wait themselves, and the
-    coroutine of an operation runs to its end in one go. From its first command on, a request holds one of the places
-    for requests that wait (`RestContext.consensus_slot`) until its operation ends. A read holds one only while it
-    waits.
-    """
+    Operations run on the request's own thread, which may block. The methods that they await therefore block, and an
+    operation's coroutine runs to completion without suspending. A request holds a consensus slot
+    (`RestServerState.consensus_slot`) from its first command until its operation ends. A read holds a slot only while
+    it waits."""
 
     def __init__(
         self, context: RestContext, environ: Mapping[str, Any], arguments: Mapping[str, str], by: Holder, caller: Any
     ) -> None:
-        """`environ`: the request as WSGI has it. `arguments`: the parts of the path that its pattern has matched. `by`:
-        the caller. `caller`: the caller's credentials, and the rights that hold now, for requests that last
-        (`login.Caller`)."""
+        """Initializes the context from a WSGI `environ`. `path_args` holds the matched path parameters, and `principal`
+        is the authenticated caller. `credentials` (a `login.RequestCredentials`) lets long-running requests look up the
+        caller's current permissions."""
         self._environ, self.arguments = environ, arguments
         self.context, self.node = context, context.node
         self.by, self.caller = by, caller
         self.by_now: Callable[[], Holder] = caller.now
         self.method: str = environ["REQUEST_METHOD"]
         self.raw_path: bytes = environ["bottle.raw_path"].encode("latin-1")
-        """The percent-decoded path as bytes: keys are bytes, not text."""
+        """The percent-decoded request path. It is bytes because keys need not be text."""
         self.query = Query(environ.get("QUERY_STRING", ""))
         self.is_secure: bool = environ.get("wsgi.url_scheme") == "https"
-        """Whether the request came over TLS."""
+        """Whether the request arrived over TLS."""
         self.fields: dict[str, Json] = {}
-        """The fields of the request's JSON object."""
+        """The fields of the JSON request body."""
         self.about, self.number = "", 1
-        """For the audit log: the subject of a change, if the path does not name it, and how many things changed."""
+        """For the audit log: the object that was changed, if the path does not identify it, and the number of changed
+        items."""
         self._places = ExitStack()
         self._has_place = False
 
@@ -242,30 +249,31 @@ class Ask:
         return text
 
     def instruction(self, name: str) -> str:
-        """A header that changes what the request does; "": it is absent. An empty header is refused, because a client
-        whose variable had no value would write without its condition, or twice."""
+        """Returns a header that affects the request's semantics, or "" if it is absent. An empty value is rejected: a
+        client with an unset variable would otherwise write unconditionally or twice."""
         value = self.header(name)
         if not value and _key_of(name) in self._environ:
-            raise InvalidArgument(name, "is given and empty")
+            raise InvalidArgument(name, "must not be empty")
         return value
 
     def content_type(self) -> str:
         return self.header("content-type").partition(";")[0].strip().lower()
 
     def body(self) -> bytes:
-        """The whole body, which the server has read and bounded already."""
+        """Returns the complete request body, which the server has already received and checked for size."""
         content: bytes = self._environ["wsgi.input"].read(bounds.REST_BODY_BYTES_MAX)
         return content
 
     def json_body(self) -> bytes:
-        """The body. Only `application/json` is taken: a foreign page can send any other type without asking (CSRF)."""
+        """Returns the request body after checking that its type is `application/json`. This prevents CSRF, because a
+        cross-site page cannot send that type without a preflight request."""
         if self.content_type() != JSON_TYPE:
             given = f"{self.content_type() or 'absent'!r}"
-            raise InvalidArgument("content-type", f"must be {JSON_TYPE}, not {given} (curl sends it with --json)")
+            raise InvalidArgument("content-type", f"must be {JSON_TYPE}, not {given} (with curl, use --json)")
         return self.body()
 
     def timeout_s(self) -> float:
-        """How long the caller wants to wait for consensus."""
+        """Returns how long the caller is willing to wait for consensus, in seconds."""
         text = self.instruction("rocinante-timeout-ms")
         if not text:
             return self.node.request_timeout_s
@@ -273,10 +281,11 @@ class Ask:
         return parse_integer("Rocinante-Timeout-Ms", text, least=1, most=most) / 1000
 
     def session(self) -> SessionRef | None:
-        """The client session of a write that its caller may send again (`POST /v1/sessions`), from three headers."""
+        """Returns the client session (`POST /v1/sessions`) of a retryable write from the three session headers, or
+        None."""
         return read_session({key: value for key in SESSION_KEYS if (value := self.instruction(key))})
 
-    # --- for operations
+    # --- interface for the shared operations
 
     def run(self, operation: Awaitable[T]) -> T:
         self._has_place = False
@@ -286,7 +295,7 @@ class Ask:
             except StopIteration as done:
                 result: T = done.value
                 return result
-        raise RuntimeError("an operation waits for an event loop")
+        raise RuntimeError("an operation suspended, but REST requests have no event loop")
 
     @property
     def datacenter(self) -> str:
@@ -298,7 +307,7 @@ class Ask:
             self._has_place = True
 
     async def read(self, *, linearizable: bool) -> ReadPoint:
-        """Wait until the state may be read. A stale read does not wait."""
+        """Waits until the local state can serve the read. A stale read does not wait."""
         timeout_s = self.timeout_s()
         with self.context.consensus_slot() if linearizable and not self._has_place else nullcontext():
             return wait(self.node.read(linearizable=linearizable, timeout_s=timeout_s), timeout_s, changes=False)
@@ -314,7 +323,7 @@ class Ask:
         return _outcome(self.node.propose(kind, body, session=session, timeout_s=timeout_s), timeout_s)
 
     async def act(self, begin: Callable[[], Future[T]]) -> T:
-        timeout_s = self.timeout_s()  # an invalid one is refused before anything is done
+        timeout_s = self.timeout_s()  # reject an invalid timeout before starting the action
         self._take_place()
         return wait(begin(), timeout_s)
 
@@ -332,7 +341,7 @@ class Ask:
     async def offload(self, work: Callable[[], T]) -> T:
         return work()
 
-    async def read_keys(self, work: Callable[[], T], *, is_short: bool = True) -> T:  # noqa: ARG002  (it may wait)
+    async def read_keys(self, work: Callable[[], T], *, is_short: bool = True) -> T:  # noqa: ARG002  # may block
         return work()
 
     async def prepare(self, work: Callable[[], T]) -> T:
@@ -341,7 +350,7 @@ class Ask:
 
 
 def _key_of(header: str) -> str:
-    """The key of a header in WSGI's environment."""
+    """Returns the WSGI environ key of an HTTP header."""
     name = header.upper().replace("-", "_")
     return name if name == "CONTENT_TYPE" else f"HTTP_{name}"
 
@@ -352,11 +361,11 @@ async def _awaited(operation: Awaitable[T]) -> T:
 
 @coroutine
 def _outcome(future: Future[Outcome], timeout_s: float) -> Generator[None, None, Outcome]:
-    """The outcome of a command that was proposed."""
+    """Waits for the outcome of a proposed command."""
     try:
         return wait(future, timeout_s)
     except InvalidArgument as error:
         if error.message != OLD_REVISION:
             raise
-        raise Unavailable("users or roles have changed meanwhile: try again") from None
-    yield  # type: ignore[unreachable]  # makes it a coroutine that may also be left alone
+        raise Unavailable("users or roles changed while the request was in progress; try again") from None
+    yield  # type: ignore[unreachable]  # makes this a coroutine that does not have to be awaited

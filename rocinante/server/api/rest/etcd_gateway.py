@@ -1,16 +1,15 @@
-"""etcd's API as JSON over HTTP, as its own gateway has it: `POST /v3/kv/range` and the like, `/version`, `/health`.
+"""The etcd API as JSON over HTTP, compatible with etcd's gRPC gateway: `POST /v3/kv/range` and similar paths,
+`/version` and `/health`.
 
-A stream answers one JSON object a line, each in `{"result": …}`. One that fails before its first answer has the error's
-status, so a client that reads only the status is not misled.
+A stream returns one JSON object per line, each wrapped in `{"result": …}`. A stream that fails before its first
+response returns the HTTP status of the error, so a client that checks only the status is not misled.
 
-Renewing a lease is a stream of gRPC, and here one question with one answer. Clients such as Patroni give up their lock
-when it is refused. So it takes none of the places that are bounded: neither those of streams, nor those of requests
-that wait for consensus.
+Lease renewal is a stream in gRPC, but a single request and response here. Clients such as Patroni release their lock if
+a renewal is rejected, so renewals count against neither the stream limit nor the consensus slots.
 
-Bytes are in base64, and large numbers are text. A field that this version does not know is left out, as in etcd's
-gateway, because clients may be newer. Every other mistake is refused: a misspelt value of an enumeration, or a key that
-is not base64, would do something else than intended.
-"""
+Bytes are base64-encoded, and 64-bit integers are strings. Unknown fields are ignored, as in etcd's gateway, because
+clients may be newer. Any other error is rejected: a misspelled enum value or a key that is not base64 would have an
+unintended effect."""
 
 from __future__ import annotations
 
@@ -57,18 +56,19 @@ from rocinante.version import ETCD_VERSION
 
 class CallKind(Enum):
     CALL = auto()
-    """One request, one answer."""
+    """One request and one response."""
     QUEUE = auto()
-    """One request, one answer that waits for other callers: a lock, an election."""
+    """One request, whose response may block on other clients: a lock or an election."""
     RENEWAL = auto()
-    """A stream whose every request has one answer, at once."""
+    """A stream in which each request gets one immediate response."""
     STREAM = auto()
-    """Answers come for as long as the caller reads."""
+    """A stream of responses that continues as long as the client reads."""
 
 
 class Method(NamedTuple):
+    """A gRPC method that the gateway exposes, with its message types."""
     path: str
-    """The method's path in gRPC."""
+    """The full gRPC path of the method."""
     request: type[Message]
     response: type[Message]
     kind: CallKind = CallKind.CALL
@@ -104,7 +104,7 @@ _PATHS: Final = {
     "Election": {f"election/{name.lower()}": name
                  for name in ("Campaign", "Proclaim", "Leader", "Resign", "Observe")},
 }  # fmt: skip
-"""The methods of each service, by the paths of etcd's gateway."""
+"""Maps the URL paths of etcd's gateway to gRPC method names, for each service."""
 _SERVICES: Final = {
     name: service for file in (pb, lock_pb2, election_pb2) for name, service in file.DESCRIPTOR.services_by_name.items()
 }
@@ -135,32 +135,33 @@ _HTTP_STATUS: Final = {
         HTTP_STATUS | {Code.FAILED_PRECONDITION: 400, Code.DATA_LOSS: 500, Code.DEADLINE_EXCEEDED: 504}
     ).items()
 }
-"""The statuses of etcd's gateway (grpc-gateway, `HTTPStatusFromCode`), which differ from those of our own paths."""
+"""The HTTP statuses that etcd's gateway uses (`HTTPStatusFromCode` in grpc-gateway). They differ from those of the
+native REST API."""
 
 
 def read_messages(body: bytes, kind: type[Message]) -> Iterator[Message]:
-    """Yields the messages of a body. For a stream there may be several, one after the other. An empty body is an empty
-    message. Raises InvalidArgument if the first one is not a message. Invalid text after a message is ignored, as in
-    etcd."""
+    """Parses a JSON request body and yields its protobuf messages. The body of a stream may hold several in sequence,
+    and an empty body is one empty message. Raises InvalidArgument if the first message is invalid. As in etcd, invalid
+    text after a message is ignored."""
     decoder, is_first = json.JSONDecoder(), True
     try:
         text, at = body.decode().strip() or "{}", 0
         while at < len(text):
             value, at = decoder.raw_decode(text, at)
             if not isinstance(value, dict):
-                raise TypeError("expected an object")
+                raise TypeError("expected a JSON object")
             yield json_format.ParseDict(_known(value, kind.DESCRIPTOR), kind())
             is_first = False
             while at < len(text) and text[at].isspace():
                 at += 1
     except (ValueError, TypeError, AttributeError, json_format.ParseError, RecursionError) as error:
         if is_first:
-            raise InvalidArgument("body", f"is no {kind.DESCRIPTOR.name} in JSON: {str(error)[:200]}") from None
+            raise InvalidArgument("body", f"is not a valid JSON {kind.DESCRIPTOR.name}: {str(error)[:200]}") from None
 
 
 def _known(value: dict[str, Any], kind: Any) -> dict[str, Any]:
-    """An object without the fields that are not in `kind`, the descriptor of its message. Raises ValueError for bytes
-    that are no base64."""
+    """Returns a JSON object without the fields that the message `descriptor` does not define. Raises ValueError if a
+    bytes field is not valid base64."""
     found = {}
     for name, content in value.items():
         field = kind.fields_by_name.get(name) or kind.fields_by_camelcase_name.get(name)
@@ -175,7 +176,7 @@ def _known_content(name: str, content: Any, field: Any) -> Any:
     if isinstance(content, dict) and field.message_type is not None:
         return _known(content, field.message_type)
     if field.type == FieldDescriptor.TYPE_BYTES and isinstance(content, str) and not _BASE64.fullmatch(content):
-        raise ValueError(f"{name}: is no base64")
+        raise ValueError(f"{name}: is not valid base64")
     return content
 
 
@@ -193,12 +194,12 @@ def json_reply(value: Any, status: int = 200) -> Reply:
 
 
 def error_answer(error: RocinanteError) -> dict[str, Any]:
-    """The answer to a call that failed."""
+    """Returns the JSON error body for a failed unary call."""
     return {"error": error.message, "code": Status[error.code], "message": error.message}
 
 
 def stream_error(error: RocinanteError) -> dict[str, Any]:
-    """The last line of a stream that fails, or its only answer."""
+    """Returns the JSON error object that is the last, or only, line of a failed stream."""
     status = _HTTP_STATUS[error.code]
     told = {"grpc_code": Status[error.code], "http_code": status, "message": error.message}
     return {"error": told | {"http_status": status.phrase}}
@@ -209,7 +210,7 @@ def etcd_status(error: RocinanteError) -> int:
 
 
 def error_reply(error: RocinanteError, *, is_stream: bool = False) -> Reply:
-    """The answer to a call, or to a stream that has no answer yet."""
+    """Builds the error response for a unary call, or for a stream that has not sent anything yet."""
     reply = json_reply(stream_error(error) if is_stream else error_answer(error), _HTTP_STATUS[error.code])
     if reply.status in (429, 503):
         reply.headers["Retry-After"] = "1"
@@ -219,38 +220,38 @@ def error_reply(error: RocinanteError, *, is_stream: bool = False) -> Reply:
 routes = Routes("etcd")
 _ANY: Final[Spec] = {JSON: {"schema": {"type": "object"}}}
 _MESSAGE: Final[Spec] = {"required": False, "content": _ANY}
-METHOD: Final = in_path("method", "Such as kv/put, lease/grant, watch", pattern=".+")
+METHOD: Final = in_path("method", "The method path, such as kv/put, lease/grant or watch", pattern=".+")
 _CLUSTER_VERSION: Final = "3.5.0"
 _ANSWERS_WAITING_MAX: Final = 64
 _PARTS_WAITING_MAX: Final = 2
 _LOOK_S: Final = 1.0
-"""How often a stream looks whether its reader is still there."""
+"""Interval at which a stream checks whether its client is still connected."""
 _GRPC_TIMEOUT: Final = re.compile(r"(\d{1,8})([HMSmun])")
 _UNITS_S: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _WITH_MEMBERS: Final = (pb.MemberListResponse, pb.MemberAddResponse, pb.MemberRemoveResponse, pb.MemberPromoteResponse)
 
 
 def _answers(*failures: int) -> Answers:
-    good = answer("The method's answer, in protobuf's JSON; of a stream one a line", content=_ANY)
+    good = answer("The method's response in protobuf JSON format; a stream returns one per line", content=_ANY)
     for status in failures:
-        good |= answer("What went wrong, as etcd's gateway says it", status=status, content=_ANY)
+        good |= answer("An error in the format of etcd's gateway", status=status, content=_ANY)
     return good
 
 
-@routes("GET /version", EVERYBODY, gives=answer("It", content=_ANY), needs_name=False)
+@routes("GET /version", EVERYBODY, gives=answer("The etcd server and cluster versions", content=_ANY), needs_name=False)
 def version(_ask: Ask) -> Reply:
-    """The version of etcd whose API this is."""
+    """Returns the etcd version that this API is compatible with."""
     return json_reply({"etcdserver": ETCD_VERSION, "etcdcluster": _CLUSTER_VERSION})
 
 
 @routes(
     "GET /health",
     EVERYBODY,
-    gives=answer("It can serve", content=_ANY) | answer("It cannot", status=503, content=_ANY),
+    gives=answer("The node is healthy", content=_ANY) | answer("The node cannot serve requests", status=503, content=_ANY),
     needs_name=False,
 )
 def health(ask: Ask) -> Reply:
-    """Whether the node can serve, in the form that etcd's tools expect."""
+    """Reports whether the node can serve requests, in the format that etcd's tools expect."""
     reason = ask.node.status().unavailable_reason
     if not reason and (alarms := ask.node.state.etcd_alarms):
         reason = f"ALARM {pb.AlarmType.Name(max(alarm for _, alarm in alarms))}"
@@ -259,20 +260,20 @@ def health(ask: Ask) -> Reply:
 
 @routes("POST /v3/auth/authenticate", EVERYBODY, body=_MESSAGE, gives=_answers(400, 404, 409, 429, 501, 503))
 def authenticate(ask: Ask) -> Reply:
-    """A token for a user."""
+    """Authenticates an etcd user and returns a token."""
     return _answer(ask, "auth/authenticate")
 
 
 @routes(
     "POST /v3/{method}",
-    EVERYBODY,  # each method asks for its own right, and refuses in words that etcd's clients know
+    EVERYBODY,  # each method checks its own permission and returns the error text that etcd clients expect
     METHOD,
     body=_MESSAGE,
     gives=_answers(400, 401, 403, 404, 409, 429, 501, 503),
     asks_itself=True,
 )
 def etcd(ask: Ask) -> Reply:
-    """A method of etcd's API, by its path in etcd's own gateway, such as kv/range."""
+    """Calls an etcd API method by its path in etcd's gateway, such as kv/range."""
     return _answer(ask, ask[METHOD])
 
 
@@ -280,8 +281,8 @@ def _answer(ask: Ask, name: str) -> Reply:
     try:
         return _call(ask, name)
     except ResourceExhausted as error:
-        # This node had no place for the request: nothing was done. etcd's clients repeat that elsewhere when they are
-        # told "unavailable", and take "exhausted" for final.
+        # The node had no capacity, so the request was not executed. etcd clients retry on another node after
+        # UNAVAILABLE, but treat RESOURCE_EXHAUSTED as final.
         return error_reply(Unavailable(error.message))
     except RocinanteError as error:
         return error_reply(error)
@@ -290,7 +291,7 @@ def _answer(ask: Ask, name: str) -> Reply:
 def _call(ask: Ask, name: str) -> Reply:
     context, method = ask.context, METHODS.get(name.strip("/"))
     if method is None:
-        raise NotFound(f"/v3/{name[:80]} is none of etcd's methods that there are here")
+        raise NotFound(f"/v3/{name[:80]} is not a supported etcd method")
     if context.methods is None:
         raise Unavailable(f"{protocol_texts.NOT_READY}: gRPC has not started")
     asker, body = Asker(ask.caller.token, ask.caller.names, ask.caller.address), ask.body()
@@ -319,12 +320,12 @@ def _call(ask: Ask, name: str) -> Reply:
 
 
 def _timeout_s(ask: Ask, method: Method) -> float:
-    """How long the caller waits. A request for a lock without a time limit waits until it has the lock or the caller
-    hangs up."""
+    """Returns the timeout of a request in seconds. A lock request without a timeout waits until it acquires the lock or
+    the client disconnects."""
     if text := ask.header("grpc-timeout"):
         found = _GRPC_TIMEOUT.fullmatch(text)
         if found is None:
-            raise InvalidArgument("Grpc-Timeout", f"is no time: {text[:40]!r}")
+            raise InvalidArgument("Grpc-Timeout", f"is not a valid timeout: {text[:40]!r}")
         return int(found[1]) * _UNITS_S[found[2]]
     if method.kind is CallKind.QUEUE and not ask.header("rocinante-timeout-ms"):
         return inf
@@ -332,16 +333,17 @@ def _timeout_s(ask: Ask, method: Method) -> float:
 
 
 def _until_gone(ask: Ask, future: Future[bytes]) -> None:
-    """Wait until the call is done. It ends early when its caller hangs up, or this server stops."""
+    """Waits for a blocking call to complete. Cancels it and raises Unavailable if the client disconnects or the server
+    stops."""
     while not futures.wait([future], timeout=_LOOK_S).done:
         if ask.context.closing.is_set() or not ask.is_connected():
             future.cancel()
-            raise Unavailable("the node is stopping" if ask.context.closing.is_set() else "the caller has gone")
+            raise Unavailable("the node is stopping" if ask.context.closing.is_set() else "the client has disconnected")
 
 
 def _name_rest_ports(ask: Ask, response: Any) -> None:
-    """Replace the members' URLs by those of REST. A client of the gateway continues at the other members by these URLs,
-    and speaks HTTP there."""
+    """Replaces the client URLs in a member list with REST URLs, because gateway clients use them to reach the other
+    members over HTTP."""
     scheme = "https" if ask.is_secure else "http"
     urls = {member.id: f"{scheme}://{endpoint(member.address, member.rest)}" for member in ask.node.members()[0]}
     for member in response.members:
@@ -353,7 +355,7 @@ _Answer = bytes | RocinanteError | None
 
 
 def _stream(ask: Ask, methods: MethodsPort, method: Method, requests: list[bytes], asker: Asker) -> Reply:
-    """The answers of a stream, or one large answer in parts."""
+    """Builds a streaming response from a gRPC stream, or from one large unary response that arrives in chunks."""
     answers: Queue[_Answer] = Queue(_ANSWERS_WAITING_MAX if method.is_stream else _PARTS_WAITING_MAX)
     ended = [False]
 
@@ -362,7 +364,7 @@ def _stream(ask: Ask, methods: MethodsPort, method: Method, requests: list[bytes
         try:
             answers.put_nowait(None)
         except Full:
-            return  # its reader is awake
+            return  # the queue is full, so its consumer is not blocked
 
     def is_over() -> bool:
         return ended[0] or not ask.is_connected()
@@ -377,7 +379,7 @@ def _stream(ask: Ask, methods: MethodsPort, method: Method, requests: list[bytes
     come = _come(answers, is_over)
     first = next((answer for answer in come if answer is not None), None)
     if first is None and is_over():
-        first = Unavailable("the stream was ended before its first answer")
+        first = Unavailable("the stream was closed before its first response")
     if isinstance(first, RocinanteError):
         end()
         return error_reply(first, is_stream=method.is_stream)
@@ -389,7 +391,8 @@ def _stream(ask: Ask, methods: MethodsPort, method: Method, requests: list[bytes
 
 
 def _come(answers: Queue[_Answer], is_over: Callable[[], bool]) -> Iterator[_Answer]:
-    """Yields the answers as they come, and the error of a stream that fails. None: nothing has come for a while."""
+    """Yields responses from the queue as they arrive, and the error if the stream fails. Yields None after each idle
+    poll interval."""
     answer: _Answer = b""
     while not (isinstance(answer, RocinanteError) or is_over()):
         try:
@@ -411,11 +414,11 @@ def _lines(answers: Iterable[_Answer], method: Method) -> Iterator[bytes]:
 
 
 def _parts(answers: Iterable[_Answer], method: Method, is_over: Callable[[], bool]) -> Iterator[bytes]:
-    """The answer to a request for a range, whose parts make one object together. The first one has the header."""
+    """Yields a chunked range response as pieces of one JSON object. The first chunk contains the header."""
     between = b""
     for each in answers:
         if isinstance(each, RocinanteError):
-            return  # without its end, so that no client takes it for whole
+            return  # leave the JSON unterminated, so that no client mistakes it for a complete response
         part = {} if each is None else to_json(method.response.FromString(each))
         keys = [line(key).rstrip() for key in part.pop("kvs", ())]
         if not between:

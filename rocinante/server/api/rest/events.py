@@ -1,21 +1,22 @@
-"""`/v1/events`: changes, as server-sent events (HTML standard, section 9.2).
+"""The `/v1/events` route, which streams changes as server-sent events (HTML standard, section 9.2).
 
-    event: kv           one change of a key                      id: its log index
-    event: flow         flows written, deleted or expired        id: its log index
-    event: stick        entries of a stick table written, or cleared; only when asked for
-                                                                 id: its log index
-    event: role         role, term or leader of this node changed (and once at the start)
-    event: status       once a second what /v1/status says, with counts since the stream began; only when asked for
-    event: fell-behind  the stream ends: it was too slow, or asked for what is no longer kept
+    event: kv           a change to one key                           id: the log index
+    event: flow         flows were written, deleted or expired        id: the log index
+    event: stick        stick table entries were written or cleared   id: the log index (only on request)
+    event: role         this node's role, term or leader changed (also sent once at the start)
+    event: status       `/v1/status` and counts since the stream began, once per second (only on request)
+    event: fell-behind  the stream ends: the client was too slow, or requested changes that are no longer kept
 
-The filters of a list of flows apply here, too. Of a deleted flow only the key is known, so a filter can only look at
-that. Several events may have one log index. Only the last of them has the `id`, so that `Last-Event-ID` always names a
-log entry that was received completely. A stream of changes begins with an `id` alone, and there is one now and then
-while there are no events for its reader. By the standard that is no event, but moves `Last-Event-ID`, so that the
-reader can continue from there at any node. `fell-behind` has the index that is applied now: a reader that reads the
-state again and reconnects misses nothing. A node that is not ready sends only `role` and `status`. Each stream holds a
-thread, and counts towards the same limit as a watch (`workers.py`).
-"""
+The flow list filters also apply here. Only the key of a deleted flow is known, so filters can match only the key.
+
+Several events can share a log index. Only the last one carries the `id`, so `Last-Event-ID` always identifies a log
+entry that was received in full. A stream of changes starts with a bare `id`, and repeats one periodically while there
+are no events for the client. Under the standard this is not an event, but it advances `Last-Event-ID`, so the client
+can resume from there on any node. `fell-behind` carries the currently applied index, so a client that reloads the state
+and reconnects misses nothing.
+
+A node that is not ready sends only `role` and `status`. Each stream occupies a thread and counts against the same limit
+as watches (see `workers.py`)."""
 
 from __future__ import annotations
 
@@ -66,7 +67,7 @@ _EXAMPLE: Final = 'event: kv\ndata: {"type":"put","revision":7,"key":"a"}\nid: 1
 BEGIN: Final = b"retry: 2000\n\n"
 HEARTBEAT: Final = b": still here\n\n"
 _SILENT_S: Final = 0.5
-"""A reader that got no log index for this long gets the index alone, if it has moved on."""
+"""If the log index has advanced but none was sent to the client for this long, the stream sends a bare `id`."""
 routes = Routes("events")
 
 
@@ -74,7 +75,7 @@ def _types(ask: Ask) -> list[str]:
     types = ask.query.many("types")
     for name in types:
         if name not in TYPES:
-            raise InvalidArgument("types", f"has {name[:40]!r}, which is not one of {', '.join(TYPES)}")
+            raise InvalidArgument("types", f"contains {name[:40]!r}, which is not one of {', '.join(TYPES)}")
     return types
 
 
@@ -86,21 +87,21 @@ def _from_index(ask: Ask) -> int:
 
 WANTED_TYPES: Final = Parameter(
     _types,
-    spec("types", "query", STRING | {"example": "kv,flow,role"}, f"Some of {', '.join(TYPES)}; separated by commas"),
+    spec("types", "query", STRING | {"example": "kv,flow,role"}, f"Comma-separated event types: {', '.join(TYPES)}"),
 )
-SUMMARY: Final = choice("flows", ("full", "summary"), "full", "summary: counts only")
-TABLE: Final = text("table", "Only this stick table")
+SUMMARY: Final = choice("flows", ("full", "summary"), "full", "With `summary`, flow events contain only counts")
+TABLE: Final = text("table", "Send stick events only for this table")
 FROM_INDEX: Final = Parameter(
     _from_index,
-    spec("from_index", "query", _INDEX | {"default": 0}, "What came after this log index; 0: from now on"),
-    spec("Last-Event-ID", "header", _INDEX, "The same; a browser sends it when it reconnects"),
+    spec("from_index", "query", _INDEX | {"default": 0}, "Send the changes after this log index; 0 starts at the current index"),
+    spec("Last-Event-ID", "header", _INDEX, "Overrides `from_index`; browsers send it when they reconnect"),
 )
-STREAM: Final = answer("A stream without end", content={EVENT_STREAM_TYPE: {"schema": STRING, "example": _EXAMPLE}})
+STREAM: Final = answer("An unbounded stream of server-sent events", content={EVENT_STREAM_TYPE: {"schema": STRING, "example": _EXAMPLE}})
 
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """The requested events of a stream."""
+    """The event types and filters that a client requested for a stream."""
 
     types: frozenset[str]
     prefix: bytes = b""
@@ -108,21 +109,21 @@ class Wanted:
     from_index: int = 0
     flows: FlowFilter = ALL_FLOWS
     table: str = ""
-    """The name of a stick table; "": all of them."""
+    """The name of a stick table, or "" for all tables."""
 
 
 @routes(
     "GET /v1/events", KNOWN, WANTED_TYPES, PREFIX, FILTER, SUMMARY, TABLE, FROM_INDEX, gives=STREAM, errors=(429, 503)
 )
 def events(ask: Ask) -> Reply:
-    """Changes as they happen, as server-sent events."""
+    """Streams changes as server-sent events."""
     wanted = _wanted(ask)
     if ask.method == "HEAD":
         return head_reply(EVENT_STREAM_TYPE)
     stream = EventStream(ask, wanted)
     try:
-        # From now on the stream is ended when its reader loses the right to it. That may have happened since the
-        # request was let in, so it is checked again.
+        # From now on, the stream is closed if the client loses its permissions. That may already have happened since
+        # the request was authorized, so check again.
         _check(ask.by_now(), wanted)
     except RocinanteError:
         stream.close()
@@ -131,7 +132,7 @@ def events(ask: Ask) -> Reply:
 
 
 def _check(by: Holder, wanted: Wanted) -> None:
-    """Check the rights to all requested events. Raises PermissionDenied, Unauthenticated."""
+    """Checks that the principal may read all requested events. Raises PermissionDenied or Unauthenticated."""
     by.check(KNOWN)
     if "kv" in wanted.types:
         by.check_keys(*with_prefix(wanted.prefix))
@@ -154,13 +155,13 @@ def _wanted(ask: Ask) -> Wanted:
     wanted = Wanted(frozenset(types), prefix, ask[SUMMARY] == "summary", ask[FROM_INDEX], ask[FILTER], ask[TABLE])
     if types:
         return wanted
-    # A reader that names no types gets those that it may read.
+    # If the client specifies no types, use the default types that it is allowed to read.
     readable = (name for name in DEFAULT_TYPES if _may(ask.by, replace(wanted, types=frozenset([name]))))
     return replace(wanted, types=frozenset(readable))
 
 
 class EventStream:
-    """The events for one reader; `close` gives its place back. Used by one thread."""
+    """The server-sent event stream of one client. `close` releases its stream slot. Used by a single thread."""
 
     def __init__(self, ask: Ask, wanted: Wanted) -> None:
         self._context, self._wanted, self._is_connected = ask.context, wanted, ask.is_connected
@@ -175,17 +176,18 @@ class EventStream:
         self._written_s, self._status_s = time.monotonic(), 0.0
         self._lost, self._has_backlog = "", False
         self._told, self._told_s = 0, 0.0
-        """The log index from which the reader would continue, and the time at which it got that index."""
+        """The last log index sent to the client, from which it would resume, and the time when it was sent."""
         try:
             if self._bears_changes and wanted.from_index > context.node.status().applied:
-                # The index comes from a node that is ahead of this one: wait until this node has all committed entries.
+                # The index came from a node that is ahead of this one, so wait until all committed entries are applied
+                # here.
                 timeout_s = limits.REQUEST_TIMEOUT_S
                 wait(context.node.read(timeout_s=timeout_s), timeout_s, changes=False)
             self._watch = self._open(wanted.from_index)
         except OutOfRange as error:
             self._lost = error.message
         except Unavailable:
-            if self._bears_changes:  # role and status are streamed by a node that is not ready, too
+            if self._bears_changes:  # a node that is not ready still streams role and status events
                 self._give_back()
                 raise
         except BaseException:
@@ -205,7 +207,7 @@ class EventStream:
         return watch
 
     def _wake_up(self) -> None:
-        if not self._awake.is_set():  # cheaper than `set`; this runs for every stream and every log entry
+        if not self._awake.is_set():  # cheaper than `set`, and this runs for every stream and log entry
             self._awake.set()
 
     @property
@@ -214,7 +216,8 @@ class EventStream:
 
     @property
     def _is_ended(self) -> bool:
-        """Whether the stream has to end, also because the reader's right has ended or expired."""
+        """Whether the stream must close, because the server closed it or the client's permissions were revoked or have
+        expired."""
         if self._context.closing.is_set() or self._context.streams_ended != self._began_at:
             return True
         return not _may(self._by_now(), self._wanted)
@@ -231,16 +234,17 @@ class EventStream:
             except OutOfRange as error:
                 self._fall_behind(error.message)
             except Unavailable:
-                return  # the node stops
+                return  # the node is stopping
         if self._lost:
             index = self._context.node.status().applied
             yield _message("fell-behind", {"message": self._lost, "index": index}, index)
 
     def _turn(self) -> Iterator[bytes]:
-        """Send the changes. The wait for them is short, so that role, status and the reader are checked, too."""
+        """Runs one iteration of the stream and yields its chunks. The wait for changes is short, so that the role, the
+        status and the client connection are also checked regularly."""
         yield from self._observe()
         if self._watch is None:
-            with suppress(Unavailable):  # a node that is not ready sends its role and status, but has nothing to count
+            with suppress(Unavailable):  # a node that is not ready still sends role and status, but has no changes to count
                 self._watch = self._open(0)
         was_woken = self._awake.wait(bounds.REST_EVENT_POLL_S if self._is_told else _SILENT_S)
         self._awake.clear()
@@ -252,9 +256,9 @@ class EventStream:
             self._context.closing.wait(paced * bounds.REST_EVENT_PAUSE_PER_STREAM_S)
 
     def _changes(self, watch: Watch) -> Iterator[bytes]:
-        """Yields the encoded changes that are available, for at most one time slice."""
+        """Yields the available changes as encoded chunks, for at most one time slice."""
         until_s, self._has_backlog = time.monotonic() + bounds.REST_EVENT_SLICE_S, False
-        if self._is_ended:  # the reader may have lost its right during the wait
+        if self._is_ended:  # the client may have lost its permissions during the wait
             return
         buffer = bytearray()
         while (events := watch.get(0)) is not None:
@@ -274,8 +278,8 @@ class EventStream:
 
     @property
     def _is_told(self) -> bool:
-        """Whether the reader knows the index of everything that it has read. It continues from there if the stream
-        breaks now."""
+        """Whether the client has been sent the watch's current log index, from which it resumes if the stream
+        breaks."""
         return not self._bears_changes or self._watch is None or self._watch.index <= self._told
 
     def _tell(self, index: int) -> bytes:
@@ -300,8 +304,8 @@ class EventStream:
             yield HEARTBEAT
 
     def _fall_behind(self, message: str) -> None:
-        """Handle a reader that is too slow. A stream of figures begins again with the present ones. A stream of changes
-        must not hide that some are missing, so it ends."""
+        """Handles a client that is too slow. A status-only stream restarts at the current index. A stream of changes
+        ends, because it must not skip changes silently."""
         if self._bears_changes:
             self._lost = message
             return
@@ -345,7 +349,7 @@ class EventStream:
 
 
 def _produce_locked(chunks: Iterator[bytes], lock: threading.Lock) -> Iterator[bytes]:
-    """Yields the chunks. Holds the lock while one is produced, but not while it is sent, which may block."""
+    """Yields the chunks, holding the lock while each one is produced but not while it is sent, which may block."""
     while True:
         with lock:
             chunk = next(chunks, None)
@@ -355,7 +359,7 @@ def _produce_locked(chunks: Iterator[bytes], lock: threading.Lock) -> Iterator[b
 
 
 def _chosen(changes: FlowChanges, asked: FlowFilter) -> FlowChanges | None:
-    """The changes that match the filter. Of deleted keys, these are all that may have matched."""
+    """Returns the flow changes that match the filter, or None. For deletions, keeps every key that may have matched."""
     if asked.is_empty:
         return changes
     if asked.origin and changes.origin != asked.origin:
@@ -385,7 +389,8 @@ def _flow_contents(changes: FlowChanges, summary: bool) -> Iterator[dict[str, An
 
 
 def _stick_contents(change: StickChange) -> Iterator[dict[str, Any]]:
-    """The events for a change. A `clear` without keys means that the whole table was cleared."""
+    """Yields the event payloads for a stick table change. A `clear` without keys means that the entire table was
+    cleared."""
     table = change.table
     head = {"table": table.name, "source": change.source, "writer": change.writer, "datacenter": change.via}
     if not change.batch:
@@ -414,7 +419,7 @@ def _count(changes: FlowChanges) -> int:
     try:
         return _info(changes.batch).count
     except FlowError:
-        return 0  # the state machine refused it too: nothing was written
+        return 0  # the state machine also rejected the batch, so nothing was written
 
 
 def _info(batch: bytes) -> BatchInfo:
@@ -422,7 +427,8 @@ def _info(batch: bytes) -> BatchInfo:
 
 
 def _lines(name: str, content: dict[str, Any]) -> bytes:
-    """An event without its id and its end. JSON has no line breaks inside, so one `data:` line is enough."""
+    """Encodes a server-sent event without its `id` and terminating blank line. The JSON has no line breaks, so one
+    `data:` line is enough."""
     data = json.dumps(content, ensure_ascii=False, separators=(",", ":"))
     return f"event: {name}\ndata: {data}\n".encode()
 

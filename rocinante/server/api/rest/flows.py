@@ -1,4 +1,4 @@
-"""The REST routes for flows. `server/api/handlers/flows.py` carries them out, for gRPC as well."""
+"""REST routes for flows. The operations are implemented in `server/api/handlers/flows.py`, which gRPC also uses."""
 
 from __future__ import annotations
 
@@ -52,18 +52,18 @@ from rocinante.tables.flow_rows import FlowEntry
 
 routes = Routes("flows")
 
-# --- the filter, of lists, changes and event streams
+# --- the flow filter, used by listings, writes and event streams
 
 _PORT: Final[Spec] = {"type": "integer", "minimum": 0, "maximum": 65535}
 _CONDITIONS: Final[dict[str, Parameter[Any]]] = {
-    "address": several("address", STRING, "Address or CIDR of either end"),
-    "port": several("port", _PORT, "Port of either end"),
-    "protocol": several("protocol", STRING, "Name or number"),
-    "tcp_state": several("state", STRING | {"enum": list(TcpState.__members__)}, "TCP state"),
-    "backend": text("backend", "Address, CIDR, address:port, or name"),
-    "zone": optional("zone", "VRF or tenant", _PORT),
+    "address": several("address", STRING, "Match flows with this address or CIDR at either end"),
+    "port": several("port", _PORT, "Match flows with this port at either end"),
+    "protocol": several("protocol", STRING, "Match flows with this protocol name or number"),
+    "tcp_state": several("state", STRING | {"enum": list(TcpState.__members__)}, "Match flows in this TCP state"),
+    "backend": text("backend", "Match flows with this backend: an address, CIDR, address:port or name"),
+    "zone": optional("zone", "Match flows in this zone (VRF or tenant)", _PORT),
 }
-_WITH_ORIGIN: Final = _CONDITIONS | {"origin": text("origin", "Datacenter")}
+_WITH_ORIGIN: Final = _CONDITIONS | {"origin": text("origin", "Match flows owned by this datacenter")}
 
 
 def _filter(conditions: dict[str, Parameter[Any]], *, may_be_blank: bool = False) -> Parameter[FlowFilter]:
@@ -82,10 +82,11 @@ def _filter(conditions: dict[str, Parameter[Any]], *, may_be_blank: bool = False
 
 FILTER: Final = _filter(_WITH_ORIGIN, may_be_blank=True)
 CUT_FILTER: Final = _filter(_WITH_ORIGIN)
-"""The filter of a change. A condition that is given but empty is refused, because without it more flows would be
-changed than intended."""
+"""The filter for cutting flows. An empty condition is rejected, because ignoring it would affect more flows than
+intended."""
 DELETION_FILTER: Final = _filter(_CONDITIONS)
-"""The filter of a deletion. It has no origin, because that parameter means something else in a deletion."""
+"""The filter for deleting flows. It has no origin condition, because `origin` has a different meaning in a delete
+request."""
 
 # --- routes
 
@@ -95,30 +96,29 @@ LIST_TIME_S_MAX: Final = 0.5
 _MEMBER: Final = rb'"(?:cursor|total|matching)"\s*:\s*(?:"[\w-]*"|\d+)'
 _BEFORE_LIST: Final = re.compile(rb"\s*\{\s*(?:" + _MEMBER + rb'\s*,\s*)*"flows"\s*:\s*(?=\[)')
 _BEHIND_LIST: Final = re.compile(rb"\]\s*(?:,\s*" + _MEMBER + rb"\s*)*\}\s*\Z")
-"""The text around the list in an answer of `list_flows`. With it such an answer can be posted again without being
-parsed as a whole."""
+"""Patterns for the text around the flow list in a `list_flows` response. They allow such a response to be posted back
+without parsing it in one piece."""
 _AROUND_BYTES_MAX: Final = 1024
-"""Bytes that are searched on either side of the list. A body that is no such answer costs no more, however long it
-is."""
+"""Maximum bytes searched on each side of the flow list. This limits the cost for a body that is not a `list_flows`
+response, regardless of its length."""
 
 
-ID: Final = in_path("id", "The flow's key in hex", FLOW_ID, pattern="(?!(?:count|cut)$)[^/]+")
-"""`count` and `cut` are paths of their own, which know one method each."""
-IDS: Final = several("id", FLOW_ID, "The flow's key in hex")
+ID: Final = in_path("id", "The flow key in hex", FLOW_ID, pattern="(?!(?:count|cut)$)[^/]+")
+"""The flow ID path parameter. It excludes `count` and `cut`, which are separate routes with one method each."""
+IDS: Final = several("id", FLOW_ID, "Flow keys in hex")
 LIMIT: Final = page(limits.FLOW_LIST_RECORDS_MAX, bounds.REST_FLOWS_PAGE_DEFAULT)
 ORDER: Final = choice(
     "order",
     ORDERS,
     AS_THEY_CAME,
-    "As they came, most bytes or packets first, the latest update first, or the next to expire first; an order of "
-    f"figures ends after {limits.FLOW_LIST_RECORDS_MAX} flows",
+    f"Sort order: by arrival, most bytes or packets first, most recently updated first, or next to expire first. All orders except arrival return at most {limits.FLOW_LIST_RECORDS_MAX} flows",
 )
-COUNT: Final = flag("count", "Say also how many there are that match")
-OWNER: Final = text("origin", "Datacenter; default: the node's own", maxLength=limits.FLOW_ORIGIN_BYTES_MAX)
-ONLY_OF: Final = text("origin", "Only this datacenter's record")
-DELETED_OF: Final = text("origin", "Datacenter; default: the node's own; `*`: every one")
-ALL: Final = flag("all", "Needed where there is neither a filter nor an origin")
-ALL_CUT: Final = flag("all", "Needed where there is neither an id nor a filter")
+COUNT: Final = flag("count", "Also return the number of matching flows")
+OWNER: Final = text("origin", "The datacenter that owns the records; default: this node's datacenter", maxLength=limits.FLOW_ORIGIN_BYTES_MAX)
+ONLY_OF: Final = text("origin", "Return only the record owned by this datacenter")
+DELETED_OF: Final = text("origin", "Delete flows owned by this datacenter, or by any with `*`; default: this node's datacenter")
+ALL: Final = flag("all", "Required if neither a filter nor an origin is given")
+ALL_CUT: Final = flag("all", "Required if neither an ID nor a filter is given")
 FLOWS: Final[Spec] = {
     "required": True,
     "content": {
@@ -128,7 +128,7 @@ FLOWS: Final[Spec] = {
                 "items": ref("FlowInput"),
                 "minItems": 1,
                 "maxItems": limits.FLOW_BATCH_RECORDS_MAX,
-                "description": "Or an object as listFlows answers it",
+                "description": "A response object of listFlows is also accepted",
             },
             "example": [FLOW_EXAMPLE],
         },
@@ -138,32 +138,31 @@ FLOWS: Final[Spec] = {
 COMMITTED: Final = "committed"
 UNTIL: Final = text(
     "until",
-    "`applied:dc2`: answer when that datacenter has it, too. Where it does not get it in time, the answer is 503 with "
-    "`DEADLINE_EXCEEDED`, and says that it is written here",
+    "With `applied:dc2`, respond only after that datacenter has also applied the write. On timeout, the response is 503 with `DEADLINE_EXCEEDED` and states that the write succeeded locally",
     COMMITTED,
 )
 _APPLIED: Final = "applied:"
-IF_ABSENT: Final = flag("if_absent", "Claim: write a record only if its flow has no live record")
+IF_ABSENT: Final = flag("if_absent", "Claim flows: write a record only if its flow has no live record")
 IF_BACKEND: Final = text("if_backend", "Write a record only if its flow has this backend: address:port, or a name")
-TTL: Final = text("ttl", "Set the deadlines to this time from now: seconds, or a duration such as `10m`")
+TTL: Final = text("ttl", "Set the deadlines to this duration from now, in seconds or with a unit such as `10m`")
 FIELDS: Final = several(
-    "fields", STRING | {"enum": list(FIELD_NAMES)}, "The fields to change; default: the members of the JSON objects"
+    "fields", STRING | {"enum": list(FIELD_NAMES)}, "The fields to update; default: the fields present in the JSON objects"
 )
-IF_UNASSIGNED: Final = flag("if_unassigned", "Change a record only if it has no backend address")
-CREATE: Final = flag("create", "Write the whole record if its flow is missing")
+IF_UNASSIGNED: Final = flag("if_unassigned", "Update a record only if it has no backend address")
+CREATE: Final = flag("create", "Write the full record if its flow does not exist")
 UPDATED: Final = answer("The live record of each flow, and whether it was written", "FlowsWritten")
-WRITTEN: Final = answer("How many, and where in the log", "FlowsWritten")
-DELETED: Final = answer("How many were deleted, and how far it is", "FlowsDeleted")
-CUT_OFF: Final = answer("How many were cut off", "FlowsCut")
+WRITTEN: Final = answer("The number of records written and their log index", "FlowsWritten")
+DELETED: Final = answer("The number of flows deleted and the progress of the scan", "FlowsDeleted")
+CUT_OFF: Final = answer("The number of connections cut", "FlowsCut")
 
 
 @routes(
-    "GET /v1/flows", READ_FLOWS, FILTER, LIMIT, CURSOR, ORDER, COUNT, LINEARIZABLE, gives=answer("Flows", "FlowList")
+    "GET /v1/flows", READ_FLOWS, FILTER, LIMIT, CURSOR, ORDER, COUNT, LINEARIZABLE, gives=answer("A page of flows", "FlowList")
 )
 def list_flows(ask: Ask) -> Reply:
-    """A page of flows that match all filters.
+    """Returns a page of the flows that match all filters.
 
-    A page may be short, or even empty, and still have a cursor: the next page continues there."""
+    A page can be short or even empty and still have a cursor, at which the next page continues."""
     state, asked, order, is_counted = ask.node.state, ask[FILTER], ask[ORDER], ask[COUNT]
 
     def told(page: flows.Page, matching: int | None = None) -> Reply:
@@ -182,9 +181,9 @@ def list_flows(ask: Ask) -> Reply:
     return ask.run(flows.ranked(ask, asked, told, order=order, **how))
 
 
-@routes("GET /v1/flows/count", READ_FLOWS, FILTER, LINEARIZABLE, gives=answer("Counts", "FlowCounts"))
+@routes("GET /v1/flows/count", READ_FLOWS, FILTER, LINEARIZABLE, gives=answer("The flow counts", "FlowCounts"))
 def count_flows(ask: Ask) -> Reply:
-    """The number of flows that match all filters, by backend and TCP state."""
+    """Counts the flows that match all filters, grouped by backend and TCP state."""
 
     def told(found: Counter[Group], point: ReadPoint) -> Reply:
         groups = grouped(found, by_backend=True, by_tcp_state=True)
@@ -199,13 +198,13 @@ def count_flows(ask: Ask) -> Reply:
 
 @routes("GET /v1/flows/{id}", READ_FLOWS, ID, ONLY_OF, LINEARIZABLE, gives=answer("The flow", "Flow"), errors=(404,))
 def get_flow(ask: Ask) -> Reply:
-    """One flow. If several datacenters have it, the newest record."""
+    """Returns one flow. If several datacenters have a record for it, returns the newest."""
     key, origin = _key(ask[ID]), ask[ONLY_OF]
 
     def told(found: Sequence[FlowEntry | None], point: ReadPoint) -> Reply:
         (entry,) = found
         if entry is None:
-            raise NotFound(f"there is no flow {key.hex()}" + (f" of origin {origin}" if origin else ""))
+            raise NotFound(f"flow {key.hex()} not found" + (f" in origin {origin}" if origin else ""))
         return read_reply(_entry_to_json(entry), point)
 
     return ask.run(flows.get(ask, [key], told, linearizable=ask[LINEARIZABLE], origin=origin))
@@ -213,9 +212,9 @@ def get_flow(ask: Ask) -> Reply:
 
 @routes("POST /v1/flows", WRITE_FLOWS, OWNER, IF_ABSENT, IF_BACKEND, TTL, UNTIL, SESSION, body=FLOWS, gives=WRITTEN)
 def put_flows(ask: Ask) -> Reply:
-    """Write whole records: all or none, or with a condition those for which it holds.
+    """Writes complete flow records: atomically, or, with a condition, only those that satisfy it.
 
-    If both conditions are given, either suffices."""
+    If both conditions are given, either one is sufficient."""
     options = _update_options(ask)._replace(if_absent=ask[IF_ABSENT])
     if any(options):
         return _update(ask, _body(ask), options)
@@ -249,12 +248,12 @@ def put_flows(ask: Ask) -> Reply:
     gives=UPDATED,
 )
 def update_flows(ask: Ask) -> Reply:
-    """Change some fields of live flows, or renew them with `ttl`."""
+    """Updates selected fields of live flows, or renews them with `ttl`."""
     ask.query.refuse_blank(("fields",))
     options, body = _update_options(ask)._replace(if_unassigned=ask[IF_UNASSIGNED]), _body(ask)
     fields = ask[FIELDS] or _members_given(ask, body) or ["deadline_ms"] * bool(options.ttl_ms)
     if not fields:
-        raise InvalidArgument("fields", "nothing would change: give `fields`, `ttl`, or JSON objects with new values")
+        raise InvalidArgument("fields", "nothing to update: specify `fields`, `ttl`, or JSON objects with new values")
     if_present = not (options.if_backend or options.if_unassigned)
     options = options._replace(fields=tuple(fields), if_absent=ask[CREATE], if_present=if_present)
     return _update(ask, body, options)
@@ -264,7 +263,7 @@ def _update_options(ask: Ask) -> flow_updates.UpdateOptions:
     ask.query.refuse_blank(("if_backend", "ttl"))
     ttl_s = parse_duration(ask[TTL]) if ask[TTL] else 0
     if ttl_s is None or (ask[TTL] and not 0 < ttl_s * 1000 <= limits.FLOW_TTL_MS_MAX):
-        raise InvalidArgument("ttl", f"{ask[TTL]!r:.40} must be above 0 and at most 100 years, like {EXAMPLES}")
+        raise InvalidArgument("ttl", f"{ask[TTL]!r:.40} must be a positive duration of at most 100 years, such as {EXAMPLES}")
     return flow_updates.UpdateOptions(if_backend=ask[IF_BACKEND], ttl_ms=math.ceil(round(ttl_s * 1000, 3)))
 
 
@@ -273,14 +272,15 @@ def _body(ask: Ask) -> bytes:
 
 
 def _members_given(ask: Ask, body: bytes) -> list[str]:
-    """Returns the fields that the JSON objects of the request have. Raises InvalidArgument if they differ."""
+    """Returns the flow fields that are set in the request's JSON objects. Raises InvalidArgument if the objects set
+    different fields."""
     if ask.content_type() == BYTES_TYPE:
         return []
     items = read_list(_list_in(body), limits.FLOW_UPDATE_RECORDS_MAX, "flows")
     members = [[name for name in FIELD_NAMES if item.get(name) is not None] for item in items if isinstance(item, dict)]
     for number, names in enumerate(members):
         if names != members[0]:
-            raise InvalidArgument(f"flows[{number}]", "changes other fields than flows[0]: send it separately")
+            raise InvalidArgument(f"flows[{number}]", "updates different fields than flows[0]; send it in a separate request")
     return members[0] if members else []
 
 
@@ -300,8 +300,9 @@ def _update(ask: Ask, body: bytes, options: flow_updates.UpdateOptions) -> Reply
 
 
 def _elsewhere(ask: Ask) -> str:
-    """The other datacenter that must have applied the write before it is answered; "": none. Read before the write, so
-    that a datacenter that nobody can wait for is refused before anything is written. Raises InvalidArgument."""
+    """Returns the remote datacenter that must apply the write before the response is sent, or "" if there is none.
+    Raises InvalidArgument. Call it before the write, so that an invalid datacenter is rejected before anything is
+    written."""
     text, own = ask[UNTIL], ask.datacenter
     if text in (COMMITTED, _APPLIED + own):
         return ""
@@ -309,13 +310,13 @@ def _elsewhere(ask: Ask) -> str:
     datacenter = text.removeprefix(_APPLIED)
     if not text.startswith(_APPLIED) or datacenter not in there:
         words = ", ".join([COMMITTED, *(_APPLIED + name for name in (own, *there))])
-        raise InvalidArgument("until", f"is one of {words}; not {text[:80]!r} (ask a member by GET /v1/applied)")
+        raise InvalidArgument("until", f"must be one of {words}, not {text[:80]!r} (to wait for a member, use GET /v1/applied)")
     return datacenter
 
 
 def _wait_applied(ask: Ask, index: int, datacenter: str, until_s: float) -> None:
-    """Wait until the datacenter has applied the write. Raises OutcomeUnknown, which says that the write is done here,
-    and perhaps not there."""
+    """Waits until the remote datacenter has applied the write. On failure, raises OutcomeUnknown, stating that the
+    write succeeded locally but may not have been applied there."""
     timeout_s = max(0.001, until_s - monotonic())
     try:
         ask.run(cluster.wait_applied(ask, index, datacenter=datacenter, timeout_s=timeout_s))
@@ -324,14 +325,14 @@ def _wait_applied(ask: Ask, index: int, datacenter: str, until_s: float) -> None
 
 
 def _records(body: bytes) -> list[FlowRecord]:
-    """The records of a request's JSON, which is a list or an answer of `list_flows`. Raises InvalidArgument that names
-    the element and the field."""
+    """Parses flow records from a JSON body that is either a list or a `list_flows` response. Raises InvalidArgument
+    naming the invalid element and field."""
     items = read_list(_list_in(body), limits.FLOW_BATCH_RECORDS_MAX, "flows")
     return [record_from_json(item, f"flows[{number}]", 0) for number, item in enumerate(items)]
 
 
 def _list_in(body: bytes) -> bytes:
-    """The list of flows in an answer of `list_flows`. Any other body is returned as it is."""
+    """Extracts the flow list from a `list_flows` response. Returns any other body unchanged."""
     begin = _BEFORE_LIST.match(body, 0, _AROUND_BYTES_MAX)
     end = _BEHIND_LIST.search(body, max(0, len(body) - _AROUND_BYTES_MAX))
     return body if begin is None or end is None else body[begin.end() : end.start() + 1]
@@ -339,21 +340,21 @@ def _list_in(body: bytes) -> bytes:
 
 @routes("DELETE /v1/flows", WRITE_FLOWS, DELETION_FILTER, DELETED_OF, ALL, CURSOR, TIMEOUT, gives=DELETED)
 def delete_flows(ask: Ask) -> Reply:
-    """Delete all flows that match all filters. Call again with the cursor until it is empty.
+    """Deletes the flows that match all filters. Repeat with the returned cursor until it is empty.
 
-    The flows of a linked datacenter are only deleted if `origin` names it."""
+    Flows of a linked datacenter are deleted only if `origin` selects it."""
     how: dict[str, Any] = {"origin": ask[DELETED_OF], "cursor": ask[CURSOR], "everything": ask[ALL]}
     done = ask.run(flows.delete_where(ask, ask[DELETION_FILTER], **how))
     ask.number = done.deleted
     return json_reply(done._asdict() | {"cursor": encode_cursor(done.cursor)}, index=done.index)
 
 
-@routes("DELETE /v1/flows/{id}", WRITE_FLOWS, ID, OWNER, SESSION, gives=answer("How many were deleted", "FlowDeleted"))
+@routes("DELETE /v1/flows/{id}", WRITE_FLOWS, ID, OWNER, SESSION, gives=answer("The number of flows deleted", "FlowDeleted"))
 def delete_flow(ask: Ask) -> Reply:
-    """Delete one flow. A missing flow is no error.
+    """Deletes one flow. A missing flow is not an error.
 
-    The flow ends in all linked datacenters, whichever of them wrote it. If nothing was deleted and the flow exists
-    under another origin, `elsewhere` names that origin."""
+    The flow ends in all linked datacenters, regardless of which one wrote it. If nothing was deleted and the flow
+    exists under another origin, `elsewhere` contains that origin."""
     key, node = _key(ask[ID]), ask.node
     outcome = ask.run(flows.delete(ask, [key], origin=ask[OWNER]))
     answered: dict[str, Any] = {"deleted": flows.count_of(outcome), "index": outcome.index}
@@ -365,13 +366,13 @@ def delete_flow(ask: Ask) -> Reply:
 
 @routes("POST /v1/flows/cut", WRITE_FLOWS, IDS, CUT_FILTER, ALL_CUT, CURSOR, TIMEOUT, gives=CUT_OFF)
 def cut_flows(ask: Ask) -> Reply:
-    """Cut connections off on all gateways: those with these ids, or all that match all filters.
+    """Cuts connections on all gateways, selected by flow ID or by filter.
 
-    Call again with the cursor until it is empty. New connections are not affected."""
+    Repeat with the returned cursor until it is empty. New connections are not affected."""
     ask.query.refuse_blank(("id",))
     ids = ask[IDS]
     if len(ids) > limits.FLOW_GET_KEYS_MAX:
-        raise InvalidArgument("id", f"{len(ids)} ids; at most {limits.FLOW_GET_KEYS_MAX}")
+        raise InvalidArgument("id", f"has {len(ids)} values; the maximum is {limits.FLOW_GET_KEYS_MAX}")
     keys = [*map(_key, ids)]
     done = ask.run(flows.cut(ask, keys, ask[CUT_FILTER], cursor=ask[CURSOR], everything=ask[ALL_CUT]))
     ask.number = done.cut
@@ -380,14 +381,14 @@ def cut_flows(ask: Ask) -> Reply:
 
 
 def _key(text: str) -> bytes:
-    """The key of the flow with this id, which is the key in hex. Raises InvalidArgument."""
+    """Converts a flow ID, which is the key in hex, to the key. Raises InvalidArgument."""
     try:
         key = bytes.fromhex(text)
         check_key(key)
     except FlowError as error:
-        raise InvalidArgument("id", f"is not a flow's key: {error.problem}") from None
+        raise InvalidArgument("id", f"is not a valid flow key: {error.problem}") from None
     except ValueError:
-        raise InvalidArgument("id", "must be hex digits") from None
+        raise InvalidArgument("id", "must be hexadecimal") from None
     return key
 
 

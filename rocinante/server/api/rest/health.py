@@ -1,9 +1,7 @@
-"""`/livez` and `/readyz`, for load balancers, systemd-less supervisors and people. The answer has readable lines, and
-the HTTP status is the result.
+"""The `/livez` and `/readyz` health checks, for load balancers, supervisors other than systemd, and operators. The HTTP
+status is the result, and the body has human-readable details.
 
-HAProxy checks with OPTIONS if its configuration names no method, and at `/` if it names no path. It gets the same
-answer.
-"""
+By default, HAProxy sends its checks with the OPTIONS method and to the path `/`. Such checks get the same response."""
 
 from __future__ import annotations
 
@@ -17,18 +15,19 @@ from rocinante.server.auth.permissions import EVERYBODY
 from rocinante.server.interfaces import LinkState, LinkView, NodeStatus
 
 routes = Routes("health")
-VERBOSE: Final = flag("verbose", "Say more")
-LINKS: Final = flag("links", "Not ready before the flows of all other datacenters have come, but for paused links")
+VERBOSE: Final = flag("verbose", "Include details for checks that pass")
+LINKS: Final = flag("links", "Report not ready until the flows of all other datacenters have been received, except over paused links")
 CAUGHT_UP: Final = flag(
-    "caught_up", "Not ready before this node votes and has what the leader has, so that another node may be restarted"
+    "caught_up", "Report not ready until this node is a voter and has caught up with the leader, so that another node can be restarted"
 )
 LINES: Final[Spec] = {"text/plain": {"schema": STRING, "example": "[+]node ok\n[+]leader ok\nready\n"}}
-READY: Final = answer("Ready", content=LINES) | answer("Not ready; a line a check", status=503, content=LINES)
-LIVE: Final = answer("It does", content=LINES) | answer("It has stalled", status=503, content=LINES)
+READY: Final = answer("The node is ready", content=LINES) | answer("The node is not ready; one line per check", status=503, content=LINES)
+LIVE: Final = answer("The process is making progress", content=LINES) | answer("The process has stalled", status=503, content=LINES)
 _BROKEN: Final = frozenset({LinkState.DOWN, LinkState.REFUSED})
 
 
 class Check(NamedTuple):
+    """The result of one readiness check. A failure makes the node not ready only if the check is `critical`."""
     name: str
     ok: bool
     why: str
@@ -38,10 +37,9 @@ class Check(NamedTuple):
 
 @routes("GET /livez", EVERYBODY, VERBOSE, gives=LIVE, needs_name=False)
 def livez(ask: Ask) -> Reply:
-    """The process makes progress.
+    """Liveness check: reports whether the process is making progress.
 
-    It fails only for a lasting local stall, such as of the disk or the event loop, and never for a lost quorum.
-    """
+    It fails only on a persistent local stall, such as of the disk or the event loop, and never on loss of quorum."""
     status = ask.node.status()
     if status.local_stall:
         return text_reply(f"[-]process failed: {status.local_stall}\nnot live\n", 503)
@@ -51,13 +49,12 @@ def livez(ask: Ask) -> Reply:
 
 @routes("GET /readyz", EVERYBODY, VERBOSE, LINKS, CAUGHT_UP, gives=READY, needs_name=False)
 def readyz(ask: Ask) -> Reply:
-    """The node knows a leader, and its reads and writes make progress.
+    """Readiness check: reports whether the node knows a leader and its reads and writes are making progress.
 
-    Alarms other than a stall are shown, but do not make the node unready. With `links`, the node is ready only after
-    the flows of all other datacenters have come since this datacenter started. A datacenter that comes back waits for
-    that before it announces its routes. A dead datacenter delays it for a while only. With `caught_up`, a rolling
-    restart can wait for this node before it goes on to the next one.
-    """
+    Alarms other than a stall are listed but do not affect readiness. With `links`, the node is ready only after the
+    flows of all other datacenters have been received since this datacenter started; a recovering datacenter waits for
+    this before it announces its routes. An unreachable datacenter delays readiness only for a limited time. With
+    `caught_up`, a rolling restart can wait for this node before it continues with the next one."""
     verbose, checks = ask[VERBOSE], _checks(ask.node.status())
     if ask[LINKS]:
         checks += map(_check_link, ask.node.links.views())
@@ -70,19 +67,19 @@ def readyz(ask: Ask) -> Reply:
 
 @routes("OPTIONS /livez", EVERYBODY, VERBOSE, gives=LIVE, needs_name=False)
 def options_livez(ask: Ask) -> Reply:
-    """The process makes progress."""
+    """Runs the liveness check (`/livez`) for clients that probe with OPTIONS."""
     return _with_methods(livez(ask))
 
 
 @routes("OPTIONS /readyz", EVERYBODY, VERBOSE, LINKS, CAUGHT_UP, gives=READY, needs_name=False)
 def options_readyz(ask: Ask) -> Reply:
-    """The node knows a leader, and its reads and writes make progress."""
+    """Runs the readiness check (`/readyz`) for clients that probe with OPTIONS."""
     return _with_methods(readyz(ask))
 
 
 @routes("OPTIONS /", EVERYBODY, VERBOSE, LINKS, CAUGHT_UP, gives=READY, needs_name=False)
 def options_server(ask: Ask) -> Reply:
-    """The node knows a leader, and its reads and writes make progress."""
+    """Runs the readiness check for HAProxy's default probe, `OPTIONS /`."""
     return _with_methods(readyz(ask))
 
 
@@ -100,10 +97,10 @@ def _line(check: Check, verbose: bool) -> str:
 def _check_link(link: LinkView) -> Check:
     name, how = f"link from {link.datacenter}", f"{link.state}, {link.lag_ms / 1000:.1f} s behind"
     if not link.arrived:
-        why = f"its flows have not all come since this datacenter came up: {link.problem or how}"
+        why = f"not all of its flows have been received since this datacenter started: {link.problem or how}"
         return Check(name, False, why)
     if link.state in _BROKEN:
-        why = f"{link.state} for {link.since_ms / 1000:.0f} s: {link.problem or how}. It is not waited for"
+        why = f"{link.state} for {link.since_ms / 1000:.0f} s: {link.problem or how}. Readiness does not wait for it"
         return Check(name, False, why, critical=False)
     return Check(name, True, "", how)
 
@@ -113,12 +110,12 @@ def _check_caught_up(ask: Ask) -> Check:
     leader = next((peer for peer in status.peers if peer.member.id == status.leader), None)
     why = ""
     if status.recovering:
-        why = "it started without data and gives no vote yet"
+        why = "the node started without data and does not vote yet"
     elif not any(member.id == status.id and not member.learner for member in members):
-        why = "it is no voter"
+        why = "the node is not a voter"
     elif status.leader != status.id:
         if leader is None or not leader.version:
-            why = "the leader has not reported yet how far it is"
+            why = "the leader has not reported its commit index yet"
         elif (lag := leader.commit - status.applied) > bounds.CAUGHT_UP_LAG_ENTRIES_MAX:
             why = f"{lag} entries behind the leader"
     return Check("caught up", not why, why)
@@ -135,7 +132,7 @@ def _checks(status: NodeStatus) -> list[Check]:
             status.unavailable_reason,
             f"{status.role} in term {status.term}",
         ),
-        Check("grpc", status.grpc_enabled, "switched off"),
+        Check("grpc", status.grpc_enabled, "disabled"),
         Check(
             "leader", leader is not None, "no leader is known", f"{leader.name} at {leader.endpoint}" if leader else ""
         ),

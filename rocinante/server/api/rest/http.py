@@ -1,12 +1,11 @@
-"""Queries, bodies and replies as the handlers see them: parsed strictly, typed, and independent of the framework.
+"""Strict, typed parsing of query strings and JSON bodies, and the response types of route handlers. Independent of the
+web framework.
 
-A parameter that is malformed, given twice or not known is an `InvalidArgument` that names it: a misspelt filter must
-not answer with everything. Replies carry bytes or an iterator of bytes; `app.py` adds the headers that every answer
-has.
+A malformed, repeated or unknown parameter raises an `InvalidArgument` that names it, so that a misspelled filter cannot
+match everything. A response body is bytes or an iterator of bytes; `app.py` adds the common headers.
 
-A long JSON list is parsed element by element (`read_list`). `json.loads` would hold the interpreter lock until its end:
-with the 8 MB that a list of flows may have, half a second in which the node does nothing else.
-"""
+Long JSON arrays are parsed one element at a time (`iter_json_array`). `json.loads` would hold the GIL until it
+finishes, which blocks the node for half a second on a flow list of the maximum size, 8 MB."""
 
 from __future__ import annotations
 
@@ -30,21 +29,22 @@ BYTES_TYPE: Final = "application/octet-stream"
 QUERY_PARAMETERS_MAX: Final = 64
 
 Json = Any
-"""The result of `json.loads`. Each field is checked where it is used."""
+"""Any value returned by `json.loads`. Each field is validated where it is used."""
 JsonObject = dict[str, Json]
 
 
 class Query:
+    """The parsed query string of a request, with typed accessors that raise InvalidArgument."""
     def __init__(self, text: str) -> None:
         try:
             self._values = parse_qs(text, keep_blank_values=True, errors="strict", max_num_fields=QUERY_PARAMETERS_MAX)
         except UnicodeDecodeError:
-            raise InvalidArgument("query", "is not UTF-8") from None
+            raise InvalidArgument("query", "is not valid UTF-8") from None
         except ValueError:
             raise InvalidArgument("query", f"has more than {QUERY_PARAMETERS_MAX} parameters") from None
 
     def many(self, name: str) -> list[str]:
-        """All values of a parameter that may be repeated or hold several, separated by commas."""
+        """Returns all values of a parameter that can be repeated or comma-separated."""
         values = self._values.get(name, [])
         return [part.strip() for value in values for part in value.split(",") if part.strip()]
 
@@ -53,7 +53,7 @@ class Query:
         if values is None:
             return default
         if len(values) > 1:
-            raise InvalidArgument(name, "is given more than once")
+            raise InvalidArgument(name, "must not be specified more than once")
         return values[0]
 
     def optional(self, name: str) -> str | None:
@@ -64,46 +64,47 @@ class Query:
         return default if text is None else parse_integer(name, text, least=least, most=most)
 
     def flag(self, name: str) -> bool:
-        """A parameter that is true or false. `?name`, `?name=true` and `?name=1` are true."""
+        """Returns a boolean parameter. `?name`, `?name=true` and `?name=1` are true."""
         text = self.text(name, "false").lower()
         if text in {"", "true", "1", "yes"}:
             return True
         if text in {"false", "0", "no"}:
             return False
-        raise InvalidArgument(name, f"is true or false, not {text!r}")
+        raise InvalidArgument(name, f"must be true or false, not {text!r}")
 
     def choice(self, name: str, choices: tuple[str, ...], default: str) -> str:
         text = self.text(name, default)
         if text not in choices:
-            raise InvalidArgument(name, f"is one of {', '.join(choices)}, not {text!r}")
+            raise InvalidArgument(name, f"must be one of {', '.join(choices)}, not {text!r}")
         return text
 
     def refuse_blank(self, names: Iterable[str]) -> None:
-        """Raises InvalidArgument if one of these parameters is given, but empty."""
+        """Raises InvalidArgument if any of the named parameters is present but empty."""
         for name in names:
             if not all(value.strip(" ,") for value in self._values.get(name, ())):
-                raise InvalidArgument(name, "is given and empty")
+                raise InvalidArgument(name, "must not be empty")
 
     def refuse_others(self, names: Collection[str]) -> None:
-        """Raises InvalidArgument if any other parameter than these is given."""
+        """Raises InvalidArgument if the query has a parameter that is not in `names`."""
         for name in self._values:
             if name not in names:
                 takes = ", ".join(sorted(names)) or "none"
-                raise InvalidArgument(name, f"is not a parameter of this request, which takes {takes}")
+                raise InvalidArgument(name, f"is not a parameter of this request; valid parameters: {takes}")
 
 
 @dataclass(slots=True)
 class Reply:
+    """The HTTP response that a route handler returns."""
     body: bytes | Iterable[bytes] = b""
     status: int = 200
     content_type: str = JSON_TYPE
     headers: dict[str, str] = field(default_factory=dict)
     index: int = 0
-    """The log index that the answer stands for; 0: none."""
+    """The log index that the response reflects, or 0 if there is none."""
 
 
 class Chunks:
-    """The body of a long answer, for one reader. `close` is called at its end, and when the reader has gone."""
+    """A streaming response body for one client. `close` is called when the body ends or the client disconnects."""
 
     def __init__(self, chunks: Iterator[bytes], close: Callable[[], None]) -> None:
         self._chunks, self.close = chunks, close
@@ -115,7 +116,7 @@ class Chunks:
         try:
             return next(self._chunks)
         except BaseException:
-            self.close()  # Bottle closes no body without a first chunk
+            self.close()  # Bottle does not close a body that yields no first chunk
             raise
 
 
@@ -125,13 +126,14 @@ def json_reply(value: Json, status: int = 200, *, index: int = 0, headers: dict[
 
 
 def read_reply(value: Json, point: ReadPoint) -> Reply:
-    """The answer to a read of this node's own tables. `Rocinante-Age-Ms` says how old a stale one may be."""
+    """Builds the JSON response to a read of this node's local tables. `Rocinante-Age-Ms` gives the maximum age of a
+    stale read."""
     return json_reply(value, index=point.index, headers={"Rocinante-Age-Ms": str(point.age_ms)})
 
 
 def head_reply(content_type: str) -> Reply:
-    """The answer to a HEAD request, if only GET could tell the length. The body is an iterator, which has no length,
-    and its bytes are not sent."""
+    """Builds the response to a HEAD request whose content length only a GET could determine. The body is an iterator,
+    so it has no length, and its bytes are never sent."""
     return Reply(iter([b"..."]), content_type=content_type)
 
 
@@ -147,11 +149,11 @@ def decode_cursor(text: str) -> bytes:
     try:
         return base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
     except (ValueError, binascii.Error):
-        raise InvalidArgument("cursor", "is not one that an earlier answer gave") from None
+        raise InvalidArgument("cursor", "is invalid; use the cursor from a previous response") from None
 
 
 def parse_json(body: bytes) -> Json:
-    """Raises InvalidArgument."""
+    """Parses a request body as JSON. Raises InvalidArgument."""
     try:
         return json.loads(body, parse_constant=_refuse_constant)
     except (ValueError, RecursionError) as error:
@@ -160,25 +162,26 @@ def parse_json(body: bytes) -> Json:
 
 def _not_json(error: ValueError | RecursionError) -> InvalidArgument:
     text = "nested too deeply" if isinstance(error, RecursionError) else str(error)
-    return InvalidArgument("body", f"is not JSON: {text}")
+    return InvalidArgument("body", f"is not valid JSON: {text}")
 
 
 def _refuse_constant(name: str) -> None:
-    """Refuses NaN and the infinities, which `json.loads` would accept."""
-    raise ValueError(f"{name} is not JSON")
+    """Rejects NaN and Infinity, which `json.loads` would otherwise accept."""
+    raise ValueError(f"{name} is not a JSON value")
 
 
 _ELEMENT_CHARS_MAX: Final = 64 * KIB
 _PART_CHARS: Final = 4 * _ELEMENT_CHARS_MAX
-"""An element is parsed within a part of this size, so that an endless one does not hold the interpreter for long."""
+"""Size of the text window in which one array element is parsed, so that an oversized element cannot hold the GIL for
+long."""
 _DECODER: Final = json.JSONDecoder(parse_constant=_refuse_constant)
 _SPACE: Final = re.compile(r"[ \t\n\r]*")
 
 
 def read_list(body: bytes, most: int, what: str) -> Iterator[Any]:
-    """Yields the elements of a JSON list, each as soon as it is parsed. Raises InvalidArgument, naming `body` or the
-    element as `what[NUMBER]`, if the body is not a JSON list, is empty, has more than `most` elements, or has one that
-    is too large."""
+    """Parses a JSON array incrementally and yields its elements. Raises InvalidArgument if the body is not an array, is
+    empty, has more than `max_items` elements, or has an oversized element. The error names `body`, or the element as
+    `item_name[INDEX]`."""
     try:
         text = body.decode(json.detect_encoding(body), "surrogatepass").strip(" \t\n\r")
         if not text.startswith("["):
@@ -186,7 +189,7 @@ def read_list(body: bytes, most: int, what: str) -> Iterator[Any]:
             raise InvalidArgument("body", f"must be a list of {what}")
         at = _after_space(text, 1)
         if text[at:] == "]":
-            raise InvalidArgument("body", "is an empty list")
+            raise InvalidArgument("body", "must not be an empty list")
         begin, part = 0, text[:_PART_CHARS]
         for number in range(most):
             if at + _ELEMENT_CHARS_MAX > begin + len(part):
@@ -213,8 +216,8 @@ def _after_space(text: str, at: int) -> int:
 
 
 def _element(text: str, part: str, begin: int, at: int, name: str) -> tuple[Any, int]:
-    """The element at this place of the text, and the place behind it. `part` is the text from `begin` on, as far as an
-    element may reach."""
+    """Parses the array element at `offset` in `text`, and returns it with the offset after it. `window` is the slice of
+    `text` from `window_start` that the element must fit in."""
     is_cut = begin + len(part) < len(text)
     try:
         element, end = _DECODER.raw_decode(part, at - begin)

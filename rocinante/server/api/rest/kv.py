@@ -1,10 +1,10 @@
-"""Keys and values: `/v1/kv/{key}` one key, its body the value; `/v1/kv` many.
+"""REST routes for the key-value store: `/v1/kv/{key}` addresses one key, with the value as the body, and `/v1/kv` lists
+keys.
 
-The key is the rest of the path, percent-decoded to bytes: it may hold slashes and need not be UTF-8. JSON shows keys
-and values as text where they are UTF-8, else in base64, and says which. `ETag` is the key's `mod_revision`;
-`If-Match` and `If-None-Match: *` make a write conditional on it. If the condition does not hold, the status is 409,
-where RFC 9110 has 412: programs that were written for released versions look for 409.
-"""
+The key is the rest of the path, percent-decoded to bytes. It can contain slashes and need not be UTF-8. JSON responses
+contain keys and values as text if they are UTF-8 and as base64 otherwise, and state the encoding. `ETag` is the key's
+`mod_revision`; `If-Match` and `If-None-Match: *` make a write conditional on it. A failed condition returns 409 instead
+of the 412 that RFC 9110 specifies, because clients written for released versions expect 409."""
 
 from __future__ import annotations
 
@@ -52,23 +52,23 @@ REVISION_MAX: Final = 2**63 - 1
 def _key(ask: Ask) -> bytes:
     key = ask.raw_path.removeprefix(b"/v1/kv/")
     if not key:
-        raise InvalidArgument("key", "is missing in the path")
+        raise InvalidArgument("key", "is missing from the path")
     return key
 
 
 def _condition(ask: Ask) -> rpc_pb2.Compare | None:
-    """The condition that the headers set for a write; None: there is none."""
+    """Builds the write precondition from the `If-Match` and `If-None-Match` headers, or returns None if neither is
+    set."""
     match, none_match = ask.instruction("if-match"), ask.instruction("if-none-match")
     if not match and not none_match:
         return None
     if match and none_match:
-        raise InvalidArgument("if-none-match", "cannot stand beside If-Match")
+        raise InvalidArgument("if-none-match", "cannot be combined with If-Match")
     if none_match and none_match != "*":
-        raise InvalidArgument("if-none-match", "must be *: the key must not exist")
+        raise InvalidArgument("if-none-match", "must be *, which requires that the key does not exist")
     if match.startswith("W/"):
         raise FailedPrecondition(
-            f"if-match: {match} is a weak tag, as a proxy makes it that compresses answers; it never matches. Send the "
-            "revision in quotation marks"
+            f"if-match: {match} is a weak ETag, which never matches; a compressing proxy may have created it. Send the revision in double quotes"
         )
     compare = rpc_pb2.Compare(key=_key(ask), target=rpc_pb2.Compare.MOD, result=rpc_pb2.Compare.EQUAL)
     if match == "*":
@@ -83,30 +83,30 @@ _TAG: Final = re.compile(r'(?:W/)?"([^"]*)"|(\*)')
 
 
 def _seen(ask: Ask) -> frozenset[str]:
-    """The tags that a reader has already; `*` stands for any."""
+    """Returns the ETags in `If-None-Match`, which the client has cached. `*` matches any ETag."""
     return frozenset(tag or star for tag, star in _TAG.findall(ask.header("if-none-match")))
 
 
-KEY: Final = Parameter(_key, *in_path("key", "Percent-encoded; may hold slashes and any bytes").specs, pattern=ANYTHING)
-RAW: Final = flag("raw", "Answer with the value's bytes")
-_AT_ONCE: Final = flag("serializable", "Answer from this node's state at once; it may be old")
+KEY: Final = Parameter(_key, *in_path("key", "The percent-encoded key; can contain slashes and arbitrary bytes").specs, pattern=ANYTHING)
+RAW: Final = flag("raw", "Return the raw value instead of JSON")
+_AT_ONCE: Final = flag("serializable", "Read this node's local state without waiting for consensus; the result may be stale")
 SERIALIZABLE: Final = Parameter(_AT_ONCE.read, *_AT_ONCE.specs, *TIMEOUT.specs)
-REVISION: Final = integer("revision", 0, REVISION_MAX, 0, "Read at this older revision; 0: now")
-PREFIX: Final = text("prefix", "Only keys that begin so")
+REVISION: Final = integer("revision", 0, REVISION_MAX, 0, "Read at this past revision; 0 means the current revision")
+PREFIX: Final = text("prefix", "List only keys with this prefix")
 LIMIT: Final = page(bounds.REST_KEYS_PAGE_MAX, bounds.REST_KEYS_PAGE_DEFAULT)
-KEYS_ONLY: Final = flag("keys_only", "Without values")
-DELIMITER: Final = text("delimiter", "Keys with this text behind the prefix are one folder each: `/`")
-TTL: Final = integer("ttl", 1, TTL_S_MAX, 0, "Delete it after so many seconds, unless it is written again")
+KEYS_ONLY: Final = flag("keys_only", "Omit the values")
+DELIMITER: Final = text("delimiter", "Group keys that contain this delimiter after the prefix into folders, such as `/`")
+TTL: Final = integer("ttl", 1, TTL_S_MAX, 0, "Delete the key after this many seconds, unless it is written again")
 CONDITION: Final = Parameter(
     _condition,
     spec(
-        "If-Match", "header", STRING, 'Only if the key\'s mod_revision is this ("7"), or the key exists (*); else 409'
+        "If-Match", "header", STRING, "Write only if the key's mod_revision has this value (\"7\") or the key exists (*); otherwise 409"
     ),
-    spec("If-None-Match", "header", STRING | {"enum": ["*"]}, "Only if the key does not exist; else 409"),
+    spec("If-None-Match", "header", STRING | {"enum": ["*"]}, "Write only if the key does not exist; otherwise 409"),
 )
 SEEN: Final = Parameter(
     _seen,
-    spec("If-None-Match", "header", STRING, "Tags of answers that the client has; the answer is 304 if one is current"),
+    spec("If-None-Match", "header", STRING, "ETags that the client has cached; the response is 304 if one is current"),
 )
 VALUE: Final[Spec] = {
     "required": True,
@@ -116,19 +116,19 @@ VALUE: Final[Spec] = {
     },
 }
 FOUND: Final = answer(
-    "The key; with `raw` the bytes of its value", content={JSON: {"schema": ref("KeyFound")}, **BINARY}
-) | {304: {"description": "The client has this version of the key"}}
+    "The key and its value, or only the value's bytes with `raw`", content={JSON: {"schema": ref("KeyFound")}, **BINARY}
+) | {304: {"description": "The client's cached version of the key is current"}}
 
 
 @routes("GET /v1/kv/{key}", READ_KEYS, KEY, RAW, REVISION, SERIALIZABLE, SEEN, gives=FOUND, errors=(404,))
 def get_key(ask: Ask) -> Reply:
-    """One key."""
+    """Returns the value and metadata of one key."""
     wanted = rpc_pb2.RangeRequest(key=ask[KEY], revision=ask[REVISION], serializable=ask[SERIALIZABLE])
     raw, seen = ask[RAW], ask[SEEN]
 
     def told(found: rpc_pb2.RangeResponse, point: ReadPoint) -> Reply:
         if not found.kvs:
-            raise NotFound(f"there is no key {_display(wanted.key)}")
+            raise NotFound(f"key {_display(wanted.key)} not found")
         kv = found.kvs[0]
         headers = {"ETag": f'"{kv.mod_revision}"', "Rocinante-Revision": str(found.header.revision)}
         if not seen.isdisjoint({"*", str(kv.mod_revision)}):
@@ -140,17 +140,17 @@ def get_key(ask: Ask) -> Reply:
     return ask.run(keys.read(ask, wanted, told))
 
 
-@routes("PUT /v1/kv/{key}", WRITE_KEYS, KEY, TTL, CONDITION, SESSION, body=VALUE, gives=answer("Written", "KeyWritten"))
+@routes("PUT /v1/kv/{key}", WRITE_KEYS, KEY, TTL, CONDITION, SESSION, body=VALUE, gives=answer("The key was written", "KeyWritten"))
 def put_key(ask: Ask) -> Reply:
-    """Set a key; the body is the value."""
+    """Sets a key to the value in the request body."""
     if ask.header("content-range"):  # RFC 9110, 14.5
-        raise InvalidArgument("Content-Range", "is not supported; send the whole value")
+        raise InvalidArgument("Content-Range", "is not supported; send the complete value")
     put, ttl_s = rpc_pb2.PutRequest(key=ask[KEY], value=ask.body()), ask[TTL]
     condition = ask[CONDITION]
 
     async def write() -> Outcome:
         if ttl_s:
-            await keys.check(ask, put)  # before a lease is made for it
+            await keys.check(ask, put)  # validate the write before granting a lease for it
             put.lease, _ = await keys.grant_lease(ask, ttl_s, is_one_of_several=True)
         if condition is None:
             return await keys.put(ask, put)
@@ -162,9 +162,9 @@ def put_key(ask: Ask) -> Reply:
     return json_reply(answered, index=outcome.index, headers={"ETag": f'"{revision}"'})
 
 
-@routes("DELETE /v1/kv/{key}", WRITE_KEYS, KEY, CONDITION, SESSION, gives=answer("How many were deleted", "KeyDeleted"))
+@routes("DELETE /v1/kv/{key}", WRITE_KEYS, KEY, CONDITION, SESSION, gives=answer("The number of keys deleted", "KeyDeleted"))
 def delete_key(ask: Ask) -> Reply:
-    """Delete a key. A missing key is no error."""
+    """Deletes a key. A missing key is not an error."""
     delete, condition = rpc_pb2.DeleteRangeRequest(key=ask[KEY]), ask[CONDITION]
     if condition is None:
         outcome, _ = ask.run(keys.delete(ask, delete))
@@ -186,14 +186,14 @@ def delete_key(ask: Ask) -> Reply:
     KEYS_ONLY,
     REVISION,
     SERIALIZABLE,
-    gives=answer("Keys", "KeyList"),
+    gives=answer("A page of keys", "KeyList"),
 )
 def list_keys(ask: Ask) -> Reply:
-    """A page of keys in order. Large values make it shorter than its limit."""
+    """Returns a page of keys in sorted order. Large values can make the page shorter than `limit`."""
     prefix, keys_only = ask[PREFIX].encode(), ask[KEYS_ONLY]
     start = ask[CURSOR] or prefix
     if not start.startswith(prefix):
-        raise InvalidArgument("cursor", "is of a list with another prefix")
+        raise InvalidArgument("cursor", "belongs to a listing with a different prefix")
     if ask[DELIMITER]:
         return ask.run(_list_folders(ask, prefix, ask[DELIMITER].encode(), start))
     wanted = rpc_pb2.RangeRequest(
@@ -219,8 +219,8 @@ def list_keys(ask: Ask) -> Reply:
 
 
 async def _list_folders(ask: Ask, prefix: bytes, delimiter: bytes, start: bytes) -> Reply:
-    """A page of the keys directly below the prefix, and of the folders there. All are of one revision. A folder costs
-    two short reads, however many keys it has."""
+    """Returns a page of the keys and folders directly under a prefix, all at the same revision. Each folder costs two
+    short reads, regardless of how many keys it contains."""
     listed: list[dict[str, Any]] = []
     folders: list[dict[str, Any]] = []
     end, revision, now, is_all = with_prefix(prefix)[1], ask[REVISION], 0, False
@@ -259,11 +259,11 @@ def _as_it_is(found: rpc_pb2.RangeResponse, point: ReadPoint) -> tuple[rpc_pb2.R
 
 
 async def _transact(ask: Ask, condition: rpc_pb2.Compare, operation: rpc_pb2.RequestOp) -> Outcome:
-    """Carry out an operation on a condition. Raises FailedPrecondition if the condition does not hold."""
+    """Executes an operation in a conditional transaction. Raises FailedPrecondition if the condition is not met."""
     outcome, _ = await keys.transact(ask, rpc_pb2.TxnRequest(compare=[condition], success=[operation]))
     if isinstance(outcome.result, rpc_pb2.TxnResponse) and not outcome.result.succeeded:
         raise FailedPrecondition(
-            f"{_display(condition.key)} has changed (or was made, or deleted) meanwhile: the condition does not hold"
+            f"precondition failed: key {_display(condition.key)} has been modified, created or deleted"
         )
     return outcome
 

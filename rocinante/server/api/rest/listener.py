@@ -1,7 +1,7 @@
-"""The ports of REST and the web page: an event loop with a thread of its own, in front of waitress.
+"""The listener for the REST API and the web UI: an event loop on a dedicated thread, in front of waitress.
 
-It accepts all connections, speaks TLS, and owns the connections (`connections.py`) and the workers (`workers.py`).
-"""
+It accepts all connections, terminates TLS, and owns the client connections (`connections.py`) and the worker pools
+(`workers.py`)."""
 
 from __future__ import annotations
 
@@ -38,13 +38,14 @@ _REFUSED: Final = (
 
 
 class Front:
-    """Other threads call its public methods."""
+    """Accepts and serves REST connections on its own event loop thread. Its public methods are called from other
+    threads."""
 
     def __init__(self, tls: Tls | None, workers: Workers) -> None:
-        """`tls` None: the ports speak plain text."""
+        """Initializes the listener. If `tls` is None, the ports serve plaintext HTTP."""
         self._tls, self._workers = tls, workers
         self.checks = 0
-        """Counts the loop's periodic checks, as a sign of progress."""
+        """Number of periodic checks that the event loop has run, used to detect a stall."""
         self._runner = asyncio.Runner(loop_factory=uvloop.new_event_loop)
         self._loop = self._runner.get_loop()
         self._ports: list[Port] = []
@@ -58,7 +59,7 @@ class Front:
         self._thread.start()
 
     def listen(self, made: socket.socket) -> None:
-        """Take the connections of a listening socket, after `start`."""
+        """Starts accepting connections on a listening socket. Must be called after `start`."""
         made.setblocking(False)
         self._loop.call_soon_threadsafe(self._open, made)
 
@@ -66,7 +67,7 @@ class Front:
         self._ports.append((Port if self._tls is None else TlsPort)(made, self._take))
 
     def take(self, connection: socket.socket, peer: Any, names: Sequence[str] | None) -> None:
-        """Serve a connection in plain text that was accepted elsewhere."""
+        """Serves a plaintext connection that another listener accepted."""
         with self._stop_lock:
             if self._stop_at_s < inf:
                 connection.close()
@@ -74,7 +75,7 @@ class Front:
                 asyncio.run_coroutine_threadsafe(self._serve(connection, peer, names), self._loop)
 
     def stop(self, grace_s: float) -> None:
-        """Take no more connections, give requests `grace_s` seconds to finish, and end all threads."""
+        """Stops accepting connections, gives running requests `grace_s` seconds to finish, and stops all threads."""
         with self._stop_lock:
             self._stop_at_s = monotonic() + grace_s
         self._loop.call_soon_threadsafe(self._stopping.set)
@@ -95,7 +96,7 @@ class Front:
         self._next_check.cancel()
         while self._connections:
             self._connections.pop().close()
-        await asyncio.sleep(0)  # the connections release their lines
+        await asyncio.sleep(0)  # let the client connections release their pool connections
         self._workers.close()
 
     def _check(self) -> None:
@@ -115,17 +116,17 @@ class Front:
                     None,
                     ssl=self._tls.web,
                     ssl_handshake_timeout=_HANDSHAKE_S,
-                    ssl_shutdown_timeout=bounds.REST_IDLE_TIMEOUT_S,  # a slow reader gets the end of its answer
+                    ssl_shutdown_timeout=bounds.REST_IDLE_TIMEOUT_S,  # lets a slow client read the end of its response
                 )
             except ssl.SSLError as error:
-                logger.debug("the connection from %s: %s", peer[0], problem_of(error))
+                logger.debug("TLS error on the connection from %s: %s", peer[0], problem_of(error))
                 raise
         elif self._tls is None or self._tls.plain:
             await self._serve(connection, peer, None)
         else:
             connection.send(_REFUSED)
             connection.shutdown(socket.SHUT_WR)
-            await asyncio.sleep(0.1)  # a reset would take the answer away from the client
+            await asyncio.sleep(0.1)  # a TCP reset would discard the response before the client reads it
             connection.close()
 
     async def _serve(self, connection: socket.socket, peer: Any, names: Sequence[str] | None, **tls: Any) -> None:

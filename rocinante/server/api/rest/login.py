@@ -1,5 +1,5 @@
-"""Finds the caller of an HTTP request, by a token in a header, a browser's cookie, or a client's certificate; and the
-login of browsers. A browser presents a token once, and then a cookie that its scripts cannot read."""
+"""Authentication of HTTP requests by `Authorization` header, session cookie or client certificate, and the browser
+login routes. A browser presents a token once and then uses a cookie that scripts cannot read."""
 
 from __future__ import annotations
 
@@ -19,10 +19,11 @@ from rocinante.server.auth.policy import BY_TOKEN, UNKNOWN_TOKEN, hash_of
 from rocinante.server.auth.principal import Holder
 
 NAMES: Final = "rocinante.certificate_names"
-"""The key of a request's environment with the names in the client's certificate, if it has shown one."""
+"""The WSGI environ key for the names in the client certificate, if the client presented one."""
 
 
 class Caller:
+    """The credentials of one HTTP request: its token, session cookie and client certificate names."""
     def __init__(self, context: RestContext, environ: dict[str, Any]) -> None:
         self._context = context
         self.token = offered_in_header(environ.get("HTTP_AUTHORIZATION", ""))
@@ -33,8 +34,8 @@ class Caller:
         self._is_aging = False
 
     def now(self) -> Holder:
-        """The caller, with the rights that hold now. A token counts more than a cookie, which counts more than a
-        certificate."""
+        """Returns the caller's principal under the current policy. A token takes precedence over a cookie, and a cookie
+        over a certificate."""
         policy = self._context.keyring.policy
         holder = policy.holder(self.token, self.names)
         if not self.cookie or policy.is_open or holder.how == BY_TOKEN:
@@ -46,25 +47,25 @@ class Caller:
         return session.holder
 
     def renewed(self) -> str:
-        """A new cookie, if the present one is getting old; "": it is not."""
+        """Returns a new session cookie if the current one is due for renewal, and "" otherwise."""
         return self._context.sessions.renewed(self._context.keyring.policy, self.cookie) if self._is_aging else ""
 
 
 def cookie_name(context: RestContext) -> str:
-    """The cookie's name. It is the same for all nodes of a cluster, and different for each cluster, because a browser
-    tells hosts apart, but not ports."""
+    """Returns the name of the session cookie. It is shared by all nodes of a cluster but differs between clusters,
+    because browsers scope cookies by host and not by port."""
     return f"rocinante-{format_id(context.node.status().cluster_id)}"
 
 
 def set_cookie(context: RestContext, value: str, *, is_secure: bool) -> str:
-    """The `Set-Cookie` header. With an empty value it tells the browser to forget the cookie."""
+    """Builds the value of the `Set-Cookie` header. An empty `value` makes the browser delete the cookie."""
     age_s = int(bounds.SESSION_S) if value else 0
     secure = "; Secure" if is_secure else ""
     return f"{cookie_name(context)}={value}; Max-Age={age_s}; Path=/; HttpOnly; SameSite=Strict{secure}"
 
 
 routes, page = Routes("access"), Routes("page")
-FILE: Final = in_path("file", "Its name")
+FILE: Final = in_path("file", "The file name")
 TOKEN: Final = Body("Login", {"token": "roc_aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"})
 PAGE: Final = "login.html"
 _DOORS: Final = {
@@ -73,7 +74,7 @@ _DOORS: Final = {
     "write_keys": WRITE_KEYS,
     "write_sticks": WRITE_STICKS,
 }
-"""The rights that the page asks about, so that it offers nothing that would be refused."""
+"""The permissions reported to the web UI, so that it does not offer actions that would be denied."""
 _FILES: Final = {
     "base.css": "css/base.css",
     "parts.css": "css/parts.css",
@@ -81,27 +82,28 @@ _FILES: Final = {
     "login.js": "js/login.js",
     "favicon.svg": "favicon.svg",
 }
-"""The files that the login page needs, and where they are. Callers that may not see the other files get these."""
+"""Maps the assets of the login page to their paths. Unlike other static files, they are served without
+authentication."""
 
 
-@page("GET /login", EVERYBODY, gives=answer("It", content={"text/html": {"schema": STRING}}), takes_any_query=True)
+@page("GET /login", EVERYBODY, gives=answer("The login page", content={"text/html": {"schema": STRING}}), takes_any_query=True)
 def login_page(ask: Ask) -> Reply:
-    """The page that asks for a token."""
+    """Serves the login page, which prompts for an access token."""
     return file_reply(ask.context.loginroot, PAGE)
 
 
 @page("GET /login/{file}", EVERYBODY, FILE, gives=FILE_ANSWER, errors=(404,), takes_any_query=True)
 def login_file(ask: Ask) -> Reply:
-    """A file of that page."""
+    """Serves a static asset of the login page."""
     name = ask[FILE]
     if name not in _FILES:
         raise NotFound(f"{protocol_texts.NO_SUCH_PATH}/login/{name[:200]}")
     return file_reply(ask.context.loginroot, _FILES[name])
 
 
-@routes("GET /v1/login", KNOWN, gives=answer("You", "Caller"))
+@routes("GET /v1/login", KNOWN, gives=answer("The caller's identity and permissions", "Caller"))
 def who_am_i(ask: Ask) -> JsonObject:
-    """The name and the rights of the caller, as this node knows them."""
+    """Returns the caller's name and permissions as known to this node."""
     may = {name: need in ask.by.met for name, need in _DOORS.items()}
     return {"name": ask.by.name, "shown_by": ask.by.how, "rights": ask.by.described, "may": may}
 
@@ -110,18 +112,18 @@ def who_am_i(ask: Ask) -> JsonObject:
     "POST /v1/login",
     EVERYBODY,
     body=TOKEN,
-    gives=answer("Its owner; the cookie is in `Set-Cookie`", "LoggedIn"),
+    gives=answer("The name of the token's owner; the session cookie is in `Set-Cookie`", "LoggedIn"),
     errors=(401, 409),
 )
 def log_in(ask: Ask) -> Reply:
-    """Get a cookie for a token; for browsers."""
+    """Logs a browser in by exchanging an access token for a session cookie."""
     token, context = ask.fields["token"].strip(), ask.context
     if not token:
         raise InvalidArgument("token", "is missing")
     policy = context.keyring.policy
     holder = policy.holder(token)
     if policy.is_open:
-        raise FailedPrecondition("this node lets everybody in: there is nothing to log in for")
+        raise FailedPrecondition("authentication is disabled on this node; no login is needed")
     if not policy.knows(token):
         context.keyring.count(error := Unauthenticated(holder.refusal or UNKNOWN_TOKEN))
         raise error
@@ -129,11 +131,11 @@ def log_in(ask: Ask) -> Reply:
     return json_reply({"name": holder.name}, headers={"Set-Cookie": cookie})
 
 
-@routes("DELETE /v1/login", EVERYBODY, gives=answer("It has ended", "Empty"))
+@routes("DELETE /v1/login", EVERYBODY, gives=answer("The session has ended", "Empty"))
 def log_out(ask: Ask) -> Reply:
-    """End the session of the cookie.
+    """Logs a browser out by ending the session of its cookie.
 
-    Without one nothing changes."""
+    Does nothing if the request has no session cookie."""
     ask.context.sessions.end(ask.context.keyring.policy, ask.caller.cookie)
     forget = set_cookie(ask.context, "", is_secure=ask.is_secure)
     return json_reply({}, headers={"Set-Cookie": forget})

@@ -1,14 +1,14 @@
-"""`/metrics` in Prometheus' text form (or OpenMetrics, if that is asked for).
+"""The `/metrics` route, in the Prometheus text format or, on request, OpenMetrics.
 
-There are three sources: the node's status, the numbers that the node and its parts count (`NodePort.metrics` and the
-`metrics_sources`: a name without `rocinante_`, labels in braces, `_total` for counters, `_bucket{…le="…"}`, `_sum` and
-`_count` for histograms), and REST's own counters. A number that the status has already is not taken twice.
+Metrics come from three sources: the node's status, the REST server's own counters, and the values that the node and its
+components report (`NodePort.metrics` and `metrics_sources`). The keys of reported values omit the `rocinante_` prefix,
+have labels in braces, and end in `_total` for counters and in `_bucket{…le="…"}`, `_sum` and `_count` for histograms. A
+reported value is skipped if the status already provides it.
 
-Some figures appear a second time, under the names of etcd, for the dashboards and alerts that people have for it.
-A metric of etcd without an equivalent is left out. The names, the labels and the identifiers in them are those of etcd
-3.5 and of its mixin for Prometheus (`contrib/mixin`). Two differ in their type: `etcd_server_proposals_committed_total`
-and `…_applied_total` are gauges in etcd. OpenMetrics allows the ending `_total` to counters alone.
-"""
+Some metrics are also exported under their etcd names, so that existing etcd dashboards and alerts work. etcd metrics
+without an equivalent are omitted. Names, labels and the IDs in them follow etcd 3.5 and its Prometheus mixin
+(`contrib/mixin`). Two differ in type: `etcd_server_proposals_committed_total` and `…_applied_total` are gauges in etcd,
+but OpenMetrics allows the `_total` suffix only on counters."""
 
 from __future__ import annotations
 
@@ -75,11 +75,11 @@ class Sample(NamedTuple):
 
 
 def parse_sample(key: str, value: float) -> Sample:
-    """Parse a key of `NodePort.metrics`, with its value. Raises ValueError for a name that Prometheus would not
-    accept."""
+    """Parses a key of `NodePort.metrics` and its value into a sample. Raises ValueError if the name is not valid in
+    Prometheus."""
     match = _SAMPLE.fullmatch(key)
     if not match:
-        raise ValueError(f"{key!r} is not a metric's name")
+        raise ValueError(f"{key!r} is not a valid metric name")
     labels = tuple(
         (name, _ESCAPE.sub(lambda found: "\n" if found[1] == "n" else found[1], text))
         for name, text in _LABEL.findall(match[2] or "")
@@ -88,7 +88,7 @@ def parse_sample(key: str, value: float) -> Sample:
 
 
 class NodeCollector(Collector):
-    """The node's numbers at the moment of the scrape."""
+    """A Prometheus collector that reads the node's metrics at scrape time."""
 
     def __init__(self, context: RestContext) -> None:
         self._context = context
@@ -97,7 +97,7 @@ class NodeCollector(Collector):
         node, status = self._context.node, self._context.node.status()
         about = {"version": __version__, "cluster_id": format_id(status.cluster_id)}
         about |= {name: getattr(status, name) for name in ("name", "cluster", "datacenter", "lineage", "storage")}
-        yield InfoMetricFamily(f"{PREFIX}node", "Which node this is.", about)
+        yield InfoMetricFamily(f"{PREFIX}node", "Identity and version of this node.", about)
         waiting = _sample("rest_queue_depth", self._context.queue_depth())
         growth = _sample("backend_growth", node.monitor.growth())
         own = [*_of_status(status), *_of_links(node.links.views()), growth, waiting]
@@ -142,7 +142,7 @@ def _of_status(status: NodeStatus) -> Iterable[Sample]:
 
 
 def _of_links(links: Iterable[LinkView]) -> Iterable[Sample]:
-    """The metrics of the links to other datacenters. There are none if the configuration names no other datacenter."""
+    """Yields the metric samples of the links to other datacenters, or nothing if no link is configured."""
     for link in links:
         for state in LinkState:
             yield _sample("link_mode", link.state is state, datacenter=link.datacenter, mode=state)
@@ -151,8 +151,8 @@ def _of_links(links: Iterable[LinkView]) -> Iterable[Sample]:
 
 
 def _sample_families(samples: Iterable[Sample], prefix: str) -> Iterable[Metric]:
-    """Makes counters of names with `_total`, histograms of those with `_bucket`s, and gauges of all others. Each name
-    gets the prefix."""
+    """Groups samples into metric families and adds `prefix` to their names. Names ending in `_total` become counters,
+    names with `_bucket` samples become histograms, and all others become gauges."""
     groups: dict[str, list[Sample]] = {}
     for sample in samples:
         groups.setdefault(sample.name, []).append(sample)
@@ -173,7 +173,8 @@ def _sample_families(samples: Iterable[Sample], prefix: str) -> Iterable[Metric]
 
 
 def _histogram(base: str, groups: Mapping[str, list[Sample]], prefix: str) -> Metric:
-    """The samples of one histogram (a method's, a peer's) stand together, as OpenMetrics asks for."""
+    """Builds a histogram family. The samples of each label set (such as a method or a peer) are contiguous, as
+    OpenMetrics requires."""
     metric = HistogramMetricFamily(prefix + base, help_text(base))
     histograms: dict[frozenset[tuple[str, str]], list[tuple[str, Sample]]] = {}
     for part in ("bucket", "count", "sum"):
@@ -184,14 +185,14 @@ def _histogram(base: str, groups: Mapping[str, list[Sample]], prefix: str) -> Me
         for part, sample in samples:
             labels = dict(sample.labels)
             if part == "bucket":
-                labels["le"] = floatToGoString(labels["le"])  # type: ignore[no-untyped-call]  # 1 is 1.0
+                labels["le"] = floatToGoString(labels["le"])  # type: ignore[no-untyped-call]  # formats 1 as 1.0
             metric.add_sample(f"{metric.name}_{part}", labels, sample.value)
     return metric
 
 
-@routes("GET /metrics", METRICS, gives=answer("All numbers", content=_TEXT), needs_name=False)
+@routes("GET /metrics", METRICS, gives=answer("All metrics of this node", content=_TEXT), needs_name=False)
 def metrics(ask: Ask) -> Reply:
-    """Metrics in Prometheus' text format."""
+    """Returns the node's metrics in the Prometheus text format."""
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
     registry.register(NodeCollector(ask.context))
@@ -201,8 +202,8 @@ def metrics(ask: Ask) -> Reply:
 
 
 def _written_bytes() -> Iterable[Metric]:
-    """Bytes that the process had the kernel write to disks, snapshots included (proc(5), /proc/pid/io). There is no
-    such metric if the platform does not say."""
+    """Yields a counter of the bytes that the process has written to disk, including snapshots (/proc/pid/io in
+    proc(5)). Yields nothing if the platform does not report it."""
     try:
         lines = Path("/proc/self/io").read_text().splitlines()
     except OSError:
@@ -212,7 +213,7 @@ def _written_bytes() -> Iterable[Metric]:
     yield CounterMetricFamily(PREFIX + name, help_text(name), value=float(values["write_bytes"]))
 
 
-# --- under etcd's names
+# --- etcd-compatible metrics
 
 _SOURCES: Final[dict[str, str]] = {
     "etcd_server_has_leader": "raft_has_leader",
@@ -233,22 +234,22 @@ _SOURCES: Final[dict[str, str]] = {
     "grpc_server_handled_total": "grpc_requests_handled_total",
     "grpc_server_handling_seconds": "grpc_request_duration_seconds",
 }
-"""By etcd's name, without the ending of a histogram's samples."""
+"""Maps each etcd metric name to its Rocinante source, both without histogram suffixes."""
 _HISTOGRAM_ENDINGS: Final = ("", "_bucket", "_sum", "_count")
 _ETCD_PACKAGES: Final = re.compile(r"(etcdserverpb|v3lockpb|v3electionpb)\.")
 _GO_CODES: Final = {"OK": "OK", "CANCELLED": "Canceled"}
-"""The codes whose names in Go are not those of gRPC's specification in another case."""
+"""Go names of the gRPC status codes that cannot be derived from the specification's names by changing case."""
 
 _ETCD_HELP: Final = {
-    name.removesuffix("_total"): f"{PREFIX}{source}, under the name that etcd has for it."
+    name.removesuffix("_total"): f"Alias of {PREFIX}{source} under its etcd name."
     for name, source in _SOURCES.items()
 }
 
 
 def under_etcd_names(samples: Iterable[Sample], peers: Mapping[str, int]) -> list[Sample]:
-    """The samples that etcd has, too, with its full names and its labels. `peers`: the members' ids by their names.
+    """Converts the samples that have an etcd equivalent to etcd's names and labels. `peers` maps member names to IDs.
 
-    Methods of gRPC that nobody has called are left out, to keep the page short."""
+    gRPC methods that have never been called are omitted to keep the output short."""
     by_name: dict[str, list[Sample]] = {}
     for sample in samples:
         by_name.setdefault(sample.name, []).append(sample)
@@ -260,18 +261,18 @@ def under_etcd_names(samples: Iterable[Sample], peers: Mapping[str, int]) -> lis
             for sample in by_name.get(source + ending, ()):
                 own = dict(sample.labels)
                 if own.get("method") in called and (labels := _labels(own, peers)) is not None:
-                    # Several channels lead to one peer.
+                    # Sum the samples, because each peer has several channels.
                     key = name + ending, tuple(labels.items())
                     sums[key] = sums.get(key, 0) + sample.value
     return [Sample(name, labels, value) for (name, labels), value in sums.items()]
 
 
 def _labels(own: dict[str, str], peers: Mapping[str, int]) -> dict[str, str] | None:
-    """etcd's labels in place of Rocinante's. None: etcd has no such sample."""
+    """Translates Rocinante's metric labels to etcd's. Returns None if etcd has no equivalent sample."""
     labels: dict[str, str] = {}
     if peer := own.get("peer"):
         if peer not in peers:
-            return None  # it has just left
+            return None  # the peer has just left the cluster
         labels["To"] = f"{peers[peer]:x}"
     if method := own.get("method"):
         if not _ETCD_PACKAGES.match(method):
@@ -297,138 +298,138 @@ def _type_of(service: str, method: str) -> str:
     return "bidi_stream"
 
 
-# --- what they mean
+# --- help texts
 
 HELP: Final[dict[str, str]] = {
-    "raft_role": "1 for the role that this node has, 0 for the others.",
-    "raft_term": "Raft's term.",
-    "raft_has_leader": "1 when this node knows a leader.",
-    "raft_is_leader": "1 when this node leads.",
+    "raft_role": "1 for the current Raft role of this node, 0 for the other roles.",
+    "raft_term": "Current Raft term.",
+    "raft_has_leader": "1 if this node knows a leader.",
+    "raft_is_leader": "1 if this node is the leader.",
     "raft_commit_index": "Last log index known to be committed.",
     "raft_applied_index": "Last log index applied to the state machine.",
     "raft_last_index": "Last index of this node's log.",
-    "raft_first_index": "First index that this node's log still has.",
+    "raft_first_index": "First index still retained in this node's log.",
     "raft_snapshot_index": "Log index of the latest snapshot.",
-    "raft_leader_changes": "How often this node saw another leader.",
+    "raft_leader_changes": "Leader changes seen by this node.",
     "storage_log_bytes": "Size of the log, on disk or in memory.",
-    "storage_alarms": "Alarms raised now (such as a disk that is nearly full).",
-    "backend_growth": "Times the flows of the hour before that a backend has; 0: none has 10 times as many.",
+    "storage_alarms": "Number of active alarms, such as a nearly full disk.",
+    "backend_growth": "Largest growth factor of a backend's flows over the previous hour; 0 if below 10.",
     "backup_scheduled": "1 while rocinante-backup.timer is enabled on this host.",
-    "backup_last_success_timestamp_seconds": "When this host took its last verified backup (unix time); 0: never.",
-    "backup_max_age_seconds": "The age at which this host's last backup is overdue.",
+    "backup_last_success_timestamp_seconds": "Unix time of this host's last verified backup; 0 if there is none.",
+    "backup_max_age_seconds": "Age at which this host's last backup is overdue.",
     "kv_revision": "Revision of the key-value store.",
-    "kv_keys": "Keys that exist now.",
-    "flow_records": "Flow records in the table, of all origins.",
-    "state_flow_bytes": "What the flows take, as flows.maxBytes counts it.",
-    "flow_records_max": "The bound flows.max.",
-    "flow_bytes_max": "The bound flows.maxBytes.",
-    "flow_expire_commands": "Commands to drop flows past their deadline that this node proposed as the leader.",
-    "flow_released_bytes": "Memory of emptied flow tables that was given back to the kernel.",
-    "flow_records_written": "Flow records of the batches that were applied; a snapshot from the leader begins anew.",
-    "kv_bytes_max": "The bound limits.keyBytes, of state_kv_bytes.",
-    "storage_reserve_bytes": "The bound storage.diskReserveBytes: with less free space writes are refused.",
-    "cluster_voters": "Members of the cluster that have a vote.",
-    "cluster_voters_connected": "Voters that this node is connected to, and itself where it is one.",
-    "connections_refused": "Connections closed because the process has no descriptors left for clients.",
-    "room_refused": "Writes refused because a bound of the state, or the disk, was reached.",
-    "cluster_clock_offset_seconds": "How far this host's wall clock is ahead of the cluster's time.",
-    "cluster_clock_jumps": "How often this host's wall clock jumped away from the cluster's time.",
-    "grpc_enabled": "1 when the gRPC interface is switched on.",
-    "process_written_bytes": "Bytes that the process had the kernel write to disks.",
+    "kv_keys": "Current number of keys.",
+    "flow_records": "Flow records in the table, across all origins.",
+    "state_flow_bytes": "Size of the flow records, as counted against flows.maxBytes.",
+    "flow_records_max": "Configured limit flows.max.",
+    "flow_bytes_max": "Configured limit flows.maxBytes.",
+    "flow_expire_commands": "Flow expiry commands that this node proposed as the leader.",
+    "flow_released_bytes": "Memory of emptied flow tables that was released to the kernel.",
+    "flow_records_written": "Flow records in applied batches; reset by a snapshot from the leader.",
+    "kv_bytes_max": "Configured limit limits.keyBytes, which applies to state_kv_bytes.",
+    "storage_reserve_bytes": "Free disk space below which writes are rejected (storage.diskReserveBytes).",
+    "cluster_voters": "Number of voting members of the cluster.",
+    "cluster_voters_connected": "Voters that this node is connected to, including itself if it is a voter.",
+    "connections_refused": "Client connections closed because the process ran out of file descriptors.",
+    "room_refused": "Writes rejected because a state size limit or the disk space limit was reached.",
+    "cluster_clock_offset_seconds": "Time by which this host's wall clock is ahead of the cluster time.",
+    "cluster_clock_jumps": "Jumps of this host's wall clock relative to the cluster time.",
+    "grpc_enabled": "1 if the gRPC interface is enabled.",
+    "process_written_bytes": "Bytes that the process has written to disk.",
     "node_uptime_seconds": "Time since the node started.",
-    "peer_connected": "1 when this node is connected to the peer.",
-    "peer_lag_entries": "Entries that the peer is behind.",
-    "peer_heard_seconds": "Time since the last message from the peer; NaN: never.",
-    "link_mode": "1 for the state that the link from another datacenter is in, 0 for the others.",
-    "link_lag_seconds": "Age of the copy of another datacenter's flows, including time in buffers and on the line.",
-    "link_lag_records": "About how many writes of another datacenter are not here yet.",
-    "link_flows": "Flow records of another datacenter that are here.",
-    "link_records": "Flow records that came from another datacenter; a new leader begins anew.",
-    "link_bytes": "Bytes of changes that came from another datacenter; a new leader begins anew.",
-    "link_full_syncs": "How often another datacenter's whole table came; a new leader begins anew.",
-    "link_refused": "Changes of another datacenter that were none, and were left out.",
-    "link_conflicts": "Another datacenter's writes of keys that had not seen the one here, nor that them.",
-    "link_out_lag_seconds": "How far the other datacenter is behind this one's flows.",
-    "link_clock_skew_seconds": "How far another datacenter's clock is ahead of this cluster's; negative if behind.",
-    "link_verifications": "Digest comparisons of the copy of another datacenter's flows with its source.",
-    "link_mismatches": "Digest comparisons that found a difference between the copy and its source.",
-    "link_diverged": "1 while the copy of another datacenter's flows differs from its source and is not repaired.",
-    "raft_turns": "Turns of the driver loop.",
-    "raft_elections": "Elections that this node began.",
-    "raft_ticks_skipped": "Ticks that the driver had to skip because it was late.",
-    "raft_messages_ignored": "Protocol messages that were stale or not meant for this node's state.",
-    "raft_uncommitted_bytes": "Size of the leader's entries that are not committed yet.",
+    "peer_connected": "1 if this node is connected to the peer.",
+    "peer_lag_entries": "Number of log entries by which the peer lags.",
+    "peer_heard_seconds": "Time since the last message from the peer; NaN if none was received.",
+    "link_mode": "1 for the current state of the link from a remote datacenter, 0 for the other states.",
+    "link_lag_seconds": "Replication lag of a remote datacenter's flows, including buffering and network time.",
+    "link_lag_records": "Approximate number of a remote datacenter's writes not yet received.",
+    "link_flows": "Flow records of a remote datacenter that are stored locally.",
+    "link_records": "Flow records received from a remote datacenter; reset on leader change.",
+    "link_bytes": "Bytes of changes received from a remote datacenter; reset on leader change.",
+    "link_full_syncs": "Full syncs received from a remote datacenter; reset on leader change.",
+    "link_refused": "Invalid changes from a remote datacenter that were skipped.",
+    "link_conflicts": "Key writes from a remote datacenter that were concurrent with a local write.",
+    "link_out_lag_seconds": "Time by which a remote datacenter lags behind this datacenter's flows.",
+    "link_clock_skew_seconds": "Time by which a remote datacenter's clock is ahead; negative if it is behind.",
+    "link_verifications": "Digest comparisons of a remote datacenter's flows with their local replica.",
+    "link_mismatches": "Digest comparisons that found a difference between the replica and its source.",
+    "link_diverged": "1 while the replica of a remote datacenter's flows differs from its source.",
+    "raft_turns": "Iterations of the Raft driver loop.",
+    "raft_elections": "Elections started by this node.",
+    "raft_ticks_skipped": "Raft ticks skipped because the driver loop was late.",
+    "raft_messages_ignored": "Raft messages ignored because they were stale or did not apply to this node's state.",
+    "raft_uncommitted_bytes": "Size of the leader's uncommitted log entries.",
     "raft_persisted_index": "Last log index that is synced to this node's disk.",
     "raft_leader_silent_seconds": "Time since the last message from the leader.",
-    "raft_votes_withheld": "Votes not given because this node started without data and has not caught up.",
-    "raft_read_rounds": "Rounds of heartbeats that confirmed linearizable reads; one serves many reads.",
+    "raft_votes_withheld": "Votes withheld because this node started without data and has not caught up.",
+    "raft_read_rounds": "Heartbeat rounds that confirmed linearizable reads; one round serves many reads.",
     "apply_entries": "Log entries applied to the state machine.",
     "apply_commands": "Commands applied to the state machine.",
-    "apply_queue": "Batches of entries that wait to be applied.",
-    "ingress_proposals": "Client proposals that wait in the ingress buffer.",
-    "ingress_bytes": "Size of the client proposals that wait in the ingress buffer.",
-    "ingress_reads": "Linearizable reads that wait for their read point.",
-    "ingress_refused": "Proposals and reads refused because a buffer was full.",
-    "tls_certificate_ends_timestamp_seconds": "When the certificate that this node shows ends (unix time).",
-    "tls_authority_ends_timestamp_seconds": "When the authority that has signed it ends (unix time); 0: it is unknown.",
-    "ingress_messages_dropped": "Messages from peers dropped because the buffer was full; Raft sends them again.",
+    "apply_queue": "Batches of log entries waiting to be applied.",
+    "ingress_proposals": "Client proposals waiting in the ingress buffer.",
+    "ingress_bytes": "Size of the client proposals waiting in the ingress buffer.",
+    "ingress_reads": "Linearizable reads waiting for their read index.",
+    "ingress_refused": "Proposals and reads rejected because a buffer was full.",
+    "tls_certificate_ends_timestamp_seconds": "Unix time at which this node's TLS certificate expires.",
+    "tls_authority_ends_timestamp_seconds": "Unix time at which the CA of this node's certificate expires; 0 if unknown.",
+    "ingress_messages_dropped": "Peer messages dropped because the ingress buffer was full; Raft resends them.",
     "proposals_waiting": "Proposals whose outcome is not known yet.",
-    "proposals_forwarded": "Proposals sent on to the leader.",
-    "proposals_retried": "Proposals proposed again, after a change of leader for example.",
-    "proposals_resolved": "Proposals whose outcome was told to the client.",
-    "proposals_unknown": "Proposals whose time was up before their outcome was known.",
-    "proposal_entries": "Log entries that this node packed proposals into.",
-    "forwards_refused": "Proposals of other nodes that this one could not append.",
-    "storage_writes": "Synced writes of the log.",
+    "proposals_forwarded": "Proposals forwarded to the leader.",
+    "proposals_retried": "Proposals retried, for example after a leader change.",
+    "proposals_resolved": "Proposals whose outcome was returned to the client.",
+    "proposals_unknown": "Proposals that timed out before their outcome was known.",
+    "proposal_entries": "Log entries into which this node batched proposals.",
+    "forwards_refused": "Proposals forwarded by other nodes that this node could not append.",
+    "storage_writes": "Synced writes to the write-ahead log.",
     "storage_entries": "Log entries written.",
     "storage_entry_bytes": "Bytes of log entries written.",
-    "storage_queue": "Writes that wait for the disk.",
+    "storage_queue": "Writes waiting for the disk.",
     "storage_snapshot_bytes": "Size of the snapshots on disk.",
-    "storage_snapshots_taken": "How many snapshots this node took.",
-    "storage_snapshot_last_seconds": "How long the last snapshot took.",
-    "storage_free_inodes": "Free inodes of the data directory's file system: each file takes one.",
-    "storage_free_bytes": "Free space of the data directory's file system, with what the node has for later use.",
-    "storage_sync_pending_seconds": "Age of the oldest pending sync of the log; 0 when there is none.",
-    "storage_sync_seconds": "Time of a synced write of the log.",
-    "storage_key_write_seconds": "Time of a write of changed keys to their store on the disk.",
-    "peer_messages_unsent": "Messages to peers that no channel could take.",
-    "peer_refused": "Streams and messages refused: another cluster, another id, another protocol.",
-    "peer_malformed": "Messages from peers that could not be read.",
-    "peer_queue": "Messages that wait for a channel to a peer.",
+    "storage_snapshots_taken": "Snapshots taken by this node.",
+    "storage_snapshot_last_seconds": "Duration of the last snapshot.",
+    "storage_free_inodes": "Free inodes on the data directory's file system; each file needs one.",
+    "storage_free_bytes": "Free space on the data directory's file system, including space the node holds for later use.",
+    "storage_sync_pending_seconds": "Age of the oldest pending log sync; 0 if there is none.",
+    "storage_sync_seconds": "Duration of a synced write to the write-ahead log.",
+    "storage_key_write_seconds": "Duration of a write of changed keys to the on-disk key store.",
+    "peer_messages_unsent": "Messages to peers that were not sent because no channel could accept them.",
+    "peer_refused": "Peer streams and messages rejected because of a cluster, ID or protocol mismatch.",
+    "peer_malformed": "Messages from peers that could not be parsed.",
+    "peer_queue": "Messages queued for a channel to a peer.",
     "peer_batches": "Batches of messages sent to a peer.",
     "peer_sent_bytes": "Bytes sent to a peer.",
-    "peer_connects": "Connections made to a peer.",
+    "peer_connects": "Connections established to a peer.",
     "peer_dropped": "Messages to a peer dropped because its queue was full.",
     "state_keys": "Keys in the state machine.",
-    "state_kv_history": "Versions of keys that are kept for older revisions.",
-    "state_kv_bytes": "Size of keys and values, older versions too.",
-    "state_leases": "Leases of keys.",
-    "state_sessions": "Client sessions.",
-    "state_session_results": "Answers kept for a client's retry.",
-    "state_session_result_bytes": "Size of the answers kept for a client's retry.",
+    "state_kv_history": "Key versions retained for past revisions.",
+    "state_kv_bytes": "Size of all keys and values, including past versions.",
+    "state_leases": "Number of key leases.",
+    "state_sessions": "Number of client sessions.",
+    "state_session_results": "Results cached for client retries.",
+    "state_session_result_bytes": "Size of the results cached for client retries.",
     "state_flows": "Flow records in the state machine.",
     "state_flow_origins": "Datacenters that own flow records.",
-    "requests_denied": "Requests of gRPC and REST by callers who are known and have not the right.",
-    "state_stick_entries": "Entries of stick tables.",
-    "state_stick_bytes": "Size of the stick tables, about.",
-    "state_stick_tables": "Stick tables, one for each source.",
-    "stick_entries_written": "Entries of stick tables that were applied; a snapshot from the leader begins anew.",
-    "stick_expire_commands": "Commands to drop entries of stick tables that this node proposed as the leader.",
-    "requests_unauthenticated": "Requests of gRPC and REST without an access token that is accepted.",
-    "watch_watchers": "Watches open now.",
-    "watch_fell_behind": "Watches ended because they were too slow.",
-    "grpc_requests_started": "gRPC requests begun, by method.",
-    "grpc_requests_handled": "gRPC requests answered, by method and status code.",
-    "grpc_requests_in_flight": "gRPC requests at work now, by method.",
-    "grpc_requests_refused_not_ready": "gRPC requests refused because the node was not ready.",
-    "grpc_request_duration_seconds": "Time of a gRPC request, by method; of a stream, how long it was open.",
-    "stalled": "1 while requests make no progress on this node, so that it is not ready.",
+    "requests_denied": "gRPC and REST requests from authenticated callers that lacked the permission.",
+    "state_stick_entries": "Number of stick table entries.",
+    "state_stick_bytes": "Approximate size of the stick tables.",
+    "state_stick_tables": "Number of stick tables, counted once per source.",
+    "stick_entries_written": "Stick table entries applied; reset by a snapshot from the leader.",
+    "stick_expire_commands": "Stick table expiry commands that this node proposed as the leader.",
+    "requests_unauthenticated": "gRPC and REST requests without a valid access token.",
+    "watch_watchers": "Watches currently open.",
+    "watch_fell_behind": "Watches closed because the client was too slow.",
+    "grpc_requests_started": "gRPC requests started, by method.",
+    "grpc_requests_handled": "gRPC requests completed, by method and status code.",
+    "grpc_requests_in_flight": "gRPC requests currently being processed, by method.",
+    "grpc_requests_refused_not_ready": "gRPC requests rejected because the node was not ready.",
+    "grpc_request_duration_seconds": "Duration of a gRPC request, or lifetime of a stream, by method.",
+    "stalled": "1 while requests make no progress on this node, which makes it not ready.",
     "log_lines_dropped": "Log lines dropped because standard error or the journal did not accept them.",
-    "rest_queue_depth": "REST requests that wait for a thread.",
+    "rest_queue_depth": "REST requests waiting for a worker thread.",
     **_ETCD_HELP,
 }
 
 
 def help_text(name: str) -> str:
-    """The meaning of a metric, by its name without `rocinante_` and `_total`."""
+    """Returns the help text of a metric, given its name without the `rocinante_` prefix and the `_total` suffix."""
     return HELP.get(name) or f"{name.replace('_', ' ').capitalize()}."

@@ -1,8 +1,8 @@
-"""A request of a client: where it ends, which workers it needs, and the answer if it is refused.
+"""HTTP request framing for the REST listener: finds the end of each request, assigns it to a class of workers, and
+encodes the error response if it is rejected.
 
-Only this module decides where a request ends. Waitress gets a head that is written anew and announces no body; the body
-reaches the application in memory. So the two cannot disagree.
-"""
+Only this module determines where a request ends. Waitress receives a rewritten head that declares no body, and the body
+is passed to the application in memory, so the two cannot disagree about framing."""
 
 from __future__ import annotations
 
@@ -27,34 +27,37 @@ URGENT_PATHS: Final = frozenset(
 )
 _STREAM_PATHS: Final = frozenset({"/v1/events", "/v1/snapshot"})
 TICKET: Final = b"rocinante-ticket"
-"""The header by which the application finds a request's client and body. A client's own is dropped."""
+"""The internal header that the application uses to look up a request's client and body. It is stripped from client
+requests."""
 _NOT_PASSED: Final = frozenset((TICKET, b"content-length", b"transfer-encoding", b"expect", b"connection"))
 _UNENCODED: Final = re.compile(rb"[^!-~]")
 _CONTROL: Final = re.compile(rb"[\0-\x08\x0b\x0c\x0e-\x1f\x7f]")
-"""Bytes that waitress rejects in a target and in a header. The front refuses them first, with an error in JSON."""
+"""Patterns for the bytes that waitress rejects in a request target and in a header. The listener rejects them first, so
+that the error is JSON."""
 
 
 class Lane(Enum):
-    """Decides which workers get a request."""
+    """The scheduling class of a request, which selects the worker pool that runs it."""
 
     GENERAL = auto()
     URGENT = auto()
-    """Health and status: takes little time, and waits for nothing."""
+    """Health and status requests, which are fast and never block."""
     WAITING = auto()
-    """Occupies a thread indefinitely: a watch, an event stream, a lock request or a snapshot download."""
+    """Requests that occupy a thread indefinitely: watches, event streams, lock requests and snapshot downloads."""
     RENEWAL = auto()
-    """Renews a lease. A client that cannot do so loses its lock."""
+    """Lease renewals. A client that cannot renew its lease loses its lock."""
 
 
 class BodyMemory:
-    """Limits the total size of large request bodies. They stay in memory because a write to a temporary file could
-    fail, or block the front's loop."""
+    """Limits the total size of large request bodies. They are kept in memory because writing to a temporary file could
+    fail or block the listener's event loop."""
 
     def __init__(self) -> None:
         self._sizes: WeakKeyDictionary[IO[bytes], int] = WeakKeyDictionary()
 
     def account(self, body: IO[bytes]) -> None:
-        """Records the current size of a body, which counts until the body is closed. Raises Refused."""
+        """Records the current size of a body, which counts against the limit until it is closed. Raises `Refused` if
+        the limit is exceeded."""
         if (size := body.tell()) <= bounds.REST_BODY_MEMORY_BYTES_MAX:
             return
         self._sizes[body] = size
@@ -63,23 +66,24 @@ class BodyMemory:
 
 
 class Request:
+    """An HTTP request as the listener receives it, with the rewritten head to send to waitress."""
     def __init__(self, http: HttpRequest) -> None:
-        """Raises Refused."""
+        """Validates and classifies a parsed request head. Raises `Refused` if it is malformed."""
         self.http = http
         target = (http.path.encode("latin-1") + (http.query and b"?" + http.query)).partition(b"#")[0]
         if _UNENCODED.search(target):
-            raise Refused(400, "the URL has a character that is not printable ASCII; percent-encode it")
+            raise Refused(400, "the URL contains a character that is not printable ASCII; percent-encode it")
         self.headers = headers = dict(http.headers)
-        self.path = "/" + unquote(http.path.partition("#")[0], errors="ignore").lstrip("/")  # as Bottle matches routes
+        self.path = "/" + unquote(http.path.partition("#")[0], errors="ignore").lstrip("/")  # normalized as Bottle does for routing
         self.is_last = b"close" in headers.get(b"connection", b"").lower()
         if b"transfer-encoding" in headers and (headers.pop(b"content-length", b"") or http.is_http10):
-            self.is_last = True  # a proxy may see its end elsewhere (RFC 9112, 6.1)
+            self.is_last = True  # a proxy may frame the request differently (RFC 9112, 6.1)
         self.must_continue = not http.is_http10 and headers.get(b"expect", b"").lower() == b"100-continue"
         start = b"%s %s HTTP/%s" % (http.method.encode(), target, b"1.0" if http.is_http10 else b"1.1")
         self.head = start + b"".join([b"\r\n%s: %s" % each for each in headers.items() if each[0] not in _NOT_PASSED])
-        """The head for waitress, without its end."""
+        """The request head to send to waitress, without the terminating blank line."""
         if _CONTROL.search(self.head):
-            raise Refused(400, "a header has a control character")
+            raise Refused(400, "a header contains a control character")
         self.body: Body | None = None
         self.lane = self._lane()
 
@@ -102,8 +106,8 @@ class Request:
         return bounds.REST_GATEWAY_BODY_BYTES_MAX if self.path.startswith(PREFIX) else bounds.REST_JSON_BYTES_MAX
 
     def take(self, came: bytes, memory: BodyMemory) -> tuple[bytes, bool]:
-        """Stores the body's part of the data. Returns the other bytes, and whether the body is complete. Raises
-        Refused."""
+        """Appends the part of `data` that belongs to the request body. Returns the remaining bytes and whether the body
+        is complete. Raises `Refused` if the body is rejected."""
         if self.body is None:
             if b"content-length" not in self.headers and b"transfer-encoding" not in self.headers:
                 return came, True
@@ -114,13 +118,15 @@ class Request:
 
 
 def read_head(came: bytes) -> tuple[Request | None, bytes]:
-    """The request whose head is at the start of the data, if that is complete, and the other bytes. Raises Refused."""
+    """Parses a request head from the start of `data`. Returns the request, or None if the head is incomplete, and the
+    remaining bytes. Raises `Refused` if the head is rejected."""
     http, rest = split_head(came, bounds.REST_HEADER_BYTES_MAX)
     return None if http is None else Request(http), rest
 
 
 def refusal(refused: Refused, request: Request | None) -> bytes:
-    """The answer to a request that the application does not get, in the form of every other error."""
+    """Encodes the HTTP response for a request that is rejected before it reaches the application, in the API's standard
+    error format."""
     status, is_etcd = refused.status, request is not None and request.path.startswith(PREFIX)
     error: RocinanteError = InvalidArgument("request", f"{HTTPStatus(status).phrase}: {refused}")
     if status == 413 and request is not None:

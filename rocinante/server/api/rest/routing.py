@@ -1,16 +1,16 @@
-"""Declares a route beside its function, with everything that the OpenAPI document says about it.
+"""Decorators and parameter types that declare a REST route together with its OpenAPI description.
 
-    ORIGIN = text("origin", "Only this datacenter's record")
-    routes = Routes("flows")
+    ORIGIN = text_param("origin", "Return only the record owned by this datacenter")
+    routes = RouteGroup("flows")
 
-    @routes("GET /v1/flows/{id}", READ_FLOWS, FLOW, ORIGIN, TIMEOUT, gives=answer("The flow", "Flow"), errors=(404,))
-    def get_flow(ask: Ask) -> Reply:
-        \"\"\"One flow; of several origins the newest.\"\"\"
-        origin = ask[ORIGIN]
+    @routes("GET /v1/flows/{id}", READ_FLOWS, FLOW, ORIGIN, responses=response_spec("The flow", "Flow"))
+    def get_flow(ctx: RestContext) -> RestResponse:
+        '''Returns one flow.'''
+        origin = ctx[ORIGIN]
 
-The first paragraph of the docstring is the summary in the document, the function's name its `operationId` (getFlow). A
-parameter is declared once, too: it reads its value from a request, and describes itself in the document.
-"""
+The first paragraph of the handler's docstring becomes the OpenAPI summary, and its name becomes the `operationId`
+(getFlow). Each parameter is also declared only once: the same object reads the value from a request and describes it in
+the document."""
 
 from __future__ import annotations
 
@@ -36,16 +36,18 @@ STRING: Final[Spec] = {"type": "string"}
 _FLAG: Final[Spec] = {
     "anyOf": [{"type": "boolean"}, {"type": "string", "enum": ["", "1", "yes", "0", "no"]}],
     "default": False,
-    "description": "The bare name, `?name`, is true",
+    "description": "The name without a value, `?name`, means true",
 }
 ANYTHING: Final = r"[\s\S]*"
-"""A part of a path that may hold slashes and line ends, and need not be UTF-8."""
+"""The pattern for a path parameter that can contain slashes and line breaks and need not be UTF-8."""
 
 
 class Parameter(Generic[T_co]):
+    """A request parameter: a function that reads its value, and its OpenAPI description."""
     def __init__(self, read: Callable[[Ask], T_co], *specs: Spec, pattern: str = "") -> None:
-        """`specs`: the parameter as OpenAPI describes it; several if the value is read from several parameters.
-        `pattern`: for a part of the path that may hold more than the text between two slashes."""
+        """Initializes the parameter. `specs` are its OpenAPI descriptions; there are several if the value is derived
+        from several HTTP parameters. `pattern` is the regular expression for a path parameter that can span more than
+        one segment."""
         self.read, self.specs, self.pattern = read, specs, pattern
 
 
@@ -59,12 +61,13 @@ def text(name: str, description: str, default: str = "", **schema: Any) -> Param
 
 
 def optional(name: str, description: str, schema: Spec = STRING) -> Parameter[str | None]:
-    """A text parameter. None: it was not given, which is not the same as empty."""
+    """Declares a string query parameter whose value is None if it is absent, as distinct from empty."""
     return Parameter(lambda ask: ask.query.optional(name), spec(name, "query", schema, description))
 
 
 def integer(name: str, least: int, most: int, otherwise: int, description: str) -> Parameter[int]:
-    """`otherwise`: the value if the parameter is not given. If it is out of the range, no caller can give it."""
+    """Declares an integer query parameter. `default` applies if it is absent, and can be out of range so that no client
+    can send it."""
     said = {"type": "integer", "minimum": least, "maximum": most}
     return Parameter(
         lambda ask: ask.query.integer(name, otherwise, least=least, most=most),
@@ -84,7 +87,7 @@ def choice(name: str, choices: Sequence[str], default: str, description: str) ->
 
 
 def several(name: str, items: Spec, description: str) -> Parameter[list[str]]:
-    """A parameter that may be repeated, or hold several values that are separated by commas."""
+    """Declares a query parameter that can be repeated or contain comma-separated values."""
     said = spec(name, "query", {"type": "array", "items": items}, description) | {"style": "form", "explode": True}
     return Parameter(lambda ask: ask.query.many(name), said)
 
@@ -94,7 +97,7 @@ def in_path(name: str, description: str, schema: Spec = STRING, pattern: str = "
 
 
 def headers(*described: tuple[str, Spec, str]) -> Parameter[None]:
-    """Headers that `Ask` reads: name, schema, description."""
+    """Declares headers that `RestContext` reads itself, each as a tuple of name, schema and description."""
     return Parameter(lambda _ask: None, *(spec(name, "header", *rest) for name, *rest in described))  # type: ignore[arg-type]
 
 
@@ -102,42 +105,42 @@ def all_specs(parameters: Iterable[Parameter[Any]]) -> list[Spec]:
     return [each for parameter in parameters for each in parameter.specs]
 
 
-# --- parameters of many routes
+# --- parameters shared by many routes
 
 CURSOR: Final = Parameter(
-    lambda ask: decode_cursor(ask.query.text("cursor")), spec("cursor", "query", STRING, "From the last page")
+    lambda ask: decode_cursor(ask.query.text("cursor")), spec("cursor", "query", STRING, "The cursor from the previous response")
 )
 _TIMEOUT_MS: Final = {"minimum": 1, "maximum": int(limits.REQUEST_TIMEOUT_S_MAX * 1000)}
 _TIMEOUT: Final = (
     "Rocinante-Timeout-Ms",
     {"type": "integer", **_TIMEOUT_MS, "default": int(limits.REQUEST_TIMEOUT_S * 1000)},
-    "How long to wait for consensus",
+    "Maximum time to wait for consensus, in milliseconds",
 )
-SESSION_ID: Final[Spec] = {"type": "string", "pattern": "^[0-9a-fA-F]{1,16}$", "description": "Hex; not 0"}
+SESSION_ID: Final[Spec] = {"type": "string", "pattern": "^[0-9a-fA-F]{1,16}$", "description": "A nonzero hexadecimal ID"}
 _U64: Final = {"type": "integer", "minimum": 0, "maximum": 2**64 - 1}
 TIMEOUT: Final = headers(_TIMEOUT)
-"""The header of a route that waits for consensus."""
+"""The timeout header of a route that waits for consensus."""
 _CONSISTENCY: Final = choice(
     "consistency",
     ("linearizable", "stale"),
     "linearizable",
-    "stale: from this node's own table; `Rocinante-Age-Ms` says how old that may be",
+    "`stale` reads this node's local table; `Rocinante-Age-Ms` gives the maximum age of the result",
 )
 LINEARIZABLE: Final = Parameter(
     lambda ask: _CONSISTENCY.read(ask) == "linearizable", *_CONSISTENCY.specs, *TIMEOUT.specs
 )
-"""Whether a read waits for consensus, with the header for how long it may."""
+"""The parameter that selects a linearizable read, which waits for consensus, together with the timeout header."""
 SESSION: Final = headers(
-    ("Rocinante-Session", SESSION_ID, "A session of POST /v1/sessions: the same Rocinante-Seq applies once"),
-    ("Rocinante-Seq", _U64 | {"minimum": 1}, "The number of this write in its session"),
-    ("Rocinante-Ack", _U64, "The answers of all lower numbers were received"),
+    ("Rocinante-Session", SESSION_ID, "A session ID from POST /v1/sessions; writes with the same Rocinante-Seq are applied only once"),
+    ("Rocinante-Seq", _U64 | {"minimum": 1}, "The sequence number of this write in its session"),
+    ("Rocinante-Ack", _U64, "Acknowledges the responses to all lower sequence numbers"),
     _TIMEOUT,
 )
-"""The headers of a write that may be sent again."""
+"""The session headers of a write that can be retried safely."""
 
 
 def page(most: int, default: int) -> Parameter[int]:
-    return integer("limit", 1, most, default, "Most to answer with")
+    return integer("limit", 1, most, default, "Maximum number of items to return")
 
 
 # --- routes
@@ -150,8 +153,8 @@ _TYPES: Final[dict[str, tuple[type, str]]] = {
     "boolean": (bool, "true or false"),
 }
 _HEADERS: Final[Spec] = {
-    "Rocinante-Index": {"description": "The log index that the answer stands for", "schema": {"type": "integer"}},
-    "Rocinante-Leader": {"description": "IP:PORT of the leader, where known", "schema": STRING},
+    "Rocinante-Index": {"description": "The log index that the response reflects", "schema": {"type": "integer"}},
+    "Rocinante-Leader": {"description": "IP:PORT of the leader, if known", "schema": STRING},
 }
 _ERRORS: Final = {
     400: "BadRequest",
@@ -168,33 +171,33 @@ _ERRORS: Final = {
 _CONSENSUS: Final = (409, 429, 503)
 Answers = dict[int, Spec]
 Handler = Callable[[Ask], Reply | JsonObject]
-"""The function of a route. A JSON object that it returns gets the status of the declared answer."""
+"""The type of a route handler. If it returns a JSON object, the response has the first declared status."""
 H = TypeVar("H", bound=Handler)
 
 
 def answer(description: str, schema: str = "", *, status: int = 200, content: Spec | None = None) -> Answers:
-    """A good answer: a schema's name, or other content by its type."""
+    """Builds the OpenAPI description of a response, from either a JSON schema name or `content` by media type."""
     body = content or {JSON: {"schema": ref(schema)}}
     return {status: {"description": description, "headers": _HEADERS, "content": body}}
 
 
 @dataclass(frozen=True, slots=True)
 class Body:
-    """A JSON object that a request must have: a schema's name, and an example."""
+    """The declaration of a required JSON request body: a schema name and an example."""
 
     schema: str
     example: Json
 
     def read(self, ask: Ask) -> dict[str, Json]:
-        """Read the body. It has exactly the fields of the schema, each of its type; optional ones may be absent. Only
-        `application/json` is taken. Raises InvalidArgument."""
+        """Parses the request body and validates it against the schema: no unknown fields, correct types, and all
+        required fields present. Accepts only `application/json`. Raises InvalidArgument."""
         value, schema = parse_json(ask.json_body()), SCHEMAS[self.schema]
         if not isinstance(value, dict):
             raise InvalidArgument("body", "must be a JSON object")
         for name, content in value.items():
             if name not in schema["properties"]:
                 known = ", ".join(schema["properties"]) or "none"
-                raise InvalidArgument(str(name), f"is not a field of this request; there is {known}")
+                raise InvalidArgument(str(name), f"is not a field of this request; valid fields: {known}")
             wanted, described = _TYPES[schema["properties"][name]["type"]]
             if not isinstance(content, wanted) or (isinstance(content, bool) and wanted is int):
                 raise InvalidArgument(name, f"must be {described}")
@@ -209,28 +212,29 @@ class Body:
 
 
 EMPTY: Final = Body("Empty", {})
-"""The body of a change that needs no fields. It is required all the same, because no page of another site can send
-it."""
+"""The body of a write that takes no fields. It is still required, because a cross-site page cannot send a JSON body."""
 
 
 @dataclass(frozen=True, slots=True)
 class Route:
+    """A REST route: its method, path, required permission, handler and OpenAPI description."""
     method: str
     path: str
-    """The path as OpenAPI writes it."""
+    """The path template in OpenAPI syntax."""
     need: Need
-    """The right that a caller must have."""
+    """The permission that a caller must have."""
     handler: Handler
     parameters: tuple[Parameter[Any], ...]
     body: Body | Spec | None
-    """A JSON body, or the description of another one, which the function reads itself."""
+    """A JSON body declaration, or the OpenAPI description of another type of body that the handler reads itself."""
     spec: Spec
-    """The operation in the OpenAPI document."""
+    """The route's operation object in the OpenAPI document."""
     needs_name: bool = True
-    """Whether `Host` must be a name of this node. Load balancers and monitoring use any name, and their answers are no
-    secret."""
+    """Whether the `Host` header must name this node. Routes for load balancers and monitoring skip the check, because
+    those clients use arbitrary names and the responses are not secret."""
     takes_any_query: bool = False
-    """Whether unknown parameters are ignored, as a link to the page may have some. Elsewhere they are refused."""
+    """Whether unknown query parameters are ignored instead of rejected. Links to the web UI may carry extra
+    parameters."""
 
     def answer(self, ask: Ask) -> Reply:
         reply = self.handler(ask)
@@ -238,7 +242,7 @@ class Route:
 
     @property
     def pattern(self) -> str:
-        """The path as Bottle writes it."""
+        """The path template in Bottle syntax."""
         patterns = {spec["name"]: each.pattern for each in self.parameters for spec in each.specs}
         return re.sub(
             r"\{(\w+)\}",
@@ -248,16 +252,16 @@ class Route:
 
     @property
     def query(self) -> frozenset[str]:
-        """The names that a query may have."""
+        """The names of the query parameters that the route accepts."""
         return frozenset(spec["name"] for spec in all_specs(self.parameters) if spec["in"] == "query")
 
 
 _ROUTES: Final[list[Route]] = []
-"""The routes of the modules that were imported."""
+"""The routes registered by the modules imported so far."""
 
 
 class Routes:
-    """Declares routes under one heading of the document."""
+    """A decorator factory that registers routes under one OpenAPI tag."""
 
     def __init__(self, tag: str) -> None:
         self._tag = tag
@@ -274,9 +278,11 @@ class Routes:
         takes_any_query: bool = False,
         asks_itself: bool = False,
     ) -> Callable[[H], H]:
-        """`errors`: the statuses of the operation's own errors. Those that every route may have are added, and those
-        that follow from its right, its body, and a wait for consensus. `asks_itself`: the function checks the caller's
-        right itself."""
+        """Returns a decorator that registers a route handler.
+
+        `errors` lists the error statuses specific to this route. The statuses common to all routes are added, as are
+        those implied by its permission, its body and a wait for consensus. `handler_authorizes` means that the handler
+        checks the caller's permissions itself."""
         method, path = place.split()
         statuses = {400, 405, 500, *errors} | ({413} if body else set())
         if any(spec["name"] == TIMEOUT.specs[0]["name"] for spec in all_specs(parameters)):
@@ -308,7 +314,7 @@ class Routes:
 
 
 _MODULES: Final = ["health", "etcd_gateway", "metrics", "login", "static", "cluster", "kv", "flows", "sticks", "events"]
-"""The modules with routes, in the order of the document."""
+"""The modules that define routes, in the order of the OpenAPI document."""
 
 
 @cache

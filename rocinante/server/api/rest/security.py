@@ -1,11 +1,14 @@
-"""Protects the user of a browser: by the headers of every answer, and by checks of `Host` and of the page that sends a
-request.
+"""Browser security for the REST API: security headers on every response, and checks of the `Host` header and the
+request's origin.
 
-If the node asks for no credentials, a browser may use every node that it can reach. Otherwise the browser sends its
-cookie (`login.py`), or the token that its user has entered, with every request. So a foreign page in that browser has
-to be kept out: by `Host` (DNS rebinding, as in etcd's CVE-2018-1098), by the browser's headers about the page that
-sends the request, by requiring a JSON content type (no CORS-simple request changes anything), and by a policy that
-allows only the page's own files.
+If the node requires no credentials, a browser can use any node that it can reach. Otherwise, the browser sends its
+cookie (see `login.py`) or the token that the user entered with every request. Either way, other sites open in that
+browser must be blocked. The defenses are:
+
+- the `Host` check, against DNS rebinding (as in etcd's CVE-2018-1098);
+- the browser's headers that identify the requesting page;
+- a required JSON content type, so that no CORS-simple request changes anything;
+- a content security policy that allows only the web UI's own files.
 """
 
 from __future__ import annotations
@@ -27,11 +30,11 @@ CONTENT_SECURITY_POLICY: Final = (
 
 
 _SENT_UNASKED: Final = frozenset({"", "text/plain", "application/x-www-form-urlencoded", "multipart/form-data"})
-"""Types of bodies that a browser sends to another site without asking it first (CORS)."""
+"""Content types that a browser sends cross-site without a CORS preflight request."""
 
 
 def fixed_headers() -> dict[str, str]:
-    """The headers that every answer has."""
+    """Returns the security headers that are added to every response."""
     return {
         "Content-Security-Policy": CONTENT_SECURITY_POLICY,
         "X-Content-Type-Options": "nosniff",
@@ -43,13 +46,12 @@ def fixed_headers() -> dict[str, str]:
 
 
 def is_foreign_change(environ: Mapping[str, Any], names: Container[str]) -> bool:
-    """Whether a page of another site, or of another port of this host, wants to change something. Programs that are not
-    browsers send no headers about sites.
+    """Returns whether the request is a write from a page of another site, or of another port on this host. Clients
+    other than browsers send no origin headers.
 
-    Over plain HTTP a browser sends only the page's origin (`Origin`), and a proxy may have changed the `Host` that this
-    is compared with. So a difference counts only if there is a cookie, which no other page may use, or if any page may
-    send the request without asking (a form, or plain text), which our own page never does.
-    """
+    Over plain HTTP, a browser sends only `Origin`, and a proxy may have rewritten the `Host` that it is compared with.
+    A mismatch therefore counts only if the request has a cookie, which no other page may use, or if any page could send
+    it without a preflight (a form or plain text), which the web UI never does."""
     if environ["REQUEST_METHOD"] in {"GET", "HEAD", "OPTIONS"}:
         return False
     if site := environ.get("HTTP_SEC_FETCH_SITE", ""):
@@ -63,17 +65,17 @@ def is_foreign_change(environ: Mapping[str, Any], names: Container[str]) -> bool
 
 
 def is_browser(environ: Mapping[str, Any]) -> bool:
-    """Whether the client is a browser. A browser shows the login page, and must not get a challenge for Basic: it would
-    ask for a password itself, over the page."""
+    """Returns whether the client is a browser. A browser shows the login page and must not receive a Basic challenge,
+    which would open its own password prompt on top of that page."""
     return environ.get("HTTP_USER_AGENT", "").startswith("Mozilla/") or "HTTP_X_REQUESTED_WITH" in environ
 
 
 def is_host_allowed(host: str, names: Container[str]) -> bool:
-    """Whether a request may use this name for the node. `host` is the header: a name or address, and perhaps a port.
+    """Returns whether the `Host` header is acceptable for this node. `host` is a name or an address, with an optional
+    port.
 
-    Addresses always pass. A rebinding page uses a *name* that its owner has pointed at this node, and the browser sends
-    that name. An absent header passes, too: no browser leaves it out, and health checks in HTTP/1.0 do.
-    """
+    IP addresses are always allowed: in DNS rebinding, the attacker points a *name* at this node, and the browser sends
+    that name. A missing header is also allowed, because browsers never omit it and HTTP/1.0 health checks do."""
     host = host.strip().lower()
     if not host:
         return True
@@ -89,11 +91,11 @@ def is_host_allowed(host: str, names: Container[str]) -> bool:
 
 
 def error_body(code: str, message: str, leader: str = "") -> bytes:
-    """The one form of an error. `leader`: the leader's IP:PORT, if it helps the client.
+    """Encodes an error in the REST API's standard JSON format. `leader` is the leader's IP:PORT, if it is useful to the
+    client.
 
-    A message may quote half of a surrogate pair, which JSON can write and UTF-8 cannot; it goes out as it came in,
-    escaped.
-    """
+    A message may quote a lone surrogate, which JSON can represent but UTF-8 cannot. It is sent escaped, as it was
+    received."""
     error = {"code": code, "message": message}
     if leader:
         error["leader"] = leader
@@ -101,18 +103,18 @@ def error_body(code: str, message: str, leader: str = "") -> bytes:
 
 
 _RESOLVED_S: Final = 60.0
-"""The host's full name is kept for this time. An administrator may change it."""
+"""How long the host's fully qualified domain name is cached. An administrator may change the name."""
 _WAIT_S: Final = 2.0
-"""How long a request waits while another one asks the resolver."""
+"""Maximum time that a request waits for another request's DNS lookup."""
 
 
 class OwnNames:
-    """`name in names`, for a name in lower case without a dot at its end.
+    """The set of host names that this node accepts in the `Host` header. Names tested with `in` must be lower case,
+    without a trailing dot.
 
-    `node` gives the node's name and its address, which may be a host name. An IP address is no name here: pages at
-    other ports of it are foreign. The host's full name is asked of the resolver (as `hostname -f` does) only for a name
-    that begins like the host's, so that no other request waits for it.
-    """
+    `node` returns the node's name and its address, which may be a host name. IP addresses are not members, because
+    pages on other ports of the same address are cross-site. The host's FQDN is resolved (as by `hostname -f`) only for
+    a name that starts with the short host name, so that no other request waits for DNS."""
 
     def __init__(self, configured: Iterable[str], node: Callable[[], tuple[str, str]]) -> None:
         self._node = node
@@ -122,7 +124,7 @@ class OwnNames:
         self.configure(configured)
 
     def configure(self, names: Iterable[str]) -> None:
-        """Replace the names of the configuration (`allowedHosts`)."""
+        """Replaces the configured host names (`allowedHosts`)."""
         self._configured = frozenset(name.lower().rstrip(".") for name in names) | {"localhost"}
 
     def __contains__(self, name: object) -> bool:

@@ -1,4 +1,4 @@
-"""REST and the page of one node: an HTTP server that starts, and stops once what is in flight has finished."""
+"""The HTTP server for a node's REST API and web UI, with startup and graceful shutdown."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ from rocinante.server.interfaces import MethodsPort, NodePort
 
 
 def consensus_slots(threads: int) -> int:
-    """How many of the threads may wait for consensus: a quarter of them may not, at most REST_THREADS_RESERVED."""
+    """Returns how many of the worker threads may wait for consensus. A quarter of them, up to `REST_THREADS_RESERVED`,
+    are held back."""
     return threads - min(bounds.REST_THREADS_RESERVED, threads // 4)
 
 
@@ -34,13 +35,18 @@ def _bind(host: str, port: int) -> socket.socket:
 
 
 class RestServer:
-    """REST and the web page of one node.
+    """The HTTP server for the REST API and the web UI of one node.
 
-    `host` is an IP address, or several of them, `port` 0 takes any free port (see `port`). `wwwroot` is tried first for
-    the files of the page. `threads` requests are at work at a time (event streams come on top). `allowed_hosts` are
-    names (not addresses) that the node may be called by in `Host`, beside those of the host and its own.
-    `metrics_sources` give more numbers for `/metrics`, in the form of `NodePort.metrics`. `keyring`: callers' rights;
-    None: all. With `tls` it is https."""
+    - `host`: one or more IP addresses.
+    - `port`: 0 selects a free port, which the `port` property then returns.
+    - `wwwroot`: the first directory searched for the web UI's files.
+    - `threads`: the number of concurrent requests, not counting event streams.
+    - `allowed_hosts`: names (not addresses) accepted in the `Host` header, in addition to those of the host and the
+      node.
+    - `metrics_sources`: additional values for `/metrics`, in the format of `NodePort.metrics`.
+    - `policy_store`: the callers' permissions. None allows everything.
+    - `tls`: enables HTTPS.
+    """
 
     def __init__(
         self,
@@ -75,19 +81,19 @@ class RestServer:
         self._general: Pool | None = None
 
     def serve_methods(self, methods: MethodsPort) -> None:
-        """Give etcd's gateway the methods of gRPC, which has started."""
+        """Passes the gRPC methods to etcd's JSON gateway once the gRPC server has started."""
         self._context.methods = methods
 
     def take(self, connection: socket.socket, client: tuple[Any, ...], names: Sequence[str] | None) -> None:
-        """Serve a connection that came to another port. `names`: those in the client's certificate; None: it came
-        without TLS. Any thread may call this."""
+        """Serves a connection that was accepted on another port. `cert_names` holds the names in the client
+        certificate, or is None if the connection did not use TLS. Thread-safe."""
         if (front := self._front) is None:
             connection.close()
         else:
             front.take(connection, client, names)
 
     def allow_hosts(self, names: Iterable[str]) -> None:
-        """Replace the allowed names, from the next request on."""
+        """Replaces the allowed host names, effective from the next request."""
         self._names.configure(names)
 
     def end_streams(self) -> None:
@@ -95,12 +101,12 @@ class RestServer:
 
     @property
     def port(self) -> int:
-        """The port that is listened on, once started."""
+        """The port that the server listens on, once started."""
         return self._port
 
     def start(self, made: Sequence[socket.socket] = ()) -> None:
-        """Listen and answer. `made`: a listening socket for each address, if the caller has bound them already. Raises
-        OSError with a message of one line if the port is taken or not allowed."""
+        """Starts listening and serving requests. `bound_sockets` holds a listening socket for each address if the
+        caller has already bound them. Raises OSError with a one-line message if the port is in use or not permitted."""
         sockets = made or self._bind_all()
         count_refusal = self._context.statistics.refused.labels("streams").inc
         workers = Workers(RestApp(self._context).wsgi, self._threads, count_refusal)
@@ -112,24 +118,24 @@ class RestServer:
             self._front.listen(each)
 
     def loop_checks(self) -> int:
-        """A counter that the event loop increments about once a second."""
+        """Returns a counter that the event loop increments about once per second."""
         return 0 if (front := self._front) is None else front.checks
 
     def requests_finished(self) -> int:
-        """The number of general requests that the workers have finished."""
+        """Returns the number of requests that the general worker pool has completed."""
         return 0 if self._general is None else self._general.finished
 
     def is_saturated(self) -> bool:
-        """Whether general requests have to wait for a worker."""
+        """Returns whether requests for the general pool have to wait for a worker thread."""
         return self._general is not None and self._general.is_saturated
 
     def listen_also(self, host: str) -> None:
-        """Serve one more address, with the same port, after `start`. Raises OSError."""
+        """Starts listening on an additional address, on the same port. Must be called after `start`. Raises OSError."""
         if self._front is not None:
             self._front.listen(_bind(host, self._port))
 
     def _bind_all(self) -> list[socket.socket]:
-        """The port on each address. Raises OSError."""
+        """Binds the port on every configured address and returns the sockets. Raises OSError."""
         made: list[socket.socket] = []
         try:
             for host in self._hosts:
@@ -142,8 +148,8 @@ class RestServer:
         return made
 
     def stop(self, grace_s: float = bounds.REST_STOP_TIMEOUT_S) -> None:
-        """Take no new connections, end the event streams, give requests up to `grace_s` seconds to finish, then close.
-        May be called twice."""
+        """Stops accepting connections, closes the event streams, gives running requests up to `grace_s` seconds to
+        finish, and shuts down. Safe to call twice."""
         front, self._front = self._front, None
         if front is not None:
             self._context.close()

@@ -1,8 +1,7 @@
-"""The files of the page, and the OpenAPI document.
+"""Routes that serve the static files of the web UI and the OpenAPI document.
 
-The page is found, in this order, in the configured `wwwroot`, beside the sources, where a wheel puts it, and inside
-the package: so a `wwwroot` that does not exist costs a warning and not the page.
-"""
+The web UI is searched for in this order: the configured `wwwroot`, the source tree, the location where a wheel installs
+it, and the package itself. A missing `wwwroot` therefore causes a warning, but the web UI still works."""
 
 from __future__ import annotations
 
@@ -32,8 +31,8 @@ INDEX: Final = "index.html"
 MANUAL: Final = "docs/"
 _MANUAL_PAGE: Final = re.compile(re.escape(MANUAL) + r"(?:[a-z-]+/)?[a-z-]+\.md")
 _NOT_PAGE: Final = r"(?!(?:v1|v3|livez|readyz|health|version|metrics|openapi\.json)(?:/|$)|login/[^/]+$)"
-FILE: Final = in_path("file", "Its path", pattern=_NOT_PAGE + r"[\s\S]+")
-FILE_ANSWER: Final = answer("The file", content={"*/*": {"schema": STRING}}) | {304: {"description": "As you have it"}}
+FILE: Final = in_path("file", "The file path", pattern=_NOT_PAGE + r"[\s\S]+")
+FILE_ANSWER: Final = answer("The file content", content={"*/*": {"schema": STRING}}) | {304: {"description": "The client's cached copy is current"}}
 REPOSITORY: Final = Path(__file__).resolve().parents[4]
 
 
@@ -46,28 +45,27 @@ def _candidates() -> Iterator[Path]:
 
 
 def find_loginroot(wwwroot: Path | None) -> Path | None:
-    """The directory with the login page. A configured page may have its own."""
+    """Returns the directory that contains the login page, or None. A custom `wwwroot` can provide its own."""
     roots = (wwwroot, *_candidates())
     return next((path.resolve() for path in roots if path is not None and (path / "login.html").is_file()), None)
 
 
 def find_wwwroot(configured: Path | None) -> Path | None:
-    """The directory with the page's files; None where there is none at all. Warns where it is not the configured
-    one.
-    """
+    """Returns the directory that contains the web UI, or None if there is none. Logs a warning if the configured
+    directory cannot be used."""
     if configured is not None and (configured / INDEX).is_file():
         return configured.resolve()
     found = next((path.resolve() for path in _candidates() if (path / INDEX).is_file()), None)
     if configured is not None:
         logger.warning(
-            "wwwroot %s has no %s; %s", configured, INDEX, f"serving {found}" if found else "there is no page to serve"
+            "wwwroot %s does not contain %s; %s", configured, INDEX, f"serving {found} instead" if found else "the web UI is unavailable"
         )
     return found
 
 
-@routes("GET /openapi.json", KNOWN, gives=answer("It", content={JSON: {"schema": {"type": "object"}}}))
+@routes("GET /openapi.json", KNOWN, gives=answer("The OpenAPI document", content={JSON: {"schema": {"type": "object"}}}))
 def openapi(_ask: Ask) -> Reply:
-    """This document."""
+    """Returns the OpenAPI document of this API."""
     return Reply(_document_bytes())
 
 
@@ -77,26 +75,27 @@ def _document_bytes() -> bytes:
 
 
 @routes(
-    "GET /", KNOWN, gives=answer("HTML", content={"text/html": {"schema": STRING}}), errors=(404,), takes_any_query=True
+    "GET /", KNOWN, gives=answer("The HTML page", content={"text/html": {"schema": STRING}}), errors=(404,), takes_any_query=True
 )
 def index(ask: Ask) -> Reply:
-    """The web page."""
+    """Serves the main page of the web UI."""
     return _file(ask, INDEX)
 
 
 @routes("GET /{file}", KNOWN, FILE, gives=FILE_ANSWER, errors=(404,), takes_any_query=True)
 def file(ask: Ask) -> Reply:
-    """A file of the web page."""
+    """Serves a static file of the web UI."""
     return _file(ask, ask[FILE])
 
 
 def _file(ask: Ask, name: str) -> Reply:
-    """A file of the page. A path that leads out of the directory, by `..` or by a link, is not found."""
+    """Serves a file from the web UI's directory. A path that escapes the directory, through `..` or a symlink, raises
+    NotFound."""
     root = ask.context.wwwroot
     if _MANUAL_PAGE.fullmatch(name):
         return _manual_page(root, name)
     if root is None:
-        raise NotFound("there is no page on this node; REST is below /v1, see /openapi.json")
+        raise NotFound("the web UI is not installed on this node; the REST API is under /v1 (see /openapi.json)")
     try:
         path = (root / name).resolve()
         is_inside = (
@@ -112,7 +111,7 @@ def _file(ask: Ask, name: str) -> Reply:
 
 
 def _manual_page(wwwroot: Path | None, file: str) -> Reply:
-    """A page of the manual, as text: the page shows runbooks, also without the internet."""
+    """Serves a page of the manual as plain text, so that the web UI can show runbooks without internet access."""
     name = file.removeprefix(MANUAL)
     beside = wwwroot / MANUAL if wwwroot is not None else REPOSITORY / MANUAL
     root = beside if beside.is_dir() else REPOSITORY / MANUAL
@@ -124,7 +123,7 @@ def _manual_page(wwwroot: Path | None, file: str) -> Reply:
 
 
 def _tag(path: Path) -> str | None:
-    """The tag of a file's content, in quotation marks, which Bottle's own tags lack. None: there is no such file."""
+    """Returns the ETag of a file, or None if the file does not exist. Unlike Bottle's own ETags, it is quoted."""
     try:
         found = path.stat()
     except (OSError, ValueError):
@@ -133,9 +132,10 @@ def _tag(path: Path) -> str | None:
 
 
 def file_reply(root: Path | None, name: str) -> Reply:
-    """A file that may be shown. Bottle answers conditional and range requests; the headers that it chose are kept."""
+    """Builds the response for a static file that the caller may read. Bottle handles conditional and range requests,
+    and its headers are preserved."""
     if root is None:
-        raise NotFound("there is no such page on this node")
+        raise NotFound("this page is not installed on this node")
     answer: Any = bottle.static_file(name, root=str(root), etag=_tag(root / name))
     headers = {name: value for name, value in answer.headerlist if name.lower() not in {"content-type"}}
     headers["Cache-Control"] = "no-cache"

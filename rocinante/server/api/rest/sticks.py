@@ -1,7 +1,8 @@
-"""HAProxy's stick tables: lists the tables, shows their entries in pages, one by one or added up, and clears them. And
-rate limits, whose counts are in stick tables (`rocinante.ratelimit`): shows who is refused, and lets a limited key
-begin anew.
-"""
+"""REST routes for HAProxy stick tables and rate limits.
+
+The stick table routes list tables, page through their entries (individually or summed across sources), and clear them.
+The rate limit routes list the keys that are being limited and reset a key's counters, which are stored in stick tables
+(`rocinante.ratelimit`)."""
 
 from __future__ import annotations
 
@@ -58,38 +59,38 @@ def _name(ask: Ask) -> str:
     try:
         return ask.raw_path.removeprefix(b"/v1/stick/").decode()
     except UnicodeDecodeError:
-        raise InvalidArgument("table", "is not UTF-8") from None
+        raise InvalidArgument("table", "is not valid UTF-8") from None
 
 
 TABLE: Final = Parameter(
     _name,
     *in_path(
-        "table", "Its name, percent-encoded; may hold slashes. To read, the empty one stands for all tables"
+        "table", "The percent-encoded table name; can contain slashes. For reads, an empty name selects all tables"
     ).specs,
     pattern=ANYTHING,
 )
 KEY: Final = optional(
     "key",
-    "This key alone, as an answer shows it or people write it: an address, a number, a text, or hex digits, by the"
-    " table's type",
+    "Select only this key, in response format or its usual notation: an address, number, string or hex digits, depending on the table's key type",
 )
-SERVER: Final = optional("server", "Only what sticks to this server; `#2`: by its number, where it has no name")
-SOURCE: Final = optional("source", "Of this load balancer alone; empty: what all share")
-SUM: Final = flag("sum", "Add up what the load balancers counted each for itself")
-ABOVE: Final = several("above", STRING, "A column and a number, `http_req_rate:100`: only entries with more")
+SERVER: Final = optional("server", "Select only entries that stick to this server; use `#2` for the number of a server without a name")
+SOURCE: Final = optional("source", "Select only this load balancer's entries; an empty value selects the shared entries")
+SUM: Final = flag("sum", "Sum the counters that the load balancers keep separately")
+ABOVE: Final = several("above", STRING, "Select only entries in which a column exceeds a threshold, such as `http_req_rate:100`")
 LIMIT: Final = page(bounds.REST_STICKS_PAGE_MAX, bounds.REST_STICKS_PAGE_DEFAULT)
 _OWN: Final = "rocinante/"
-"""Tables of the cluster itself begin with this, such as those of limits. Only who names one reads its entries."""
+"""The name prefix of the cluster's internal stick tables, such as those for rate limits. Their entries are listed only
+if the table is requested by name."""
 _PAGE_ENTRIES: Final = 500
-"""Entries that are read in one step."""
+"""Number of stick table entries read in one step."""
 _TIME_S_MAX: Final = 0.3
-"""If few entries match, a page answers after this time, with a cursor."""
-CLEARED: Final = answer("How many were there", "StickCleared")
+"""Time limit for filling a page. If few entries match, a partial page is returned with a cursor."""
+CLEARED: Final = answer("The number of entries cleared", "StickCleared")
 
 
-@routes("GET /v1/stick", READ_STICKS, LINEARIZABLE, gives=answer("Tables", "StickTables"))
+@routes("GET /v1/stick", READ_STICKS, LINEARIZABLE, gives=answer("The stick tables", "StickTables"))
 def list_stick_tables(ask: Ask) -> Reply:
-    """All stick tables, one for each source."""
+    """Lists all stick tables, with one item per table and source."""
     point = ask.run(ask.read(linearizable=ask[LINEARIZABLE]))
     tables = [
         table_to_json(view.table)
@@ -116,17 +117,17 @@ def list_stick_tables(ask: Ask) -> Reply:
     LIMIT,
     CURSOR,
     LINEARIZABLE,
-    gives=answer("Entries", "StickEntries"),
+    gives=answer("A page of entries", "StickEntries"),
     errors=(404,),
 )
 def list_stick_entries(ask: Ask) -> Reply:
-    """A page of a stick table's entries.
+    """Returns a page of a stick table's entries.
 
-    A page may be short, or even empty, and still have a cursor: the next page continues there."""
+    A page can be short or even empty and still have a cursor, at which the next page continues."""
     name, key, source, state, is_sum = ask[TABLE], ask[KEY], ask[SOURCE], ask.node.state, ask[SUM]
     limit, cursor, asked = ask[LIMIT], ask[CURSOR], _selection(ask)
     if is_sum and source is not None:
-        raise InvalidArgument("source", "cannot stand beside sum, which is of all")
+        raise InvalidArgument("source", "cannot be combined with sum, which covers all sources")
     point = ask.run(ask.read(linearizable=ask[LINEARIZABLE]))
     sticks.check_table(state, name)
     now_ms = ask.node.now_ms()
@@ -136,7 +137,7 @@ def list_stick_entries(ask: Ask) -> Reply:
     else:
 
         def page(most: int, cursor: bytes) -> tuple[Iterator[dict[str, Any]], bytes]:
-            # For a sum, only the server of the sum counts, not that of each entry.
+            # When summing, the server filter applies to the sum, not to the individual entries.
             pieces, cursor = state.sticks_list(name, source, most, cursor, now_ms, None if is_sum else asked.server)
             pieces = _named(name, pieces)
             if not is_sum:
@@ -152,15 +153,15 @@ def list_stick_entries(ask: Ask) -> Reply:
     "DELETE /v1/stick/{table}", WRITE_STICKS, TABLE, KEY, SERVER, SOURCE, CURSOR, SESSION, gives=CLEARED, errors=(404,)
 )
 def clear_stick_table(ask: Ask) -> Reply:
-    """Clear a stick table, one key of it, or all entries of a server."""
+    """Clears a stick table, one of its keys, or all entries of a server."""
     name, key, source, server, cursor = ask[TABLE], ask[KEY], ask[SOURCE], ask[SERVER], ask[CURSOR]
     if server is None:
         if cursor:
-            raise InvalidArgument("cursor", "goes with server")
+            raise InvalidArgument("cursor", "is valid only together with server")
         cleared = ask.run(sticks.clear(ask, name, key, source))
         return json_reply({"cleared": cleared.entries, "index": cleared.index}, index=cleared.index)
     if key is not None:
-        raise InvalidArgument("key", "cannot stand beside server")
+        raise InvalidArgument("key", "cannot be combined with server")
     done = ask.run(sticks.clear_server(ask, name, server, source, cursor))
     ask.number = done.cleared
     return json_reply(done._asdict() | {"cursor": encode_cursor(done.cursor)}, index=done.index)
@@ -208,8 +209,8 @@ def _entries(pieces: Sequence[StickChange], asked: Selection, now_ms: int) -> It
 def _sums(
     pieces: Sequence[StickChange], every: Sequence[StickChange], asked: Selection, now_ms: int
 ) -> Iterator[dict[str, Any]]:
-    """The entries of `pieces`, added up over all sources (`every`). Each sum stands where its first source has the
-    entry."""
+    """Yields the entries in `chunks` as JSON, each summed across all sources in `all_sources`. A sum is yielded once,
+    at the position of its first source's entry."""
     there: dict[tuple[StickTable, bytes], list[tuple[str, StickEntry]]] = {}
     for piece in every:
         for entry in _read(piece):
@@ -246,8 +247,8 @@ def _selection(ask: Ask) -> Selection:
 
 of_limits = Routes("limits")
 
-LIMIT_NAME: Final = text("name", "The limit, as in the answer of GET: `shop.user`")
-LIMITED_KEY: Final = text("key", "The limited key, as in the answer of GET: `user=ann`")
+LIMIT_NAME: Final = text("name", "The name of the rate limit, as returned by GET, such as `shop.user`")
+LIMITED_KEY: Final = text("key", "The rate-limited key, as returned by GET, such as `user=ann`")
 _LIMITS_PAGE_ENTRIES: Final = 4_096
 _PAGES_MAX: Final = 16
 _SHOWN_MAX: Final = 1_000
@@ -262,9 +263,9 @@ def _pages(ask: Ask, table: str) -> Iterator[Columns]:
             return
 
 
-@of_limits("GET /v1/limits", READ_STICKS, LINEARIZABLE, gives=answer("Who is limited now", "Limited"))
+@of_limits("GET /v1/limits", READ_STICKS, LINEARIZABLE, gives=answer("The keys that are currently rate-limited", "Limited"))
 def list_limited(ask: Ask) -> Reply:
-    """The keys that front ends have refused within the last seconds, the busiest first."""
+    """Lists the keys for which front ends rejected requests in the last few seconds, busiest first."""
     point = ask.run(ask.read(linearizable=ask[LINEARIZABLE]))
     now_ms = ask.node.now_ms()
     found: list[Limited] = []
@@ -280,11 +281,11 @@ def list_limited(ask: Ask) -> Reply:
     LIMIT_NAME,
     LIMITED_KEY,
     SESSION,
-    gives=answer("How much that gives back", "LimitCleared"),
+    gives=answer("The amount of quota restored", "LimitCleared"),
     errors=(404,),
 )
 def clear_limited(ask: Ask) -> Reply:
-    """Let a limited key begin anew in its present windows."""
+    """Resets the counters of a rate-limited key in its current windows."""
     name, key = ask[LIMIT_NAME], ask[LIMITED_KEY]
     shown_name, shown_key = redact(name, key)
     ask.about = f"{shown_name} {shown_key}"
@@ -299,7 +300,7 @@ def clear_limited(ask: Ask) -> Reply:
             counts.heard(*part.pairs(), now_ms)
     places = counts.places(digests, now_ms)
     if not (places or refused):
-        raise NotFound(f"nothing is counted for {shown_key!r} by {shown_name!r}")
+        raise NotFound(f"no usage is recorded for key {shown_key!r} under limit {shown_name!r}")
     if places:
         entries = [clear_entry(*place, counts.clears_of(*place), now_ms) for place in places]
         keys_, data, left_ms = map(list, zip(*entries, strict=True))

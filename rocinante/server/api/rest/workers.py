@@ -1,14 +1,15 @@
-"""The threads that run the application: servers of waitress, used through its public interface only.
+"""The thread pools that run the REST application. Each pool is a waitress server, used only through its public
+interface.
 
-A server has a fixed number of threads. So there is one for health and status, and one for general requests. Streams,
-lock requests and lease renewals need a thread each: small servers start for them on demand, and stop when unused. A
-stream or lock request is refused if too many are open, or if the process is close to its thread limit.
+A waitress server has a fixed number of threads, so one pool serves health and status and another serves general
+requests. Streams, lock requests and lease renewals each need their own thread; small pools are started for them on
+demand and stopped when unused. A stream or lock request is rejected if too many are open or the process is close to its
+thread limit.
 
-The front sends each request on a line, which is a connection to a server's abstract Unix socket. The client's identity
-and the body do not pass through the line: they wait in memory under the line's secret ticket.
+The listener sends each request over a `PoolConnection` to a pool's abstract Unix socket. The client's identity and the
+request body do not pass through that socket. They stay in memory, keyed by the connection's secret ticket.
 
-Everything here runs on the front's loop, except `_Listener.accept` and `Pool._serve`.
-"""
+Everything here runs on the listener's event loop, except `_PoolSocket.accept` and `WaitressPool._run_application`."""
 
 from __future__ import annotations
 
@@ -37,7 +38,7 @@ from rocinante.server.api.rest import bounds
 from rocinante.server.api.rest.requests import TICKET, BodyMemory, Lane
 
 logger = logging.getLogger(__name__)
-logging.getLogger("waitress.queue").setLevel(logging.ERROR)  # it logs every request that waits for a thread
+logging.getLogger("waitress.queue").setLevel(logging.ERROR)  # it logs every request that has to wait for a thread
 
 Environ = dict[str, Any]
 Application = Callable[[Environ, Callable[..., Any]], Iterable[bytes]]
@@ -45,7 +46,7 @@ _NEVER: Final = 2**31
 
 
 class _Listener(socket.socket):
-    """The socket of one server. It accepts connections of this process only."""
+    """The listening socket of one waitress pool. It accepts connections only from this process."""
 
     def __init__(self) -> None:
         super().__init__(socket.AF_UNIX)
@@ -55,45 +56,45 @@ class _Listener(socket.socket):
     def accept(self) -> tuple[socket.socket, Any]:
         self._accepted = [each for each in self._accepted if each.fileno() >= 0]
         if self.is_ending:
-            # SystemExit is how waitress stops: `run` ends its threads, and returns. It must close its lines first.
-            raise OSError(errno.EAGAIN, "lines are open") if self._accepted else SystemExit
+            # SystemExit makes waitress stop its threads and return from `run`. It must close its connections first.
+            raise OSError(errno.EAGAIN, "pool connections are still open") if self._accepted else SystemExit
         connection, address = super().accept()
         process, _, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
         if process != os.getpid():
             connection.close()
-            raise OSError(errno.ECONNABORTED, "another process")
+            raise OSError(errno.ECONNABORTED, "rejected a connection from another process")
         self._accepted.append(connection)
         return connection, address
 
 
 class Pool:
-    """One server of waitress, and the lines to it."""
+    """A thread pool backed by one waitress server, with the listener's connections to it."""
 
     def __init__(self, application: Application, threads: int, buffer_bytes: int) -> None:
-        """A thread blocks while more than `buffer_bytes` of its response are unsent. Raises OSError, and
-        RuntimeError if a thread cannot be started."""
+        """Starts the waitress server. A worker thread blocks while more than `buffer_bytes` of its response are unsent.
+        Raises OSError, or RuntimeError if a thread cannot be started."""
         self._application = application
         self.idle: list[Line] = []
         self.busy: set[Line] = set()
         self.queued: dict[str, Environ] = {}
-        """The additions to the environment of each request that no thread has begun, by ticket."""
+        """Extra WSGI environ entries for each request that no thread has started yet, keyed by ticket."""
         self.finished = 0
         self._threads, self._running = threads, set[int]()
         self.used_s = time.monotonic()
         self._listener = _Listener()
-        self._listener.bind("")  # the kernel chooses an abstract name, which needs no file
+        self._listener.bind("")  # the kernel picks an abstract address, so no file is needed
         self.address = self._listener.getsockname()
         server = waitress.create_server(
             self._serve,
             sockets=[self._listener],
             threads=threads,
             ident="rocinante",
-            connection_limit=_NEVER,  # the front has the limits
+            connection_limit=_NEVER,  # the listener enforces the limits
             channel_timeout=_NEVER,
-            channel_request_lookahead=1,  # it notices a closed line while the application runs
-            outbuf_overflow=sys.maxsize,  # no temporary file: if it cannot be written, waitress hangs the line
+            channel_request_lookahead=1,  # lets waitress detect a closed connection while the application runs
+            outbuf_overflow=sys.maxsize,  # no temporary file: waitress hangs the connection if the write fails
             outbuf_high_watermark=buffer_bytes,
-            asyncore_use_poll=True,  # select() cannot take file descriptors above 1023
+            asyncore_use_poll=True,  # select() cannot handle file descriptors above 1023
             log_socket_errors=False,
         )
         self._thread = threading.Thread(target=lambda: (server.run(), server.close()), name="rest-pool", daemon=True)
@@ -116,11 +117,11 @@ class Pool:
 
     @property
     def is_saturated(self) -> bool:
-        """Whether a request waits for a thread, or would have to. For any thread."""
+        """Whether a request is waiting for a thread, or a new one would have to. Thread-safe."""
         return bool(self.queued) or len(self._running) >= self._threads
 
     def close(self) -> None:
-        """Ends the threads. A request that still runs gets a few seconds."""
+        """Stops the pool's threads, allowing running requests a few seconds to finish."""
         for line in (*self.idle, *self.busy):
             line.close()
         self._listener.is_ending = True
@@ -131,16 +132,16 @@ class Pool:
 
 
 class Line:
-    """A connection to a pool. It carries one request at a time."""
+    """A connection from the listener to a waitress pool. It carries one request at a time."""
 
     def __init__(self, pool: Pool) -> None:
-        """Raises OSError."""
+        """Connects to the pool and registers the connection as idle. Raises OSError."""
         self._pool, self._loop = pool, asyncio.get_running_loop()
         self._ticket = secrets.token_hex(16)
         self._end_of_head = b"\r\nconnection: keep-alive\r\n%s: %s\r\n\r\n" % (TICKET, self._ticket.encode())
         self._receive: Callable[[bytes], None] | None = None
         self.lane = Lane.GENERAL
-        """The lane of the current request."""
+        """The class of the current request."""
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         if error := self._socket.connect_ex(pool.address):
             self._socket.close()
@@ -149,13 +150,14 @@ class Line:
         self.resume()
 
     def send(self, head: bytes, lane: Lane, added: Environ, receive: Callable[[bytes], None]) -> None:
-        """Starts a request on an idle line. `receive` gets the answer in pieces, and b"" if the line ends."""
+        """Sends a request on this idle connection. `on_data` is called with each chunk of the response, and with b"" if
+        the connection closes."""
         self._pool.idle.remove(self)
         self._pool.busy.add(self)
         self.lane = lane
         self._pool.queued[self._ticket], self._receive = added, receive
         try:
-            self._socket.sendall(head + self._end_of_head)  # a head fits into the empty buffer of a socket
+            self._socket.sendall(head + self._end_of_head)  # a request head always fits in an empty socket buffer
         except OSError:
             self._socket.shutdown(socket.SHUT_RDWR)
 
@@ -178,14 +180,14 @@ class Line:
         self._loop.add_reader(self._socket, self._read)
 
     def withdraw(self) -> bool:
-        """Takes the request back. False: a thread has begun it."""
+        """Removes the request from the pool's queue. Returns False if a thread has already started it."""
         added = self._pool.queued.pop(self._ticket, None)
         if added is not None and "wsgi.input" in added:
             added["wsgi.input"].close()
         return added is not None
 
     def release(self) -> None:
-        """Makes the line idle, after a complete answer."""
+        """Marks the connection as idle after a complete response."""
         self._receive = None
         self._pool.busy.discard(self)
         self._pool.idle.append(self)
@@ -201,10 +203,10 @@ class Line:
 
 
 class Workers:
-    """All pools of one node."""
+    """Manages all waitress pools of one REST server and assigns requests to them."""
 
     def __init__(self, application: Application, threads: int, count_refusal: Callable[[], None]) -> None:
-        """`count_refusal` is called for each stream or lock request that is refused."""
+        """Starts the general and urgent pools. `count_rejection` is called for each rejected stream or lock request."""
         self._application, self._count_refusal = application, count_refusal
         self.bodies = BodyMemory()
         self.general = Pool(application, threads, bounds.REST_SEND_BUFFER_BYTES_MAX)
@@ -213,11 +215,12 @@ class Workers:
         self._no_threads_at_s = -inf
 
     def line(self, lane: Lane) -> Line:
-        """An idle line for a request. Raises Refused, and OSError if descriptors are short."""
+        """Returns an idle pool connection for a request of the given class. Raises `Refused` if the request is not
+        admitted, and OSError if file descriptors are scarce."""
         if lane is Lane.GENERAL or lane is Lane.URGENT:
             pool = self.general if lane is Lane.GENERAL else self._urgent
         elif lane is Lane.RENEWAL:
-            pool = self._free_pool(lane) or self.general  # a renewal is short, and a refusal may cost a lock
+            pool = self._free_pool(lane) or self.general  # renewals are short, and a rejection could cost a lock
         else:
             pool = self._admit_stream()
         pool.used_s = time.monotonic()
@@ -227,7 +230,8 @@ class Workers:
         return pool.idle[-1]
 
     def _admit_stream(self) -> Pool:
-        """Returns the pool for a stream or a lock request. Raises Refused and OSError."""
+        """Returns a pool for a new stream or lock request. Raises `Refused` if there is no capacity, and OSError if
+        file descriptors are scarce."""
         streams = sum(line.lane is Lane.WAITING for pool in self._waiting for line in pool.busy)
         if streams >= bounds.REST_WAITING_CONNECTIONS_MAX:
             reason = f"{streams} watches, event streams and lock requests are open on this node"
@@ -251,13 +255,14 @@ class Workers:
             pool = Pool(self._application, bounds.REST_WAITING_THREADS, bounds.REST_STREAM_BUFFER_BYTES_MAX)
         except RuntimeError:
             self._no_threads_at_s = time.monotonic()
-            logger.warning("the process is close to its thread limit: new streams are refused (TasksMax, ulimit -u)")
+            logger.warning("the process is close to its thread limit; rejecting new streams (raise TasksMax or ulimit -u)")
             return None
         self._waiting.append(pool)
         return pool
 
     def trim(self, now_s: float) -> None:
-        """Closes surplus lines and one unused pool. Opens a line in advance, for a time when descriptors are short."""
+        """Closes surplus idle connections and at most one unused pool. Also keeps a connection open to each permanent
+        pool, in case file descriptors become scarce."""
         for pool in (self.general, self._urgent, *self._waiting):
             for line in pool.idle[: -bounds.REST_IDLE_LINES_MAX]:
                 line.close()
@@ -278,10 +283,10 @@ class Workers:
 def _check_threads(count: int) -> None:
     """Raises RuntimeError unless the process can start `count` more threads.
 
-    It starts them, because the effective limit cannot be read: it may be that of a cgroup outside the container, or
-    depend on the user's other processes. This also prevents a leak, as waitress cannot stop a half-started server.
-    `threading.Thread.start` would wait for each thread in turn, which stalls the front's loop on a busy node.
-    """
+    The threads are actually started because the effective limit cannot be read: it may belong to a cgroup outside the
+    container, or depend on the user's other processes. This also prevents a leak, because waitress cannot stop a
+    partially started server. `threading.Thread.start` would wait for each thread in turn, which stalls the listener's
+    event loop on a busy node."""
     release, ended, started = threading.Lock(), threading.Semaphore(0), 0
 
     def hold() -> None:
@@ -299,7 +304,8 @@ def _check_threads(count: int) -> None:
 
 
 def _check_descriptors(lane: Lane) -> None:
-    """Raises OSError if a new line would take descriptors that are reserved. Short requests may use some of them."""
+    """Raises OSError if a new pool connection would use reserved file descriptors. Short requests may use part of the
+    reserve."""
     free = DESCRIPTORS.next_free
     if DESCRIPTORS.is_crowded(free) if lane is Lane.WAITING else DESCRIPTORS.is_last(free):
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))

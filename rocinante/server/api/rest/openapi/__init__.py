@@ -1,4 +1,5 @@
-"""The OpenAPI 3.1 document of the REST interface, made from the routes (`server/api/rest/routing.py`) and the schemas here."""
+"""Builds the OpenAPI 3.1 document of the REST API from the route declarations (`server/api/rest/routing.py`) and the
+schemas in this package."""
 
 from __future__ import annotations
 
@@ -13,16 +14,16 @@ from rocinante.version import __version__
 __all__ = ["build_document"]
 
 DESCRIPTION: Final = """\
-Every node answers all requests; it forwards those for the leader. Health, status, log, peers and metrics need no \
-consensus, so a node answers them in every state.
+Every node accepts all requests and forwards them to the leader if needed. Health, status, log, peers and metrics \
+need no consensus, so a node serves them in every state.
 
-Errors are `{"error": {"code", "message"}}`, with the names of gRPC's codes. An error 503 names the leader if it is \
-known. `DEADLINE_EXCEEDED` means that the write may or may not happen: send it again in the same session, and it \
-happens once.
+Errors are `{"error": {"code", "message"}}`, where `code` is a gRPC status code name. A 503 error includes the \
+leader if it is known. `DEADLINE_EXCEEDED` means that the write may or may not take effect: retry it in the same \
+session, and it is applied exactly once.
 
-If the cluster requires authentication, send the token as a bearer token, or as the password of any user. Without a \
-token the answer is 401 `UNAUTHENTICATED`, without the right 403 `PERMISSION_DENIED`. Only `/livez`, `/readyz`, \
-`OPTIONS /` and the login need no token. Browsers log in, and get a cookie.
+If the cluster requires authentication, send the token as a bearer token, or as the Basic password with any user \
+name. A missing token results in 401 `UNAUTHENTICATED`, and a missing permission in 403 `PERMISSION_DENIED`. Only \
+`/livez`, `/readyz`, `OPTIONS /` and the login routes need no token. Browsers log in and receive a session cookie.
 """
 SECURITY: Final = {"bearer": {"type": "http", "scheme": "bearer"}, "basic": {"type": "http", "scheme": "basic"}}
 
@@ -34,56 +35,55 @@ def _error(description: str, code: str, message: str) -> dict[str, Any]:
 
 RESPONSES: Final[dict[str, Any]] = {
     "BadRequest": _error(
-        "A parameter, header or the body is wrong; the message begins with its name. Nothing was changed",
+        "A parameter, a header or the body is invalid; the message starts with its name. Nothing was changed",
         "INVALID_ARGUMENT",
         "limit: must be between 1 and 10000, not 0",
     ),
     "Unauthenticated": _error(
-        "The cluster has access tokens, and none of them was presented; nothing was changed",
+        "The cluster requires an access token, and no valid one was presented. Nothing was changed",
         "UNAUTHENTICATED",
         REFUSAL,
     )
-    | {"headers": {"WWW-Authenticate": {"schema": {"type": "string"}, "description": "For browsers, which ask then"}}},
+    | {"headers": {"WWW-Authenticate": {"schema": {"type": "string"}, "description": "The authentication challenge, which tells the client to send credentials"}}},
     "Forbidden": _error(
-        "Who asks is known, and lacks the right that the message names; nothing was changed",
+        "The caller is authenticated but lacks the permission named in the message. Nothing was changed",
         "PERMISSION_DENIED",
-        "balancer has no right to this: it needs `keys: write /config/a`",
+        "balancer lacks the required permission `keys: write /config/a`",
     ),
-    "NotFound": _error("It is not there", "NOT_FOUND", "there is no key 'a'"),
+    "NotFound": _error("The requested object does not exist", "NOT_FOUND", "key 'a' not found"),
     "Conflict": _error(
-        "The state does not allow it, or the condition does not hold; nothing was changed",
+        "The current state does not allow the request, or its precondition failed. Nothing was changed",
         "FAILED_PRECONDITION",
-        "'a' has changed (or was made, or deleted) meanwhile: the condition does not hold",
+        "precondition failed: key 'a' has been modified, created or deleted",
     ),
     "TooLarge": _error(
-        "The body is too large; it was not read",
+        "The request body is too large and was not read",
         "INVALID_ARGUMENT",
         f"body: is larger than {limits.VALUE_BYTES_MAX} bytes",
     ),
     "Busy": _error(
-        "A buffer is full; nothing was changed, try again later (`Retry-After`)",
+        "A buffer is full. Nothing was changed; retry after the time in `Retry-After`",
         "RESOURCE_EXHAUSTED",
         "the ingress buffer is full",
     ),
     "Unavailable": _error(
-        "Not now: no leader, not ready, or no answer in time. `UNAVAILABLE` is certain to have changed nothing, "
-        "`DEADLINE_EXCEEDED` is not",
+        "There is no leader, the node is not ready, or the request timed out. With `UNAVAILABLE`, nothing was changed; with `DEADLINE_EXCEEDED`, the outcome is unknown",
         "UNAVAILABLE",
         "no leader is known",
     ),
     "MethodNotAllowed": _error(
-        "There is no such method here; `Allow` names those that are",
+        "The path does not support this method; `Allow` lists the supported methods",
         "UNIMPLEMENTED",
-        "POST is not a method of /v1/status",
+        "method POST is not allowed for /v1/status",
     ),
-    "Internal": _error("A defect of the node; its log says more", "INTERNAL", "unexpected error, see the node's log"),
+    "Internal": _error("An internal error on the node; see its log for details", "INTERNAL", "internal error; see the node's log for details"),
 }
-"""The errors that many requests share."""
+"""The OpenAPI descriptions of the error responses that many routes share."""
 
 
 def build_document() -> dict[str, Any]:
-    """The document, ready for JSON."""
-    from rocinante.server.api.rest.routing import all_routes  # which needs the parts of this package
+    """Builds the OpenAPI document as a JSON-serializable dict."""
+    from rocinante.server.api.rest.routing import all_routes  # avoids a circular import
 
     paths: dict[str, Any] = {}
     for route in all_routes():
@@ -93,25 +93,25 @@ def build_document() -> dict[str, Any]:
         "info": {
             "title": "Rocinante",
             "version": __version__,
-            "summary": "TCP/UDP flow state and keys, agreed by Raft",
+            "summary": "Raft-replicated store for TCP/UDP flow state and key-value data",
             "description": DESCRIPTION,
             "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
         },
         "servers": [{"url": "/", "description": "This node"}],
         "security": [{}, {"bearer": []}, {"basic": []}],
         "tags": [
-            {"name": "health", "description": "For load balancers and monitoring"},
-            {"name": "status", "description": "The state of this node and of the others"},
-            {"name": "links", "description": "The links to other datacenters"},
+            {"name": "health", "description": "Health checks and metrics for load balancers and monitoring"},
+            {"name": "status", "description": "Status of this node and its peers"},
+            {"name": "links", "description": "Links to other datacenters"},
             {"name": "kv", "description": "Keys and values"},
             {"name": "etcd", "description": "etcd's JSON API"},
             {"name": "flows", "description": "The flow table"},
             {"name": "sticks", "description": "HAProxy's stick tables"},
-            {"name": "events", "description": "Changes as they happen"},
-            {"name": "sessions", "description": "Writes that may be sent again"},
-            {"name": "admin", "description": "Actions on this node and on the leadership"},
-            {"name": "access", "description": "Login, and the rights of the caller"},
-            {"name": "page", "description": "The web page"},
+            {"name": "events", "description": "Live stream of changes"},
+            {"name": "sessions", "description": "Client sessions for retrying writes safely"},
+            {"name": "admin", "description": "Administration of this node and of leadership"},
+            {"name": "access", "description": "Login and caller permissions"},
+            {"name": "page", "description": "The web UI"},
         ],
         "paths": paths,
         "components": {"schemas": SCHEMAS, "responses": RESPONSES, "securitySchemes": SECURITY},

@@ -1,5 +1,5 @@
-"""The terms of which schemas are made (JSON Schema 2020-12), and the JSON objects that REST shows of a node, its
-members and its log, each with its schema."""
+"""Helpers for building JSON Schema 2020-12 schemas, and the JSON representations of a node's status, members and log
+entries, each with its schema."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ TEXT: Final[Schema] = {"type": "string"}
 FLAG: Final[Schema] = {"type": "boolean"}
 NUMBER: Final[Schema] = {"type": "integer", "minimum": 0}
 LARGE: Final[Schema] = {"anyOf": [NUMBER, {"type": "string", "pattern": "^[0-9]{1,20}$"}]}
-"""A number that is text where JavaScript could not hold it, beyond 2^53."""
+"""The schema of a 64-bit integer. Values above 2^53, which JavaScript cannot represent exactly, are strings."""
 ID: Final[Schema] = {"type": "string", "pattern": "^[0-9a-f]{16}$", "description": "An unsigned 64-bit number in hex"}
 PORT: Final[Schema] = {"type": "integer", "minimum": 0, "maximum": 65535}
 ROLE: Final[Schema] = {"type": "string", "enum": ["not_ready", "follower", "candidate", "leader"]}
@@ -46,7 +46,7 @@ def list_of(items: Schema) -> Schema:
 
 
 class _Maybe(Schema):
-    """The schema of a field that may be absent."""
+    """A marker type for the schema of an optional field."""
 
 
 def maybe(schema: Schema) -> Schema:
@@ -54,14 +54,15 @@ def maybe(schema: Schema) -> Schema:
 
 
 def record(description: str = "", /, **fields: Schema) -> Schema:
-    """An object with exactly these fields. All of them are always there, but those of `maybe`."""
+    """Returns the schema of an object with exactly these fields. All are required except those wrapped in
+    `optional_field`."""
     required = [name for name, schema in fields.items() if not isinstance(schema, _Maybe)]
     schema: Schema = {"type": "object", "properties": fields, "required": required, "additionalProperties": False}
     return schema | {"description": description} if description else schema
 
 
 def schema_of(kind: Any) -> Schema:
-    """The schema of the JSON for a value of this type. A dataclass becomes a record (`formats/`)."""
+    """Derives the JSON schema of a Python type. A dataclass (see `formats/`) becomes an object schema."""
     origin, arguments = get_origin(kind), get_args(kind)
     if origin is Annotated:
         return described(schema_of(arguments[0]), arguments[1])
@@ -77,13 +78,13 @@ def schema_of(kind: Any) -> Schema:
 
 
 def fields_of(kind: Any) -> dict[str, Schema]:
-    """The schemas of a dataclass's fields."""
+    """Returns the schema of each field of a dataclass, by field name."""
     return {name: schema_of(hint) for name, hint in get_type_hints(kind, include_extras=True).items()}
 
 
 class Shape:
-    """A JSON object made of a value's attributes: its schema and its content, in one table. A field that is not the
-    attribute of its name has a function beside its schema."""
+    """Converts an object to JSON and provides the matching schema, from a single table of fields. A field is read from
+    the attribute of the same name unless its schema is paired with a getter."""
 
     def __init__(self, fields: Mapping[str, Schema | tuple[Schema, Callable[[Any], Any]]]) -> None:
         self.fields = {
@@ -112,11 +113,11 @@ MEMBER: Final = Shape(
 PEER: Final = Shape(
     {
         "connected": FLAG,
-        "heard_ms": {"type": "integer", "minimum": -1, "description": "Since its last message; -1: never"},
-        "state": described(TEXT, "probe, replicate or snapshot: the leader's view; else empty"),
+        "heard_ms": {"type": "integer", "minimum": -1, "description": "Time since the peer's last message; -1 if none was received"},
+        "state": described(TEXT, "The leader's replication state for the peer (probe, replicate or snapshot); empty on other nodes"),
         "match": NUMBER,
-        "lag": described(NUMBER, "Entries behind the leader (its view), or behind this node's commit"),
-        "role": described(TEXT, "What it last said of itself; empty: nothing yet"),
+        "lag": described(NUMBER, "Number of entries by which the peer lags behind the leader (as seen by the leader) or this node's commit index"),
+        "role": described(TEXT, "The role that the peer last reported; empty if it has not reported yet"),
         "term": NUMBER,
         "commit": NUMBER,
         "applied": NUMBER,
@@ -126,7 +127,8 @@ PEER: Final = Shape(
 
 
 def _leader(name: str) -> Any:
-    """A function that returns a field of the leader from a status; None: no leader is known."""
+    """Returns a getter that reads the leader's field `name` from a node status. The getter returns None if no leader is
+    known."""
 
     def get(status: NodeStatus) -> Any:
         member = status.leader_member()
@@ -137,10 +139,10 @@ def _leader(name: str) -> Any:
 
 LEADER: Final = Shape(
     {
-        "leader": (described(nullable(ID), "null: not known"), _leader("id")),
+        "leader": (described(nullable(ID), "The leader's ID; null if no leader is known"), _leader("id")),
         "leader_name": (nullable(TEXT), _leader("name")),
-        "leader_endpoint": (described(nullable(TEXT), "IP:PORT of its gRPC interface"), _leader("endpoint")),
-        "leader_rest": (described(nullable(PORT), "The port of its REST interface"), _leader("rest")),
+        "leader_endpoint": (described(nullable(TEXT), "IP:PORT of the leader's gRPC interface"), _leader("endpoint")),
+        "leader_rest": (described(nullable(PORT), "The port of the leader's REST interface"), _leader("rest")),
     }
 )
 STATUS: Final = Shape(
@@ -162,19 +164,19 @@ STATUS: Final = Shape(
         "last_index": NUMBER,
         "first_index": NUMBER,
         "snapshot_index": NUMBER,
-        "revision": described(NUMBER, "Of the key-value store"),
+        "revision": described(NUMBER, "The current revision of the key-value store"),
         "keys": NUMBER,
         "flows": NUMBER,
-        "storage": described(TEXT, "leveldb, or memory (nothing is kept on disk)"),
+        "storage": described(TEXT, "The storage backend: leveldb, or memory (nothing is stored on disk)"),
         "log_bytes": NUMBER,
         "alarms": (list_of(TEXT), lambda status: list(status.alarms)),
         "cluster": TEXT,
         "datacenter": TEXT,
         "cluster_id": (ID, lambda status: format_id(status.cluster_id)),
-        "lineage": described(TEXT, "The word that the cluster was restored under; empty: it began empty"),
+        "lineage": described(TEXT, "The lineage name given when the cluster was restored; empty if it was not restored from a snapshot"),
         "version": (TEXT, lambda _status: __version__),
         "protocol_version": (NUMBER, lambda _status: PROTOCOL_VERSION),
-        "rules": described(NUMBER, "By which the cluster applies; it moves on when all members know the next"),
+        "rules": described(NUMBER, "The cluster version; it is upgraded once all members support the next one"),
         "uptime_ms": NUMBER,
         "peers": (list_of(ref("Peer")), lambda status: [peer_to_json(peer) for peer in status.peers]),
     }
@@ -185,7 +187,7 @@ LOG_LINE: Final = Shape(
         "term": NUMBER,
         "kind": described(TEXT, "noop, config or commands"),
         "size_bytes": NUMBER,
-        "commands": (described(list_of(TEXT), "One line a command, for people"), lambda line: list(line.commands)),
+        "commands": (described(list_of(TEXT), "One human-readable line per command"), lambda line: list(line.commands)),
         "committed": FLAG,
     }
 )

@@ -1,5 +1,5 @@
-"""The schemas of all bodies (JSON Schema 2020-12). Complete answers have `additionalProperties: false`, so a new field
-has to be added here, too."""
+"""The JSON Schema 2020-12 definitions of all request and response bodies. Complete responses set `additionalProperties:
+false`, so every new field must also be added here."""
 
 from __future__ import annotations
 
@@ -54,30 +54,30 @@ KEY_VALUE: Final[dict[str, Schema]] = KEY | {
     "value_encoding": ENCODING,
     "create_revision": NUMBER,
     "mod_revision": NUMBER,
-    "version": described(NUMBER, "Changes since the key was made"),
-    "lease": described(LARGE, "0: none"),
+    "version": described(NUMBER, "Number of changes since the key was created"),
+    "lease": described(LARGE, "The ID of the key's lease; 0 if it has none"),
 }
-REVISION: Final = described(NUMBER, "The store's revision")
+REVISION: Final = described(NUMBER, "The revision of the key-value store")
 FLOW_WRITABLE: Final[dict[str, Schema]] = {
-    "zone": described(PORT, "VRF or tenant"),
+    "zone": described(PORT, "The zone (VRF or tenant)"),
     "protocol": {
         "anyOf": [{"type": "string"}, {"type": "integer", "minimum": 0, "maximum": 255}],
-        "description": "A name such as tcp or udp, or the number where it has none",
+        "description": "A protocol name such as tcp or udp, or the number if it has no name",
     },
     "source": ref("Endpoint"),
     "destination": ref("Endpoint"),
-    "reply": maybe(record("Only with NAT", source=ref("Endpoint"), destination=ref("Endpoint"))),
+    "reply": maybe(record("The reply direction; present only with NAT", source=ref("Endpoint"), destination=ref("Endpoint"))),
     "tcp_state": {"type": "string", "enum": list(TcpState.__members__)},
     "flags": list_of({"type": "string", "enum": list(FLAG_NAMES)}),
     "mark": {"type": "integer", "minimum": 0, "maximum": 2**32 - 1},
-    "deadline_ms": described(LARGE, "Unix time; 0: none, 2^64 - 1: never"),
-    "updated_ms": described(NUMBER, "Unix time"),
+    "deadline_ms": described(LARGE, "Expiry as Unix time; 0 means no deadline, and 2^64 - 1 means never"),
+    "updated_ms": described(NUMBER, "Unix time of the last update"),
     "backend": maybe(ref("Endpoint")),
     "backend_name": maybe({"type": "string", "maxLength": 255}),
     **dict.fromkeys(COUNTERS, NUMBER),
-    "application_data": maybe({"type": "string", "contentEncoding": "base64", "description": "Opaque; at most 1 KiB"}),
+    "application_data": maybe({"type": "string", "contentEncoding": "base64", "description": "Opaque application data; at most 1 KiB"}),
 }
-FLOW_ID: Final[Schema] = {"type": "string", "pattern": "^([0-9a-f]{32}|[0-9a-f]{80})$", "description": "The key in hex"}
+FLOW_ID: Final[Schema] = {"type": "string", "pattern": "^([0-9a-f]{32}|[0-9a-f]{80})$", "description": "The flow key in hex"}
 FLOW_EXAMPLE: Final[Schema] = {
     "protocol": "tcp",
     "source": {"address": "192.0.2.1", "port": 41234},
@@ -91,73 +91,73 @@ _AGENT: Final = fields_of(AgentView)
 AGENT: Final = _AGENT | {
     "state": schema_of(AgentState),
     "coverage": _AGENT["coverage"] | {"maximum": 1},
-    "instance": described(ID, "A random number of its process"),
+    "instance": described(ID, "A random ID of the agent process"),
 }
 LINK: Final = {camel_case(name): schema for name, schema in fields_of(LinkView).items()}
-LINK["clockSkewMs"] = described({"type": "integer"}, LINK["clockSkewMs"]["description"])  # it can be negative
+LINK["clockSkewMs"] = described({"type": "integer"}, LINK["clockSkewMs"]["description"])  # the skew can be negative
 KEY_WRITE: Final = record(
     datacenter=TEXT,
-    written_ms=described(NUMBER, "Unix time, where the clocks were right; the greater one wins"),
+    written_ms=described(NUMBER, "Unix time of the write, if the clocks were correct; the higher value wins"),
     deleted=FLAG,
-    value=described(TEXT, "The first 1,024 bytes"),
+    value=described(TEXT, "The first 1,024 bytes of the value"),
     value_encoding=ENCODING,
-    size=described(NUMBER, "Of the whole value, in bytes"),
+    size=described(NUMBER, "Size of the complete value in bytes"),
 )
-LEFT: Final = described(nullable(NUMBER), "How long it still lives; null: for ever")
+LEFT: Final = described(nullable(NUMBER), "Remaining lifetime; null if the entry never expires")
 RATE: Final[Schema] = record(
-    per_period=described(NUMBER, "How often it happened in a period, as HAProxy says it now"),
+    per_period=described(NUMBER, "The current rate per period, as HAProxy would report it"),
     period_ms=NUMBER,
-    age_ms=described(NUMBER, "When it was written: since the present period had begun, …"),
-    current=described(NUMBER, "… what was counted in it, …"),
-    previous=described(NUMBER, "… and in the one before"),
+    age_ms=described(NUMBER, "Time since the start of the current period, when the entry was written"),
+    current=described(NUMBER, "The count in the current period, when the entry was written"),
+    previous=described(NUMBER, "The count in the previous period, when the entry was written"),
 )
 VALUES: Final[Schema] = {
     "type": "object",
-    "description": "By HAProxy's names of the data types",
+    "description": "Values keyed by HAProxy data type name",
     "additionalProperties": {"anyOf": [NUMBER, TEXT, ref("StickRate"), list_of({"anyOf": [NUMBER, ref("StickRate")]})]},
 }
 
-# --- the health of the cluster, its events and its history
+# --- cluster health, events and history
 
-_UNIX: Final = described(NUMBER, "Unix time")
+_UNIX: Final = described(NUMBER, "Unix time in milliseconds")
 _FIGURE: Final[Schema] = {"type": ["number", "null"]}
-_FIGURES: Final = record("null: not known", **dict.fromkeys(FIGURE_NAMES, _FIGURE))
+_FIGURES: Final = record("Metric values; null if unknown", **dict.fromkeys(FIGURE_NAMES, _FIGURE))
 _TRAFFIC: Final = fields_of(TrafficView) | {
-    "carriers": described(list_of(ref("Carrier")), "The ones with the most flows come first"),
+    "carriers": described(list_of(ref("Carrier")), "Sorted by number of flows, highest first"),
     "now_ms": _UNIX,
 }
 _MONITORING: Final[dict[str, Schema]] = {
     "Carrier": schema_of(Carrier),
-    "Backends": record(**_TRAFFIC, first_since_ms=described(NUMBER, "Since when the first has most; 0: just now")),
+    "Backends": record(**_TRAFFIC, first_since_ms=described(NUMBER, "Unix time since which the first backend has had the most flows; 0 if that began less than a minute ago")),
     "Services": record(**_TRAFFIC),
     "Change": schema_of(Change),
     "Changes": record(
         **fields_of(ChangesView)
-        | {"changes": described(list_of(ref("Change")), "The largest comes first"), "now_ms": _UNIX}
+        | {"changes": described(list_of(ref("Change")), "Sorted by size of the change, largest first"), "now_ms": _UNIX}
     ),
     "Concern": schema_of(Concern),
     "Headline": record(
-        "The state of the whole cluster: its nodes, links and agents",
-        **fields_of(Headline) | {"concerns": described(list_of(ref("Concern")), "The worst comes first")},
+        "Health summary of the entire cluster: its nodes, links and agents",
+        **fields_of(Headline) | {"concerns": described(list_of(ref("Concern")), "Sorted by severity, most severe first")},
     ),
     "Figures": _FIGURES,
     "Event": record(**fields_of(Event) | {"node": TEXT}),
     "Incident": schema_of(Incident),
     "Events": record(
-        events=described(list_of(ref("Event")), "Oldest first"),
-        incidents=described(list_of(ref("Incident")), "By their last change; those that last are at the end"),
+        events=described(list_of(ref("Event")), "The events, oldest first"),
+        incidents=described(list_of(ref("Incident")), "Sorted by last change, with ongoing incidents last"),
         now_ms=_UNIX,
     ),
     "History": record(
-        first_ms=described(NUMBER, "Unix time of the first value"),
+        first_ms=described(NUMBER, "Unix time of the first data point"),
         step_ms=NUMBER,
-        count=described(NUMBER, "Values of each figure"),
+        count=described(NUMBER, "Number of data points per metric"),
         now_ms=_UNIX,
         nodes=list_of(record(id=TEXT, name=TEXT, figures={"type": "object", "additionalProperties": list_of(_FIGURE)})),
     ),
 }
 
-# --- all of them
+# --- all schemas, by name
 
 SCHEMAS: Final[dict[str, Schema]] = {
     **_MONITORING,
@@ -165,15 +165,15 @@ SCHEMAS: Final[dict[str, Schema]] = {
     "StickTables": record(
         tables=list_of(
             record(
-                table=described(TEXT, "Its name"),
+                table=described(TEXT, "The table name"),
                 key_type={"type": "string", "enum": [kind.name.lower() for kind in KeyType]},
-                key_bytes=described(NUMBER, "The longest key"),
-                expire_ms=described(NUMBER, "How long an entry lives after its last use; 0: for ever"),
+                key_bytes=described(NUMBER, "Maximum key length"),
+                expire_ms=described(NUMBER, "Lifetime of an entry after its last use; 0 if entries never expire"),
                 columns=list_of(record(name=TEXT, items=maybe(NUMBER), period_ms=maybe(NUMBER))),
-                source=described(TEXT, "Whose it is; empty: all load balancers share it"),
+                source=described(TEXT, "The load balancer that owns the table; empty if all share it"),
                 entries=NUMBER,
                 size_bytes=NUMBER,
-                written_ms=described(NUMBER, "The last write, unix time"),
+                written_ms=described(NUMBER, "Unix time of the last write"),
             )
         )
     ),
@@ -181,39 +181,39 @@ SCHEMAS: Final[dict[str, Schema]] = {
     "StickEntry": record(
         table=TEXT,
         key=TEXT,
-        source=maybe(described(TEXT, "Who wrote it, where each load balancer counts for itself")),
-        sources=maybe(described(list_of(TEXT), "Of a sum: whose entries are in it")),
+        source=maybe(described(TEXT, "The load balancer that wrote the entry, if each keeps its own counters")),
+        sources=maybe(described(list_of(TEXT), "For a sum: the sources whose entries are included")),
         left_ms=LEFT,
         written_ms=NUMBER,
         values=VALUES,
-        data=maybe(described(TEXT, "Of an entry that cannot be read: its bytes in hex, and …")),
-        problem=maybe(described(TEXT, "… why")),
+        data=maybe(described(TEXT, "For an entry that cannot be decoded: its raw bytes in hex")),
+        problem=maybe(described(TEXT, "For an entry that cannot be decoded: the reason")),
     ),
     "Limited": record(
         limited=list_of(
             record(
-                name=described(TEXT, "The limit: its domain and rule, or the name that a program gave it"),
+                name=described(TEXT, "The name of the rate limit: its domain and rule, or the name that an application assigned"),
                 key=TEXT,
                 limit=NUMBER,
                 window_s=NUMBER,
-                resets_ms=described(NUMBER, "Until the window ends"),
-                refused=described(NUMBER, "Requests that were refused in this window"),
+                resets_ms=described(NUMBER, "Time until the current window ends"),
+                refused=described(NUMBER, "Requests rejected in the current window"),
                 per_second={"type": "number", "minimum": 0},
                 front_ends=list_of(record(name=TEXT, refused=NUMBER)),
             )
         )
     ),
-    "LimitCleared": record(given_back=described(NUMBER, "Units that were used up")),
+    "LimitCleared": record(given_back=described(NUMBER, "Units of used quota that were restored")),
     "StickCleared": record(
-        cleared=described(NUMBER, "Entries that were there"),
+        cleared=described(NUMBER, "Number of entries cleared"),
         index=NUMBER,
-        cursor=maybe(described(TEXT, "Of what sticks to a server: ask again with it, until it is empty")),
+        cursor=maybe(described(TEXT, "When clearing by server: repeat the request with this cursor until it is empty")),
     ),
     "Error": record(
         error=record(
-            code=described(TEXT, "gRPC's name of the error"),
-            message=described(TEXT, "For a person; begins with the name of the field at fault"),
-            leader=maybe(described(TEXT, "IP:PORT of the leader, where that helps")),
+            code=described(TEXT, "The name of the gRPC status code"),
+            message=described(TEXT, "A human-readable message; starts with the name of the invalid field"),
+            leader=maybe(described(TEXT, "IP:PORT of the leader, if relevant")),
         )
     ),
     "Endpoint": {
@@ -221,7 +221,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
         "properties": {"address": ADDRESS, "port": PORT},
         "required": ["address"],
         "additionalProperties": False,
-        "description": "In what is written, the text ADDRESS:PORT ([ADDRESS]:PORT) will do as well",
+        "description": "Requests can also use the string form ADDRESS:PORT or [ADDRESS]:PORT",
     },
     "Peer": record(**MEMBER.properties, **PEER.properties),
     "Status": record(
@@ -230,17 +230,17 @@ SCHEMAS: Final[dict[str, Schema]] = {
         figures={
             "type": "object",
             "additionalProperties": ref("Figures"),
-            "description": "Of this node, and of each peer that tells them, by id",
+            "description": "Metrics of this node and of each peer that reports them, keyed by node ID",
         },
-        now_ms=described(NUMBER, "The cluster's time, unix"),
+        now_ms=described(NUMBER, "The cluster time, as Unix time"),
     ),
     "Caller": record(
-        name=described(TEXT, "In the access file, or which token of the token file"),
-        shown_by=described(TEXT, "token, certificate, nothing, or not asked"),
+        name=described(TEXT, "The caller's name in the access file, or the number of its token in the token file"),
+        shown_by=described(TEXT, "How the caller authenticated: `token`, `certificate`, `nothing` or `not asked`"),
         rights=list_of(TEXT),
         may=described(
             record(**dict.fromkeys(("admin", "write_flows", "write_keys", "write_sticks"), FLAG)),
-            "Whether there is a door at all: it may be open for a part only",
+            "Whether the caller has each permission, at least for a subset of the data",
         ),
     ),
     "Login": record(token=TEXT),
@@ -248,21 +248,21 @@ SCHEMAS: Final[dict[str, Schema]] = {
     "Leader": record(**LEADER.properties, term=NUMBER),
     "Role": record(role=ROLE, term=NUMBER, not_ready_reason=TEXT),
     "Peers": record(peers=list_of(ref("Peer"))),
-    "Applied": record(index=described(NUMBER, "The last log index that is applied on this node")),
+    "Applied": record(index=described(NUMBER, "The last log index applied on this node")),
     "Members": record(members=list_of(record(**MEMBER.properties, leader=FLAG)), changing=FLAG),
     "Size": record(
-        size=described(NUMBER, "Nodes of the cluster, this one included"),
+        size=described(NUMBER, "Number of nodes in the cluster, including this one"),
         voters=NUMBER,
         learners=NUMBER,
         quorum=NUMBER,
-        connected=described(NUMBER, "Nodes that this one is connected to, and itself"),
+        connected=described(NUMBER, "Number of nodes that this one is connected to, including itself"),
         log_entries=NUMBER,
         log_bytes=NUMBER,
         keys=NUMBER,
         flows=NUMBER,
     ),
     "Log": record(
-        "Oldest first", entries=list_of(ref("LogLine")), first_index=NUMBER, last_index=NUMBER, commit=NUMBER
+        "Log entries, oldest first", entries=list_of(ref("LogLine")), first_index=NUMBER, last_index=NUMBER, commit=NUMBER
     ),
     "LogLine": record(**LOG_LINE.properties),
     "KeyValue": record(**KEY_VALUE),
@@ -271,15 +271,15 @@ SCHEMAS: Final[dict[str, Schema]] = {
     "KeyWritten": record(**KEY, revision=described(NUMBER, "The key's new mod_revision")),
     "KeyDeleted": record(**KEY, deleted=NUMBER, revision=REVISION),
     "KeyFolder": record(
-        prefix=described(TEXT, "What its keys begin with"),
+        prefix=described(TEXT, "The common prefix of the keys in the folder"),
         prefix_encoding=ENCODING,
-        keys=described(NUMBER, "Keys in it"),
+        keys=described(NUMBER, "Number of keys in the folder"),
     ),
     "KeyList": record(
         keys=list_of({"anyOf": [ref("KeyValue"), ref("Key")]}),
-        folders=described(list_of(ref("KeyFolder")), "With `delimiter`"),
-        remaining=described(NUMBER, "Keys behind this page"),
-        cursor=described(TEXT, "For the next page; empty: that was all"),
+        folders=described(list_of(ref("KeyFolder")), "The folders; listed only with `delimiter`"),
+        remaining=described(NUMBER, "Number of keys after this page"),
+        cursor=described(TEXT, "The cursor for the next page; empty on the last page"),
         revision=REVISION,
     ),
     "FlowInput": {
@@ -287,18 +287,18 @@ SCHEMAS: Final[dict[str, Schema]] = {
         "properties": FLOW_WRITABLE | {"id": described(TEXT, "Ignored"), "origin": described(TEXT, "Ignored")},
         "required": ["protocol", "source", "destination"],
         "additionalProperties": False,
-        "description": "A field that is null counts as left out",
+        "description": "A null field is treated as absent",
         "examples": [FLOW_EXAMPLE],
     },
     "Flow": record(id=FLOW_ID, origin=ORIGIN, **FLOW_WRITABLE),
     "FlowList": record(
         flows=list_of(ref("Flow")),
-        cursor=described(TEXT, "For the next page; empty: that was all. A short page may have one"),
-        total=described(NUMBER, "Records in the table, of all origins, whatever the filter"),
-        matching=maybe(described(NUMBER, "Records that the filter means; with `count`, and in an order")),
+        cursor=described(TEXT, "The cursor for the next page; empty on the last page. A short page can still have one"),
+        total=described(NUMBER, "Number of records in the table, across all origins and regardless of the filter"),
+        matching=maybe(described(NUMBER, "Number of records that match the filter; present with `count` or a sort order")),
     ),
     "FlowCounts": record(
-        flows=described(NUMBER, "All that match; one that several datacenters have counts for each"),
+        flows=described(NUMBER, "Number of matching flows; a flow held by several datacenters counts once for each"),
         counts=list_of(
             record(**{name: FLOW_WRITABLE[name] for name in ("tcp_state", "backend", "backend_name")}, flows=NUMBER)
         ),
@@ -306,40 +306,40 @@ SCHEMAS: Final[dict[str, Schema]] = {
     "FlowsWritten": record(
         records=NUMBER,
         index=NUMBER,
-        ended=maybe(described(NUMBER, "Those whose deadline_ms was past already")),
-        results=maybe(described(list_of(ref("FlowOutcome")), "In the request's order; not for a plain put")),
+        ended=maybe(described(NUMBER, "Number of records whose deadline_ms had already passed")),
+        results=maybe(described(list_of(ref("FlowOutcome")), "One result per record, in request order; absent for an unconditional write")),
     ),
-    "FlowOutcome": record(applied=described(FLAG, "The record was written"), flow=maybe(ref("Flow"))),
+    "FlowOutcome": record(applied=described(FLAG, "Whether the record was written"), flow=maybe(ref("Flow"))),
     "FlowsDeleted": record(
-        deleted=described(NUMBER, "By this request"),
-        index=described(NUMBER, "0 where nothing was deleted"),
-        cursor=described(TEXT, "For the next request; empty: that was all"),
-        looked_at=described(NUMBER, "Places of the table that this request went through …"),
-        places=described(NUMBER, "… of so many there are"),
+        deleted=described(NUMBER, "Number of flows deleted by this request"),
+        index=described(NUMBER, "The log index of the deletion; 0 if nothing was deleted"),
+        cursor=described(TEXT, "The cursor for the next request; empty when the deletion is complete"),
+        looked_at=described(NUMBER, "Number of table rows that this request scanned"),
+        places=described(NUMBER, "Total number of table rows"),
     ),
     "FlowsCut": record(
-        cut=described(NUMBER, "By this request"),
-        index=described(NUMBER, "0 where nothing was cut off"),
-        gateways=described(NUMBER, "Connected gateways; with 0, the records are marked but no connection is closed"),
-        cursor=described(TEXT, "For the next request; empty: that was all"),
+        cut=described(NUMBER, "Number of connections cut by this request"),
+        index=described(NUMBER, "The log index of the change; 0 if nothing was cut"),
+        gateways=described(NUMBER, "Number of connected gateways; if 0, the records are marked but no connection is closed"),
+        cursor=described(TEXT, "The cursor for the next request; empty when the operation is complete"),
     ),
     "FlowDeleted": record(
         deleted=NUMBER, index=NUMBER, elsewhere=maybe(described(TEXT, "Another origin that still has this flow"))
     ),
-    "Session": record(session=ID, idle_ms_max=described(NUMBER, "It ends when unused for so long")),
+    "Session": record(session=ID, idle_ms_max=described(NUMBER, "The session expires after being idle for this long")),
     "SessionClosed": record(session=ID),
     "GrpcSwitch": record(enabled=FLAG),
     "Stopping": record(stopping={"const": True}),
     "NewMember": record(
         address=described(TEXT, "An IP address"),
         port=described(PORT, "gRPC"),
-        name=maybe(described(TEXT, "Absent: its address and port")),
-        rest=maybe(described(PORT, "0 or absent: none")),
-        voter=maybe(described(FLAG, "At once, not a learner first")),
+        name=maybe(described(TEXT, "The member name; default: its address and port")),
+        rest=maybe(described(PORT, "The REST port; 0 or absent if it has none")),
+        voter=maybe(described(FLAG, "Add the node as a voter immediately instead of as a learner")),
     ),
-    "TransferRequest": record(to=maybe(described(TEXT, "Name, IP:PORT or id; absent: the best of the voters"))),
+    "TransferRequest": record(to=maybe(described(TEXT, "Name, IP:PORT or ID of the new leader; default: the most suitable voter"))),
     "SetTimeRequest": record(
-        expected_ms=maybe(described(NUMBER, "The caller's clock; refused if the node's differs by more than a minute"))
+        expected_ms=maybe(described(NUMBER, "The caller's current time; the request is rejected if the node's clock differs by more than a minute"))
     ),
     "TimeChange": record(previous_ms=NUMBER, now_ms=NUMBER),
     "Transferred": record(leader=ID, leader_name=TEXT, leader_endpoint=TEXT),
@@ -347,23 +347,23 @@ SCHEMAS: Final[dict[str, Schema]] = {
         index=NUMBER,
         term=NUMBER,
         size_bytes=NUMBER,
-        digest={"type": "string", "pattern": "^[0-9a-f]{64}$", "description": "BLAKE2b-256 of the file"},
+        digest={"type": "string", "pattern": "^[0-9a-f]{64}$", "description": "BLAKE2b-256 digest of the snapshot file"},
     ),
     "Agents": record(agents=list_of(ref("Agent"))),
     "Agent": record(**AGENT),
-    "Links": record(datacenter=described(TEXT, "This one"), links=list_of(ref("Link"))),
+    "Links": record(datacenter=described(TEXT, "The local datacenter"), links=list_of(ref("Link"))),
     "Link": record(**LINK),
     "KeyConflicts": record(
-        total=described(NUMBER, "More than are listed, once there were too many"), conflicts=list_of(ref("KeyConflict"))
+        total=described(NUMBER, "Total number of conflicts, which can exceed the number listed"), conflicts=list_of(ref("KeyConflict"))
     ),
     "KeyConflict": record(
-        **KEY, seen_ms=described(NUMBER, "When it was found here, unix time"), won=ref("KeyWrite"), lost=ref("KeyWrite")
+        **KEY, seen_ms=described(NUMBER, "Unix time at which this datacenter detected the conflict"), won=ref("KeyWrite"), lost=ref("KeyWrite")
     ),
     "KeyWrite": KEY_WRITE,
     "LinkDone": record(
         index=NUMBER,
-        flows=described(NUMBER, "takeover, forget: how many"),
-        left=described(NUMBER, "About so many are left: call again until it is 0"),
+        flows=described(NUMBER, "For takeover and forget: the number of flows affected"),
+        left=described(NUMBER, "Approximate number of flows remaining; repeat the request until it is 0"),
     ),
     "Empty": record(),
 }
