@@ -1,4 +1,4 @@
-"""The table of threads in docs/internals/decisions.md has the names that the code gives its threads."""
+"""The table of threads in docs/internals/threads.md has the names that the code gives its threads."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import re
 
 from tests.architecture.source import ROOT, Source, sources
 
-DOCUMENT = ROOT / "docs" / "internals" / "decisions.md"
+DOCUMENT = ROOT / "docs" / "internals" / "threads.md"
 
 
 def names_in_code(source: Source) -> set[str]:
@@ -40,8 +40,8 @@ def _pattern(name: ast.expr) -> str:
 def names_in_document() -> set[str]:
     """First column of the table below a heading with "Threads": `driver`, `append-<peer>`, …"""
     text = DOCUMENT.read_text()
-    match = re.search(r"^#+ [^\n]*Threads[^\n]*\n(.*?)(?=^#+ |\Z)", text, re.M | re.S)
-    assert match, "docs/internals/decisions.md has no section about threads"
+    match = re.search(r"^#+ Threads of a node\n(.*?)(?=^#+ |\Z)", text, re.M | re.S)
+    assert match, "docs/internals/threads.md has no section about threads"
     cells = [line.split("|")[1] for line in match[1].splitlines() if line.startswith("|")]
     return {name for cell in cells for name in re.findall(r"`([^`]+)`", cell)}
 
