@@ -1,5 +1,5 @@
-"""The Python client, over gRPC (`Client`) and over REST (`RestClient`): it finds the nodes, repeats calls without
-applying a write twice, and continues watches on another node."""
+"""The Python client library, over gRPC (`Client`) and over REST (`RestClient`). It discovers the nodes, retries calls
+without applying a write twice, and resumes watches on another node after a failure."""
 
 from __future__ import annotations
 
@@ -68,8 +68,8 @@ _FROM: Final = {
     "client.writer.writer": "FlowWriter",
     "formats.links": "KeyConflict KeyConflicts KeyWrite LinkAction LinkDone LinkState LinkView",
 }
-"""The modules of the other names, which are loaded on first use: flows need numpy, REST needs an HTTP library, and a
-program that only reads a key should not wait for either."""
+"""The lazily imported names, by module. Flows need numpy and REST needs an HTTP library, and a program that only reads
+a key should not pay for either import."""
 
 
 def __getattr__(name: str) -> Any:

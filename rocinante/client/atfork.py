@@ -1,16 +1,16 @@
-"""Forks of the client's process: each child begins anew, and the parent goes on.
+"""Fork safety for the client: resets client objects in a forked child and leaves the parent's untouched.
 
-Contract. Each object with sessions, connections, threads, locks or random state is given to `keep`. In a forked child
-its `after_fork` is called before any other code runs. The child closes nothing of the parent's (`abandon`): the close
-would be sent over the connection that both processes share.
+Every object that owns sessions, connections, threads, locks or random state is passed to `register`. In a forked child,
+its `after_fork` method runs before any other code. The child never closes the parent's resources (see
+`prevent_finalization`), because the close would be sent over the connection that both processes share.
 
-A lock that another thread holds at the fork stays locked in the child, and a table that it changes stays half changed.
-So a fork waits briefly for threads that do so (`busy`), and they wait for the fork. It also waits for threads that
-import a module, which is locked meanwhile.
+A lock that another thread holds during the fork stays locked in the child, and a table that it is modifying stays half
+modified. A fork therefore waits briefly for threads inside `fork_guard`, and threads that want to enter it wait for the
+fork. The fork also waits for threads that are importing a module, because they hold its import lock.
 
-A web server may load the application, fork, and only then let gevent replace the threads by greenlets (`gunicorn -k
-gevent --preload`). A lock from before that would stop all greenlets of the child, so everything begins anew once more.
-"""
+A web server may load the application, fork, and only then let gevent replace threads with greenlets (`gunicorn -k
+gevent --preload`). A lock created before that would block all greenlets of the child, so all objects are reset again
+after gevent's monkey patching."""
 
 from __future__ import annotations
 
@@ -25,20 +25,20 @@ from typing import Final, Protocol
 from weakref import WeakSet
 
 _QUIET_S_MAX: Final = 1.0
-"""How long a fork waits."""
+"""Maximum time that a fork waits for guarded sections and imports to finish."""
 _LOOK_EVERY_S: Final = 0.001
 
 
 class Kept(Protocol):
-    """An object that begins anew in a forked child."""
+    """An object that resets its state in a forked child."""
 
     def after_fork(self) -> None:
-        """Called in the child, whose only thread this is. Must not raise, nor take a lock that existed before the
-        fork."""
+        """Resets the object in a forked child, where the caller is the only thread. Must not raise or acquire a lock
+        that existed before the fork."""
 
 
 class _Busy:
-    """A context manager for code that a fork must not interrupt."""
+    """A context manager for critical sections that a fork must not interrupt."""
 
     def __init__(self) -> None:
         self.after_fork()
@@ -47,9 +47,9 @@ class _Busy:
         self._changed = threading.Condition(threading.Lock())
         self._under_way = 0
         self._forks = 0
-        """Forks that wait for such code to end."""
+        """Number of forks that are waiting for the guarded sections to finish."""
         self._forking: int | None = None
-        """The thread that forks; it holds the lock."""
+        """ID of the thread that is forking. It holds the lock."""
 
     def __enter__(self) -> None:
         with self._changed:
@@ -59,19 +59,20 @@ class _Busy:
 
     def __exit__(self, _kind: object, _error: object, _trace: object) -> None:
         with self._changed:
-            self._under_way = max(0, self._under_way - 1)  # a child may leave code that its parent entered
+            self._under_way = max(0, self._under_way - 1)  # a child may exit a section that its parent entered
             if self._forks:
                 self._changed.notify_all()
 
     def before_fork(self) -> None:
-        """Returns with the lock, so that nothing begins before the fork is done."""
+        """Waits for guarded sections and imports to finish. Returns with the lock held, so that no new section starts
+        before the fork is complete."""
         ends_s = time.monotonic() + _QUIET_S_MAX
         self._changed.acquire()
         self._forks += 1
         try:
             while (self._under_way or _is_importing()) and (remaining_s := ends_s - time.monotonic()) > 0:
                 self._changed.wait(remaining_s if self._under_way else _LOOK_EVERY_S)
-        finally:  # Python forks even after an exception here, such as a Ctrl-C
+        finally:  # Python forks even if this hook raises, for example on Ctrl-C
             self._forking = threading.get_ident()
 
     def after_fork_in_parent(self) -> None:
@@ -83,7 +84,7 @@ class _Busy:
 
 
 def _is_importing() -> bool:
-    """Whether another thread imports a module."""
+    """Returns whether another thread is importing a module."""
     frames = sys._current_frames()
     del frames[threading.get_ident()]
     return any(
@@ -98,13 +99,13 @@ _kept: Final[WeakSet[Kept]] = WeakSet()
 
 
 def keep(thing: Kept) -> None:
-    """Registers an object to begin anew in forked children. Only a weak reference is kept."""
+    """Registers an object to be reset in forked children. Only a weak reference is kept."""
     _kept.add(thing)
 
 
 def abandon(thing: object) -> None:
-    """Called in a child: `thing` belongs to the parent, and neither it nor anything that it refers to is ever finalized
-    here."""
+    """Leaks a reference to an object of the parent process, so that a forked child never finalizes it or anything it
+    refers to."""
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(thing))
 
 

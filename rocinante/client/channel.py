@@ -1,17 +1,16 @@
-"""One gRPC connection to a node, with any number of calls on it. It has no event loop, and mostly no thread of its own.
+"""A multiplexed gRPC client connection to one node. It has no event loop and usually no thread of its own.
 
-A thread that waits for an answer reads the socket itself, because any other thread on the way would have to be woken.
-That takes longer than all the rest of a short call. If several threads wait, one of them reads for all, and another one
-goes on when its own answer has come. Tasks of asyncio cannot read: the thread `client-answer` does it for them.
+A thread that waits for a response reads the socket itself, because waking another thread would take longer than all the
+rest of a short call. If several threads are waiting, one of them reads for all, and another takes over once that thread
+has its response. asyncio tasks cannot block on the socket, so the background thread `client-answer` reads for them.
 
-    channel = Channel.open("10.0.0.1:35001", timeout_s=1)             # raises OSError
-    call = channel.call("/a.B/C", request, timeout_s=5)               # None: this connection takes no more calls
-    while isinstance(found := call.next(until_s), bytes): ...         # its messages, then `CallEnded`
+    channel = ClientChannel.open("10.0.0.1:35001", 1.0, resolver)   # raises OSError
+    call = channel.call("/a.B/C", request, timeout_s=5)             # None if the connection accepts no more calls
+    while isinstance(item := call.receive(), bytes): ...            # the messages, then `CallEnded`
 
-Contract: any thread may use a channel. One thread or task reads a call, and any thread may cancel it. When the
-connection breaks, each call ends with UNAVAILABLE and without metadata. In a forked child a channel is closed, and
-stays as it is for the parent.
-"""
+A channel is thread-safe. Only one thread or task may read a call, but any thread may cancel it. When the connection
+breaks, every call ends with UNAVAILABLE and without metadata. In a forked child the channel counts as closed, and the
+parent's connection is unaffected."""
 
 from __future__ import annotations
 
@@ -42,24 +41,25 @@ from rocinante.net.keepalive import Keepalive
 from rocinante.net.resolver import Resolver
 
 Metadata = Iterable[tuple[str, str | bytes]]
-NO_ANSWER: Final = "no answer in time"
+NO_ANSWER: Final = "timed out waiting for a response"
 _BUFFER_BYTES: Final = 128 * KIB
 _LOOK_EVERY_S: Final = 1.0
 _KEEPALIVE: Final = Keepalive(CLIENT_KEEPALIVE_AFTER_S, CLIENT_KEEPALIVE_TIMEOUT_S)
 _SILENT_S: Final = 0.9
-"""A connection on which nothing came during a call of this time takes no more calls."""
+"""A connection accepts no more calls after a call has timed out without any data being received for at least this
+long."""
 _SETTINGS_TYPE: Final = 4
-"""The type of the first frame that a server sends (RFC 9113, section 3.4)."""
+"""Frame type of SETTINGS, the first frame that a server sends (RFC 9113, section 3.4)."""
 _TYPE_AT: Final = 3
 _NOT_NOW: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
 class NotGrpc(OSError):
-    """The server speaks another protocol."""
+    """Raised when the server speaks a protocol other than gRPC over HTTP/2."""
 
 
 class Call:
-    """One call. See the module."""
+    """A gRPC call in progress on a `ClientChannel`. One thread or task reads it, and any thread may cancel it."""
 
     __slots__ = ("_channel", "began_s", "changed", "ended", "messages", "number", "until_s")
 
@@ -68,12 +68,12 @@ class Call:
         self.messages: deque[MessageCame] = deque()
         self.ended: CallEnded | None = None
         self.changed: sync.Changed | None = None
-        """Exists once somebody has waited for another thread that reads."""
+        """Created the first time the caller has to wait while another thread reads the socket."""
         self.began_s = time.monotonic()
         self.until_s = inf if timeout_s is None else self.began_s + timeout_s
 
     def next(self) -> bytes | CallEnded:
-        """Waits for the next message, or for the end of the call."""
+        """Waits for and returns the next response message, or the event that ends the call."""
         channel = self._channel
         with channel._lock:
             if not (self.messages or self.ended):
@@ -89,35 +89,36 @@ class Call:
             return event.message
 
     def send(self, message: bytes) -> None:
-        """Sends a further message. No effect if the call has ended."""
+        """Sends another request message. Does nothing if the call has ended."""
         channel = self._channel
         with channel._lock, suppress(StreamGone):
             channel._http2.send(self.number, message)
             channel._flush()
 
     def cancel(self) -> None:
-        """Ends the call, if it has not ended."""
+        """Cancels the call. Does nothing if it has already ended."""
         if self.ended is None:
             with self._channel._lock:
-                self._channel._give_up(self, Status.CANCELLED, "the call was cancelled")
+                self._channel._give_up(self, Status.CANCELLED, "the call was canceled")
 
     def drop(self) -> None:
-        """As `cancel`, for the garbage collector, which may run while this thread uses the channel."""
+        """Cancels the call without blocking. Safe for the garbage collector, which may run while this thread holds the
+        channel's lock."""
         if self.ended is None:
             self._channel.drop(self)
 
 
 class Channel:
-    """See the module."""
+    """A thread-safe HTTP/2 connection to one node that carries any number of concurrent gRPC calls."""
 
     def __init__(self, endpoint: str, address: str, timeout_s: float, tls: ssl.SSLContext | None) -> None:
-        """Connects to an IP address of the endpoint. Returns when the server has shown that it speaks HTTP/2. Raises
+        """Connects to one IP address of the endpoint and waits until the server has confirmed HTTP/2. Raises
         OSError."""
         until_s = time.monotonic() + timeout_s
         host, port = split_endpoint(endpoint)
         self.endpoint = endpoint
         self._lock = threading.Lock()
-        """Guards everything below. It is free while a thread waits for the socket."""
+        """Guards all attributes below. It is released while a thread polls the socket."""
         self._socket = socket.create_connection((address, port), timeout_s)
         self._buffer = memoryview(bytearray(_BUFFER_BYTES))
         scheme = "http" if tls is None else "https"
@@ -129,16 +130,16 @@ class Channel:
         self._is_silent = self._is_retired = self.is_cut = False
         self._owner = os.getpid()
         self._users = 0
-        """Threads that wait for the socket, which must not be closed meanwhile."""
+        """Number of threads that are polling the socket. The socket must stay open until they are done."""
         self._has_reader = False
         self._waiting: dict[Call, None] = {}
-        """Calls of threads that wait while another one reads."""
+        """Calls whose threads are waiting while another thread reads the socket."""
         self._has_thread = False
-        """Whether the thread `client-answer` runs."""
+        """Whether the background reader thread (`client-answer`) is running."""
         self._work = threading.Condition(self._lock)
-        """Wakes it."""
+        """Wakes the background reader thread."""
         self._aside: dict[int, Call] = {}
-        """Open calls for which it reads."""
+        """Open calls that the background reader thread serves, by stream ID."""
         try:
             self._greet(host, until_s, tls)
         except BaseException:
@@ -147,19 +148,20 @@ class Channel:
         atfork.keep(self)
 
     def after_fork(self) -> None:
-        """Called in a forked child, where greenlets of gevent go on. They must not read from the parent's
-        connection."""
+        """Marks the channel as closed in a forked child. gevent's greenlets survive a fork and must not read from the
+        parent's connection."""
         self.is_cut = True
 
     @classmethod
     def open(cls, endpoint: str, timeout_s: float, resolver: Resolver, tls: ssl.SSLContext | None = None) -> Self:
-        """Connects to `HOST:PORT`. If a name has several addresses, one after the other is tried. Raises OSError."""
+        """Connects to `HOST:PORT`. If the host name has several addresses, tries them one after another. Raises
+        OSError."""
         host, _ = split_endpoint(endpoint)
         if is_ip(host):
             return cls(endpoint, host, timeout_s, tls)
         until_s = time.monotonic() + timeout_s
         found = resolver.resolve_now(host, timeout_s)
-        problem = OSError(f"{host} has no address")
+        problem = OSError(f"{host} does not resolve to any address")
         for number, address in enumerate(random.sample(found, len(found))):
             left_s = max(0.001, until_s - time.monotonic())
             try:
@@ -171,9 +173,9 @@ class Channel:
     def _greet(self, host: str, until_s: float, tls: ssl.SSLContext | None) -> None:
         own = self._socket
         own.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        own.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # a node here may want the port of this end
-        if own.getsockname() == own.getpeername():  # the kernel has connected the port to itself
-            raise ConnectionRefusedError(errno.ECONNREFUSED, "nobody listens there")
+        own.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # a local node may need to bind this ephemeral port
+        if own.getsockname() == own.getpeername():  # TCP self-connect: the kernel connected the port to itself
+            raise ConnectionRefusedError(errno.ECONNREFUSED, "nothing is listening on this port")
         if tls is not None:
             own.settimeout(max(0.001, until_s - time.monotonic()))
             own = self._socket = tls.wrap_socket(own, server_hostname=host)
@@ -203,10 +205,11 @@ class Channel:
         is_open: bool = False,
         is_read_aside: bool = False,
     ) -> Call | None:
-        """Sends a call with its request. `timeout_s` is the time limit, which the server gets, too. `is_open`: further
-        requests may follow. None: this connection takes no more calls, and nothing was sent.
+        """Starts a call and sends its request. Returns None, without sending anything, if the connection accepts no
+        more calls.
 
-        `is_read_aside`: the thread `client-answer` reads, so that `cancel` ends a wait at once."""
+        `timeout_s` is also sent to the server. `is_open` keeps the request stream open for more messages. With
+        `is_background_read`, the background thread reads the socket, so that `cancel` interrupts a wait immediately."""
         with self._lock:
             if not self._is_usable():
                 return None
@@ -225,38 +228,41 @@ class Channel:
             return call
 
     def drop(self, call: Call) -> None:
+        """Queues a call for cancellation without blocking on the lock."""
         self._dropped.append(call)
-        if self._lock.acquire(blocking=False):  # else the next thread that sends something does it
+        if self._lock.acquire(blocking=False):  # otherwise the next thread that flushes cancels the call
             try:
                 self._flush()
             finally:
                 self._lock.release()
 
     def retire(self) -> None:
-        """Closes the connection when its last call has ended."""
+        """Closes the connection once its last call has ended."""
         with self._lock:
             self._is_retired = True
             self._close()
 
     def cut(self) -> None:
-        """Closes the connection, and so ends its calls. May be repeated, and be called by the garbage collector."""
+        """Closes the connection immediately, which ends its calls. Idempotent, and safe to call from the garbage
+        collector."""
         self.is_cut = True
         if os.getpid() == self._owner:
             with suppress(OSError):
-                socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # that of TLS would take it from its readers
-        if self._lock.acquire(blocking=False):  # else the thread that has it closes the connection
+                socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # `SSLSocket.shutdown` would drop the TLS state that readers still use
+        if self._lock.acquire(blocking=False):  # otherwise the thread that holds the lock closes the socket
             try:
                 self._close()
             finally:
                 self._lock.release()
 
     def _send_soon(self, call: Call) -> None:
-        """Sends the call, if it is not sent yet. The first of several tasks sends the calls of all at once."""
+        """Sends the call's request if it is still buffered. The first of several tasks sends the requests of all in one
+        write."""
         if self._http2.wants_take or self._unsent:
             with self._lock:
                 self._send_all(call)
 
-    # --- with the lock
+    # --- methods that require the lock
 
     def _send_all(self, call: Call) -> None:
         self._flush()
@@ -265,9 +271,10 @@ class Channel:
             self._flush()
 
     def _is_usable(self) -> bool:
-        """Whether the connection takes a new call, as far as this end knows. Looks at what an idle one has got."""
+        """Returns whether the connection can accept a new call, as far as the client knows. On an idle connection,
+        first reads any pending data."""
         if not (self._calls or self.is_cut):
-            if time.monotonic() - self._used_s > CLIENT_IDLE_S:  # nobody has answered the node's pings
+            if time.monotonic() - self._used_s > CLIENT_IDLE_S:  # the node's pings have gone unanswered
                 return False
             self._receive()
         return not (self.is_cut or self._is_silent or self._http2.is_leaving)
@@ -287,7 +294,7 @@ class Channel:
             call.changed.notify_all()
 
     def _tell(self) -> None:
-        """Hands the connection's events to their calls."""
+        """Dispatches pending HTTP/2 events to their calls."""
         for event in self._http2.events():
             if isinstance(event, MessageCame):
                 if (call := self._calls.get(event.stream)) is not None:
@@ -298,7 +305,7 @@ class Channel:
                 self._end(call, event)
 
     def _receive(self) -> None:
-        """Handles the data that has come."""
+        """Reads and processes all available data without blocking."""
         try:
             while size := self._socket.recv_into(self._buffer):
                 self._take(size)
@@ -318,7 +325,7 @@ class Channel:
         self._tell()
 
     def _flush(self) -> None:
-        """Sends what the socket takes now."""
+        """Sends as much buffered data as the socket accepts without blocking."""
         while self._dropped:
             self._give_up(self._dropped.popleft(), Status.CANCELLED, "")
         try:
@@ -332,7 +339,7 @@ class Channel:
         self._tell()
 
     def _lose(self, why: str) -> None:
-        """The connection has ended, and with it each call."""
+        """Marks the connection as lost and fails all of its calls."""
         self.is_cut = True
         self._unsent = memoryview(b"")
         self._http2.lose(why)
@@ -340,15 +347,15 @@ class Channel:
         self._close()
 
     def _close(self) -> None:
-        """Closes the socket when it is time, and nobody uses it."""
+        """Closes the socket if the channel is closed, or draining with no calls left, and no thread is polling it."""
         self.is_cut = self.is_cut or (self._is_retired and not self._calls)
         if self.is_cut and not self._users and self._socket.fileno() >= 0:
             self._socket.close()
-            self._http2.lose("the connection was closed")  # frees the memory of both
+            self._http2.lose("the connection was closed")  # frees the buffers of the connection and its calls
             self._tell()
             self._work.notify()
 
-    # --- waiting, with the lock, which is free meanwhile
+    # --- waiting: these methods require the lock and release it while they block
 
     def _wait(self, call: Call) -> None:
         """Waits until the call has a message or has ended."""
@@ -385,7 +392,7 @@ class Channel:
         self._give_up(call, Status.DEADLINE_EXCEEDED, NO_ANSWER)
 
     def _let_others_read(self) -> None:
-        """Wakes a thread that goes on reading, if nobody reads."""
+        """Wakes a waiting thread to take over reading the socket, if no thread is reading it."""
         if self._is_retired:
             self._close()
         if self._has_reader:
@@ -398,7 +405,7 @@ class Channel:
             self._work.notify()
 
     def _read(self, left_s: float) -> None:
-        """Waits for data for a second at most, and handles it. Asks a silent server for a sign of life."""
+        """Waits up to one second for data and processes it. Sends a keepalive ping if the server has been idle."""
         if self._http2.wants_take:
             self._flush()
         if self.is_cut:
@@ -412,7 +419,7 @@ class Channel:
                 self._lose(NO_ANSWER)
 
     def _wait_for_socket(self, events: int, left_s: float) -> bool:
-        """Waits a second at most. Returns whether one of the events has come."""
+        """Polls the socket for up to one second. Returns whether any of `events` occurred."""
         poll = select.poll()
         poll.register(self._socket, events)
         self._users += 1
@@ -424,7 +431,7 @@ class Channel:
             self._users -= 1
             self._close()
 
-    # --- the thread `client-answer`
+    # --- the background reader thread (`client-answer`)
 
     def _read_aside(self, call: Call) -> None:
         self._aside[call.number] = call

@@ -5,14 +5,14 @@
         print(client.kv.get("greeting").value)
         client.flows.put([record])
 
-Contract: any number of threads may use one `Client`. It discovers the other members from any one node, asks the leader
-if it is known, and repeats a failed call, on other nodes if need be, until the timeout. Each write has a name
-(client/session.py), so a repeated write is applied once, also across a change of leader. Every method raises only the
-errors of `rocinante.errors`. Two of them matter most: Unavailable (certainly not done) and OutcomeUnknown (the timeout
-came first, and the write may have been done).
+A `Client` is thread-safe. It discovers the other members from any one node, sends requests to the leader if it is
+known, and retries a failed call until the timeout, on other nodes if necessary. Each write carries a request ID
+(client/session.py), so a retried write is applied only once, even across a leader change.
 
-Each part is loaded on first use, so that a program that only reads a key does not wait for all of them.
-"""
+Methods raise only the errors of `rocinante.errors`. The two most important are Unavailable (the request was definitely
+not executed) and OutcomeUnknown (the call timed out, and the write may have been applied).
+
+The sub-clients are imported on first use, so a program that only reads a key does not pay for loading all of them."""
 
 from __future__ import annotations
 
@@ -34,49 +34,52 @@ T = TypeVar("T")
 
 
 class _Part(Generic[T]):
-    """An attribute that is created on first use. A fork waits for that as it does for a call: a lock that another
-    thread holds for an import (or for `cached_property`) would stay locked in the child."""
+    """A descriptor that creates a sub-client on first access. A fork waits for the creation to finish, because a lock
+    that another thread holds for an import (or for `cached_property`) would stay locked in the child."""
 
     def __init__(self, make: Callable[[Client], T]) -> None:
         self._make, self.__doc__ = make, make.__doc__
 
     def __get__(self, client: Client | None, owner: type[Client]) -> T:
         if client is None:
-            return self  # type: ignore[return-value]  # documentation tools read the attribute of the class
+            return self  # type: ignore[return-value]  # documentation tools access the attribute on the class
         with atfork.busy:
             made: T = client.__dict__.setdefault(self._make.__name__, self._make(client))
         return made
 
 
 class CommonClient(Closing):
-    """The methods that `Client` and `RestClient` share."""
+    """Base class with the methods that `Client` and `RestClient` share."""
 
     _connection: Connection
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """All known nodes as HOST:PORT, or as base URLs over REST; those that the client was given come first."""
+        """All known nodes, as HOST:PORT or, over REST, as base URLs. The configured endpoints come first."""
         return self._connection.router.endpoints
 
     @property
     def leader(self) -> str:
-        """The leader's last known endpoint, in the same form; "" when not known."""
+        """The endpoint of the last known leader, in the same form as `endpoints`, or "" if the leader is unknown."""
         return self._connection.router.leader
 
     def close(self) -> None:
-        """Writes the remaining records of its flow writers, ends the session on the cluster (waits at most half a
-        second), and closes the connections. Calls in flight fail. May be repeated. Raises the error of a writer that
-        could not write."""
+        """Flushes the client's flow writers, closes its session on the cluster (waiting at most half a second), and
+        closes its connections.
+
+        Calls in flight fail. Idempotent. If a writer could not be flushed, raises its error."""
         self._connection.close()
 
     def links(self, *, timeout_s: float | None = None) -> tuple[LinkView, ...]:
-        """The other datacenters of the configuration and the links to them. Any node answers."""
+        """Returns the other configured datacenters and the status of the link to each. Any node can serve this
+        request."""
         from rocinante.client.cluster import list_links
 
         return list_links(self._connection, timeout_s)
 
     def link_conflicts(self, *, timeout_s: float | None = None) -> KeyConflicts:
-        """Concurrent writes of keys in several datacenters: the last 1,000, the newest first. Any node answers."""
+        """Returns the last 1,000 conflicts between concurrent writes of a key in different datacenters, newest first.
+        Any node can serve this request."""
         from rocinante.client.cluster import list_conflicts
 
         return list_conflicts(self._connection, timeout_s)
@@ -89,26 +92,34 @@ class CommonClient(Closing):
         timeout_s: float | None = None,
         on_step: Callable[[LinkDone], None] | None = None,
     ) -> LinkDone:
-        """Acts on the link to a datacenter: `pause` or `resume` it, transfer its whole table again (`resync`), make its
-        flows this datacenter's (`takeover`), or drop them (`forget`). Without a timeout, the last two take as long as
-        they need; `on_step` is called with their progress. `takeover` does not pause the link. Raises NotFound,
-        FailedPrecondition."""
+        """Performs an administrative action on the link to a datacenter.
+
+        - `pause`, `resume`: pauses or resumes the link.
+        - `resync`: repeats the full sync of the datacenter's table.
+        - `takeover`: makes this datacenter the owner of the other's flows. It does not pause the link.
+        - `forget`: deletes the other datacenter's flows.
+
+        Without `timeout_s`, `takeover` and `forget` run until they are complete. They report their progress to
+        `on_step`. Raises NotFound or FailedPrecondition."""
         from rocinante.client.cluster import control_link
 
         return control_link(self._connection, datacenter, action, timeout_s, on_step)
 
 
 class Client(CommonClient):
-    """A connection to a cluster.
+    """A thread-safe gRPC client for a Rocinante cluster. It connects on the first call.
 
-    `endpoints`: HOST:PORT of one or more nodes (gRPC ports), as a list or separated by commas. None: those of
-    ROCINANTE_CLUSTER, otherwise this host's, as `make run` starts them. `timeout_s`: the default for a whole call with
-    all its attempts. `try_timeout_s`: after this time without an answer another node is asked. `discover`: use the
-    addresses that the cluster gives for its members; if off, only `endpoints` are used (behind a proxy or address
-    translation). `token`: the access token to present; None: that of ROCINANTE_TOKEN, if it is set. `cacert`: the file
-    of the authority that signed the nodes' certificates; with it all connections use TLS. `cert` and `key`: this
-    client's own certificate. None: the files that ROCINANTE_CACERT, ROCINANTE_CERT and ROCINANTE_KEY name. Nothing is
-    sent before the first call.
+    - `endpoints`: HOST:PORT (the gRPC port) of one or more nodes, as a list or a comma-separated string. Defaults to
+      ROCINANTE_CLUSTER or, if that is not set, to the local nodes that `make run` starts.
+    - `timeout_s`: the default timeout of a call, including all retries.
+    - `try_timeout_s`: the timeout of one attempt, after which another node is tried.
+    - `discover`: whether to use the member addresses that the cluster advertises. Disable it behind a proxy or NAT, so
+      that only `endpoints` are used.
+    - `token`: the access token. Defaults to ROCINANTE_TOKEN.
+    - `cacert`: the certificate file of the CA that signed the nodes' certificates. If it is set, all connections use
+      TLS. Defaults to ROCINANTE_CACERT.
+    - `cert`, `key`: the client's certificate and private key files. They default to ROCINANTE_CERT and
+      ROCINANTE_KEY.
     """
 
     def __init__(self, endpoints: str | Iterable[str] | None = None, **options: Unpack[Options]) -> None:
@@ -116,40 +127,40 @@ class Client(CommonClient):
 
     @_Part
     def kv(self) -> Kv:
-        """Keys, locks and transactions, as in etcd."""
+        """The key-value API: keys, locks and transactions with etcd's semantics."""
         return Kv(self._connection)
 
     @_Part
     def cluster(self) -> ClusterClient:
-        """The members, the leader, and the status of each node."""
+        """The cluster API: membership, leadership and node status."""
         from rocinante.client.cluster import ClusterClient
 
         return ClusterClient(self._connection)
 
     @_Part
     def admin(self) -> Admin:
-        """Actions on one node."""
+        """The admin API: maintenance operations on a single node."""
         from rocinante.client.cluster import Admin
 
         return Admin(self._connection)
 
     @_Part
     def flows(self) -> Flows:
-        """The flow table."""
+        """The flow table API."""
         from rocinante.client.flows import Flows
 
         return Flows(self._connection)
 
     @_Part
     def sticks(self) -> Sticks:
-        """HAProxy's stick tables."""
+        """The API for HAProxy stick tables."""
         from rocinante.client.sticks import Sticks
 
         return Sticks(self._connection)
 
     @_Part
     def limits(self) -> Limits:
-        """Rate limits that hold over all processes."""
+        """The API for rate limits that are enforced across all processes."""
         from rocinante.client.limits import Limits
 
         return Limits(self._connection)

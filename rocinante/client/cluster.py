@@ -1,5 +1,5 @@
-"""`client.cluster`: the members, the leader, and the status of each node; `client.admin`: actions on one node; and the
-links to other datacenters (`client.links`, `client.link_conflicts`, `client.control_link`)."""
+"""The cluster management APIs of the client: membership and node status (`client.cluster`), operations on a single node
+(`client.admin`), and links to other datacenters (`client.links`, `client.link_conflicts`, `client.control_link`)."""
 
 from __future__ import annotations
 
@@ -34,19 +34,21 @@ from rocinante.pb.v1 import admin_pb2, cluster_pb2, link_pb2, monitoring_pb2
 Q = TypeVar("Q")
 R = TypeVar("R")
 _NODE_S: Final = 1.0
-"""Timeout for each node when several are asked the same."""
+"""Timeout per node when the same request is sent to every node."""
 
 
 class ClusterClient:
-    """Membership changes have no session. If the answer to one is lost, it is not repeated, and raises
+    """The cluster API (`client.cluster`): membership, leadership, node status, events and agents.
+
+    Membership changes do not use a session. If the response to one is lost, the call is not retried and raises
     OutcomeUnknown."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
     def status(self, endpoint: str | None = None, *, timeout_s: float | None = None) -> Status:
-        """The status of the node at `endpoint`, or of any node that answers, with its view of its peers. Needs no
-        leader."""
+        """Returns the status of a node, including its view of its peers. Queries the node at `endpoint` or, by default,
+        any node that responds. Works without a leader."""
         request = cluster_pb2.StatusRequest()
         if endpoint is None:
             return Status.from_pb(self._connection.read(STATUS, request, timeout_s))
@@ -54,10 +56,11 @@ class ClusterClient:
         return Status.from_pb(self._connection.ask(STATUS, request, node, timeout_s))
 
     def members(self, *, timeout_s: float | None = None) -> Members:
+        """Returns the members of the cluster."""
         return _members(self._connection.read(MEMBERS, cluster_pb2.MembersRequest(), timeout_s))
 
     def leader(self, *, timeout_s: float | None = None) -> Member | None:
-        """The leader, as one node knows it; None when that node knows none."""
+        """Returns the leader according to the node that responds, or None if that node knows no leader."""
         return next((member for member in self.members(timeout_s=timeout_s).members if member.leader), None)
 
     def add(
@@ -70,54 +73,60 @@ class ClusterClient:
         voter: bool = False,
         timeout_s: float | None = None,
     ) -> Members:
-        """Adds a node, as a learner unless `voter`. Raises InvalidArgument, AlreadyExists, FailedPrecondition (another
-        change is in progress)."""
+        """Adds a node to the cluster, as a learner unless `voter` is true. Raises InvalidArgument, AlreadyExists, or
+        FailedPrecondition if another membership change is in progress."""
         request = cluster_pb2.AddMemberRequest(name=name, address=address, port=port, rest=rest, voter=voter)
         return _members(self._connection.change(ADD, request, timeout_s))
 
     def promote(self, identifier: int, *, timeout_s: float | None = None) -> Members:
-        """Promotes a learner to a voter. Raises NotFound, FailedPrecondition (not caught up, or a voter already)."""
+        """Promotes a learner to a voter. Raises NotFound, or FailedPrecondition if the node has not caught up or is
+        already a voter."""
         request = cluster_pb2.PromoteMemberRequest(id=identifier)
         return _members(self._connection.change(PROMOTE, request, timeout_s))
 
     def remove(self, identifier: int, *, timeout_s: float | None = None) -> Members:
-        """Removes a node. Raises NotFound, FailedPrecondition (the last voter)."""
+        """Removes a node from the cluster. Raises NotFound, or FailedPrecondition if it is the last voter."""
         request = cluster_pb2.RemoveMemberRequest(id=identifier)
         return _members(self._connection.change(REMOVE, request, timeout_s))
 
     def transfer(self, to: int = 0, *, timeout_s: float | None = None) -> int:
-        """Hands leadership to a node (0: the most up-to-date voter). Returns the id of the new leader once it leads."""
+        """Transfers leadership to the node with the ID `to`, or to the most up-to-date voter if `to` is 0. Returns the
+        ID of the new leader once it has been elected."""
         request = cluster_pb2.TransferLeaderRequest(to=to)
         return self._connection.change(TRANSFER, request, timeout_s).leader
 
     def set_time(self, *, expected_ms: int = 0, timeout_s: float | None = None) -> TimeChange:
-        """Sets the cluster's time to the clock of the node that responds. Raises FailedPrecondition if that clock
-        differs by more than a minute from `expected_ms` (unix ms; 0: no check)."""
+        """Sets the cluster time to the clock of the node that responds. Raises FailedPrecondition if that clock differs
+        from `expected_ms` (Unix time in ms) by more than a minute. An `expected_ms` of 0 skips this check."""
         if not 0 <= expected_ms < 1 << 64:
-            raise InvalidArgument("expected_ms", f"{expected_ms} is not a time in unix ms")
+            raise InvalidArgument("expected_ms", f"{expected_ms} is not a valid Unix time in milliseconds")
         response = self._connection.change(SET_TIME, cluster_pb2.SetTimeRequest(expected_ms=expected_ms), timeout_s)
         return TimeChange(response.previous_ms, response.now_ms)
 
     def agents(self, *, timeout_s: float | None = None) -> tuple[AgentView, ...]:
-        """The agents beside this cluster, by kind, host and place: all that any node has heard of. Raises Unavailable
-        when no node answers."""
+        """Returns all agents that have reported to any node of this cluster, ordered by kind, host and location. Raises
+        Unavailable if no node responds."""
         answers = self._ask_each(LIST_AGENTS, cluster_pb2.ListAgentsRequest(), timeout_s)
         return newest(view_of(AgentView, each) for answer in answers for each in answer.agents)
 
     def events(
         self, *, since_ms: int = 0, within_s: float = 0, limit: int = 0, timeout_s: float | None = None
     ) -> tuple[Event, ...]:
-        """Events on all nodes since a time (unix ms), or within the last so many seconds by the cluster's clock, oldest
-        first; `limit`: only the newest ones. Raises Unimplemented where the node's version keeps none."""
+        """Returns the events of all nodes, oldest first.
+
+        `since_ms` (Unix time in ms) or `within_s` (the last so many seconds of cluster time) selects the period.
+        `limit` keeps only the newest events. Raises Unimplemented if the node's version does not record events."""
         found = self._events(since_ms, within_s, limit, timeout_s)
         return tuple(view_of(Event, each) for each in found.events)
 
     def incidents(
         self, *, since_ms: int = 0, within_s: float = 0, limit: int = 0, timeout_s: float | None = None
     ) -> tuple[Incident, ...]:
-        """The same as incidents: each problem once, with its beginning, its end, and how often it began. They are
-        ordered by their last change; those that last are at the end. A node of version 0.3.0 does not join its events,
-        so each one is an incident of its own."""
+        """Returns the cluster's events grouped into incidents: one per problem, with its start, its end and the number
+        of occurrences.
+
+        The arguments are those of `events`. Incidents are ordered by their last change, with ongoing incidents last. A
+        node of version 0.3.0 does not group events, so each of its events is returned as a separate incident."""
         found = self._events(since_ms, within_s, limit, timeout_s)
         incidents = tuple(view_of(Incident, each) for each in found.incidents)
         return incidents or tuple(moment(view_of(Event, each)) for each in found.events)
@@ -129,13 +138,14 @@ class ClusterClient:
         return self._connection.read(LIST_EVENTS, request, timeout_s)
 
     def tell_agent(self, view: AgentView, *, ends: bool = False, timeout_s: float | None = None) -> None:
-        """Reports an agent's status to every node, about every 10 s, or that it `ends`. Raises Unavailable when no node
-        accepts the report."""
+        """Reports an agent's status to every node. Agents call this about every 10 s, and with `ends` when they exit.
+        Raises Unavailable if no node accepts the report."""
         request = cluster_pb2.TellAgentRequest(agent=message_of(cluster_pb2.Agent, view), ends=ends)
         self._ask_each(TELL_AGENT, request, timeout_s)
 
     def _ask_each(self, method: Method[Q, R], request: Q, timeout_s: float | None) -> list[R]:
-        """The answers of all nodes that give one. If none does, raises one of their errors."""
+        """Sends a request to every node and returns the successful responses. If there are none, raises one of the
+        errors."""
         deadline = self._connection.caller.deadline(timeout_s)
         self._connection.discover(deadline)
         answers: list[R] = []
@@ -145,7 +155,7 @@ class ClusterClient:
                 node_s = max(0.001, min(deadline.remaining_s(), _NODE_S))
                 answers.append(self._connection.ask(method, request, endpoint, node_s))
             except RocinanteError as error:
-                if problem is None or isinstance(problem, Unavailable):  # an error of a node that answered says more
+                if problem is None or isinstance(problem, Unavailable):  # an error from a reachable node is more informative
                     problem = error
         if not answers and problem is not None:
             raise problem
@@ -165,24 +175,26 @@ SAVE: Final = Method("/rocinante.v1.Admin/Save", admin_pb2.SaveRequest, admin_pb
 
 
 class Admin:
-    """Each call goes to one node, once. If the node does not answer, the call raises Unavailable, or OutcomeUnknown
-    where the node may have acted."""
+    """The admin API (`client.admin`): maintenance operations on a single node.
+
+    Each call is sent to one node and is not retried. If the node does not respond, the call raises Unavailable, or
+    OutcomeUnknown if the node may have executed it."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
     def set_grpc(self, enabled: bool, *, endpoint: str | None = None, timeout_s: float | None = None) -> bool:
-        """Switches a node's gRPC interface on or off. Off, the node is not ready until REST (`POST /v1/admin/grpc`)
-        switches it on again."""
+        """Enables or disables a node's gRPC interface. While it is disabled, the node is not ready, and only the REST
+        API (`POST /v1/admin/grpc`) can enable it again."""
         request = admin_pb2.SetGrpcRequest(enabled=enabled)
         return self._connection.act(SET_GRPC, request, self._connection.only(endpoint), timeout_s).enabled
 
     def stop(self, *, endpoint: str | None = None, timeout_s: float | None = None) -> None:
-        """Makes a node stop gracefully, as SIGTERM does. Returns once it has begun."""
+        """Shuts a node down gracefully, like SIGTERM. Returns once the shutdown has started."""
         self._connection.act(STOP, admin_pb2.StopRequest(), self._connection.only(endpoint), timeout_s)
 
     def snapshot(self, *, endpoint: str | None = None, timeout_s: float = CLIENT_SAVE_TIMEOUT_S) -> SnapshotResult:
-        """Makes a node take a snapshot now and compact its log."""
+        """Makes a node take a snapshot and compact its log."""
         node = self._connection.only(endpoint)
         answer = self._connection.act(SNAPSHOT, admin_pb2.SnapshotRequest(), node, timeout_s)
         return SnapshotResult(answer.index, answer.term, answer.bytes, answer.digest)
@@ -190,7 +202,8 @@ class Admin:
     def log(
         self, last: int = 20, *, committed: bool = False, endpoint: str | None = None, timeout_s: float | None = None
     ) -> tuple[LogEntry, ...]:
-        """The last entries of a node's log, oldest first. `committed`: only committed ones."""
+        """Returns the last entries of a node's Raft log, oldest first. With `committed`, returns only committed
+        entries."""
         if last < 1:
             raise InvalidArgument("last", f"is {last}, must be at least 1")
         request = admin_pb2.LogRequest(last=last, committed=committed)
@@ -201,34 +214,34 @@ class Admin:
         )
 
     def digest(self, at_index: int = 0, *, endpoint: str | None = None, timeout_s: float | None = None) -> StateDigest:
-        """BLAKE2b-256 of a node's whole state as soon as `at_index` is applied (0: now). All nodes have the same digest
-        at the same index."""
+        """Returns the BLAKE2b-256 digest of a node's entire state as soon as `at_index` is applied, or immediately if
+        it is 0. All nodes have the same digest at the same index."""
         request = admin_pb2.DigestRequest(at_index=at_index)
         answer = self._connection.ask(DIGEST, request, self._connection.only(endpoint), timeout_s)
         return StateDigest(answer.index, answer.digest, answer.revision)
 
     def save(self, *, endpoint: str | None = None, timeout_s: float = CLIENT_SAVE_TIMEOUT_S) -> Backup:
-        """An online backup: takes a snapshot now and returns its chunks as an iterator."""
+        """Takes an online backup: makes a node take a snapshot and returns an iterable over its chunks."""
         return Backup(self._connection, self._connection.only(endpoint), timeout_s)
 
 
 class Backup:
-    """The content of a snapshot in chunks, to be read once. The attributes are set with the first chunk.
+    """The chunks of a snapshot that is streamed from a node. It can be iterated only once, and its attributes are set
+    when the first chunk arrives.
 
-    Iterating raises Unavailable when the stream breaks, or when the content does not match the node's digest: begin
-    anew.
-    """
+    Iteration raises Unavailable if the stream breaks or the content does not match the node's digest. Start a new
+    backup in that case."""
 
     def __init__(self, connection: Connection, node: str, timeout_s: float) -> None:
         self._connection = connection
         self._node = node
         self._timeout_s = timeout_s
         self.index = 0
-        """The log index of the snapshot; 0: the node did not say."""
+        """The log index of the snapshot, or 0 if the node did not report it."""
         self.term = 0
         self.total_bytes = 0
         self.digest = b""
-        """BLAKE2b-256 of the content; empty: the node did not say."""
+        """The BLAKE2b-256 digest of the content. Empty if the node did not report it."""
 
     def __iter__(self) -> Iterator[bytes]:
         found, size = blake2b(digest_size=32), 0
@@ -242,8 +255,7 @@ class Backup:
                 yield answer.chunk
         if self.digest and (size, found.digest()) != (self.total_bytes, self.digest):
             raise Unavailable(
-                f"{self._node}: the backup was damaged on its way: {size} bytes with digest {found.hexdigest()} came,"
-                f" {self.total_bytes} with {self.digest.hex()} were sent; save again"
+                f"{self._node}: the backup was corrupted in transit: received {size} bytes with digest {found.hexdigest()}, expected {self.total_bytes} bytes with digest {self.digest.hex()}; repeat the backup"
             )
 
     def _answers(self) -> Iterator[admin_pb2.SaveResponse]:
@@ -269,7 +281,8 @@ LIST_CONFLICTS: Final = Method(
 _OnStep = Callable[[LinkDone], None]
 
 _COUNTED: Final = frozenset({LinkAction.TAKEOVER, LinkAction.FORGET})
-"""Repeating these does no harm, but the second answer would report nothing to do."""
+"""Actions that are not retried after a lost response. A retry would be harmless, but would report that no flows were
+affected."""
 
 
 def list_links(connection: Connection, timeout_s: float | None) -> tuple[LinkView, ...]:
@@ -285,8 +298,10 @@ def list_conflicts(connection: Connection, timeout_s: float | None) -> KeyConfli
 def control_link(
     connection: Connection, datacenter: str, action: LinkAction | str, timeout_s: float | None, on_step: _OnStep | None
 ) -> LinkDone:
-    """Repeats the action until nothing is left, or until the timeout, if there is one. `on_step` gets the sum so far.
-    Raises InvalidArgument, and OutcomeUnknown with the number of flows that are done and left."""
+    """Performs an action on a link, repeating the request until no flows remain or the optional timeout expires.
+    `on_step` receives the running totals.
+
+    Raises InvalidArgument, or OutcomeUnknown with the numbers of processed and remaining flows."""
     try:
         wanted = LinkAction(action)
     except ValueError:
@@ -301,7 +316,7 @@ def control_link(
         except (OutcomeUnknown, Unavailable) as error:
             if not done.left:
                 raise
-            told = f"{done.flows} flows are done, about {done.left} are left: give it again, and it goes on"
+            told = f"processed {done.flows} flows, about {done.left} remain: repeat the command to continue"
             raise OutcomeUnknown(f"{told} ({error.message})") from None
         done = LinkDone(answer.index, done.flows + answer.flows, answer.left)
         if on_step is not None:

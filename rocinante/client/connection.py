@@ -1,4 +1,5 @@
-"""The nodes, the session and the kinds of call, which all parts of a client share."""
+"""The state that all sub-clients of a client share: endpoints, session and transport, with one method for each retry
+policy."""
 
 from __future__ import annotations
 
@@ -36,7 +37,7 @@ R = TypeVar("R")
 
 
 class Options(TypedDict, total=False):
-    """The arguments of `Client`, but for the endpoints."""
+    """The keyword arguments of `Client` and `RestClient`."""
 
     timeout_s: float
     try_timeout_s: float
@@ -48,7 +49,8 @@ class Options(TypedDict, total=False):
 
 
 class Closing(ABC):
-    """A context manager that closes itself at its end. If the block has failed, a failure of `close` is only logged."""
+    """Base class for context managers that call `close` on exit. If the `with` block raised, an error from `close` is
+    only logged."""
 
     @abstractmethod
     def close(self) -> None: ...
@@ -62,11 +64,11 @@ class Closing(ABC):
         except RocinanteError as lost:
             if error is None:
                 raise
-            logger.warning("after a failure, %s could not be closed: %s", type(self).__name__, lost.message)
+            logger.warning("failed to close %s while handling another error: %s", type(self).__name__, lost.message)
 
 
 class _Writer(Protocol):
-    """An object that must finish its writes before its connection closes."""
+    """An object that must flush its writes before its connection closes."""
 
     def close(self) -> None: ...
 
@@ -78,7 +80,8 @@ class _Mirror(Protocol):
 
 
 class Connection:
-    """Thread-safe. The parameters are those of `Client`. This one goes over gRPC, `RestConnection` over REST."""
+    """A thread-safe connection to a cluster over gRPC. It takes the same parameters as `Client`. `RestConnection` is
+    the REST equivalent."""
 
     _parse = staticmethod(parse_endpoints)
 
@@ -100,13 +103,14 @@ class Connection:
         self._timeout_s, self._try_timeout_s = check_timeout(timeout_s), check_timeout(try_timeout_s)
         self._token, self._tls = own_token(token), own_files(cacert, cert, key)
         self.reader = token_hex(8)
-        """The name of this client's watches. They are told its own writes only once, when these are committed."""
+        """Random ID that identifies this client's watches, so that they receive the client's own writes only once,
+        after the commit."""
         self.datacenters: set[str] = set()
-        """Names that are known to be other datacenters, not members."""
+        """Names that are known to refer to other datacenters rather than to members."""
         self.writers: WeakSet[_Writer] = WeakSet()
-        """Writers and affinities on this connection, counts of limits, and locks, which are closed before it."""
+        """The writers, affinities, rate limiters and locks that use this connection. They are closed before it."""
         self.mirrors: WeakSet[_Mirror] = WeakSet()
-        """Mirrors on this connection, which end with it."""
+        """The mirrors that use this connection. They stop when it closes."""
         self._begin()
         atfork.keep(self)
 
@@ -123,7 +127,7 @@ class Connection:
         return Transport(self.router, self._token, self._tls)
 
     def after_fork(self) -> None:
-        """Gives a forked child its own session and channels; the parent's stay as they are."""
+        """Gives a forked child its own session and channels, without affecting the parent's."""
         was_closed = self.caller.closed
         self._begin()
         if was_closed:
@@ -132,12 +136,13 @@ class Connection:
 
     @property
     def sees(self) -> str:
-        """A value that is equal for all clients that see the same cluster with the same rights."""
+        """A key that is equal for all clients that access the same cluster with the same permissions."""
         return repr((sorted(self._seeds), self._discover, self._token, self._tls))
 
     def close(self) -> None:
-        """Closes the writers, ends the session on the cluster (waits at most half a second), and closes the channels.
-        May be repeated. At the end, raises the error of a writer that could not write."""
+        """Closes the writers, the session on the cluster (waiting at most half a second) and the channels.
+
+        Idempotent. If a writer could not be flushed, raises its error after everything is closed."""
         if self.caller.closed:
             return
         lost: RocinanteError | None = None
@@ -157,30 +162,33 @@ class Connection:
             raise lost
 
     def only(self, endpoint: str | None) -> str:
-        """The node for a call: the given one, or the first that the user configured."""
+        """Returns the node for a single-node call: `endpoint` if it is given, otherwise the first configured
+        endpoint."""
         return self.router.seeds[0] if endpoint is None else parse_endpoint(endpoint)
 
     def read(self, method: Method[Q, R], request: Q, timeout_s: Timeout = None, *, is_once: bool = False) -> R:
-        """Makes a call that does no harm when it is repeated. `is_once`: each node is asked once at most."""
+        """Makes an idempotent call, retrying it on failure. With `is_once`, each node is tried at most once."""
         return self._run(method, request, Attempts(self.caller, self.caller.deadline(timeout_s), is_once=is_once))
 
     def write(self, method: Method[Q, R], request: Q, timeout_s: Timeout = None) -> R:
-        """Makes a call that must be applied once: it has a name in this client's session."""
+        """Makes a call that must be applied only once. Retries are deduplicated by a request ID in the client's
+        session."""
         call = Attempts(self.caller, self.caller.deadline(timeout_s), sessions=self._sessions)
         return self._run(method, request, call)
 
     def change(self, method: Method[Q, R], request: Q, timeout_s: Timeout = None) -> R:
-        """Makes a call without a session, which must not be repeated when its outcome is unknown: the caller gets the
-        error."""
+        """Makes a non-idempotent call without a session. If the outcome of an attempt is unknown, raises OutcomeUnknown
+        instead of retrying."""
         deadline = self.caller.deadline(timeout_s)
         return self._run(method, request, Attempts(self.caller, deadline, repeat_unknown=False, patience=inf))
 
     def ask(self, method: Method[Q, R], request: Q, endpoint: str, timeout_s: Timeout = None) -> R:
-        """Asks this node only, once. Raises Unavailable when it does not answer."""
+        """Sends a read-only request to one node, without retries. Raises Unavailable if the node does not respond."""
         return self._ask(method, request, endpoint, timeout_s, repeat_unknown=True)
 
     def act(self, method: Method[Q, R], request: Q, endpoint: str, timeout_s: Timeout = None) -> R:
-        """As `ask`, for a call that changes something: raises OutcomeUnknown when the answer was lost."""
+        """Sends a request with side effects to one node, without retries. Raises OutcomeUnknown if the response is
+        lost."""
         return self._ask(method, request, endpoint, timeout_s, repeat_unknown=False)
 
     def _ask(self, method: Method[Q, R], request: Q, endpoint: str, timeout_s: Timeout, *, repeat_unknown: bool) -> R:
@@ -196,7 +204,8 @@ class Connection:
         return call.run(partial(self.transport.call, method, request))
 
     def discover(self, deadline: Deadline) -> None:
-        """Asks for the members when that is due. If no node answers, the call goes on without them."""
+        """Refreshes the member list if a discovery is due. Failures are ignored, so that the caller's request proceeds
+        anyway."""
         if not self.router.discovery_due():
             return
         try:
@@ -207,6 +216,8 @@ class Connection:
         self.take_members(answer)
 
     def take_members(self, answer: cluster_pb2.MembersResponse) -> None:
+        """Updates the known endpoints and the leader from a member list, and closes the connections to former
+        members."""
         found = [self.endpoint_of(member) for member in answer.members]
         self.router.discovered(endpoint for endpoint in found if endpoint)
         self.transport.keep_only(self.router.endpoints)
@@ -215,12 +226,13 @@ class Connection:
             self.router.saw_leader(leader)
 
     def end_session(self, session: int, deadline: Deadline) -> None:
-        """Ends a session on the cluster, and waits for it. Raises Unavailable, OutcomeUnknown."""
+        """Closes a session on the cluster and waits for the confirmation. Raises Unavailable or OutcomeUnknown."""
         request = cluster_pb2.CloseSessionRequest(session=session)
         self._run(CLOSE_SESSION, request, Attempts(self.caller, deadline), discover=False)
 
     def forget_session(self, session: int) -> None:
-        """Ends a session on the cluster with one attempt of at most half a second. An idle one ends by itself."""
+        """Closes a session on a best-effort basis, with one attempt of at most half a second. An idle session
+        eventually expires anyway."""
         endpoint = self.router.pick() or self.router.seeds[0]
         request = cluster_pb2.CloseSessionRequest(session=session)
         try:
@@ -229,12 +241,12 @@ class Connection:
             pass
 
     def open_session(self, deadline: Deadline) -> int:
-        """Opens a session on the cluster. Raises Unavailable."""
+        """Opens a session on the cluster and returns its ID. Raises Unavailable."""
         request = cluster_pb2.OpenSessionRequest()
         return self._run(OPEN_SESSION, request, Attempts(self.caller, deadline), discover=False).session
 
     def endpoint_of(self, member: cluster_pb2.Member | Member) -> str:
-        """The address where a member is asked; "" where the answer makes no sense of it."""
+        """Returns the endpoint of a member, or "" if its advertised address is invalid."""
         try:
             return format_endpoint(member.address, member.port)
         except ValueError:

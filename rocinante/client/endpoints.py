@@ -1,9 +1,9 @@
-"""Chooses the next node for a client: the leader if it is known, then the others, and last those that just failed.
+"""Endpoint parsing and node selection for the client. It prefers the leader, then the other nodes, and tries recently
+failed nodes last.
 
-Contract: thread-safe. It knows endpoints as strings, and nothing about connections. An endpoint is `HOST:PORT`, with an
-IPv6 address in brackets, or a base URL for REST. The seeds that the user gave are never forgotten: perhaps only they
-can be reached from here.
-"""
+The selector is thread-safe. It handles endpoints as strings and knows nothing about connections. An endpoint is
+`HOST:PORT`, with an IPv6 address in brackets, or a base URL for REST. The seeds (the endpoints that the user
+configured) are never dropped, because they may be the only ones that the client can reach."""
 
 from __future__ import annotations
 
@@ -19,12 +19,14 @@ from rocinante.errors import InvalidArgument
 
 _VARIABLE: Final = "ROCINANTE_CLUSTER"
 _THIS_HOSTS: Final = "127.0.0.1:35001,127.0.0.1:35002,127.0.0.1:35003"
-"""The nodes of `rocinante dev` and of the example YAML. All three, since any of them may be down."""
+"""The nodes of `rocinante dev` and of the example configuration. All three are listed because any of them may be
+down."""
 _OWN_HOST: Final = tuple(_THIS_HOSTS.split(","))
 
 
 def parse_endpoint(text: str) -> str:
-    """`HOST:PORT` or `[IPv6]:PORT`, checked and without white space. Raises InvalidArgument naming `cluster`."""
+    """Validates `HOST:PORT` or `[IPv6]:PORT` and returns it without surrounding whitespace. Raises InvalidArgument for
+    the field `cluster`."""
     endpoint = text.strip()
     host, separator, port = endpoint.rpartition(":")
     bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
@@ -36,8 +38,8 @@ def parse_endpoint(text: str) -> str:
 
 
 def parse_endpoints(endpoints: str | Iterable[str] | None) -> tuple[str, ...]:
-    """One endpoint, several separated by commas, or a list of them: at least one, each once. None: those of the
-    environment, otherwise this host's first three."""
+    """Parses a list or a comma-separated string into a non-empty tuple of unique endpoints. None selects
+    ROCINANTE_CLUSTER or, if that is not set, the three default local nodes."""
     if endpoints is None:
         endpoints = os.environ.get(_VARIABLE)
         if not endpoints:
@@ -45,20 +47,22 @@ def parse_endpoints(endpoints: str | Iterable[str] | None) -> tuple[str, ...]:
     texts = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
     found = tuple(dict.fromkeys(parse_endpoint(text) for text in texts if text.strip()))
     if not found:
-        raise InvalidArgument("cluster", "no endpoint given, expected HOST:PORT[,HOST:PORT]")
+        raise InvalidArgument("cluster", "no endpoint specified, expected HOST:PORT[,HOST:PORT]")
     if len(found) > bounds.CLIENT_ENDPOINTS_MAX:
-        raise InvalidArgument("cluster", f"{len(found)} endpoints, at most {bounds.CLIENT_ENDPOINTS_MAX} are kept")
+        raise InvalidArgument("cluster", f"{len(found)} endpoints specified, the maximum is {bounds.CLIENT_ENDPOINTS_MAX}")
     return found
 
 
 @dataclass(slots=True)
 class _Health:
+    """The consecutive failures of an endpoint and the end of its cooldown."""
     failures: int = 0
     rest_until_s: float = 0.0
 
 
 class Router:
-    """The endpoints of one cluster as a client sees them. `clock` gives monotonic seconds."""
+    """Tracks the endpoints of one cluster and their health, and selects the node for each attempt. `clock` returns
+    monotonic seconds."""
 
     def __init__(self, seeds: Sequence[str], *, discover: bool, clock: Callable[[], float], rng: random.Random) -> None:
         self._lock = threading.Lock()
@@ -71,10 +75,10 @@ class Router:
         self._clock = clock
         self._rng = rng
         self._absent: dict[str, BaseException] = {}
-        """Why there was no connection to a node."""
+        """The last connection error of each endpoint."""
         self.at_absence: Callable[[Mapping[str, BaseException]], None] | None = None
-        """Called at each failure while there is no connection to any seed, with the reasons. It may raise the caller's
-        error."""
+        """Callback that receives the connection errors after each failure, once connecting has failed for every seed.
+        It may raise an exception to abort the call."""
 
     @property
     def seeds(self) -> tuple[str, ...]:
@@ -82,22 +86,22 @@ class Router:
 
     @property
     def why_these(self) -> str:
-        """Why these nodes are asked, if the user has named none."""
-        return f"; {_VARIABLE} is not set, so this host's nodes were asked" if self._seeds is _OWN_HOST else ""
+        """A suffix for error messages that explains the choice of nodes if the user configured none, otherwise ""."""
+        return f"; {_VARIABLE} is not set, so the default local nodes were tried" if self._seeds is _OWN_HOST else ""
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """All known endpoints, the seeds first."""
+        """All known endpoints, with the seeds first."""
         with self._lock:
             return self._known()
 
     @property
     def leader(self) -> str:
-        """The leader's last known endpoint; "" when not known."""
+        """The endpoint of the last known leader, or "" if the leader is unknown."""
         return self._leader
 
     def pick(self, tried: Collection[str] = ()) -> str | None:
-        """The best endpoint that is not in `tried`; None when all were tried."""
+        """Returns the best endpoint that is not in `tried`, or None if all have been tried."""
         leader = self._leader
         if leader and leader not in tried and leader not in self._health:
             return leader
@@ -114,14 +118,15 @@ class Router:
             return min(candidates, key=lambda e: self._health[e].rest_until_s)
 
     def worked(self, endpoint: str) -> None:
+        """Records that a node responded, which ends its cooldown."""
         self.at_absence = None
         if endpoint in self._health:
             with self._lock:
                 self._health.pop(endpoint, None)
 
     def failed(self, endpoint: str, absent: BaseException | None = None) -> None:
-        """The node did not answer: asks it last for a while, and makes a discovery due. `absent`: why there was no
-        connection."""
+        """Records that a node did not respond: it is tried last during a cooldown, and a discovery is scheduled.
+        `connect_error` is the cause if no connection could be established."""
         with self._lock:
             health = self._health.setdefault(endpoint, _Health())
             health.failures += 1
@@ -136,7 +141,8 @@ class Router:
             at_absence(self._absent)
 
     def saw_leader(self, endpoint: str) -> None:
-        """A node named the leader. Without discovery the name is used only if the user gave that endpoint."""
+        """Records the leader that a node reported. If discovery is disabled, the endpoint is used only if the user
+        configured it."""
         if endpoint == self._leader:
             return
         with self._lock:
@@ -147,7 +153,7 @@ class Router:
             self._leader = endpoint if known else ""
 
     def discovery_due(self) -> bool:
-        """Whether to ask for the members now. Only one caller gets True."""
+        """Returns whether the member list should be refreshed now. Only one caller per interval gets True."""
         if not self._discover or self._clock() < self._discovery_due_s:
             return False
         with self._lock:
@@ -157,7 +163,7 @@ class Router:
             return True
 
     def discovered(self, endpoints: Iterable[str]) -> None:
-        """Replaces the discovered endpoints by a node's list of the members."""
+        """Replaces the discovered endpoints with the member list that a node reported."""
         with self._lock:
             self._found = tuple(dict.fromkeys(endpoints))[: bounds.CLIENT_ENDPOINTS_MAX]
             known = set(self._known())

@@ -1,17 +1,16 @@
-"""Waits until a write has arrived at its destination: committed, applied on one member or on all, or in another
-datacenter.
+"""Write barriers (the `until` argument): wait until a write is committed, applied on one member or on all members, or
+applied in another datacenter.
 
-"All" means every member of the configuration, voters and learners, running or not. A member that does not answer does
-not have the flow, and the caller asked to be told. The members are those that the leader, or the node that answers in
-its place, has when the wait begins.
+"all" means every configured member, voter or learner, whether it is running or not. An unresponsive member counts as
+missing the write, and the caller gets an error. The member list is fetched from the leader, or from the node that
+responds instead, when the wait starts.
 
-When a wait returns, the member's own table has everything up to the index, so a later stale read there sees the write.
-A member that dies and comes back has to catch up again. Another datacenter has the write when its leader has committed
-and applied it, so a linearizable read there sees it. While the link to it is down the wait ends early: each node is
-asked once, and the last answer counts.
+After a successful wait, the member's table contains everything up to the index, so a later stale read on that member
+sees the write. A member that crashes and restarts has to catch up again. Another datacenter has the write once its
+leader has committed and applied it, so a linearizable read there sees it. If the link to that datacenter is down, the
+wait fails early: each node is tried once, and the last response decides.
 
-If a member and a datacenter have the same name, it means the member.
-"""
+If a member and a datacenter have the same name, the name refers to the member."""
 
 from __future__ import annotations
 
@@ -38,19 +37,20 @@ _LOOK_S: Final = 0.25
 
 
 def check_until(until: str) -> str:
-    """Returns `until`. Raises InvalidArgument unless it is `committed`, `all`, or `applied:` with a name (a member's
-    name, id or endpoint, or a datacenter)."""
+    """Validates and returns `until`. Raises InvalidArgument unless it is `committed`, `all`, or `applied:` followed by
+    a datacenter or by a member's name, ID or endpoint."""
     if until in (COMMITTED, ALL) or (until.startswith(APPLIED) and len(until) > len(APPLIED)):
         return until
     raise InvalidArgument(
         "until",
-        f'{until!r} is not "committed", "all", "applied:<name, id or endpoint of a member>" or "applied:<datacenter>"',
+        f'{until!r} is not "committed", "all", "applied:<member name, ID or endpoint>" or "applied:<datacenter>"',
     )
 
 
 def check_place(connection: Connection, until: str, deadline: Deadline) -> None:
-    """Checks before a write that `until` is valid and its member or datacenter exists. Raises InvalidArgument. If no
-    node can answer now, the write goes on, and the wait after it reports the problem."""
+    """Checks before a write that `until` is valid and that its member or datacenter exists. Raises InvalidArgument.
+
+    If no node responds, the check passes, and the wait after the write reports the problem."""
     check_until(until)
     name = until.removeprefix(APPLIED)
     if until in (COMMITTED, ALL) or name in connection.datacenters:
@@ -63,7 +63,7 @@ def check_place(connection: Connection, until: str, deadline: Deadline) -> None:
     except NotFound:
         there = ", ".join(member.name for member in answer.members)
         raise InvalidArgument(
-            "until", f"{name!r:.80} is neither a member ({there}) nor a datacenter in the configuration"
+            "until", f"{name!r:.80} is neither a member ({there}) nor a configured datacenter"
         ) from None
     except RocinanteError:
         return
@@ -71,19 +71,22 @@ def check_place(connection: Connection, until: str, deadline: Deadline) -> None:
 
 
 def _look_for(connection: Connection, name: str, timeout_s: float) -> None:
-    """Checks that there is a datacenter of this name. Raises NotFound."""
-    # Asks for the first entry, which every datacenter has. Any answer but NotFound means that the datacenter exists.
+    """Raises NotFound if no datacenter with this name is configured."""
+    # Waits for log index 1, which every datacenter has. Any result other than NotFound shows that the datacenter
+    # exists.
     try:
         connection.read(FLOW_WAIT_APPLIED, _request(1, max(0.001, timeout_s), name), max(0.001, timeout_s))
     except NotFound:
         raise
     except RocinanteError:
-        return  # the link is down, or slow
+        return  # the link is down or slow
 
 
 def wait_applied(connection: Connection, index: int, until: str, deadline: Deadline) -> None:
-    """Waits until `index` is applied where `until` says. Raises NotApplied when the time is up, the member or
-    datacenter no longer exists, no node could name the members, or the link to the datacenter is down."""
+    """Waits until the log entry `index` is applied on the members or in the datacenter that `until` specifies.
+
+    Raises NotApplied if the deadline expires, the member or datacenter no longer exists, no node can provide the member
+    list, or the link to the datacenter is down."""
     if until == COMMITTED or not index:
         return
     name = until.removeprefix(APPLIED)
@@ -93,7 +96,7 @@ def wait_applied(connection: Connection, index: int, until: str, deadline: Deadl
     try:
         answer = connection.read(MEMBERS, cluster_pb2.MembersRequest(), deadline)
     except RocinanteError as error:
-        raise NotApplied(index, {"the members": error.message}) from None
+        raise NotApplied(index, {"member list": error.message}) from None
     members = [Member.from_pb(member) for member in answer.members]
     if not (meant := _chosen(members, until)):
         _wait_there(connection, index, name, ", ".join(member.name for member in members), deadline)
@@ -106,7 +109,7 @@ def wait_applied(connection: Connection, index: int, until: str, deadline: Deadl
 
 
 def _wait_there(connection: Connection, index: int, datacenter: str, members: str, deadline: Deadline) -> None:
-    """Waits until the datacenter of this name has applied the index. Raises NotApplied."""
+    """Waits until another datacenter has applied the log entry `index`. Raises NotApplied."""
 
     def ask(attempt: Try) -> None:
         request = _request(index, attempt.timeout_s, datacenter)
@@ -115,26 +118,25 @@ def _wait_there(connection: Connection, index: int, datacenter: str, members: st
         except Failed as failed:
             if failed.then is not Next.ELSEWHERE or failed.unknown or failed.node_down:
                 raise
-            # The node has answered. Its link may be down for this node alone, so others are asked, unless the time is
-            # up.
+            # The node responded. The link may be down only on this node, so try the others unless the deadline is near.
             then = Next.ELSEWHERE_OR_STOP if deadline.remaining_s() > _MARGIN_S else Next.STOP
             raise Failed(failed.error, then) from None
         if answer.datacenter != datacenter:
-            older = Unavailable("the node that was asked has an older version, without links between datacenters")
+            older = Unavailable("the node runs an older version that does not support links between datacenters")
             raise Failed(older, Next.ELSEWHERE_OR_STOP)
 
     try:
         Attempts(connection.caller, deadline, patience=inf).run(ask)
     except NotFound:
         connection.datacenters.discard(datacenter)
-        is_none = f"is neither a member ({members}) nor a datacenter in the configuration"
-        raise NotApplied(index, {datacenter: is_none if members else "is no datacenter in the configuration"}) from None
+        is_none = f"is neither a member ({members}) nor a configured datacenter"
+        raise NotApplied(index, {datacenter: is_none if members else "is not a configured datacenter"}) from None
     except RocinanteError as error:
         raise NotApplied(index, {datacenter: error.message}) from None
 
 
 def _chosen(members: Sequence[Member], until: str) -> Sequence[Member]:
-    """The members that `until` means; none where it names a datacenter."""
+    """Returns the members that `until` refers to. The result is empty if it names a datacenter."""
     if until == ALL:
         return members
     name = until.removeprefix(APPLIED)
@@ -142,13 +144,15 @@ def _chosen(members: Sequence[Member], until: str) -> Sequence[Member]:
 
 
 def _request(index: int, remaining_s: float, datacenter: str = "") -> flow_pb2.WaitAppliedRequest:
-    """The node's own timeout is a little shorter than the caller's, so that its answer arrives."""
+    """Builds a WaitApplied request. Its server-side timeout is slightly shorter than the caller's, so that the response
+    arrives in time."""
     wait_ms = max(1, int(1000 * max(remaining_s / 2, remaining_s - _MARGIN_S)))
     return flow_pb2.WaitAppliedRequest(index=index, timeout_ms=wait_ms, datacenter=datacenter)
 
 
 def _why_not(connection: Connection, index: int, endpoint: str, deadline: Deadline) -> str:
-    """Waits for one member; the reason why it is not known to have the write, or ""."""
+    """Waits until one member has applied the log entry `index`. Returns "" on success, otherwise the reason for the
+    failure."""
     if not endpoint:
         return "has no REST port"
 

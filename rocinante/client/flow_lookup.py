@@ -1,7 +1,6 @@
-"""Packed look-ups: thousands of flows in one answer, read as columns or as objects.
+"""Bulk flow lookups: thousands of flows in one packed response, decoded as columns or as objects.
 
-docs/internals/flow-format.md describes the bytes ("The packed answer").
-"""
+The encoding of the packed response is described in docs/internals/flow-format.md."""
 
 from __future__ import annotations
 
@@ -34,7 +33,8 @@ _IN_VARIABLE: Final = 0x80
 
 
 def pack_keys(flows: bytes | FlowColumns | Flow | Iterable[Flow]) -> bytes:
-    """The packed keys of flows of one address family, joined. Raises InvalidArgument."""
+    """Returns the concatenated packed keys of flows, which must all have the same address family. Raises
+    InvalidArgument."""
     if isinstance(flows, bytes):
         return flows
     if isinstance(flows, FlowColumns):
@@ -46,17 +46,17 @@ def pack_keys(flows: bytes | FlowColumns | Flow | Iterable[Flow]) -> bytes:
         return key_of(flows, "flows")
     given = list(flows) if isinstance(flows, Iterable) else flows
     keys = keys_of(given)
-    # IPv4 flows that were given with mapped addresses may stand among those of IPv6
+    # flows specified with IPv4-mapped addresses may be mixed with IPv6 flows
     if len({len(key) for key in keys}) > 1:
         keys = [twin(key) if _is_mapped(one) else key for one, key in zip(given, keys, strict=True)]
     for number, key in enumerate(keys):
         if len(key) != len(keys[0]):
-            raise InvalidArgument(f"flows[{number}]", "is of another address family than the first one")
+            raise InvalidArgument(f"flows[{number}]", "has a different address family than the first flow")
     return b"".join(keys)
 
 
 def _is_mapped(flow: Flow) -> bool:
-    """Whether a flow was given with mapped addresses. `key_of` has turned them into IPv4 already."""
+    """Returns whether a flow was specified with IPv4-mapped IPv6 addresses, which `pack_flow_key` converts to IPv4."""
     if isinstance(flow, FlowEntry):
         flow = flow.record
     if isinstance(flow, str):
@@ -69,49 +69,49 @@ def _is_mapped(flow: Flow) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class FlowsFound:
-    """The answer to a look-up of many flows. All numbers are positions in the request."""
+    """The result of a bulk flow lookup. Flows are identified by their position in the request."""
 
     packed: flow_pb2.PackedFlows
     index: int
-    """The log index that the answering node had applied."""
+    """The log index that the responding node had applied."""
     age_ms: int
-    """0 for a linearizable look-up, otherwise the greatest age of the answer."""
+    """Upper bound on the staleness of the result, or 0 for a linearizable lookup."""
     now_ms: int = 0
-    """The cluster's time, by which flows end; 0 where the node does not report it."""
+    """The cluster time, against which flows expire, or 0 if the node does not report it."""
 
     def __len__(self) -> int:
         return len(self.packed.found)
 
     @property
     def found(self) -> NDArray[np.bool_]:
-        """Whether each flow exists."""
+        """A boolean array that shows which of the requested flows exist."""
         found: NDArray[np.bool_] = self._marks != 0
         return found
 
     @property
     def rows(self) -> NDArray[np.intp]:
-        """The positions of the flows in `columns`, in its order."""
+        """The position in the request of each row of `columns`."""
         marks = self._marks
         return np.flatnonzero((marks != 0) & (marks < _IN_VARIABLE))
 
     def origin(self, number: int) -> str:
-        """The datacenter that owns the flow; "" where it does not exist."""
+        """Returns the datacenter that owns the flow at a position, or "" if the flow does not exist."""
         mark = self.packed.found[number] & ~_IN_VARIABLE
         return self.packed.origins[mark - 1] if mark else ""
 
     def columns(self) -> FlowColumns | None:
-        """The flows of fixed width, in the order of `rows`; None without any. Flows with names or application data are
-        only in `entries`."""
+        """Returns the fixed-width flows as columns in the order of `rows`, or None if there are none. Flows with names
+        or application data are available only through `entries`."""
         return self._read(lambda: decode_columns(self.packed.batch)) if self.packed.batch else None
 
     def entries(self, numbers: Container[int] | None = None) -> tuple[FlowEntry | None, ...]:
-        """All flows as objects, in the order of the request. With `numbers`, only those at these positions; the others
-        are None."""
+        """Returns the flows as objects in request order, with None for missing flows. If `numbers` is given, only those
+        positions are decoded, and all others are None."""
         decode = self.decoder()
         return tuple(decode(number) if numbers is None or number in numbers else None for number in range(len(self)))
 
     def decoder(self) -> Callable[[int], FlowEntry | None]:
-        """Returns a function that decodes the flow at a position."""
+        """Returns a function that decodes the flow at a given position."""
         marks, origins = self.packed.found, list(self.packed.origins)
         pairs = self._read(self._pairs)
 
@@ -127,7 +127,7 @@ class FlowsFound:
         try:
             return [next(variable if mark & _IN_VARIABLE else fixed) if mark else None for mark in self.packed.found]
         except StopIteration:
-            raise FlowError("found", "says more flows than there are") from None
+            raise FlowError("found", "marks more flows as found than the response contains") from None
 
     @property
     def _marks(self) -> NDArray[np.uint8]:
@@ -139,12 +139,12 @@ class FlowsFound:
             return reading()
         except (FlowError, IndexError) as error:
             raise Internal(
-                f"the answer has flows that this client cannot read ({error}): is the client older?"
+                f"cannot decode the flows in the response ({error}): the client may be older than the node"
             ) from None
 
 
 def _pairs(batch: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """(key, value) of each record. Raises FlowError."""
+    """Returns an iterator over the (key, value) pairs of an encoded batch. Raises FlowError."""
     if not batch:
         return iter(())
     return iter_pairs(batch, validate_batch(batch, records_max=1 << 20, bytes_max=GRPC_MESSAGE_BYTES_MAX))

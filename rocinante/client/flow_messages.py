@@ -1,4 +1,4 @@
-"""Converts flows between the objects of `rocinante.flows` and the messages of `rocinante.v1`."""
+"""Conversions between the flow objects of `rocinante.flows` and the protobuf messages of `rocinante.v1`."""
 
 from __future__ import annotations
 
@@ -27,11 +27,12 @@ from rocinante.pb.v1 import flow_pb2
 
 logger = logging.getLogger(__name__)
 Flow = FlowTuple | FlowRecord | FlowEntry | bytes | str
-"""The ways to name a flow: its tuple in either direction, a record of it, an entry of an answer, its packed key, its id
-in hex, or text as `tcp 192.0.2.1:41234 > 198.51.100.7:443`."""
-_NAMES_A_FLOW: Final = "a FlowTuple, a FlowRecord, a packed key or an id in hex"
+"""Anything that identifies a flow: its tuple in either direction, a record, an entry from a response, its packed key,
+its ID in hex, or text such as `tcp 192.0.2.1:41234 > 198.51.100.7:443`."""
+_NAMES_A_FLOW: Final = "a FlowTuple, a FlowRecord, a packed key or an ID in hex"
 _NOW_IN_SECONDS: Final = range(1_000_000_000, 5_000_000_000)
-"""Unix time in seconds since 2001. In milliseconds these numbers would be moments of January and February 1970."""
+"""Plausible Unix timestamps in seconds, from 2001 on. Read as milliseconds, they would fall in January or February
+1970."""
 _CHOICES: Final = ("address", "port", "protocol", "tcp_state")
 Address = str | IPv4Address | IPv6Address | IPv4Network | IPv6Network
 FLOW_PUT: Final = Method("/rocinante.v1.Flow/Put", flow_pb2.PutFlowsRequest, flow_pb2.PutFlowsResponse)
@@ -49,25 +50,25 @@ FLOW_WATCH: Final = Method("/rocinante.v1.Flow/Watch", flow_pb2.WatchFlowsReques
 
 @dataclass(frozen=True, slots=True)
 class FlowSelection:
-    """Selects flows. A condition that is left out holds for every flow. One of several values in a condition is enough,
-    and a single value may stand without a list."""
+    """A filter that selects flows. An omitted condition matches every flow. A condition with several values matches if
+    any of them does, and a single value does not need a list."""
 
     address: Sequence[Address] | Address = ()
-    """Addresses or networks (CIDR) of either end."""
+    """Addresses or CIDR networks that match either end of the flow."""
     port: Sequence[int] | int = ()
-    """Ports of either end."""
+    """Ports that match either end of the flow."""
     protocol: Sequence[int | str] | int | str = ()
-    """Protocols by number or name: tcp, udp, icmp, …"""
+    """IP protocols, by number or by name (such as tcp, udp or icmp)."""
     tcp_state: Sequence[int | str] | int | str = ()
-    """conntrack's names or numbers."""
+    """TCP states, by their conntrack names or numbers."""
     backend: str = ""
-    """An address, a network, address:port, or a name."""
+    """The backend, as an address, a network, address:port or a name."""
     zone: int | None = None
     origin: str = ""
 
 
 class Conditions(TypedDict, total=False):
-    """The fields of a FlowSelection but `origin`, given by their names: `delete_where(backend="10.0.0.5:8443")`."""
+    """The fields of `FlowSelection` except `origin`, as keyword arguments: `delete_where(backend="10.0.0.5:8443")`."""
 
     address: Sequence[Address] | Address
     port: Sequence[int] | int
@@ -78,7 +79,7 @@ class Conditions(TypedDict, total=False):
 
 
 class AllConditions(Conditions, total=False):
-    """All of its fields."""
+    """All fields of `FlowSelection`, as keyword arguments."""
 
     origin: str
 
@@ -86,27 +87,30 @@ class AllConditions(Conditions, total=False):
 def selected(
     selection: FlowSelection | None, conditions: AllConditions | Conditions, *, others: str = ""
 ) -> FlowSelection | None:
-    """The selection for a method that takes one, or the conditions themselves as arguments. `others`: what else the
-    method takes, for its message. Raises InvalidArgument for both, TypeError for an argument that is no condition."""
+    """Returns the flow filter of a method that accepts either a `FlowSelection` or its conditions as keyword arguments.
+
+    `others` describes the method's other arguments for the error message. Raises InvalidArgument if both forms are
+    used, and TypeError for an unknown keyword."""
     if not conditions:
         return selection
     known = [field.name for field in fields(FlowSelection)]
     for name in conditions:
         if name not in known:
             close = get_close_matches(name, known, 1)
-            hint = f"did you mean {close[0]!r}?" if close else f"flows are selected by {', '.join(known)}{others}"
-            raise TypeError(f"there is no argument {name!r}: {hint}")
+            hint = f"did you mean {close[0]!r}?" if close else f"flows can be selected by {', '.join(known)}{others}"
+            raise TypeError(f"unexpected keyword argument {name!r}: {hint}")
     if selection is not None:
-        raise InvalidArgument("selection", f"is given, and {', '.join(conditions)} beside it: put all into one of them")
+        raise InvalidArgument("selection", f"cannot be combined with {', '.join(conditions)}: use either a selection or keyword arguments")
     return FlowSelection(**conditions)
 
 
 def selection_to_pb(selection: FlowSelection | None) -> flow_pb2.FlowFilter | None:
-    """The message of the filter, checked. Raises InvalidArgument naming the condition."""
+    """Validates a selection and converts it to a `FlowFilter` message. Raises InvalidArgument with the name of the
+    invalid condition."""
     if selection is None:
         return None
     if not isinstance(selection, FlowSelection):
-        raise InvalidArgument("selection", f"must be like FlowSelection(port=443), not {_kind(selection)}")
+        raise InvalidArgument("selection", f"must be a FlowSelection such as FlowSelection(port=443), not {_kind(selection)}")
     given = {field.name: getattr(selection, field.name) for field in fields(selection)}
     given |= {name: _choices(name, given[name]) for name in _CHOICES}
     try:
@@ -126,53 +130,55 @@ def selection_to_pb(selection: FlowSelection | None) -> flow_pb2.FlowFilter | No
 
 
 def _choices(name: str, given: Any) -> list[int | str]:
-    """The values of a condition as a list. Raises InvalidArgument."""
+    """Normalizes the value or values of a filter condition to a list. Raises InvalidArgument."""
     several = given if isinstance(given, Iterable) and not isinstance(given, Address) else (given,)
     if name == "address":
         return [str(each) for each in several]
     try:
         return [each if isinstance(each, str) else operator.index(each) for each in several]
     except TypeError:
-        raise InvalidArgument(name, f"is {given!r}: expected a number or a name, or several") from None
+        raise InvalidArgument(name, f"is {given!r}, must be a number, a name, or a list of them") from None
 
 
 def invalid(error: FlowError) -> InvalidArgument:
-    """An error of the flow model, for the argument `flows`."""
+    """Converts a FlowError to an InvalidArgument error for the argument `flows`."""
     where = f"flows[{error.index}].{error.field}".rstrip(".") if error.index >= 0 else error.field
     return InvalidArgument(where, error.problem)
 
 
 def is_one(flows: object) -> bool:
-    """Whether the argument names one flow; some of its types could also be iterated over."""
+    """Returns whether the argument identifies a single flow. Testing for iterability is not enough, because some flow
+    types are iterable."""
     return isinstance(flows, Flow)
 
 
 def records_of(flows: FlowRecord | Iterable[FlowRecord]) -> Iterable[FlowRecord]:
-    """The records of the argument, which is one or several. Raises InvalidArgument for anything else."""
+    """Normalizes one record or an iterable of records to an iterable. Raises InvalidArgument for any other type."""
     if isinstance(flows, FlowRecord):
         return (flows,)
     if is_one(flows) or not isinstance(flows, Iterable):
         raise InvalidArgument(
-            "flows", f"must be a FlowRecord, several, FlowColumns, or an encoded batch, not {_kind(flows)}"
+            "flows", f"must be a FlowRecord, an iterable of them, FlowColumns or an encoded batch, not {_kind(flows)}"
         )
     return flows
 
 
 @cache
 def _say_seconds(updated_ms: int) -> None:
-    """Logs each number once, because a program that gives seconds gives the same ones again and again."""
+    """Warns that `updated_ms` is in seconds. Each value is logged only once, because a program with this bug passes the
+    same values repeatedly."""
     when = datetime.fromtimestamp(updated_ms / 1000, UTC)
-    logger.warning("updated_ms=%d is a moment in %d: it takes milliseconds, not seconds", updated_ms, when.year)
+    logger.warning("updated_ms=%d is a time in the year %d: the unit must be milliseconds, not seconds", updated_ms, when.year)
 
 
 def look_at_time(record: FlowRecord) -> None:
-    """Warns if a time is in seconds instead of milliseconds."""
+    """Logs a warning if a record's `updated_ms` appears to be in seconds instead of milliseconds."""
     if record.updated_ms in _NOW_IN_SECONDS:
         _say_seconds(record.updated_ms // 100_000 * 100_000)
 
 
 class Ended:
-    """Counts written records whose deadline has passed by this host's clock."""
+    """Counts the records of a write that have already expired according to the local clock."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -181,23 +187,23 @@ class Ended:
     def among(
         self, flows: FlowRecord | Iterable[FlowRecord] | FlowColumns | bytes
     ) -> Iterable[FlowRecord] | FlowColumns | bytes:
-        """Returns the same records and counts them as they are taken. Columns and an encoded batch are not inspected.
-        Raises InvalidArgument."""
+        """Returns the records wrapped in an iterator that counts the expired ones as they are consumed. Columns and
+        encoded batches are returned without inspection. Raises InvalidArgument."""
         return flows if isinstance(flows, bytes | FlowColumns) else self._counted(records_of(flows))
 
     def _counted(self, records: Iterable[FlowRecord]) -> Iterator[FlowRecord]:
         for record in records:
-            yield record  # continues here only if the record was valid
+            yield record  # the generator resumes only if the record was valid
             look_at_time(record)
             self.count += 0 < record.deadline_ms <= self._now_ms
 
 
 def keys_of(flows: Flow | Iterable[Flow]) -> list[bytes]:
-    """The packed keys of one flow or several. Raises InvalidArgument."""
+    """Returns the packed keys of one or more flows. Raises InvalidArgument."""
     if isinstance(flows, Flow):
         return [key_of(flows, "flows")]
     if not isinstance(flows, Iterable):
-        raise InvalidArgument("flows", f"must be {_NAMES_A_FLOW}, or several of them, not {_kind(flows)}")
+        raise InvalidArgument("flows", f"must be {_NAMES_A_FLOW}, or an iterable of them, not {_kind(flows)}")
     return [key_of(one, f"flows[{number}]") for number, one in enumerate(flows)]
 
 
@@ -206,7 +212,7 @@ def _kind(given: object) -> str:
 
 
 def key_of(flow: Flow, field: str = "flow") -> bytes:
-    """The packed key of a flow. Raises InvalidArgument."""
+    """Returns the packed key of a flow. Raises InvalidArgument."""
     if isinstance(flow, FlowEntry):
         flow = flow.record
     if not isinstance(flow, Flow):
@@ -224,24 +230,25 @@ def key_of(flow: Flow, field: str = "flow") -> bytes:
             original.check()
             return original.key()
         except (FlowError, AttributeError, TypeError, struct.error):
-            check_tuple(original)  # reports a wrong type better
+            check_tuple(original)  # gives a clearer error for a wrong type
             raise
     except FlowError as error:
         raise InvalidArgument(f"{field}.{error.field}".strip("."), error.problem) from None
     except ValueError:
-        like = "nor like 'tcp 192.0.2.1:41234 > 198.51.100.7:443'"
-        raise InvalidArgument(field, f"{flow!r} is not a flow id (32 or 80 hex digits), {like}") from None
+        like = "nor a tuple such as 'tcp 192.0.2.1:41234 > 198.51.100.7:443'"
+        raise InvalidArgument(field, f"{flow!r} is neither a flow ID (32 or 80 hex digits) {like}") from None
 
 
 def entry_from_pb(message: flow_pb2.FlowRecord) -> FlowEntry:
-    """A flow of an answer. Raises Internal when it cannot be decoded (a node of a newer version)."""
+    """Converts a flow message from a response to a `FlowEntry`. Raises Internal if it cannot be decoded, as may happen
+    with a newer node."""
     try:
         original = tuple_as_sent(message.original)
         reply = tuple_as_sent(message.reply) if message.HasField("reply") else None
         record = record_as_sent(message, original, reply)
         return FlowEntry(record, message.origin, message.id or original.key().hex())
     except ValueError as error:
-        raise Internal(f"the answer has a flow that this client cannot read ({error}): is the client older?") from None
+        raise Internal(f"cannot decode a flow in the response ({error}): the client may be older than the node") from None
 
 
 def entry_to_json(entry: FlowEntry) -> dict[str, Any]:
@@ -249,6 +256,6 @@ def entry_to_json(entry: FlowEntry) -> dict[str, Any]:
 
 
 def entry_from_json(item: Any) -> FlowEntry:
-    """A flow of an answer. Raises InvalidArgument."""
+    """Converts a flow from a JSON response to a `FlowEntry`. Raises InvalidArgument."""
     record = record_from_json(item, "flow", 0)
     return FlowEntry(record, str(item.get("origin", "")), str(item.get("id", "")) or record.key.hex())

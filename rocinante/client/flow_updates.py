@@ -1,4 +1,4 @@
-"""Conditional and partial writes of flows: their requests and their results."""
+"""Requests and results of conditional and partial flow writes."""
 
 from __future__ import annotations
 
@@ -45,28 +45,30 @@ class FlowOutcome:
     """The result of a conditional or partial write of one flow."""
 
     applied: bool
-    """Whether the condition held, and the record was written."""
+    """Whether the condition was met and the record was written."""
     entry: FlowEntry | None
-    """The flow's live record after the write. None: there is none."""
+    """The flow's live entry after the write, or None if there is none."""
     index: int
     """The log index of the write."""
 
     @property
     def record(self) -> FlowRecord | None:
-        """The live record."""
+        """The flow's live record after the write, or None if there is none."""
         return None if self.entry is None else self.entry.record
 
     @property
     def backend(self) -> Backend | None:
-        """The backend of the live record."""
+        """The backend of the flow's live record, or None if there is none."""
         return None if self.entry is None else self.entry.backend
 
 
 class FlowOutcomes:
-    """The result of a write of several flows, in the order of the request. An outcome is decoded when it is read."""
+    """The results of a conditional or partial write of several flows, in request order. Each outcome is decoded on
+    access."""
 
     def __init__(self, responses: Sequence[flow_pb2.UpdateFlowsResponse], order: Sequence[int] | None = None) -> None:
-        """`order` has the position in the request of each record that was sent; None: they were sent in order."""
+        """Wraps the responses to a write. `order` gives the caller's position of each record in the order sent, or is
+        None if the records were not reordered."""
         self._responses, self._order = responses, order
         self.records = sum(response.records for response in responses)
         """The number of records that were written."""
@@ -75,7 +77,7 @@ class FlowOutcomes:
 
     @cached_property
     def applied(self) -> NDArray[np.bool_]:
-        """Whether each record was written."""
+        """A boolean array that shows which records were written."""
         sent = np.frombuffer(b"".join(response.applied for response in self._responses), np.bool_)
         return sent if self._order is None else sent[self._sent_at]
 
@@ -125,10 +127,11 @@ def update_request(
     fields: Iterable[str] | str | None = None,
     ttl: Ttl | None = None,
 ) -> flow_pb2.UpdateFlowsRequest:
-    """Returns a request without records. `fields` None: the whole record. Raises InvalidArgument."""
+    """Builds an update request that has no records yet. If `fields` is None, it writes whole records. Raises
+    InvalidArgument."""
     names = [] if fields is None else [fields] if isinstance(fields, str) else list(fields)
     if fields is not None and not names:
-        raise InvalidArgument("fields", "is empty: name the fields to change")
+        raise InvalidArgument("fields", "is empty: specify the fields to update")
     try:
         parse_fields(names)
     except FlowError as error:
@@ -152,7 +155,7 @@ def update_request(
 def send_updates(
     connection: Connection, flows: FlowRecord | Records, request: flow_pb2.UpdateFlowsRequest, deadline: Deadline
 ) -> FlowOutcome | FlowOutcomes:
-    """Sends the records in as many requests as they need, one after the other."""
+    """Sends the records in as many sequential update requests as needed and returns the outcomes."""
     try:
         batches, order = _encode(flows)
     except FlowError as error:
@@ -168,7 +171,7 @@ def send_updates(
 
 
 def blank_records(flows: Flow | Iterable[Flow] | FlowColumns) -> FlowRecord | Records:
-    """Returns records that only name these flows."""
+    """Returns empty records that contain only the keys of the given flows."""
     if isinstance(flows, FlowColumns):
         return flows
     records = [FlowRecord(unpack_key(key)) for key in keys_of(flows)]
@@ -176,13 +179,14 @@ def blank_records(flows: Flow | Iterable[Flow] | FlowColumns) -> FlowRecord | Re
 
 
 def _encode(flows: FlowRecord | Records) -> tuple[list[bytes], list[int] | None]:
-    """Returns batches, and the position in `flows` of each of their records, unless they are in order."""
+    """Encodes records into batches. Also returns the position in `flows` of each encoded record, or None if the order
+    is unchanged."""
     if isinstance(flows, bytes):
         return list(_split(flows)), None
     if isinstance(flows, FlowColumns):
         batches = encode_columns(flows, records_max=_BATCH_RECORDS)
         if batches and claim_of(batches[0]).kind != claim_of(batches[-1]).kind:
-            raise InvalidArgument("flows", "has IPv4 and IPv6 columns: write each address family in its own call")
+            raise InvalidArgument("flows", "mixes IPv4 and IPv6 columns: write each address family in a separate call")
         return batches, None
     kinds: dict[BatchKind, list[tuple[int, bytes]]] = {}
     for position, record in enumerate(records_of(flows)):
@@ -213,7 +217,7 @@ def _split(encoded: bytes) -> Iterator[bytes]:
 
 
 def _decoder(response: flow_pb2.UpdateFlowsResponse) -> Callable[[int], FlowEntry | None]:
-    """Returns a function that decodes the live record at a position of a response."""
-    if results := response.results:  # over REST
+    """Returns a function that decodes the live record at a given position of a response."""
+    if results := response.results:  # only responses over REST use `results`
         return lambda number: entry_from_pb(results[number].flow) if results[number].HasField("flow") else None
     return FlowsFound(response.packed, response.index, 0).decoder()

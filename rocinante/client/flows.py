@@ -1,5 +1,5 @@
-"""`client.flows`: the flow table. Records are written in batches. Each batch is one log entry, and is sent and stored
-as it was encoded."""
+"""The flow table API (`client.flows`). Records are written in batches. Each batch becomes one log entry, and is sent
+and stored without being re-encoded."""
 
 from __future__ import annotations
 
@@ -90,8 +90,8 @@ if TYPE_CHECKING:
 
 
 def encode_batches(flows: FlowRecord | Iterable[FlowRecord] | FlowColumns | bytes) -> list[bytes]:
-    """Encodes one record, several, or columns into batches within the cluster's limits. An encoded batch is checked and
-    passed on. Raises InvalidArgument."""
+    """Encodes one record, several records or columns into batches that respect the cluster's limits. An already encoded
+    batch is validated and returned unchanged. Raises InvalidArgument."""
     try:
         if isinstance(flows, FlowColumns):
             return list(encode_columns(flows))
@@ -105,7 +105,7 @@ def encode_batches(flows: FlowRecord | Iterable[FlowRecord] | FlowColumns | byte
 
 
 class WriteOptions(TypedDict, total=False):
-    """The keyword arguments that all writes take."""
+    """The keyword arguments that all flow writes accept."""
 
     origin: str
     until: str
@@ -113,10 +113,10 @@ class WriteOptions(TypedDict, total=False):
 
 
 class CommonFlows:
-    """The methods that the REST client has, too."""
+    """Base class with the flow table methods that the gRPC and REST clients share."""
 
     _DELETED_KEYS_MAX = bounds.FLOW_DELETE_KEYS_MAX
-    """Flows that one request deletes."""
+    """Maximum number of flows per delete request."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -165,20 +165,23 @@ class CommonFlows:
         until: str = "committed",
         timeout_s: float | None = None,
     ) -> PutFlowsResult | FlowOutcome | FlowOutcomes:
-        """Writes a record, several, columns, or one encoded batch (docs/internals/flow-format.md). Each replaces its
-        flow's whole record. `origin`: "" is the cluster's own datacenter. `until`: where the records must have arrived
-        before this returns: "committed", "applied:<member or datacenter>" or "all" (client/flow_barrier.py). `ttl`
-        (seconds, or text such as "10m") sets the deadlines by the cluster's clock.
+        """Writes flows, replacing any existing record of each. `flows` is one record, an iterable of records, columns,
+        or an encoded batch (docs/internals/flow-format.md).
 
-        `if_absent` claims a flow: the record is written only if the flow has no live record. With `if_backend` it is
-        written only if the live record has this backend. If both are given, either suffices. With a condition, the
-        result has each flow's winning record.
+        - `if_absent`: claims a flow. The record is written only if the flow has no live record.
+        - `if_backend`: the record is written only if the live record has this backend. If both conditions are given,
+          either one is sufficient. The result of a conditional write contains the winning record of each flow.
+        - `ttl`: sets the deadlines relative to the cluster time, in seconds or as text such as "10m".
+        - `origin`: the owner of the flows. The default, "", is the cluster's own datacenter.
+        - `until`: how far the write must have propagated before the call returns: "committed", "applied:<member or
+          datacenter>" or "all" (client/flow_barrier.py).
 
-        Records of different kinds (IPv4, IPv6, with names or data) become several batches. Each is applied as a whole
-        and once; when one fails, the earlier ones are written. Without records nothing happens. Raises InvalidArgument
-        naming the record, OutcomeUnknown, Unavailable, ResourceExhausted; NotApplied: written, but not known to have
-        arrived where `until` says; FailedPrecondition: a condition or `ttl` is given while some node runs 0.4.0.
-        """
+        Records of different kinds (IPv4, IPv6, with names or data) are sent in separate batches. Each batch is applied
+        atomically and only once. If one fails, the earlier batches remain written. Writing no records does nothing.
+
+        Raises InvalidArgument (which identifies the record), OutcomeUnknown, Unavailable or ResourceExhausted. Raises
+        NotApplied if the records were written but `until` could not be confirmed, and FailedPrecondition if a condition
+        or `ttl` is used while any node runs version 0.4.0."""
         is_conditional = if_absent or if_backend is not None
         if is_conditional or ttl is not None:
             request = update_request(origin=origin, if_absent=if_absent, if_backend=if_backend, ttl=ttl)
@@ -235,10 +238,14 @@ class CommonFlows:
         until: str = "committed",
         timeout_s: float | None = None,
     ) -> FlowOutcome | FlowOutcomes:
-        """Changes only the named `fields` of live records, such as ["tcp_state", "bytes_reply"]. `ttl` also changes the
-        deadline. `if_backend`: only if the live record has this backend; `if_unassigned`: only if it has no backend
-        address. `create`: a missing flow gets the whole given record; otherwise it is skipped. The other arguments and
-        the errors are those of `put`."""
+        """Updates only the given `fields` of live records, for example ["tcp_state", "bytes_reply"].
+
+        - `if_backend`: updates a record only if it has this backend.
+        - `if_unassigned`: updates a record only if it has no backend address.
+        - `create`: writes the whole record if the flow does not exist. By default, missing flows are skipped.
+        - `ttl`: also updates the deadline.
+
+        The other arguments and the errors are the same as for `put`."""
         request = update_request(
             origin=origin,
             if_absent=create,
@@ -251,7 +258,7 @@ class CommonFlows:
         return self._update(flows, request, until, timeout_s)
 
     @overload
-    def renew(  # type: ignore[overload-overlap]  # text is one id, though it is iterable
+    def renew(  # type: ignore[overload-overlap]  # a str is a single ID, although it is iterable
         self, flows: Flow, ttl: Ttl, *, if_backend: Backend | str | None = None, **options: Unpack[WriteOptions]
     ) -> FlowOutcome: ...
 
@@ -275,7 +282,8 @@ class CommonFlows:
         until: str = "committed",
         timeout_s: float | None = None,
     ) -> FlowOutcome | FlowOutcomes:
-        """Sets the deadline of live flows to `ttl` from now, by the cluster's clock. Otherwise like `update`."""
+        """Sets the deadline of live flows to the current cluster time plus `ttl`. The other arguments and the errors
+        are the same as for `update`."""
         request = update_request(
             origin=origin, if_present=if_backend is None, if_backend=if_backend, fields="deadline_ms", ttl=ttl or 0
         )
@@ -291,7 +299,7 @@ class CommonFlows:
         return result
 
     @overload
-    def get(  # type: ignore[overload-overlap]  # text is one id, though it could be iterated over
+    def get(  # type: ignore[overload-overlap]  # a str is a single ID, although it is iterable
         self, flows: Flow, *, stale: bool = False, timeout_s: float | None = None
     ) -> FlowEntry | None: ...
 
@@ -303,8 +311,8 @@ class CommonFlows:
     def get(
         self, flows: Flow | Iterable[Flow], *, stale: bool = False, timeout_s: float | None = None
     ) -> FlowEntry | tuple[FlowEntry | None, ...] | None:
-        """One flow, or None where it does not exist; for several flows, one result each, in the order of the request.
-        If several datacenters have a flow, the newest record counts."""
+        """Returns the entry of a flow, or None if it does not exist. For several flows, returns one result per flow in
+        request order. If several datacenters have a flow, the newest record wins."""
         found = self._get(keys_of(flows), stale, timeout_s)
         return found[0] if is_one(flows) else found
 
@@ -323,7 +331,7 @@ class CommonFlows:
         timeout_s: float | None = None,
         **conditions: Unpack[AllConditions],
     ) -> FlowPage:
-        """One page of the selected flows, with the cursor for the next one."""
+        """Returns one page of the selected flows and the cursor for the next page."""
         request = flow_pb2.ListFlowsRequest(
             filter=selection_to_pb(selected(selection, conditions)),
             limit=checked_limit(limit),
@@ -342,8 +350,8 @@ class CommonFlows:
         timeout_s: float | None = None,
         **conditions: Unpack[AllConditions],
     ) -> Iterator[FlowEntry]:
-        """All selected flows, fetched by pages. Flows that are written meanwhile may be missing. `timeout_s` holds for
-        each page."""
+        """Iterates over all selected flows, fetching them page by page. Flows written during the iteration may be
+        missed. `timeout_s` applies to each page."""
         cursor, wanted = b"", selected(selection, conditions)
         while True:
             found = self.page(wanted, limit=page, cursor=cursor, stale=stale, timeout_s=timeout_s)
@@ -362,7 +370,7 @@ class CommonFlows:
         timeout_s: float | None = None,
         **conditions: Unpack[AllConditions],
     ) -> FlowCounts:
-        """The number of the selected flows, in all and by the given columns, without fetching them."""
+        """Counts the selected flows without fetching them, in total and optionally grouped by backend and TCP state."""
         request = flow_pb2.CountFlowsRequest(
             filter=selection_to_pb(selected(selection, conditions)),
             by_backend=by_backend,
@@ -391,8 +399,8 @@ class CommonFlows:
         timeout_s: float | None = None,
         **conditions: Unpack[AllConditions],
     ) -> tuple[FlowEntry, ...]:
-        """The first `limit` selected flows, by `bytes`, `packets` (most first, both directions together), `updated`
-        (the latest first) or `expires` (the next first)."""
+        """Returns the top `limit` selected flows. `order` is `bytes` or `packets` (highest sum of both directions
+        first), `updated` (most recent first) or `expires` (soonest first)."""
         request = flow_pb2.RankFlowsRequest(
             filter=selection_to_pb(selected(selection, conditions)),
             order=order,
@@ -404,8 +412,10 @@ class CommonFlows:
     def delete(
         self, flows: Flow | Iterable[Flow], *, origin: str = "", timeout_s: float | None = None
     ) -> DeleteFlowsResult:
-        """Deletes one or several flows. A flow ends in all linked datacenters, whichever of them wrote it. `origin` is
-        only needed for flows that were written here under another origin. Flows that do not exist are not counted."""
+        """Deletes one or more flows in all linked datacenters, regardless of which datacenter wrote them.
+
+        `origin` is needed only for flows that were written to this cluster under a different origin. Flows that do not
+        exist are not counted in the result."""
         keys = keys_of(flows)
         deleted = index = 0
         deadline = self._connection.caller.deadline(timeout_s)
@@ -425,19 +435,19 @@ class CommonFlows:
         timeout_s: float | None = None,
         **conditions: Unpack[Conditions],
     ) -> DeleteFlowsResult:
-        """Deletes all selected flows of an origin ("": the cluster's own datacenter, "*": all). The flows of a linked
-        datacenter are only deleted if `origin` names it.
+        """Deletes all selected flows of one origin: "" for the cluster's own datacenter, or "*" for all origins. The
+        flows of a linked datacenter are deleted only if `origin` names it.
 
-        It takes several calls, each with the timeout `timeout_s`; `on_progress` is called after each. Flows that are
-        written meanwhile may stay. If a call has to be repeated, the flows that it had deleted before are not counted
-        again. Without any condition and origin it needs `everything`. Raises InvalidArgument, Unavailable.
-        """
+        The deletion takes several requests. `timeout_s` applies to each, and `on_progress` is called after each. Flows
+        written during the deletion may remain. If a request is retried, the flows that its earlier attempt deleted are
+        not counted again. Without any condition or origin, `everything` must be true. Raises InvalidArgument or
+        Unavailable."""
         wanted = selected(selection, conditions, others="; everything=True deletes all flows")
         asked = selection_to_pb(wanted) or flow_pb2.FlowFilter()
         if asked.origin:
-            raise InvalidArgument("selection.origin", "is given by `origin`")
+            raise InvalidArgument("selection.origin", "is not allowed here: use the `origin` argument")
         if not (everything or origin or asked.ByteSize()):
-            raise InvalidArgument("selection", "is empty: everything=True deletes all flows")
+            raise InvalidArgument("selection", "is empty: pass everything=True to delete all flows")
         request = flow_pb2.DeleteFlowsRequest(filter=asked, origin=origin, all=everything)
         deleted = index = looked_at = 0
         while True:
@@ -452,7 +462,8 @@ class CommonFlows:
 
 
 class Flows(CommonFlows):
-    """The flows of one cluster. Reads are linearizable; with `stale`, the asked node answers from its own table."""
+    """The flow table API (`client.flows`). Reads are linearizable by default. With `stale`, the node that receives the
+    request serves it from its local table."""
 
     def get_many(
         self,
@@ -462,11 +473,11 @@ class Flows(CommonFlows):
         endpoint: str | None = None,
         timeout_s: float | None = None,
     ) -> FlowsFound:
-        """Many flows of one address family in one call, at most FLOW_LOOKUP_KEYS_MAX: joined packed keys, columns of
-        their tuples, or flows as for `get`. The answer is decoded when it is used, as columns or as objects.
+        """Looks up many flows of one address family in a single request, up to FLOW_LOOKUP_KEYS_MAX.
 
-        `endpoint`: ask only this node (HOST:PORT). Raises InvalidArgument, Unavailable.
-        """
+        `flows` is concatenated packed keys, columns of flow tuples, or anything that `get` accepts. The result is
+        decoded on demand, as columns or as objects. With `endpoint` (HOST:PORT), only that node is queried. Raises
+        InvalidArgument or Unavailable."""
         node = None if endpoint is None else self._connection.only(endpoint)
         return self._get_packed(pack_keys(flows), stale=stale, endpoint=node, timeout_s=timeout_s)
 
@@ -491,8 +502,10 @@ class Flows(CommonFlows):
     def look_up(
         self, flows: bytes | FlowColumns | Flow | Iterable[Flow], *, timeout_s: float | None = None
     ) -> Future[FlowsFound]:
-        """`get_many` for callers that must not block: returns a future. Each node is asked at most once, the leader
-        first; for more attempts, call it again. Raises InvalidArgument; the future fails with a RocinanteError."""
+        """Starts a bulk lookup like `get_many` without blocking, and returns a future for the result.
+
+        Each node is tried at most once, starting with the leader. Call the method again to retry. Raises
+        InvalidArgument. Other failures are set on the future as a RocinanteError."""
         packed = pack_keys(flows)
         return beside(lambda: self._get_packed(packed, timeout_s=timeout_s, is_once=True))
 
@@ -504,8 +517,8 @@ class Flows(CommonFlows):
         endpoint: str | None = None,
         timeout_s: float | None = None,
     ) -> tuple[NDArray[np.intp], FlowColumns | None]:
-        """As `get_many`, with the result as (positions of the found flows, their columns in that order; None: none was
-        found). Leaves out flows with a backend's name or application data."""
+        """Looks up flows like `get_many`, and returns the positions of the found flows and their columns in that order.
+        The columns are None if no flow was found. Flows with a backend name or application data are omitted."""
         answer = self.get_many(flows, stale=stale, endpoint=endpoint, timeout_s=timeout_s)
         return answer.rows, answer.columns()
 
@@ -526,16 +539,20 @@ class Flows(CommonFlows):
         when_unavailable: str = "keep",
         fields: Iterable[str] | str | None = None,
     ) -> FlowWriter:
-        """A writer for a stream of updates: it collects records and keeps several batches in flight
-        (client/writer/writer.py). Close it before the client.
+        """Creates a writer for a stream of flow updates, which batches records and keeps several batches in flight
+        (client/writer/writer.py). Close the writer before the client.
 
-        `batch_records`, `batch_bytes`: the size of a full batch. `linger_s`: how long a batch waits for more records
-        while another one is in flight. `in_flight`: batches in flight. `records_max`, `bytes_max`: the most that the
-        writer holds; `when_full`: "block" or "raise". `timeout_s`: for a batch with all its attempts. `on_batch` is
-        called after each batch, in a thread of the writer: it must be short and not raise. `early`: watches with
-        `early` get small batches before they are committed, so their flows must be true even if the write fails.
-        `when_unavailable`: "keep" retries a batch for as long as an outage lasts, "fail" only for `timeout_s`.
-        `fields`: change only these fields of flows that exist, like `update` with `create`.
+        - `batch_records`, `batch_bytes`: the size of a full batch.
+        - `linger_s`: how long a batch waits for more records while another batch is in flight.
+        - `in_flight`: the maximum number of batches in flight.
+        - `records_max`, `bytes_max`: the capacity of the writer.
+        - `when_full`: "block" or "raise".
+        - `timeout_s`: the timeout of a batch, including retries.
+        - `on_batch`: called in a writer thread after each batch. It must return quickly and must not raise.
+        - `uncommitted`: delivers small batches to watches with `uncommitted` before the commit. Use it only for records
+          that remain valid even if the write fails.
+        - `when_unavailable`: "keep" retries a batch until the outage ends, and "fail" gives up after `timeout_s`.
+        - `fields`: updates only these fields of existing flows, like `update` with `create`.
         """
         return FlowWriter(
             self._connection,
@@ -562,15 +579,15 @@ class Flows(CommonFlows):
         on_progress: Callable[[int], None] | None = None,
         timeout_s: float | None = None,
     ) -> CutFlowsResult:
-        """Cuts connections off on all gateways that run the conntrack agent: all that a selection matches, one flow, or
-        several. A gateway that is away does so when it returns, within a day.
+        """Terminates connections on all gateways that run the conntrack agent. `flows` is a selection, one flow or
+        several flows. A gateway that is offline terminates them when it reconnects, if that is within a day.
 
-        New connections are not blocked, not even with the same addresses and ports. An empty selection needs
-        `everything`. `timeout_s` holds for each page; `on_progress` is called after each with the number of connections
-        so far. Raises InvalidArgument, Unavailable, OutcomeUnknown; connections that were cut off before stay so.
-        """
-        # Each connection's record is overwritten with a special one (flows/extensions.py), and the gateways' agents
-        # then delete the connection from their kernels. Nodes of every version accept such records.
+        New connections are not blocked, even if they use the same addresses and ports. An empty selection requires
+        `everything`. `timeout_s` applies to each page, and `on_progress` is called after each page with the number of
+        connections cut so far. Raises InvalidArgument, Unavailable or OutcomeUnknown. Connections that were cut before
+        an error stay cut."""
+        # Each connection's record is overwritten with a marker record (flows/extensions.py), which makes the gateways'
+        # agents delete the connection from the kernel. Nodes of every version accept these records.
         cut = index = cut_ms = 0
         seen: set[bytes] = set()
         found = _found(self, flows, everything, timeout_s)
@@ -579,7 +596,7 @@ class Flows(CommonFlows):
             seen |= new.keys()
             if not new:
                 continue
-            if not cut_ms:  # the cluster's time, if its nodes report it
+            if not cut_ms:  # prefer the cluster time, if the nodes report it
                 first = next(iter(new.values()))
                 cut_ms = self.get_many(first, timeout_s=timeout_s).now_ms or int(time.time() * 1000)
             batch, count = cut_batch(_pairs(new.values()), cut_ms)
@@ -601,15 +618,17 @@ class Flows(CommonFlows):
         timeout_s: float | None = None,
         **conditions: Unpack[AllConditions],
     ) -> FlowWatch:
-        """Changes after the log index `from_index` (0: from now on), as an iterator that continues on another node when
-        one dies.
+        """Watches the flow table for changes after the log index `from_index`, or from now on if it is 0. The returned
+        iterator resumes on another node if its node fails (client/log_watch.py).
 
-        `snapshot`: the present table comes first. If such a watch falls behind, it gets the table again, after an event
-        RESET; without `snapshot` it ends with OutOfRange. `batches`: written flows come as encoded batches. `early`:
-        small batches of other clients' writers with `early` also come before their commit (`FlowChange.is_early`).
-        `timeout_s`: as in `client.kv.watch`. See client/log_watch.py.
+        - `snapshot`: delivers the current table first. If such a watch falls behind, it receives a RESET event and the
+          table again. Without `snapshot`, it raises OutOfRange.
+        - `batches`: delivers written flows as encoded batches.
+        - `uncommitted`: also delivers small batches before their commit, if another client's writer uses `uncommitted`
+          (`FlowChange.is_uncommitted`).
+        - `timeout_s`: the same as for `client.kv.watch`.
         """
-        asked = selection_to_pb(selected(selection, conditions, others="; from_index= continues a watch"))
+        asked = selection_to_pb(selected(selection, conditions, others="; from_index= resumes a watch"))
         return FlowWatch(
             self._connection,
             asked,
@@ -631,20 +650,22 @@ class Flows(CommonFlows):
         timeout_s: float | None = None,
         **conditions: Unpack[AllConditions],
     ) -> FlowMirror:
-        """A live copy of the selected flows in this process: look-ups are local and take about a microsecond
-        (client/mirror/flow_mirror.py). Returns when the copy is complete; with `timeout_s` 0 at once, and the copy is
-        made as soon as the cluster can be reached. Close it, or use it as a context manager.
+        """Creates a live in-process replica of the selected flows, whose lookups are local and take about a microsecond
+        (client/mirror/flow_mirror.py). Close it, or use it as a context manager.
 
-        `columns_only`: for programs that look up many flows at a time. It needs a third of the memory, and single
-        look-ups take longer. `bytes_max`: the most memory; a larger table gets no copy. `on_change` is called after
-        each change, and first for the whole table (RESET, PUT…, SYNCED), in the mirror's thread: it must be short.
+        Returns once the mirror is fully loaded. If `timeout_s` is 0, returns immediately and loads the mirror as soon
+        as the cluster is reachable.
 
-        `shared`: one copy for all processes of this user on this host that select the same flows of the same cluster.
-        One of them follows the cluster; when it ends, another one does (client/mirror/shared). The copy is in /dev/shm,
-        or in the given directory.
+        - `columns_only`: optimizes for bulk lookups. The mirror uses a third of the memory, but single lookups are
+          slower.
+        - `bytes_max`: the memory limit. A larger table is not mirrored.
+        - `on_change`: called in the mirror's thread, first for the whole table (RESET, PUT events, SYNCED) and then
+          after each change. It must return quickly.
+        - `shared`: shares one mirror among all processes of this user on this host that select the same flows of the
+          same cluster. One process keeps it up to date, and another takes over when that one exits
+          (client/mirror/shared). The data is stored in /dev/shm or in the given directory.
 
-        Raises InvalidArgument, Unavailable, ResourceExhausted (more than `bytes_max`).
-        """
+        Raises InvalidArgument, Unavailable, or ResourceExhausted if the table exceeds `bytes_max`."""
         made: FlowMirror = self._mirror_kind(shared=bool(shared))(
             self._connection,
             selected(selection, conditions),
@@ -666,14 +687,18 @@ class Flows(CommonFlows):
         bytes_max: int = MIRROR_BYTES_MAX,
         **conditions: Unpack[AllConditions],
     ) -> FlowAffinity:
-        """Returns the object with which a load balancer looks up and assigns the backends of flows (client/affinity).
-        It returns at once, even if the cluster is down. Close it, or use it as a context manager.
+        """Creates a `FlowAffinity`, with which a load balancer looks up and assigns the backends of flows
+        (client/affinity). Returns immediately, even if the cluster is down. Close the result, or use it as a context
+        manager.
 
-        `ttl`: how long a flow outlives its last lookup. `timeout_s`: the longest wait for the cluster, after which the
-        local choice is used. `on_conflict` is called in a background thread when a backend that this process has used
-        loses to another one; it must be short. `flows_max` bounds the flows in use that are tracked. The selection and
-        `bytes_max` are those of `mirror`. Raises InvalidArgument.
-        """
+        - `ttl`: how long a flow lives after its last lookup.
+        - `timeout_s`: the maximum wait for the cluster, after which the locally chosen backend is used.
+        - `on_conflict`: called in a background thread when a backend that this process has used loses to another one.
+          It must return quickly.
+        - `flows_max`: the maximum number of active flows to track.
+        - `selection`, `bytes_max`: the same as for `mirror`.
+
+        Raises InvalidArgument."""
         from rocinante.client.affinity.affinity import FlowAffinity
 
         return FlowAffinity(
@@ -688,7 +713,7 @@ class Flows(CommonFlows):
         )
 
     def _mirror_kind(self, *, shared: bool) -> Any:
-        """The class of `mirror`; asyncio has others."""
+        """Returns the class that `mirror` instantiates. The asyncio client overrides this."""
         if shared:
             from rocinante.client.mirror.shared.mirror import SharedFlowMirror
 
@@ -699,7 +724,8 @@ class Flows(CommonFlows):
 
 
 def _gateways(table: Flows, timeout_s: float | None) -> int | None:
-    """Count the connected gateways. The records are written already, so a failure here only makes the count unknown."""
+    """Returns the number of connected gateways, or None on failure. Errors are not raised because the records are
+    already written."""
     try:
         return connected_gateways(ClusterClient(table._connection).agents(timeout_s=timeout_s))
     except RocinanteError:
@@ -711,7 +737,7 @@ def _found(
 ) -> Iterator[FlowEntry]:
     if isinstance(flows, FlowSelection):
         if flows == FlowSelection() and not everything:
-            raise InvalidArgument("flows", "has no condition: this would cut off all connections (everything=True)")
+            raise InvalidArgument("flows", "has no condition: pass everything=True to cut all connections")
         return table.list(flows, timeout_s=timeout_s)
     keys = keys_of(flows)
     pages = (keys[at : at + FLOW_GET_KEYS_MAX] for at in range(0, len(keys), FLOW_GET_KEYS_MAX))
@@ -725,7 +751,7 @@ def _pairs(entries: Iterable[FlowEntry]) -> Iterator[tuple[bytes, bytes]]:
 
 
 def checked_limit(limit: int) -> int:
-    """Raises InvalidArgument for a limit that no page has."""
+    """Validates and returns a page size. Raises InvalidArgument if it is out of range."""
     if not 1 <= limit <= FLOW_LIST_RECORDS_MAX:
         raise InvalidArgument("limit", f"is {limit}, must be from 1 to {FLOW_LIST_RECORDS_MAX}")
     return limit

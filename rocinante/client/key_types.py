@@ -1,4 +1,5 @@
-"""Arguments and results of `client.kv`. They are not in types.py because a first import would then take longer."""
+"""Argument and result types of the key-value API (`client.kv`). They are separate from types.py to keep the first
+import fast."""
 
 from __future__ import annotations
 
@@ -30,28 +31,28 @@ KV_WATCH: Final = Method("/etcdserverpb.Watch/Watch", rpc_pb2.WatchRequest, rpc_
 
 
 def to_bytes(value: bytes | str, field: str) -> bytes:
-    """A key or value as bytes; text becomes UTF-8. Raises InvalidArgument naming `field`."""
+    """Converts a key or value to bytes, encoding text as UTF-8. Raises InvalidArgument for `field`."""
     if isinstance(value, str):
         try:
             return value.encode()
         except UnicodeEncodeError as error:
-            raise InvalidArgument(field, f"is no valid text: {error.reason}; give bytes") from None
+            raise InvalidArgument(field, f"cannot be encoded as UTF-8: {error.reason}; pass bytes instead") from None
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
     raise InvalidArgument(field, f"must be bytes or str, not {type(value).__name__}")
 
 
 Ttl = float | timedelta | str
-"""A time to live: seconds, a timedelta, or text such as `10m`."""
+"""A time to live: a number of seconds, a timedelta, or text such as `10m`."""
 
 
 def seconds_of(ttl: Ttl) -> int:
-    """The life of a key in whole seconds, as leases have it. Raises InvalidArgument."""
+    """Converts a time to live to whole seconds, rounding up, as leases require. Raises InvalidArgument."""
     return math.ceil(exact_seconds_of(ttl))
 
 
 def exact_seconds_of(ttl: Ttl) -> float:
-    """Converts a time to live to seconds. Raises InvalidArgument."""
+    """Converts a time to live to seconds without rounding. Raises InvalidArgument."""
     seconds = parse_duration(ttl) if isinstance(ttl, str) else ttl
     if isinstance(seconds, timedelta):
         seconds = seconds.total_seconds()
@@ -60,7 +61,7 @@ def exact_seconds_of(ttl: Ttl) -> float:
             return seconds
     except (TypeError, ValueError, OverflowError):
         pass
-    raise InvalidArgument("ttl", f"is {ttl!r}, must be above 0: a number of seconds, or text like {EXAMPLES}")
+    raise InvalidArgument("ttl", f"is {ttl!r}, must be a positive number of seconds or a duration such as {EXAMPLES}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +73,7 @@ class KeyValue:
     create_revision: int
     mod_revision: int
     version: int
-    """Changes since the key was created."""
+    """Number of times the key has been written since its creation."""
     lease: int = 0
 
     @classmethod
@@ -82,11 +83,12 @@ class KeyValue:
 
 @dataclass(frozen=True, slots=True)
 class PutResult:
-    """The answer to `put`. It is false only if the key existed and `if_absent` was set."""
+    """The result of `client.kv.put`. It is falsy only if `if_absent` was set and the key already existed."""
 
     revision: int
     previous: KeyValue | None
-    """The key's earlier value, if it was requested and existed. With `if_absent`: the present value that was kept."""
+    """The key's previous value, if it was requested and existed. With `if_absent`, this is the existing value that was
+    kept."""
     written: bool = True
 
     def __bool__(self) -> bool:
@@ -99,13 +101,14 @@ class PutResult:
 
 @dataclass(frozen=True, slots=True)
 class RangeResult:
+    """The result of a range read. Iterating over it yields the items."""
     items: tuple[KeyValue, ...]
     more: bool
-    """Whether `limit` left keys out."""
+    """Whether the range has more keys than were returned because of `limit`."""
     count: int
-    """All keys of the range, regardless of the limit."""
+    """Total number of keys in the range, regardless of `limit`."""
     revision: int
-    """The store's revision when it was read."""
+    """The revision of the store at the time of the read."""
 
     def __iter__(self) -> Iterator[KeyValue]:
         return iter(self.items)
@@ -117,6 +120,7 @@ class RangeResult:
 
 @dataclass(frozen=True, slots=True)
 class DeleteResult:
+    """The result of `client.kv.delete`."""
     deleted: int
     revision: int
     previous: tuple[KeyValue, ...]
@@ -128,40 +132,44 @@ class DeleteResult:
 
 @dataclass(frozen=True, slots=True)
 class CompactResult:
+    """The result of `client.kv.compact`."""
     revision: int
 
 
 @dataclass(frozen=True, slots=True)
 class TxnResult:
+    """The result of a committed transaction."""
     succeeded: bool
-    """Whether all conditions held: then the operations of `then` were done, otherwise those of `otherwise`."""
+    """Whether all conditions were met. If so, the `then` operations were executed, otherwise the `otherwise`
+    operations."""
     responses: tuple[RangeResult | PutResult | DeleteResult | TxnResult, ...]
-    """One for each operation, in order."""
+    """The result of each executed operation, in order."""
     revision: int
 
 
 class EventKind(NamedNumber):
-    """The kind of a change, for watches of keys and of flows: `event.kind == "PUT"`."""
+    """The type of a watch event for keys or flows. It can be compared with its name: `event.kind == "PUT"`."""
 
     PUT = 0
     DELETE = 1
     EXPIRE = 2
-    """Flows only: the deadline passed."""
+    """The flow's deadline has passed. Only for flows."""
     RESET = 3
-    """Flows only: a snapshot begins. Forget all flows; PUT events with the whole table follow."""
+    """A snapshot starts: discard all flows, because PUT events for the whole table follow. Only for flows."""
     SYNCED = 4
-    """Flows only: the snapshot is complete, and changes follow."""
+    """The snapshot is complete, and incremental changes follow. Only for flows."""
 
     def __bool__(self) -> bool:
-        """True: every event has a kind, also PUT, whose number is 0."""
+        """Returns True for every event kind, including PUT, whose value is 0."""
         return True
 
 
 @dataclass(frozen=True, slots=True)
 class KvEvent:
+    """A change to a key, as delivered by a watch."""
     kind: EventKind
     item: KeyValue
-    """For a deletion only `key` and `mod_revision` are set."""
+    """The changed key. For a deletion, only `key` and `mod_revision` are set."""
     previous: KeyValue | None = None
 
     @classmethod
@@ -178,11 +186,12 @@ def key_values(kvs: Sequence[kv_pb2.KeyValue]) -> tuple[KeyValue, ...]:
 
 
 FROM_KEY = b"\0"
-"""As a range end: no end. With the key `\\0`: all keys."""
+r"""etcd's range end for a range without an upper bound. Together with the key `\0`, it selects all keys."""
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """The first key after all that begin with `prefix` (etcd's clientv3.GetPrefixRangeEnd)."""
+    """Returns the smallest key that is greater than all keys with the given prefix, like etcd's
+    clientv3.GetPrefixRangeEnd."""
     for at in range(len(prefix) - 1, -1, -1):
         if prefix[at] < 0xFF:
             return prefix[:at] + bytes([prefix[at] + 1])
@@ -190,21 +199,20 @@ def prefix_end(prefix: bytes) -> bytes:
 
 
 def smaller_page(page: int, refusal: ResourceExhausted) -> int:
-    """The number of keys for the next page after one was refused. Raises the refusal if the answer's size was not the
-    reason."""
+    """Returns a smaller page size after a page was rejected as too large. Re-raises the error if it had another
+    cause."""
     if page == 1 or protocol_texts.ASKS_FOR_PAGES not in refusal.message:
         raise refusal
     return max(1, page // 4)
 
 
 def key_range(key: bytes | str, *, prefix: bool = False, range_end: bytes | str | None = None) -> tuple[bytes, bytes]:
-    """(key, range_end) for a request: one key, all that begin with it, or [key, range_end).
+    """Returns the (key, range_end) pair of a request for a single key, a prefix, or the range [key, range_end).
 
-    Raises InvalidArgument for an empty key without `prefix`, and for both kinds of range at once.
-    """
+    Raises InvalidArgument if the key is empty without `prefix`, or if both `prefix` and `range_end` are given."""
     start = to_bytes(key, "key")
     if prefix and range_end is not None:
-        raise InvalidArgument("range_end", "is given together with prefix: one of them says where the range ends")
+        raise InvalidArgument("range_end", "cannot be combined with prefix")
     if prefix:
         return start or FROM_KEY, prefix_end(start)
     if not start:
@@ -215,9 +223,9 @@ def key_range(key: bytes | str, *, prefix: bool = False, range_end: bytes | str 
 def put_request(
     key: bytes | str, value: bytes | str, *, previous: bool = False, keep_value: bool = False
 ) -> rpc_pb2.PutRequest:
-    """The request to write a key. Raises InvalidArgument."""
+    """Builds the request that writes a key. Raises InvalidArgument."""
     name, content = key_range(key)[0], to_bytes(value, "value")
     for field, given, most in (("key", name, KEY_BYTES_MAX), ("value", content, VALUE_BYTES_MAX)):
         if len(given) > most:
-            raise InvalidArgument(field, f"has {len(given)} bytes; at most {most} are possible")
+            raise InvalidArgument(field, f"has {len(given)} bytes, the maximum is {most}")
     return rpc_pb2.PutRequest(key=name, value=content, prev_kv=previous, ignore_value=keep_value)

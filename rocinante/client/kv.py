@@ -1,7 +1,6 @@
-"""`client.kv`: keys and values with etcd's semantics (revisions, versions, transactions, compaction, watches).
+"""The key-value API (`client.kv`), with etcd's semantics for revisions, versions, transactions, compaction and watches.
 
-Keys and values are bytes; text arguments become UTF-8, results are always bytes.
-"""
+Keys and values are bytes. Text arguments are encoded as UTF-8, and results are always bytes."""
 
 from __future__ import annotations
 
@@ -44,6 +43,7 @@ if TYPE_CHECKING:
 
 
 class SortTarget(IntEnum):
+    """The field by which `client.kv.range` sorts its results."""
     KEY = 0
     VERSION = 1
     CREATE = 2
@@ -52,8 +52,8 @@ class SortTarget(IntEnum):
 
 
 class Kv:
-    """The keys of one cluster. Reads are linearizable; with `serializable`, the asked node answers from its own store.
-    `timeout_s` replaces the client's timeout."""
+    """The key-value API (`client.kv`). Reads are linearizable by default. With `serializable`, the node that receives
+    the request serves it from its local store. `timeout_s` overrides the client's default timeout."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -69,21 +69,25 @@ class Kv:
         ttl: Ttl | None = None,
         timeout_s: float | None = None,
     ) -> PutResult:
-        """Writes a key. `previous`: return its old value. `keep_value`: only count a new version (`value` must be
-        empty). `if_absent`: only if there is no such key. Otherwise the result is false, and its `previous` has the
-        present value. `ttl`: the key is deleted after this time (seconds, at least two, or text such as "10m"), unless
-        it is written again. It gets a lease of its own for this, as etcd's clients would do it.
+        """Writes a key.
 
-        Raises InvalidArgument (too large, empty key), OutcomeUnknown, Unavailable, ResourceExhausted.
-        """
+        - `previous`: also returns the previous value.
+        - `keep_value`: keeps the current value and only increments the version. `value` must be empty.
+        - `if_absent`: writes only if the key does not exist. Otherwise the result is falsy, and its `previous` holds
+          the current value.
+        - `ttl`: deletes the key after this time unless it is written again. It is a number of seconds (at least two) or
+          text such as "10m". The key gets its own lease, as it would with an etcd client.
+
+        Raises InvalidArgument (empty key, or key or value too large), OutcomeUnknown, Unavailable or
+        ResourceExhausted."""
         if if_absent:
             if keep_value:
-                raise InvalidArgument("keep_value", "is for keys that exist, if_absent for others")
+                raise InvalidArgument("keep_value", "cannot be combined with if_absent, because it requires an existing key")
             return self._put_if_absent(key, value, ttl, timeout_s)
         request = put_request(key, value, previous=previous, keep_value=keep_value)
         deadline = self._connection.caller.deadline(timeout_s)
         if ttl is not None:
-            # If the answer is lost, the next attempt grants another lease, and the first expires by itself.
+            # If the response is lost, the retry grants a second lease, and the first one simply expires.
             wanted = rpc_pb2.LeaseGrantRequest(TTL=seconds_of(ttl))
             request.lease = self._connection.read(KV_GRANT_LEASE, wanted, deadline).ID
         return PutResult.from_pb(self._connection.write(KV_PUT, request, deadline))
@@ -100,7 +104,7 @@ class Kv:
                 return put
             case RangeResult() as present:
                 return PutResult(done.revision, present.items[0], written=False)
-        raise Internal("the node answered another question")
+        raise Internal("the node returned an unexpected response type")
 
     def get(
         self,
@@ -110,8 +114,8 @@ class Kv:
         serializable: bool = False,
         timeout_s: float | None = None,
     ) -> KeyValue | None:
-        """One key, at present or at `revision`; None when it does not exist. Raises OutOfRange for a compacted or
-        future revision."""
+        """Returns a key with its current value, or its value at `revision`. Returns None if the key does not exist.
+        Raises OutOfRange for a compacted or future revision."""
         start, _ = key_range(key)
         request = rpc_pb2.RangeRequest(key=start, revision=revision, serializable=serializable)
         answer = self._connection.read(KV_RANGE, request, timeout_s)
@@ -132,11 +136,12 @@ class Kv:
         count_only: bool = False,
         timeout_s: float | None = None,
     ) -> RangeResult:
-        """All keys in [key, range_end), or all that begin with `key`. `limit` 0: no limit, but an answer that is too
-        large is refused: use `prefix`. With a limit it has fewer keys then, and `more`.
+        """Returns the keys in [key, range_end) or, with `prefix`, the keys that start with `key`.
 
-        Raises OutOfRange for a compacted or future revision, ResourceExhausted for an answer that is too large.
-        """
+        A `limit` of 0 means no limit, but a response that is too large is rejected. Use the `prefix` method for large
+        ranges. With a limit, such a response is truncated instead and has `more` set.
+
+        Raises OutOfRange for a compacted or future revision, and ResourceExhausted if the response is too large."""
         start, end = key_range(key, prefix=prefix, range_end=range_end)
         if limit < 0:
             raise InvalidArgument("limit", f"is {limit}, must not be negative")
@@ -166,12 +171,12 @@ class Kv:
         page: int = CLIENT_RANGE_PAGE_KEYS,
         timeout_s: float | None = None,
     ) -> Iterator[KeyValue]:
-        """All keys that begin with `prefix`, in order, however many there are; an empty prefix means all keys.
+        """Iterates in order over all keys that start with `prefix`, however many there are. An empty prefix selects all
+        keys.
 
-        They are fetched by pages at the revision of the first one, so the result is consistent; large values come in
-        smaller pages. Raises OutOfRange when that revision is compacted before the last page. `timeout_s` holds for
-        each page.
-        """
+        All pages are read at the revision of the first page, so the result is consistent. The page size is reduced for
+        large values. `timeout_s` applies to each page. Raises OutOfRange if the revision is compacted before the last
+        page is read."""
         pages = self.pages(
             prefix, revision=revision, keys_only=keys_only, serializable=serializable, page=page, timeout_s=timeout_s
         )
@@ -188,7 +193,8 @@ class Kv:
         page: int = CLIENT_RANGE_PAGE_KEYS,
         timeout_s: float | None = None,
     ) -> Iterator[RangeResult]:
-        """As `prefix`, by pages; each has the common revision."""
+        """Iterates over the keys that start with `prefix`, one page at a time. All pages have the same revision. The
+        arguments are those of the `prefix` method."""
         if page < 1:
             raise InvalidArgument("page", f"is {page}, must be at least 1")
         start = to_bytes(prefix, "prefix")
@@ -218,17 +224,16 @@ class Kv:
         previous: bool = False,
         timeout_s: float | None = None,
     ) -> DeleteResult:
-        """Deletes a key, all in [key, range_end), or all that begin with it. A key that does not exist is no error:
-        `deleted` is 0.
+        """Deletes a key, the keys in [key, range_end) or, with `prefix`, the keys that start with `key`. If no key
+        matches, the result's `deleted` is 0 and no error is raised.
 
-        An empty key with `prefix` deletes ALL keys: check a prefix that comes from a variable.
-        """
+        Warning: an empty key with `prefix` deletes all keys. Validate a prefix that comes from a variable."""
         start, end = key_range(key, prefix=prefix, range_end=range_end)
         request = rpc_pb2.DeleteRangeRequest(key=start, range_end=end, prev_kv=previous)
         return DeleteResult.from_pb(self._connection.write(KV_DELETE, request, timeout_s))
 
     def txn(self) -> Txn:
-        """Builds a transaction: `kv.txn().when(...).then(...).otherwise(...).commit()` (client/txn.py)."""
+        """Returns a transaction builder: `kv.txn().when(...).then(...).otherwise(...).commit()` (client/txn.py)."""
         with atfork.busy:
             from rocinante.client.txn import Txn
 
@@ -242,11 +247,12 @@ class Kv:
         wait_s: float | None = None,
         on_lost: Callable[[], object] | None = None,
     ) -> Lock:
-        """A lock that one client at a time holds: `with client.kv.lock("import"):` (client/lock.py).
+        """Returns a distributed lock that one client can hold at a time: `with client.kv.lock("import"):`
+        (client/lock.py).
 
-        `ttl`: if the holder dies, the lock is free after this time. `wait_s`: how long `with` waits for the lock, then
-        it raises Unavailable; None: as long as it takes. `on_lost` is called in another thread if the holder can no
-        longer be sure of the lock.
+        - `ttl`: the time after which the lock is released if its holder dies.
+        - `wait_s`: how long `with` waits for the lock before it raises Unavailable. None waits indefinitely.
+        - `on_lost`: called in another thread if the holder may have lost the lock.
         """
         with atfork.busy:
             from rocinante.client.lock import Lock
@@ -254,7 +260,8 @@ class Kv:
         return Lock(self._connection, self, name, ttl=ttl, wait_s=wait_s, on_lost=on_lost)
 
     def compact(self, revision: int, *, timeout_s: float | None = None) -> CompactResult:
-        """Drops the history before `revision`. Raises OutOfRange when it is compacted already or in the future."""
+        """Discards the key history before `revision`. Raises OutOfRange if that revision is already compacted or in the
+        future."""
         request = rpc_pb2.CompactionRequest(revision=revision)
         answer = self._connection.write(KV_COMPACT, request, timeout_s)
         return CompactResult(answer.header.revision)
@@ -271,13 +278,13 @@ class Kv:
         deletes: bool = True,
         timeout_s: float | None = None,
     ) -> KvWatch:
-        """Changes of a key or range, from `from_revision` on (0: from now on), as an iterator that continues on another
-        node when one dies.
+        """Watches a key or a range for changes, starting at `from_revision`, or from now on if it is 0. The returned
+        iterator resumes on another node if its node fails.
 
-        An empty key with `prefix` watches all keys. To end it, close it or use it as a context manager. Once it
-        has begun it waits while no node answers, for `timeout_s` at most (None: as long as it takes). Then it raises
-        Unavailable, and the next iteration continues.
-        """
+        An empty key with `prefix` watches all keys. To stop the watch, close it or use it as a context manager.
+
+        If no node responds after the watch has started, it waits for up to `timeout_s`, or indefinitely if that is
+        None. It then raises Unavailable, and the next iteration resumes where it stopped."""
         selected = key_range(key, prefix=prefix, range_end=range_end)
         return KvWatch(
             self._connection,
@@ -297,19 +304,20 @@ class Kv:
         on_change: Callable[[KvEvent], object] | None = None,
         timeout_s: float | None = None,
     ) -> KeyMirror:
-        """A live copy of all keys that begin with `prefix` in this process; empty: of all keys. It behaves like
-        `client.flows.mirror` (client/mirror/key_mirror.py). `on_change` is called after each change, in the mirror's
-        thread: it must be short. If the history was compacted meanwhile, it gets only the last change of each key.
+        """Creates a live in-process replica of the keys that start with `prefix`, or of all keys if it is empty. It
+        behaves like `client.flows.mirror` (client/mirror/key_mirror.py).
 
-        Raises InvalidArgument, Unavailable, ResourceExhausted (more than `bytes_max`).
-        """
+        `on_change` is called in the mirror's thread after each change and must return quickly. If changes were
+        compacted before the mirror received them, it is called only for the last change of each key.
+
+        Raises InvalidArgument, Unavailable, or ResourceExhausted if the keys exceed `bytes_max`."""
         made: KeyMirror = self._mirror_kind()(
             self._connection, self, prefix, bytes_max=bytes_max, on_change=on_change, timeout_s=timeout_s
         )
         return made
 
     def _mirror_kind(self) -> Any:
-        """The class of `mirror`; asyncio has another one."""
+        """Returns the class that `mirror` instantiates. The asyncio client overrides this."""
         from rocinante.client.mirror.key_mirror import KeyMirror
 
         return KeyMirror

@@ -1,11 +1,12 @@
-"""`client.kv.watch`: a watch of a key range that resumes on another node after a failure.
+"""Key watches (`client.kv.watch`) that resume on another node after a failure.
 
-A watch can only begin with a whole revision, and one revision may have any number of events. The node sends them in
-fragments, so that no answer is large. If a stream breaks between two fragments, the next one repeats the revision, and
-the events that were already read are skipped: every node sends them in the same order. While no key changes, the node
-reports its revision now and then (`progress_notify`). So the watch does not continue from a revision that has been
-compacted meanwhile.
-"""
+A watch can only start at a revision boundary, and one revision can contain any number of events. The node splits them
+into fragments to keep responses small. If a stream breaks between two fragments, the next stream repeats the revision,
+and the watch skips the events that it has already delivered. This works because every node sends them in the same
+order.
+
+While no key changes, the node periodically reports its current revision (`progress_notify`), so that the watch does not
+try to resume from a revision that has since been compacted."""
 
 from __future__ import annotations
 
@@ -22,11 +23,14 @@ _PROGRESS = rpc_pb2.WatchRequest(progress_request=rpc_pb2.WatchProgressRequest()
 
 
 class KvWatch(Watch[KvEvent]):
-    """Events of one range of keys, in the order of their revisions. No event is lost or repeated, even if nodes die.
+    """An iterator over the events of a key range, in revision order. No event is lost or repeated, even if nodes fail.
 
-    Iterating raises OutOfRange when the revision to continue from is compacted (read the keys again and watch from
-    there), Unavailable when no node can be reached within `timeout_s`, InvalidArgument or FailedPrecondition when the
-    cluster refuses the watch.
+    Iteration raises:
+
+    - OutOfRange if the revision to resume from has been compacted. Read the keys again and watch from the revision of
+      that read.
+    - Unavailable if no node is reachable within `timeout_s`.
+    - InvalidArgument or FailedPrecondition if the cluster rejects the watch.
     """
 
     def __init__(
@@ -44,7 +48,7 @@ class KvWatch(Watch[KvEvent]):
         if from_revision < 0:
             raise InvalidArgument("from_revision", f"is {from_revision}, must not be negative")
         if not puts and not deletes:
-            raise InvalidArgument("puts", "and deletes are both off: there would be no event")
+            raise InvalidArgument("puts", "and deletes are both disabled, so the watch would deliver no events")
         self._create = rpc_pb2.WatchCreateRequest(
             key=key, range_end=range_end, prev_kv=previous, fragment=True, progress_notify=True
         )
@@ -58,8 +62,8 @@ class KvWatch(Watch[KvEvent]):
 
     @property
     def next_revision(self) -> int:
-        """Where another watch would continue: after the last revision that was read completely. 0 until the first
-        answer, if the watch began without a revision."""
+        """The revision from which a new watch would resume: the one after the last fully delivered revision. If the
+        watch started without a revision, it is 0 until the first response."""
         return self._next_revision
 
     def _open(self, endpoint: str) -> Any:
@@ -69,7 +73,8 @@ class KvWatch(Watch[KvEvent]):
         return self._connection.transport.follow(KV_WATCH, request, endpoint, metadata=MOVES, is_open=True)
 
     def ask_progress(self) -> None:
-        """Asks the node to report its revision, although no key has changed. Any thread may call it."""
+        """Requests a progress notification with the node's current revision, even if no key has changed.
+        Thread-safe."""
         self.stream.send(_PROGRESS)
 
     def _told(self, answer: rpc_pb2.WatchResponse) -> Iterator[KvEvent]:
@@ -88,21 +93,20 @@ class KvWatch(Watch[KvEvent]):
             self._next_revision = max(self._next_revision, answer.header.revision + 1)
 
     def _cancelled(self, answer: rpc_pb2.WatchResponse) -> None:
-        """Handles the end of a watch by the node: raises the error, or opens the watch again if it was only too
-        slow."""
+        """Handles the node's cancellation of the watch: reopens the watch if it was only too slow, otherwise raises the
+        error."""
         if answer.compact_revision:
             raise OutOfRange(
-                f"revision {self._next_revision} is compacted, {answer.compact_revision} is the first that is kept:"
-                " read the keys again and watch from there"
+                f"revision {self._next_revision} has been compacted, the oldest available revision is {answer.compact_revision}: read the keys again and watch from the revision of that read"
             )
         if self._cancelled_at == self._next_revision:
-            raise FailedPrecondition(answer.cancel_reason or "the node ended the watch")
+            raise FailedPrecondition(answer.cancel_reason or "the node canceled the watch")
         self._cancelled_at = self._next_revision
         self.stream.restart()
 
 
 class KeyReader(Protocol):
-    """The methods of `Kv` that locks and mirrors use to list and watch keys."""
+    """The subset of `KvClient` that locks and mirrors use to list and watch keys."""
 
     def pages(self, prefix: bytes) -> Iterator[RangeResult]: ...
 

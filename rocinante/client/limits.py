@@ -1,19 +1,19 @@
-"""`client.limits`: limits that hold over all processes that use the cluster, on all hosts and in all linked
-datacenters.
+"""Distributed rate limits (`client.limits`), enforced across all processes that use the cluster, on all hosts and in
+all linked datacenters.
 
     if client.limits.take("login", address, limit=100, window_s=60):
         ...
 
-Contract. A decision takes some microseconds, and never waits for the network: it adds this process's own count to the
-latest counts of all others. Counts of others arrive after some milliseconds; what was let through elsewhere meanwhile
-may exceed the limit. No request is refused before all processes together have reached the limit. While the cluster is
-away, decisions go on with its last counts, and the own counts are published afterwards (`limits_sync.py`).
+A decision takes a few microseconds and never waits for the network: it adds this process's count to the latest known
+counts of all other processes. Those counts arrive a few milliseconds late, so the requests allowed elsewhere during
+that delay can exceed the limit. No request is rejected before the processes together have reached the limit. While the
+cluster is unreachable, decisions use the last known counts, and the local counts are published after it recovers
+(`limits_sync.py`).
 
-Windows follow each other without a gap, and are the same for all processes: one of 60 s begins with each full minute of
-the cluster's time.
+Windows are fixed, contiguous and identical for all processes. For example, a 60 s window starts at each full minute of
+cluster time.
 
-Thread-safe. A forked child counts for itself.
-"""
+The API is thread-safe. A forked child keeps its own counts."""
 
 from __future__ import annotations
 
@@ -48,12 +48,12 @@ from rocinante.ratelimit import (
 from rocinante.ratelimit.entries import IDENTITY_BYTES
 
 _NOWHERE: Final = (0, b"")
-"""The place of units that are not counted."""
+"""The value of `Decision.place` for units that were not counted."""
 _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 def _passed_ms() -> float:
-    """The time since the host booted, including the time in which it slept. Nobody can set this clock."""
+    """Returns the milliseconds since the host booted, including time spent suspended. This clock cannot be set."""
     return time.clock_gettime(_CLOCK) * 1000
 
 
@@ -62,32 +62,35 @@ def _is_count(number: object) -> bool:
 
 
 class Decision(NamedTuple):
-    """The answer to `take`. It is true if the units are within the limit, so that the request may go on."""
+    """The result of `client.limits.take`. It is truthy if the units are within the limit and the request may
+    proceed."""
 
     allowed: bool
     left: int
-    """Units that are left in this window, for all processes together."""
+    """Units remaining in this window, across all processes."""
     resets_s: float
-    """Seconds until the window ends."""
+    """Seconds until the window resets."""
     limit: int
     units: int
     place: tuple[int, bytes] = _NOWHERE
-    """Where the units are counted, for `give_back`."""
+    """The window and key digest under which the units were counted. `refund` uses it."""
 
     def __bool__(self) -> bool:
         return self.allowed
 
 
 class Usage(NamedTuple):
-    """The units that a key has used in the current window of this length."""
+    """The units that a key has used in the current window of length `window_s`."""
 
     window_s: int
     used: int
 
 
 class Limits:
-    """See the module. `front_end` is the name by which `rocinante limit list` shows this process; the host's, unless it
-    is set."""
+    """The rate limiting API (`client.limits`). Decisions are local, and counts are exchanged with other processes in
+    the background. Thread-safe.
+
+    `front_end` is the name under which `rocinante limit list` shows this process. It defaults to the host name."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -101,7 +104,7 @@ class Limits:
         connection.writers.add(self)
 
     def after_fork(self) -> None:
-        """Called in a forked child. It has an identity of its own, and its parent's counts are those of another
+        """Gives a forked child its own identity. From then on, the parent's counts are treated as those of another
         process."""
         was_closed = self._exchange.is_closed
         atfork.abandon(self._exchange)
@@ -130,17 +133,19 @@ class Limits:
         units: int = 1,
         already_used: bool = False,
     ) -> Decision:
-        """Takes units of a limit for this key: all of them, or none if fewer are left. `name` tells limits apart, and
-        `window_s` is a whole number of seconds. Processes that name the same limit, key and window count together, even
-        if their `limit` differs. `units=0` only looks: it is refused if the limit is exceeded.
+        """Consumes `units` of a rate limit for `key`, or nothing if not enough units remain.
 
-        `already_used`: the units are usage that is known only afterwards, such as the tokens or bytes of a response.
-        They are counted in full, also beyond the limit. Raises InvalidArgument."""
+        `name` identifies the limit, and `window_s` is the window length in whole seconds. Processes that use the same
+        name, key and window share one count, even if their `limit` differs. `units=0` only checks the limit, and is
+        rejected if the limit is exceeded.
+
+        Set `already_used` for usage that is known only afterward, such as the tokens or bytes of a response. These
+        units are counted in full, even beyond the limit. Raises InvalidArgument."""
         if not (_is_count(limit) and _is_count(units)):
-            text = f"{limit!r} with {units!r} units: expected whole numbers from 0 to {bounds.LIMIT_MAX}"
+            text = f"{limit!r} with {units!r} units: both must be integers from 0 to {bounds.LIMIT_MAX}"
             raise InvalidArgument("limit", text)
         if not isinstance(window_s, int) or not 1 <= window_s <= bounds.WINDOW_S_MAX:
-            raise InvalidArgument("window_s", f"{window_s!r}: expected whole seconds from 1 to {bounds.WINDOW_S_MAX}")
+            raise InvalidArgument("window_s", f"is {window_s!r}, must be a whole number of seconds from 1 to {bounds.WINDOW_S_MAX}")
         digest = digest_of(to_bytes(name, "name"), to_bytes(key, "key"))
         now_ms = self._clock.now_ms()
         window = window_at(window_s, now_ms)
@@ -152,38 +157,39 @@ class Limits:
         return Decision(allowed, left, resets_s, limit, units, place)
 
     def give_back(self, taken: Decision, units: int | None = None) -> int:
-        """Gives units back that `take` has given, all of them unless `units` says how many. Returns how many were given
-        back: none where the window is over, nor more than are counted."""
+        """Refunds `units` of the units that `take` consumed, or all of them by default. Returns the number refunded,
+        which is 0 if the window has ended and never exceeds the current count."""
         if units is None:
             units = taken.units
         if not (_is_count(units) and units <= taken.units):
-            raise InvalidArgument("units", f"{units!r}: expected at most the {taken.units} that were taken")
+            raise InvalidArgument("units", f"is {units!r}, must be an integer from 0 to the {taken.units} units that were taken")
         return self.credit(*taken.place, units)[0] if taken.place != _NOWHERE and units else 0
 
     def wait(self, *, timeout_s: float | None = None) -> None:
-        """Waits until the present counts of all other processes are here. Without it, the first decisions after a start
-        may not know them. Raises Unavailable when the time is up."""
+        """Waits until the current counts of all other processes have been loaded. Without this call, the first
+        decisions after startup may not include them. Raises Unavailable on timeout."""
         self._exchange.wait(timeout_s)
 
     def limited(self, *, timeout_s: float | None = None) -> tuple[Limited, ...]:
-        """The keys that were refused within the last seconds, by which limit and at which front ends. Those with the
-        most refusals per second come first."""
+        """Returns the keys that were rate limited in the last few seconds, with the limit and the front ends that
+        rejected them. Keys with the most rejections per second come first."""
         found = self._exchange.sticks.list(REFUSALS.name, timeout_s=timeout_s)
         known = [limited_of(each.data, each.written_ms + each.age_ms, each.key) for each in found]
         return tuple(merged(each for each in known if each is not None))
 
     def clear(self, name: str, key: str, *, timeout_s: float | None = None) -> int:
-        """Lets a key begin anew in its present windows. `name` and `key` as `limited` has them: for the agent's limits
-        `shop.user` and `user=ann`. Returns how many units that gives back. Raises NotFound if nothing is counted for
-        the key, and Unavailable."""
+        """Resets the count of a key in its current windows and returns the number of units freed.
+
+        Pass `name` and `key` as `limited` reports them, for example `shop.user` and `user=ann` for a limit of the rate
+        limit agent. Raises Unavailable, or NotFound if the key has no count."""
         places, is_refused = self._places(name, key, timeout_s)
         if not (places or is_refused):
-            raise NotFound(f"nothing is counted for {redact(name, key)[1]!r} by {name!r}")
+            raise NotFound(f"no usage is recorded for key {redact(name, key)[1]!r} under limit {name!r}")
         return sum(self._exchange.clear(window, digest, timeout_s) for window, digest in places)
 
     def usage(self, name: str, key: str, *, timeout_s: float | None = None) -> tuple[Usage, ...]:
-        """Returns the units that a key has used in each of its current windows, over all processes. `name` and `key`
-        as for `clear`. Raises Unavailable."""
+        """Returns the units that a key has used in each of its current windows, across all processes. `name` and `key`
+        are the same as for `clear`. Raises Unavailable."""
         places, _ = self._places(name, key, timeout_s)
         used: Counter[int] = Counter()
         with self._lock:
@@ -192,7 +198,8 @@ class Limits:
         return tuple(Usage(*each) for each in sorted(used.items()))
 
     def _places(self, name: str, key: str, timeout_s: float | None) -> tuple[list[tuple[int, bytes]], bool]:
-        """Returns the windows and digests under which a key is counted, and whether it was refused recently."""
+        """Returns the (window, digest) pairs under which a key is counted, and whether the key was rejected
+        recently."""
         refusals = self._exchange.sticks.list(REFUSALS.name, timeout_s=timeout_s)
         refused = refused_digests(((each.key, each.data) for each in refusals), name, key)
         self.wait(timeout_s=timeout_s)
@@ -200,33 +207,33 @@ class Limits:
 
     @property
     def problem(self) -> RocinanteError | None:
-        """Why counts are not exchanged at the moment; None while they are."""
+        """The error that currently prevents the exchange of counts, or None if the exchange is working."""
         return self._exchange.problem
 
     def close(self) -> None:
-        """Publishes the last counts, and ends the exchange; the client calls it. Decisions go on with the last counts.
-        May be repeated."""
+        """Publishes the final counts and stops the exchange. Later decisions use the last known counts. Idempotent, and
+        called automatically when the client closes."""
         self._exchange.close()
 
     def finish(self) -> None:
-        """Called when the process ends."""
+        """Publishes the final counts when the process exits."""
         self.close()
 
-    # --- for callers with many decisions (`rocinante agent ratelimit`)
+    # --- low-level API for callers with a high decision rate (`rocinante agent ratelimit`)
 
     @property
     def exchange(self) -> Exchange:
         return self._exchange
 
     def now_ms(self) -> int:
-        """The time by which windows begin and end, in unix ms."""
+        """Returns the time that defines window boundaries, as Unix time in ms."""
         return self._clock.now_ms()
 
     def decide(
         self, window: int, digest: bytes, limit: int, units: int, already_used: bool = False
     ) -> tuple[bool, int]:
-        """`take` for a caller that knows the window and the key's digest. Returns whether the units are within the
-        limit, and the count after that."""
+        """Consumes units like `take`, given a precomputed window and key digest. Returns whether the units are within
+        the limit, and the resulting count."""
         exchange = self._exchange
         with self._lock:
             decided = self._counts.take(window, digest, limit, units, already_used)
@@ -238,7 +245,8 @@ class Limits:
         return decided
 
     def credit(self, window: int, digest: bytes, units: int) -> tuple[int, int]:
-        """`give_back` for such a caller. Returns how many units were given back, and the count after that."""
+        """Refunds units like `refund`, given a precomputed window and key digest. Returns the number of units refunded
+        and the resulting count."""
         with self._lock:
             done = self._counts.give_back(window, digest, units)
         if self._exchange.due is not Due.NOW:
@@ -246,6 +254,6 @@ class Limits:
         return done
 
     def refused(self, window: int, digest: bytes, name: str | bytes, key: str | bytes, limit: int, units: int) -> None:
-        """Notes a refusal for people to see. A request for 0 units is refused as well."""
+        """Records a rejection for reporting to operators. A rejected request for 0 units is recorded too."""
         if self._refusals.note(window, digest, name, key, limit, max(1, units)) and self._exchange.due is Due.NOTHING:
             self._exchange.call(Due.SOON)

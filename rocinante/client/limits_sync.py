@@ -1,12 +1,12 @@
-"""Exchanges the counts of `client.limits` with all other processes, through two stick tables of the cluster.
+"""Background synchronization of rate limit counts (`client.limits`) between processes, through two stick tables in the
+cluster.
 
-The thread `limits` publishes the counts that have changed, one batch at a time. The next one has all changes that came
-meanwhile. So an older count never overtakes a newer one, and the load on the cluster does not grow with the requests.
-Urgent counts (`LimitCounts`) go out at once, the others a few times a second.
+The `limits` thread publishes changed counts one batch at a time, and each batch includes all changes since the previous
+one. As a result, an older count never overtakes a newer one, and the load on the cluster does not grow with the request
+rate. Urgent counts (see `LimitCounts`) are published immediately, and the others a few times per second.
 
-`Reader` follows the counts of all processes, as a mirror does. If one of this process's own entries is not what it
-should be, it is published again, whatever has become of its write.
-"""
+`CountFollower` watches the counts of all processes, like a mirror. If one of this process's own entries differs from
+the expected value, it is published again, regardless of the outcome of the earlier write."""
 
 from __future__ import annotations
 
@@ -47,33 +47,34 @@ from rocinante.sticks.batch import AS_TABLE, encode_pairs
 logger = logging.getLogger(__name__)
 
 PACE_S: Final = 0.005
-"""The least time from one batch to the next. With less the cluster would have more work, and others would know little
-sooner."""
+"""Minimum interval between two batches. A shorter interval would add load to the cluster and barely speed up
+propagation."""
 CALM_PACE_S: Final = 0.25
-"""The same for counts that are not urgent."""
+"""Minimum interval between two batches of non-urgent counts."""
 _BATCH_ENTRIES: Final = 8_192
 _DEFINITION: Final = table_bytes(COUNTS)
 _CHECKED_ENTRIES: Final = 256
 _PUT_S: Final = 5.0
-"""The limit for one batch with all its tries. A change of leader takes less."""
+"""Timeout of one batch, including retries. It is longer than a leader change takes."""
 _PAUSE_S: Final = 0.25
-"""The pause after a batch or a watch has failed."""
+"""Delay after a failed batch or watch."""
 _FULL_S: Final = 10.0
-"""While the cluster has no room, new entries are tried again after this time."""
+"""Delay before new entries are retried while the cluster is out of capacity."""
 _ASIDE_S: Final = 0.1
-"""Refusals and other questions to the cluster wait for urgent counts, but no longer than this."""
+"""Maximum time for which rejection reports and other housekeeping requests yield to urgent counts."""
 _TICK_S: Final = 1.0
 _CLOSE_S: Final = 1.0
-"""How long a process that ends waits for its last counts to be published."""
+"""Time that an exiting process waits for its final counts to be published."""
 _DAY_S: Final = 86_400.0
 _LONG: Final = (bounds.LIFE_MS_MAX // 1000 + 1).to_bytes(4)
-"""Keys of windows that are longer than an entry may live are greater than this."""
+"""Keys that compare greater than this belong to windows that exceed the maximum lifetime of an entry."""
 _NOTHING: Final = stick_pb2.ListSticksRequest(table="rocinante/none", limit=1)
-"""A question for no entry, whose answer has the cluster's time and log index all the same."""
+"""A list request that matches no entry. It is used because its response carries the cluster time and the log index."""
 
 
 class Due(IntEnum):
-    """How soon counts are to be published: after `CALM_PACE_S`, or the urgent ones at once."""
+    """How soon counts must be published: not at all, after `NON_URGENT_PUBLISH_INTERVAL_S`, or immediately for urgent
+    counts."""
 
     NOTHING = 0
     SOON = 1
@@ -81,7 +82,7 @@ class Due(IntEnum):
 
 
 class Reader(Follower):
-    """Reads what all processes have published, this one's own entries too."""
+    """Watches the rate limit counts that all processes publish, including this process's own entries."""
 
     def __init__(
         self,
@@ -91,29 +92,29 @@ class Reader(Follower):
         lock: threading.Lock,
         publish: Callable[[], None],
     ) -> None:
-        """`publish` is called when the cluster lacks one of this process's counts."""
+        """Creates the follower. `publish` is called when the cluster is missing one of this process's counts."""
         self._counts, self._clock, self._lock, self._publish = counts, clock, lock, publish
         self.watch: StickWatch | None = None
         self.seen = 0
-        """The greatest stamp of cleared entries."""
+        """The highest stamp of any cleared entry seen so far."""
         self._renew: list[tuple[bytes, bytes]] = []
-        """Entries of ended processes, in windows that outlive them."""
+        """Entries that must be renewed because their window outlasts them, including those of exited processes."""
         self._is_well = True
         super().__init__(connection)
 
     @property
     def is_loaded(self) -> bool:
-        """The counts of all others have arrived since the start."""
+        """Whether the initial counts of all other processes have been loaded."""
         return self._is_loaded
 
     def close(self) -> None:
-        """Ends the threads, without waiting for them."""
+        """Stops the threads without waiting for them to exit."""
         self._ended.set()
         if self._stream is not None:
             self._stream.close()
 
     def take_renewals(self) -> list[EncodedCounts]:
-        """The entries that have to be written again, in batches."""
+        """Removes and returns the entries that are due for renewal, grouped into batches."""
         entries, self._renew = self._renew, []
         batches = [entries[at : at + _BATCH_ENTRIES] for at in range(0, len(entries), _BATCH_ENTRIES)]
         return [
@@ -123,12 +124,12 @@ class Reader(Follower):
 
     def _told(self) -> None:
         if self._problem is not None and self._is_well and not self.closed:
-            logger.warning("the counts of other processes cannot be read now: %s", self._problem.message)
+            logger.warning("cannot read the rate limit counts of other processes: %s", self._problem.message)
         self._is_well = self._problem is None
 
     def _ask(self, timeout_s: float | None = None, *, is_once: bool = False) -> int:
-        """Also sets the clock. The watch reads from the leader if it can, because the leader knows first what is
-        committed."""
+        """Returns the cluster's current log index and synchronizes the window clock. Also moves the watch to the leader
+        if possible, because the leader learns of commits first."""
         asked_ms = self._clock.passed_ms()
         answer = self._connection.read(STICK_LIST, _NOTHING, timeout_s or _TICK_S, is_once=is_once)
         self._clock.answered(answer.now_ms, asked_ms, self._clock.passed_ms())
@@ -137,10 +138,11 @@ class Reader(Follower):
         return answer.index
 
     def _follow(self) -> None:
-        """Applies the changes until the watch ends, or for a day: a new one shows which entries have to be renewed."""
+        """Applies changes until the watch ends or a day has passed. The snapshot of the next watch shows which entries
+        need renewal."""
         began_s, timeout_s = time.monotonic(), self._connection.caller.timeout_s
         with suppress(RocinanteError):
-            self._ask()  # the answer names the leader
+            self._ask()  # the response identifies the leader
         self.watch = watch = Sticks(self._connection).watch(
             COUNTS.name, snapshot=True, batches=True, cleared=True, early=True, timeout_s=timeout_s
         )
@@ -155,14 +157,15 @@ class Reader(Follower):
                     anew = None
                     self._check(self._counts.missing(known))
                     self._loaded(watch.index, began_s)
-                elif change.table == COUNTS:  # a later version may have another table of this name
+                elif change.table == COUNTS:  # a later version may define a different table with the same name
                     self._take(change, anew, known)
             self._reached(watch.index)
             if time.monotonic() - began_s > _DAY_S and anew is None:
                 return
 
     def _take(self, change: StickChange, anew: OtherCounts | None, known: dict[tuple[int, bytes], int]) -> None:
-        """Applies a change. `anew`: the counts that a snapshot fills, with this process's own in `known`."""
+        """Applies one stick table change. While a snapshot is loading, other processes' counts go to `snapshot_counts`,
+        and this process's own go to `own_counts`."""
         if change.kind is EventKind.DELETE:
             self._clear(change, anew or self._counts.others)
             return
@@ -184,14 +187,14 @@ class Reader(Follower):
 
     def _check(self, echoes: Sequence[Echo]) -> None:
         for at in range(0, max(1, len(echoes)), _CHECKED_ENTRIES):
-            with self._lock:  # decisions wait for it
+            with self._lock:  # hold the lock only briefly, because decisions wait for it
                 differs = self._counts.check(echoes[at : at + _CHECKED_ENTRIES])
             if differs:
                 self._publish()
 
     def _clear(self, change: StickChange, others: OtherCounts) -> None:
-        """Forgets cleared entries. Some clears are known already: a snapshot has those of long ago, and the cluster
-        repeats one when it ignores a write from before it."""
+        """Removes the counts of cleared entries. Some clears are not new: a snapshot includes old ones, and the cluster
+        repeats a clear when it ignores a write that predates it."""
         is_live = others is self._counts.others
         with self._lock:
             is_news = change.stamp > self.seen and (is_live or (self._is_loaded and not change.keys))
@@ -200,20 +203,23 @@ class Reader(Follower):
                 self._counts.clear(change.keys or None)
         if not is_news:
             if is_live and change.keys:
-                others.clear(change.keys)  # they may have come before the cluster ignored them
+                others.clear(change.keys)  # they may have arrived before the cluster ignored them
             own = [split_key(key) for key in change.keys if is_live and key.endswith(self._counts.identity)]
             self._check([Echo(window, digest, 0) for window, digest, _ in own])
             return
         if change.keys:
             others.clear(change.keys)
         elif others is self._counts.others:
-            self._counts.use(self._counts.others_anew())  # which frees the old ones in small parts
+            self._counts.use(self._counts.others_anew())  # this frees the old counts incrementally
         else:
             others.windows.clear()
 
     def _note_renewals(self, keys: list[bytes], data: list[bytes], change: StickChange) -> None:
-        """A year is longer than an entry may live. So the processes write such entries again before they end, also
-        those of processes that are gone. Their owners correct them, if they are not."""
+        """Queues the entries that would expire before their window ends for renewal.
+
+        A window of a year exceeds the maximum lifetime of an entry. Running processes therefore rewrite such entries
+        before they expire, including those of exited processes. If the owner is still running, it corrects the
+        entry."""
         if not any(key > _LONG for key in keys):
             return
         now_ms, lives = self._clock.now_ms(), _lives_ms(change)
@@ -224,7 +230,8 @@ class Reader(Follower):
 
 
 class Exchange:
-    """See the module. The threads begin with the first call of `call` or `wait`."""
+    """Publishes this process's rate limit counts and receives those of all other processes. The background threads
+    start on the first call to `schedule_publish` or `wait`."""
 
     def __init__(
         self, connection: Connection, counts: LimitCounts, refusals: Refusals, clock: WindowClock, lock: threading.Lock
@@ -233,7 +240,7 @@ class Exchange:
         self.counts, self.clock, self._refusals, self._lock = counts, clock, refusals, lock
         self.reader = Reader(connection, counts, clock, lock, self._publish_soon)
         self.due = Due.NOTHING
-        """How soon the thread `limits` has to publish counts."""
+        """How soon the `limits` thread must publish counts."""
         self._due, self._hurry = threading.Event(), threading.Event()
         self._starting = threading.Lock()
         self._thread: threading.Thread | None = None
@@ -242,7 +249,7 @@ class Exchange:
         self._no_room: RocinanteError | None = None
         self._full_until_s = 0.0
         self.lag_s = 0.0
-        """How long the last batch took to be committed."""
+        """Commit latency of the last batch."""
         self._tidied_s = self._told_s = self._published_s = self._all_published_s = self._aside_s = 0.0
 
     @property
@@ -254,7 +261,7 @@ class Exchange:
         return self._put_problem or self._no_room or self.reader.problem
 
     def call(self, due: Due = Due.NOW) -> None:
-        """There may be something to publish. It never blocks."""
+        """Wakes the publisher thread because counts may have changed. Never blocks."""
         if self._thread is None:
             self._start()
         self.due = due
@@ -274,15 +281,15 @@ class Exchange:
                 self.reader._run_threads()
 
     def wait(self, timeout_s: float | None) -> None:
-        """Waits until the counts of all others are here. Raises Unavailable."""
+        """Waits until the counts of all other processes have been loaded. Raises Unavailable."""
         self._start()
         try:
             self.reader._wait(0, timeout_s)
         except RocinanteError as error:
-            raise Unavailable(f"the counts of the others are not here: {error.message}") from None
+            raise Unavailable(f"the counts of other processes have not been loaded: {error.message}") from None
 
     def clear(self, window: int, digest: bytes, timeout_s: float | None) -> int:
-        """Lets all processes count a key from zero. Returns how many units that gives back. Raises Unavailable."""
+        """Resets the count of a key in all processes and returns the number of units freed. Raises Unavailable."""
         with self._lock:
             used = self.counts.take(window, digest, bounds.LIMIT_MAX, 0)[1]
         clears = self.counts.others.clears_of(window, digest)
@@ -291,7 +298,7 @@ class Exchange:
         return used
 
     def close(self) -> None:
-        """Publishes the last counts, for a second at most, and ends the threads. May be repeated."""
+        """Publishes the final counts, waiting at most one second, and stops the threads. Idempotent."""
         with self._starting:
             self._is_closing = True
         self._due.set()
@@ -301,7 +308,7 @@ class Exchange:
         self.is_closed = True
         self.reader.close()
 
-    # --- the thread `limits`
+    # --- the publisher thread (`limits`)
 
     def _publish_all(self) -> None:
         self._aside_s = time.monotonic()
@@ -316,7 +323,7 @@ class Exchange:
             self._due.clear()
             self._hurry.clear()
             due, self.due = self.due, Due.NOTHING
-            is_last, is_written = self._is_closing, False  # `close` sets it before `_due`
+            is_last, is_written = self._is_closing, False  # `close` sets `_is_closing` before `_wakeup`
             self._published_s = time.monotonic()
             only_urgent = due is Due.NOW and self._published_s < calm_s and not is_last
             if not only_urgent:
@@ -325,9 +332,9 @@ class Exchange:
                 is_written = self._publish(only_urgent=only_urgent, early=due is Due.NOW)
                 self._do_aside(time.monotonic())
                 while self.counts.free() and self.due is Due.NOTHING:
-                    time.sleep(0)  # another thread may go on
+                    time.sleep(0)  # yield to other threads
             except Exception:
-                logger.exception("counts of limits could not be published; the next try may do better")
+                logger.exception("failed to publish rate limit counts, will retry")
             if is_last:
                 return
             if not is_written:
@@ -336,8 +343,10 @@ class Exchange:
                 self.call(Due.SOON)
 
     def _publish(self, *, only_urgent: bool, early: bool) -> bool:
-        """Publishes the changed counts. Returns whether they are written. Those for which the cluster has no room do
-        not count: they wait, and the others go on. `early`: others get them before they are committed."""
+        """Publishes the changed counts and returns whether they were written.
+
+        New entries that exceed the cluster's capacity do not count as a failure: they are postponed while the others
+        are published. With `early`, other processes receive the counts before they are committed."""
         has_room = time.monotonic() >= self._full_until_s
         with self._lock:
             seen = self.reader.seen
@@ -362,8 +371,8 @@ class Exchange:
         return all(self._put(each, seen, early=early) for each in batches)
 
     def _put(self, entries: EncodedCounts, seen: int, *, early: bool = False) -> bool:
-        """Writes one batch. Returns whether it is written. The cluster ignores entries that were cleared after
-        `seen`."""
+        """Writes one batch of counts and returns whether it succeeded. The cluster ignores entries that were cleared
+        after the stamp `seen`."""
         began_s = time.monotonic()
         batch = encode_pairs(entries.keys, entries.data, entries.left_ms)
         request = stick_pb2.PutSticksRequest(batch=batch, definition=_DEFINITION, seen=max(1, seen), early=early)
@@ -372,7 +381,7 @@ class Exchange:
             self._connection.write(STICK_PUT, request, _CLOSE_S if self._is_closing else _PUT_S)
         except RocinanteError as error:
             if self._put_problem is None and not self._is_closing:
-                logger.warning("counts of limits are not published now, decisions go on: %s", error.message)
+                logger.warning("cannot publish rate limit counts, continuing with local decisions: %s", error.message)
             self._put_problem = error
             return False
         self.lag_s = time.monotonic() - began_s
@@ -380,8 +389,10 @@ class Exchange:
         return True
 
     def _do_aside(self, now_s: float) -> None:
-        """Does the rest of this thread's work, if it is due. It waits for the cluster. When a limit is reached,
-        refusals begin at the moment at which the other processes need the last counts most."""
+        """Reports rejections and runs maintenance if they are due.
+
+        Both block on the cluster, so they yield to urgent counts: rejections start when a limit is reached, which is
+        exactly when other processes most need the latest counts."""
         if self.due is Due.NOW and now_s - self._aside_s < _ASIDE_S:
             return
         self._aside_s = now_s
@@ -391,17 +402,18 @@ class Exchange:
             self._look_after(now_s)
 
     def _look_after(self, now_s: float) -> None:
-        """Everything that is due about once a second."""
+        """Prunes old counts and renews long-lived entries. Runs about once per second."""
         self._tidied_s = now_s
         self.counts.tidy(self.clock.now_ms())
         if self._is_closing:
             return
         for entries in self.reader.take_renewals():
             if not self._put(entries, self.reader.seen):
-                return  # another process does it, or this one after a day
+                return  # another process renews them, or this one does a day later
 
     def _tell_refusals(self, now_s: float) -> None:
-        """Publishes who was refused since the last time, for people: within a second, and the first ones at once."""
+        """Publishes the keys that were rejected since the last report, for operators to see. The first rejections are
+        reported immediately, and later ones within a second."""
         passed_s, self._told_s = now_s - self._told_s, now_s
         keys, data = self._refusals.entries(self.clock.now_ms(), passed_s if passed_s < 2 * _TICK_S else _TICK_S)
         if not keys:
@@ -410,7 +422,7 @@ class Exchange:
             self.sticks.put(REFUSALS, encode_pairs(keys, data), timeout_s=_TICK_S)
         except RocinanteError as error:
             self._refusals.lost()
-            logger.debug("nobody sees who is limited: %s", error.message)
+            logger.debug("failed to publish rate limit rejections: %s", error.message)
 
 
 def _pairs(change: StickChange) -> tuple[list[bytes], list[bytes]]:
@@ -420,7 +432,7 @@ def _pairs(change: StickChange) -> tuple[list[bytes], list[bytes]]:
 
 
 def _lives_ms(change: StickChange) -> Any:
-    """How long each entry has left."""
+    """Returns the remaining lifetime of each entry in a change, in ms."""
     if change.batch is not None:
         return change.batch.left_ms
     return np.array([AS_TABLE if entry.left_ms is None else entry.left_ms for entry in change.entries], np.int64)

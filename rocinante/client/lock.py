@@ -1,18 +1,19 @@
-"""`client.kv.lock()`: a lock over all hosts that ends with its holder.
+"""A distributed lock (`client.kv.lock()`) that is released automatically when its holder dies.
 
     with client.kv.lock("import", ttl=30) as lock:
         ...
 
-Contract. The holder has a key `import/<lease>`, whose lease a thread renews. The oldest key below `import/` has the
-lock. This is etcd's recipe, so `etcdctl lock import` and the Lock service stand in the same queue. If the holder dies
-or is cut off, its lease ends after `ttl`, and the next client in the queue has the lock.
+Each contender creates a key `import/<lease>`, and a thread renews its lease. The oldest key under `import/` holds the
+lock. This is etcd's lock recipe, so `etcdctl lock import` and the Lock service share the same queue. If the holder dies
+or is partitioned, its lease expires after `ttl`, and the next client in the queue acquires the lock.
 
-A holder that could not renew its lease in time may have lost the lock: then `is_held` is false, `on_lost` is called,
-and the end of `with` raises FailedPrecondition. The holder counts the time from before each renewal, so it notices the
-loss before another client can have the lock. A request that it sent just before may still arrive later. `fence`
-protects from that: it is greater for each later holder, so a resource can refuse a lower one. A write to the cluster
-itself is protected by the condition `create_revision(lock.key) == lock.fence` in its transaction.
-"""
+A holder that cannot renew its lease in time may have lost the lock. In that case `is_held` becomes false, `on_lost` is
+called, and leaving the `with` block raises FailedPrecondition. The holder measures the lease from before each renewal
+request, so it notices the loss before another client can acquire the lock.
+
+A request sent just before the loss may still arrive afterward. The fencing token `fence` protects against this: it
+increases with each holder, so a resource can reject a lower token. To protect a write to the cluster itself, add the
+condition `create_revision(lock.key) == lock.fence` to its transaction."""
 
 from __future__ import annotations
 
@@ -45,19 +46,20 @@ from rocinante.pb.etcd import rpc_pb2
 logger = logging.getLogger(__name__)
 _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 _RENEWALS: Final = 3
-"""Renewals within the lease's time."""
+"""Number of renewals per lease TTL."""
 
 
 def _now_s() -> float:
-    """Counts also the time in which the host slept."""
+    """Returns monotonic seconds, including time during which the host was suspended."""
     return time.clock_gettime(_CLOCK)
 
 
 class _Lease:
-    """A lease that a thread renews until its end. Any thread may call the methods."""
+    """A lease that a background thread renews until it is revoked or lost. Thread-safe."""
 
     def __init__(self, connection: Connection, ttl_s: int, ends_s: float, told: Callable[[], None]) -> None:
-        """`told` is called in the thread when the lease is lost, and when the time `ends_s` has come."""
+        """Grants the lease and starts renewing it. `on_event` is called in the renewal thread when the lease is lost
+        and when `deadline_s` is reached."""
         began_s = _now_s()
         made = connection.read(KV_GRANT_LEASE, rpc_pb2.LeaseGrantRequest(TTL=ttl_s))
         self.id, self._ttl_s = made.ID, made.TTL
@@ -69,16 +71,16 @@ class _Lease:
         threading.Thread(target=self._run, name="lock", daemon=True).start()
 
     def after_fork(self) -> None:
-        """The lease stays the parent's."""
+        """Disowns the lease in a forked child, because it still belongs to the parent."""
         self._until_s, self._is_parents = -math.inf, True
 
     @property
     def is_alive(self) -> bool:
-        """Whether the cluster certainly has this lease."""
+        """Whether the lease is guaranteed to still exist on the cluster."""
         return _now_s() < self._until_s
 
     def end(self, *, waits: bool = False) -> None:
-        """Ends the lease on the cluster, which deletes its keys. `waits`: returns when that is done."""
+        """Revokes the lease on the cluster, which deletes its keys. With `wait`, blocks until that is done."""
         if self._is_parents:
             return
         self._ending.set()
@@ -102,7 +104,7 @@ class _Lease:
             try:
                 answer = self._connection.read(KV_KEEP_LEASE, rpc_pb2.LeaseKeepAliveRequest(ID=self.id), left_s)
             except RocinanteError as error:
-                logger.info("a lock's lease is not renewed: %s", error.message)
+                logger.info("failed to renew the lease of a lock: %s", error.message)
                 self._ending.wait(min(1.0, max(0.0, self._until_s - _now_s())))
             else:
                 self._until_s = began_s + answer.TTL
@@ -115,11 +117,12 @@ class _Lease:
         except NotFound:
             return
         except RocinanteError as error:
-            logger.info("a lock's lease ends by itself, in %d s: %s", self._ttl_s, error.message)
+            logger.info("failed to revoke the lease of a lock, it expires in %d s: %s", self._ttl_s, error.message)
 
 
 class Lock(Closing):
-    """See the module; made by `client.kv.lock`. One thread or task at a time holds it; others make one of their own."""
+    """A distributed lock based on a lease, created by `client.kv.lock`. Only one thread or task may use an instance at
+    a time, so each contender needs its own."""
 
     def __init__(
         self,
@@ -136,26 +139,28 @@ class Lock(Closing):
         self._ttl_s, self._wait_s = seconds_of(ttl), wait_s
         self._lease: _Lease | None = None
         self._before = b""
-        """The key that had the lock when this client last looked."""
+        """The key that was ahead of this client in the queue at the last check."""
         self._interrupt: Callable[[], None] | None = None
-        """Ends the wait for the client that is next before this one."""
+        """Interrupts the wait for the preceding client in the queue."""
         self.key = b""
-        """The key that stands for the holder."""
+        """The key that represents this holder."""
         self.fence = 0
-        """A number that is greater for each later holder. 0: this lock was not held yet."""
+        """The fencing token, which increases with each holder. It is 0 if this lock has never been held."""
         connection.writers.add(self)
 
     @property
     def is_held(self) -> bool:
-        """Whether no other client can have the lock."""
+        """Whether this client holds the lock and no other client can have acquired it."""
         lease = self._lease
         return lease is not None and lease.is_alive
 
     def acquire(self, *, wait_s: float | None = None) -> bool:
-        """Waits for the lock, at most `wait_s` (0: takes it only if it is free; None: that of `client.kv.lock`, or as
-        long as it takes). Returns whether it has the lock. Raises Unavailable when the cluster does not answer."""
+        """Acquires the lock and returns whether it succeeded. Raises Unavailable if the cluster does not respond.
+
+        Waits for at most `wait_s`. With 0, the lock is acquired only if it is free. None uses the `wait_s` of
+        `client.kv.lock`, or waits indefinitely if that is None too."""
         if self._lease is not None:
-            raise FailedPrecondition(f"this lock is held already: make another {self._shown} for another thread")
+            raise FailedPrecondition(f"{self._shown} is already held through this object: create a separate lock object for each thread")
         wait_s = self._wait_s if wait_s is None else wait_s
         ends_s = math.inf if wait_s is None else _now_s() + wait_s
         while True:
@@ -167,12 +172,13 @@ class Lock(Closing):
             except BaseException:
                 lease.end()
                 raise
-            lease.end(waits=True)  # its key would hold up the clients behind it
+            lease.end(waits=True)  # its key would block the clients behind it in the queue
             if _now_s() >= ends_s:
                 return False
 
     def _joined(self, lease: _Lease, ends_s: float) -> bool:
-        """Joins the queue, and waits until all earlier keys are gone. Returns whether this one is the first."""
+        """Joins the lock's queue and waits until all earlier keys are deleted. Returns whether the lock was
+        acquired."""
         start, end = self._name + b"/", self._name + b"0"
         key, holder = b"%s%x" % (start, lease.id), f"{socket.gethostname()}, process {os.getpid()}".encode()
         own = rpc_pb2.PutRequest(key=key, value=holder, lease=lease.id)
@@ -189,7 +195,7 @@ class Lock(Closing):
         while True:
             found = self._connection.read(KV_RANGE, last_two)
             if not found.kvs or found.kvs[0].key != key:
-                return False  # it ended with its lease, or somebody has deleted it
+                return False  # the key expired with its lease or was deleted
             if len(found.kvs) == 1:
                 self.key, self.fence = key, fence
                 return lease.is_alive
@@ -201,32 +207,34 @@ class Lock(Closing):
                 try:
                     next(watch, None)
                 except OutOfRange:
-                    pass  # compacted meanwhile: look again
+                    pass  # the revision was compacted, so read the queue again
                 finally:
                     self._interrupt = None
 
     def _is_told(self) -> None:
-        """Called in the thread of the lease: the time to wait is over, or the lease is lost."""
+        """Interrupts the wait or reports the loss of the lock. Runs in the renewal thread when the wait times out or
+        the lease is lost."""
         if (interrupt := self._interrupt) is not None:
             interrupt()
         elif self._lease is not None and not self._lease.is_alive:
-            logger.warning("%s is lost: its lease was not renewed in time", self._shown)
+            logger.warning("lost %s: its lease was not renewed in time", self._shown)
             if self._on_lost is not None:
                 self._on_lost()
 
     def release(self) -> None:
-        """Frees the lock, for the next client in the queue. Raises FailedPrecondition if it was lost before; another
-        client may have had it since then. Without the lock nothing happens."""
+        """Releases the lock to the next client in the queue. Does nothing if the lock was not acquired.
+
+        Raises FailedPrecondition if the lock was lost earlier, because another client may have held it since."""
         lease, self._lease = self._lease, None
         if lease is None:
             return
         was_held = lease.is_alive
         lease.end(waits=True)
         if not was_held:
-            raise FailedPrecondition(f"{self._shown} was lost before its release: another client may have had it")
+            raise FailedPrecondition(f"{self._shown} was lost before it was released: another client may have held it")
 
     def close(self) -> None:
-        """As `release`."""
+        """Releases the lock. Equivalent to `release`."""
         self.release()
 
     @property
@@ -235,6 +243,6 @@ class Lock(Closing):
 
     def __enter__(self) -> Self:
         if not self.acquire():
-            why = f": the key {self._before.decode(errors='backslashreplace')!r} has it" if self._before else ""
-            raise Unavailable(f"{self._shown} was not free within {self._wait_s:g} s{why}")
+            why = f": it is held by the key {self._before.decode(errors='backslashreplace')!r}" if self._before else ""
+            raise Unavailable(f"could not acquire {self._shown} within {self._wait_s:g} s{why}")
         return self

@@ -1,14 +1,13 @@
-"""Watches flows and stick tables: an iterator of changes in the order of the log. No change is lost or repeated, even
-if nodes die.
+"""Watches of flows and stick tables: iterators over changes in log order. No change is lost or repeated, even if nodes
+fail.
 
-A log index means the same on every node. So if a stream breaks, it continues on another node after the last index that
-was read completely. If a node no longer keeps the entries after that index, the others are asked. If none keeps them, a
-watch with a snapshot begins anew. It also does so if a stream breaks within the snapshot. The event RESET then tells
-the reader to forget all entries.
+A log index has the same meaning on every node, so a broken stream resumes on another node after the last fully
+delivered index. If a node no longer retains the entries after that index, the other nodes are tried. If none retains
+them, or if a stream breaks during a snapshot, a watch with `snapshot` restarts from a new snapshot. A RESET event then
+tells the reader to discard all entries.
 
-A watch stays on its node for as long as that lives. One with `early` moves to each new leader: writers ask the leader,
-and only the node that they ask passes on what is not committed yet.
-"""
+A watch normally stays on its node until that node fails. A watch with `uncommitted` follows the leader instead, because
+writers send to the leader, and only the node that receives a write forwards it before the commit."""
 
 from __future__ import annotations
 
@@ -30,30 +29,28 @@ from rocinante.pb.v1 import flow_pb2
 
 C = TypeVar("C")
 MOVE_S: Final = 5.0
-"""The shortest time between two moves to new leaders."""
+"""Minimum interval between two moves of a watch to a new leader."""
 
 
 class LogWatch(Watch[C]):
-    """Changes of tables.
+    """Base class for watches that deliver table changes in the order of the Raft log.
 
-    Iterating raises OutOfRange when no node keeps the next entries any more (the reader was too slow or away for too
-    long) and the watch may not begin anew (`snapshot` off). It raises Unavailable when no node can be reached within
-    `timeout_s`.
-    """
+    Iteration raises OutOfRange if `snapshot` is off and no node retains the next entries, because the reader was too
+    slow or disconnected for too long. It raises Unavailable if no node is reachable within `timeout_s`."""
 
     _method: ClassVar[Method[Any, Any]]
     _tried = ""
-    """The leader to which the watch has moved, until something came from there."""
+    """The leader that the watch last tried to move to. It is reset once the watch reads from that node."""
     _moved_s = float("-inf")
 
     def __init__(
         self, connection: Connection, request: Any, *, from_index: int, snapshot: bool, timeout_s: float | None
     ) -> None:
-        """`request` has all fields but `snapshot`, `from_index` and `reader`."""
+        """Creates the watch. `request` must have all fields set except `snapshot`, `from_index` and `reader`."""
         if from_index < 0:
             raise InvalidArgument("from_index", f"is {from_index}, must not be negative")
         if snapshot and from_index:
-            raise InvalidArgument("from_index", "is given together with snapshot, which begins where the table is")
+            raise InvalidArgument("from_index", "cannot be combined with snapshot, which starts from the current state of the table")
         self._request = request
         self._request.reader = connection.reader if request.early else ""
         self._may_reset = self._needs_snapshot = snapshot
@@ -63,13 +60,13 @@ class LogWatch(Watch[C]):
 
     @property
     def index(self) -> int:
-        """The last log index that was read completely. Another watch would continue after it. It also moves while there
-        are no changes that this watch selects."""
+        """The last fully delivered log index, after which a new watch would resume. It advances even while no change
+        matches this watch."""
         return self._index
 
     @property
     def endpoint(self) -> str:
-        """The node from which it reads, or did last."""
+        """The node that the watch is reading from, or last read from."""
         return self.stream.endpoint
 
     def _open(self, endpoint: str) -> Any:
@@ -90,11 +87,11 @@ class LogWatch(Watch[C]):
 
     def _told(self, answer: Any) -> Iterator[C]:
         if answer.state == answer.FELL_BEHIND:
-            why = "this reader is too slow, or the index is of another cluster"
-            text = f"what follows log index {self._index} is no longer kept ({why}): watch again with a snapshot"
+            why = "the reader is too slow, or the index belongs to another cluster"
+            text = f"the changes after log index {self._index} are no longer retained ({why}): restart the watch with a snapshot"
             self.stream.refuse(OutOfRange(text))
             return
-        # for an empty table there is only a SNAPSHOT_DONE
+        # the snapshot of an empty table consists only of SNAPSHOT_DONE
         if answer.state != answer.EVENTS and not self._in_snapshot:
             self._in_snapshot = True
             yield self._mark(EventKind.RESET, answer.index)
@@ -110,8 +107,8 @@ class LogWatch(Watch[C]):
                 self.go_to_leader()
 
     def go_to_leader(self) -> None:
-        """Continues on the leader if that is another node. A leader that cannot be reached from here is tried once. Any
-        thread may call this."""
+        """Moves the watch to the leader if it is reading from another node. An unreachable leader is tried only once.
+        Thread-safe."""
         leader, now_s = self._connection.router.leader, time.monotonic()
         if leader == self.endpoint:
             self._tried = ""
@@ -123,16 +120,18 @@ class LogWatch(Watch[C]):
 
     @abstractmethod
     def _mark(self, kind: EventKind, index: int) -> C:
-        """The event RESET or SYNCED."""
+        """Returns a RESET or SYNCED marker event."""
 
     @abstractmethod
     def _changes_of(self, answer: Any) -> Iterator[C]:
-        """The changes of an answer that the reader does not have yet."""
+        """Yields the changes in a response that have not been delivered yet."""
 
 
 class FlowWatch(LogWatch[FlowChange]):
-    """Changes of the flow table. All nodes send those of a log entry in the same order, but may split them into
-    different events. So flows and keys are counted, not events."""
+    """An iterator over the changes of the flow table, in log order.
+
+    All nodes send the changes of a log entry in the same order, but may split them into events differently. The resume
+    position therefore counts flows and keys, not events."""
 
     _method = FLOW_WATCH
 
@@ -177,7 +176,7 @@ class FlowWatch(LogWatch[FlowChange]):
 
 
 def _size(event: flow_pb2.FlowEvent) -> int:
-    """The number of changes in an event. An encoded batch is never split, and counts as one."""
+    """Returns the number of changes in an event. An encoded batch is never split and counts as one."""
     return len(event.flows) or len(event.keys) or 1
 
 
@@ -197,5 +196,5 @@ def _unpacked(packed: bytes, key_bytes: int) -> tuple[bytes, ...]:
     if not packed:
         return ()
     if key_bytes not in (KEY_V4_BYTES, KEY_V6_BYTES) or len(packed) % key_bytes:
-        raise Internal(f"the answer has {len(packed)} bytes of keys of {key_bytes}: is the client older?")
+        raise Internal(f"the response has {len(packed)} bytes of packed keys with a key size of {key_bytes}, which is invalid: the client may be older than the node")
     return tuple(packed[at : at + key_bytes] for at in range(0, len(packed), key_bytes))

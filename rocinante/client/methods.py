@@ -1,9 +1,8 @@
-"""The description of a gRPC method, and the methods of rocinante.v1.Cluster. Those of other services are beside the
-types of their answers.
+"""The descriptor type for gRPC methods, and the methods of rocinante.v1.Cluster. The methods of other services are
+defined next to their result types.
 
-The messages of `rocinante.pb` have a descriptor pool of their own. grpcio's generated stubs look messages up in the
-default pool, where those of another etcd client may already be registered.
-"""
+Generated stubs are not used. The messages of `rocinante.pb` have their own descriptor pool, whereas grpcio's stubs look
+messages up in the default pool, where another etcd client may already have registered its own."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ R = TypeVar("R")
 
 @dataclass(frozen=True, slots=True)
 class Method(Generic[Q, R]):
-    """One gRPC method."""
+    """Describes a gRPC method by its path and its request and response types."""
 
     path: str
     request: type[Q]

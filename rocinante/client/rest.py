@@ -1,11 +1,11 @@
-"""The Python client over REST, for networks that gRPC cannot pass: keys, flows and status in the same form as `Client`.
+"""The Python client over REST, for networks that block gRPC. It offers keys, flows and status with the same interface
+as `Client`.
 
     with RestClient("http://127.0.0.1:8001") as client:
         client.kv.put("greeting", "hello")
 
-The contract is that of `Client` (client/client.py), with the same sessions, retries and errors. Transactions, watches
-and backups exist only over gRPC. `GET /v1/events` is for browsers.
-"""
+Sessions, retries and errors work as in `Client` (client/client.py). Transactions, watches and backups are available
+only over gRPC. `GET /v1/events` is intended for browsers."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ from rocinante.formats.agents import AgentView, agent_from_json
 from rocinante.pb.v1 import cluster_pb2
 
 # isort: off
-# Programs written for 0.3.0 may import these names from here.
+# Re-exported for programs written for version 0.3.0.
 from collections import Counter as Counter
 from datetime import timedelta as timedelta
 from rocinante.client.bounds import CLIENT_LIST_PAGE_RECORDS as CLIENT_LIST_PAGE_RECORDS
@@ -60,7 +60,7 @@ from rocinante.tables.aggregation import ORDERS as ORDERS
 # isort: on
 
 __all__ = ["RestClient", "RestFlows", "RestKv"]
-# Not public, but `import *` gave these names up to 0.4.0.
+# Not public, but kept for compatibility with `import *` in versions up to 0.4.0.
 __all__ += [
     "BYTES", "CLIENT_ENDPOINTS_MAX", "CLIENT_LIST_PAGE_RECORDS", "CLIENT_RANGE_PAGE_KEYS", "HTTP", "JSON", "ORDERS",
     "AgentView", "AllConditions", "Any", "Ask", "Backend", "ClusterClient", "CommonClient", "CommonFlows", "Connection",
@@ -74,28 +74,28 @@ __all__ += [
 
 
 def _base_urls(endpoints: str | Iterable[str] | None) -> tuple[str, ...]:
-    """The base URLs, checked and without a slash at the end. Raises InvalidArgument."""
+    """Validates the base URLs and returns them without trailing slashes. Raises InvalidArgument."""
     texts = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints or ())
     urls = tuple(dict.fromkeys(text.strip().rstrip("/") for text in texts if text.strip()))
     for url in urls:
         if not url.startswith(("http://", "https://")):
-            raise InvalidArgument("base_urls", f"{url!r} is not like http://127.0.0.1:8001")
+            raise InvalidArgument("base_urls", f"{url!r} is not an HTTP or HTTPS URL such as http://127.0.0.1:8001")
     if not 1 <= len(urls) <= CLIENT_ENDPOINTS_MAX:
-        raise InvalidArgument("base_urls", f"{len(urls)} are given, from 1 to {CLIENT_ENDPOINTS_MAX} are expected")
+        raise InvalidArgument("base_urls", f"{len(urls)} URLs specified, expected 1 to {CLIENT_ENDPOINTS_MAX}")
     return urls
 
 
 class RestConnection(Connection):
-    """As `Connection`, for requests that exist in REST."""
+    """A `Connection` that sends its requests over REST. It supports only the requests that the REST API offers."""
 
-    transport: RestTransport  # type: ignore[assignment]  # gRPC's can do more, which only watches and futures need
+    transport: RestTransport  # type: ignore[assignment]  # only watches and futures need the gRPC transport's other methods
     _parse = staticmethod(_base_urls)
 
     def __init__(self, base_urls: str | Iterable[str], **options: Unpack[Options]) -> None:
         self._urls: dict[str, str] = {}
-        """gRPC address of each member → its base URL. Answers name the leader by its gRPC address."""
+        """The base URL of each member, by gRPC address. Responses identify the leader by its gRPC address."""
         super().__init__(base_urls, **options)
-        self.transport.http()  # reports invalid certificates at once
+        self.transport.http()  # fail early if the certificates are invalid
 
     def _open(self) -> Any:
         is_tls = any(url.startswith("https://") for url in self._seeds)
@@ -110,7 +110,7 @@ class RestConnection(Connection):
         super().take_members(answer)
 
     def endpoint_of(self, member: cluster_pb2.Member | Member) -> str:
-        """The member's base URL; "" where it has no REST port."""
+        """Returns the base URL of a member, or "" if it has no REST port."""
         host = f"[{member.address}]" if ":" in member.address else member.address
         return f"{self._seeds[0].partition('://')[0]}://{host}:{member.rest}" if member.rest else ""
 
@@ -120,7 +120,7 @@ class RestConnection(Connection):
 
 
 class RestKv:
-    """The keys. Text arguments become UTF-8, results are always bytes."""
+    """The key-value API over REST. Text arguments are encoded as UTF-8, and results are always bytes."""
 
     def __init__(self, connection: RestConnection) -> None:
         self._connection = connection
@@ -133,8 +133,8 @@ class RestKv:
         ttl: Ttl | None = None,
         timeout_s: float | None = None,
     ) -> PutResult:
-        """Writes a key. `ttl`: as for `Client.kv.put`. Raises
-        InvalidArgument, OutcomeUnknown, Unavailable, ResourceExhausted."""
+        """Writes a key. `ttl` is the same as for `Client.kv.put`. Raises InvalidArgument, OutcomeUnknown, Unavailable
+        or ResourceExhausted."""
         query = query_of(ttl=None if ttl is None else seconds_of(ttl))
         ask = Ask("PUT", _key_path(key), query, body=to_bytes(value, "value"), content_type=BYTES)
         return PutResult(int(self._connection.write(HTTP, ask, timeout_s)["revision"]), None)
@@ -142,7 +142,8 @@ class RestKv:
     def get(
         self, key: bytes | str, *, revision: int = 0, serializable: bool = False, timeout_s: float | None = None
     ) -> KeyValue | None:
-        """One key, at present or at `revision`; None when it does not exist. Raises OutOfRange."""
+        """Returns a key with its current value, or its value at `revision`. Returns None if the key does not exist.
+        Raises OutOfRange."""
         ask = Ask("GET", _key_path(key), query_of(revision=revision, serializable=serializable))
         try:
             return key_from_json(self._connection.read(HTTP, ask, timeout_s))
@@ -150,7 +151,7 @@ class RestKv:
             return None
 
     def delete(self, key: bytes | str, *, timeout_s: float | None = None) -> DeleteResult:
-        """Deletes a key. A key that does not exist is no error: `deleted` is 0."""
+        """Deletes a key. If it does not exist, the result's `deleted` is 0 and no error is raised."""
         answer = self._connection.write(HTTP, Ask("DELETE", _key_path(key)), timeout_s)
         return DeleteResult(int(answer["deleted"]), int(answer["revision"]), ())
 
@@ -164,7 +165,7 @@ class RestKv:
         page: int = CLIENT_RANGE_PAGE_KEYS,
         timeout_s: float | None = None,
     ) -> Iterator[KeyValue]:
-        """All keys that begin with `prefix`, in order. They are fetched by pages, all at the revision of the first
+        """Iterates in order over all keys that start with `prefix`. All pages are read at the revision of the first
         page."""
         if page < 1:
             raise InvalidArgument("page", f"is {page}, must be at least 1")
@@ -191,12 +192,13 @@ class RestKv:
 
 
 class RestFlows(CommonFlows):
-    """The flow table. The pages of REST have neither `index` nor `age_ms`: they are 0."""
+    """The flow table API over REST. The `index` and `age_ms` of a page are always 0, because REST does not report
+    them."""
 
     _DELETED_KEYS_MAX = 1
 
     def _get(self, keys: Sequence[bytes], stale: bool, timeout_s: Timeout) -> tuple[FlowEntry | None, ...]:
-        """Each flow takes one request."""
+        """Looks up flows with one HTTP request per flow."""
         deadline = self._connection.caller.deadline(timeout_s)
         return tuple(self._get_one(key, stale, deadline) for key in keys)
 
@@ -209,7 +211,7 @@ class RestFlows(CommonFlows):
     def cut(
         self, flows: FlowSelection | Flow | Iterable[Flow], *, everything: bool = False, timeout_s: float | None = None
     ) -> CutFlowsResult:
-        """Cuts connections off on all gateways, as `Client.flows.cut`."""
+        """Terminates connections on all gateways, like `Client.flows.cut`."""
         if isinstance(flows, FlowSelection):
             asked = {**conditions_of(selection_to_pb(flows)), "all": everything}
         else:
@@ -226,11 +228,10 @@ class RestFlows(CommonFlows):
 
 
 class RestClient(CommonClient):
-    """A connection to a cluster over REST.
+    """A REST client for a Rocinante cluster.
 
-    `base_urls`: the URLs of one or more nodes, such as `http://127.0.0.1:8001`, as a list or separated by commas. The
-    other arguments are those of `Client`.
-    """
+    `base_urls` are the URLs of one or more nodes, such as `http://127.0.0.1:8001`, as a list or a comma-separated
+    string. The other arguments are the same as for `Client`."""
 
     _connection: RestConnection
 
@@ -240,15 +241,17 @@ class RestClient(CommonClient):
         self.flows = RestFlows(self._connection)
 
     def status(self, *, timeout_s: float | None = None) -> dict[str, Any]:
-        """The status of the node that answers, with its view of its peers (`GET /v1/status`). Needs no leader."""
+        """Returns the status of the node that responds, including its view of its peers (`GET /v1/status`). Works
+        without a leader."""
         answer: dict[str, Any] = self._connection.read(HTTP, Ask("GET", "/v1/status"), timeout_s)
         return answer
 
     def members(self, *, timeout_s: float | None = None) -> Members:
+        """Returns the members of the cluster."""
         return ClusterClient(self._connection).members(timeout_s=timeout_s)
 
     def agents(self, *, timeout_s: float | None = None) -> tuple[AgentView, ...]:
-        """The agents beside this cluster that the answering node has heard of."""
+        """Returns the agents that have reported to the node that responds."""
         answer = self._connection.read(HTTP, Ask("GET", "/v1/agents"), timeout_s)
         return tuple(map(agent_from_json, answer["agents"]))
 
@@ -261,6 +264,6 @@ def _key_path(key: bytes | str) -> str:
 
 
 def key_from_json(item: dict[str, Any]) -> KeyValue:
-    """A key from the REST API's JSON."""
+    """Converts a key from the REST API's JSON to a `KeyValue`."""
     numbers = [int(item[name]) for name in ("create_revision", "mod_revision", "version", "lease")]
     return KeyValue(bytes_from_json(item, "key"), bytes_from_json(item, "value"), *numbers)

@@ -1,12 +1,11 @@
-"""One attempt over REST: the HTTP request, the connections, and the meaning of each failure.
+"""The client's REST transport: makes single HTTP attempts, manages the connection pool and classifies failures.
 
-The code that both clients share makes gRPC requests. `carried` translates each of them into an HTTP request, and the
-answer back into gRPC's message.
+The code that both clients share builds gRPC requests. `translate_request` converts each one to an HTTP request, and the
+JSON response back to the gRPC message.
 
-Contract: thread-safe. An attempt returns the answer's JSON (or bytes) or raises `Failed`. A node reports an error as
-`{"error": {"code", "message"}}`, with the codes of rocinante/errors.py. An answer without it is not from a node, so the
-outcome of the request is unknown.
-"""
+The transport is thread-safe. An attempt returns the response's JSON (or bytes) or raises `AttemptFailed`. A node
+reports an error as `{"error": {"code", "message"}}`, with the codes of rocinante/errors.py. An error response in any
+other format did not come from a node, so the outcome of the request is unknown."""
 
 from __future__ import annotations
 
@@ -51,7 +50,7 @@ from rocinante.tables.aggregation import ORDERS
 try:
     import httpx
 except ModuleNotFoundError as missing:
-    text = "RestClient needs httpx, which the light client leaves out: pip install 'rocinante-client[rest]'"
+    text = "RestClient requires httpx, which the client package does not install by default: pip install 'rocinante-client[rest]'"
     raise ModuleNotFoundError(text, name=missing.name) from None
 
 Q = TypeVar("Q")
@@ -64,11 +63,11 @@ BYTES: Final = "application/octet-stream"
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """One HTTP request, independent of the node that gets it."""
+    """An HTTP request to the REST API that can be sent to any node."""
 
     method: str
     path: str
-    """Special characters are percent-encoded."""
+    """The URL path, with special characters percent-encoded."""
     query: Mapping[str, str | int | list[str]] = field(default_factory=dict)
     body: bytes = b""
     content_type: str = ""
@@ -82,24 +81,25 @@ class Ask:
 
 
 _OWN_PATH: Final = re.compile(r"/v1/(?!v1/)")
-"""The beginning of this client's paths, unless the address that it was given has a path, too."""
+"""Matches the start of the paths that this client requests. It does not match if the configured base URL includes a
+path."""
 
 HTTP: Final[Method[Ask, Any]] = Method("HTTP", Ask, dict)
-"""A request without a gRPC method. Its answer is the JSON itself."""
+"""Pseudo-method for plain HTTP requests that have no gRPC equivalent. The response is the decoded JSON."""
 
 
 def key_path(key: bytes | str) -> str:
-    """A key as one segment of a path. Dots are encoded, too, because a segment ".." would be removed."""
+    """Encodes a key as a single URL path segment. Dots are encoded too, because a ".." segment would be removed."""
     return quote(key, safe="").replace(".", "%2E")
 
 
 def query_of(**values: Any) -> dict[str, str | int | list[str]]:
-    """The query's parameters without empty values and zeros. True becomes the word `true`."""
+    """Builds query parameters, omitting empty and zero values. True is encoded as `true`."""
     return {name: "true" if value is True else value for name, value in values.items() if value}
 
 
 def conditions_of(filter_: flow_pb2.FlowFilter | None) -> dict[str, Any]:
-    """The parameters that select flows."""
+    """Converts a flow filter to query parameters."""
     if filter_ is None:
         return {}
     return {
@@ -114,8 +114,8 @@ def conditions_of(filter_: flow_pb2.FlowFilter | None) -> dict[str, Any]:
 
 
 def carried(request: Any) -> tuple[Ask, Callable[[Any], Any]]:
-    """The HTTP request for a gRPC request, and a function that turns its JSON answer into gRPC's message. A plain
-    request stays as it is. Raises InvalidArgument."""
+    """Translates a gRPC request to an HTTP request and a function that converts the JSON response to the gRPC response
+    message. A plain HTTP request is passed through. Raises InvalidArgument."""
     match request:
         case Ask():
             return request, lambda answer: answer
@@ -155,7 +155,7 @@ def carried(request: Any) -> tuple[Ask, Callable[[Any], Any]]:
             cursor, asked = request.cursor.decode("ascii", "replace"), conditions_of(request.filter)
             return Ask("GET", "/v1/flows", _reading(request, limit=request.limit, cursor=cursor, **asked)), _flows
         case flow_pb2.RankFlowsRequest():
-            if request.order not in ORDERS:  # without one it would be a list
+            if request.order not in ORDERS:  # without an order, the node would treat this as a list request
                 raise InvalidArgument("order", f"is {request.order!r}, must be one of {', '.join(ORDERS)}")
             query = _reading(request, limit=request.limit, order=request.order, **conditions_of(request.filter))
             return Ask("GET", "/v1/flows", query), _flows
@@ -178,7 +178,7 @@ def carried(request: Any) -> tuple[Ask, Callable[[Any], Any]]:
             return Ask("POST", path, body=b"{}", content_type=JSON), lambda answer: link_pb2.ControlLinkResponse(
                 index=int(answer["index"]), flows=int(answer["flows"]), left=int(answer["left"])
             )
-    raise TypeError(f"REST does not carry {type(request).__name__}")
+    raise TypeError(f"{type(request).__name__} is not supported over REST")
 
 
 def bytes_from_json(item: Mapping[str, Any], name: str) -> bytes:
@@ -187,7 +187,7 @@ def bytes_from_json(item: Mapping[str, Any], name: str) -> bytes:
 
 
 def _members(answer: Any) -> cluster_pb2.MembersResponse:
-    known = cluster_pb2.Member.DESCRIPTOR.fields_by_name  # newer nodes may send more
+    known = cluster_pb2.Member.DESCRIPTOR.fields_by_name  # newer nodes may send additional fields
     found = ({name: item[name] for name in known} | {"id": parse_id(item["id"])} for item in answer["members"])
     members = [cluster_pb2.Member(**fields) for fields in found]
     return cluster_pb2.MembersResponse(members=members, joint=bool(answer["changing"]))
@@ -226,7 +226,8 @@ def _flows(answer: Any) -> flow_pb2.ListFlowsResponse:
 
 
 def _counts(answer: Any, *, by_backend: bool, by_state: bool) -> flow_pb2.CountFlowsResponse:
-    """REST always groups by both."""
+    """Converts flow counts from JSON to the gRPC response. REST always groups by both backend and TCP state, so the
+    groups are merged as requested."""
     groups: Counter[tuple[int, bytes, int, str]] = Counter()
     for one in answer["counts"] if by_backend or by_state else ():
         end = one.get("backend") if by_backend else None
@@ -257,45 +258,46 @@ def _write(item: Mapping[str, Any]) -> link_pb2.KeyConflict.Write:
 
 
 def classify_answer(status: int, body: bytes) -> Failed:
-    """The meaning of an HTTP answer that reports a failure."""
+    """Classifies an HTTP error response for the retry loop."""
     try:
         error = json.loads(body)["error"]
         code, message = Code(error["code"]), str(error["message"])
     except (ValueError, KeyError, TypeError):
-        text = f"HTTP {status}, and not from a Rocinante node: is it a REST address?"
+        text = f"received HTTP {status} from a server that is not a Rocinante node: check the REST address"
         if status < 500:
             return Failed(FailedPrecondition(text), Next.STOP)
         return Failed(Unavailable(text), Next.ELSEWHERE, unknown=True, node_down=True)
     if code is Code.NOT_FOUND and message.startswith(NO_SUCH_PATH):
-        text = f"{message}: is the node older than this client?"
+        text = f"{message}: the node may be older than this client"
         if not _OWN_PATH.match(message, len(NO_SUCH_PATH)):
-            text = f"{message}: give the address of the REST port without a path, such as http://127.0.0.1:8001"
+            text = f"{message}: specify the REST address without a path, such as http://127.0.0.1:8001"
         return Failed(FailedPrecondition(text), Next.STOP)
     return answered(code, message)
 
 
 def _broken(error: httpx.HTTPError) -> Failed:
-    """The meaning of a failed connection. Only if it was never established has the request certainly not been carried
-    out."""
+    """Classifies a connection error for the retry loop. The request was definitely not executed only if the connection
+    was never established."""
     words = str(error) or type(error).__name__
     if isinstance(error, httpx.ConnectError | httpx.ConnectTimeout | httpx.PoolTimeout):
         text = "connection refused: is the node running?" if "refused" in words else f"cannot connect ({words})"
         return Failed(Unavailable(text), Next.ELSEWHERE, node_down=True)
     if isinstance(error, httpx.TimeoutException):
-        return Failed(OutcomeUnknown("no answer in time"), Next.ELSEWHERE, unknown=True, node_down=True)
+        return Failed(OutcomeUnknown("timed out waiting for a response"), Next.ELSEWHERE, unknown=True, node_down=True)
     if isinstance(error, httpx.UnsupportedProtocol | httpx.LocalProtocolError):
         return Failed(InvalidArgument("request", words), Next.STOP)
-    return Failed(Unavailable(f"the connection broke ({words})"), Next.ELSEWHERE, unknown=True, node_down=True)
+    return Failed(Unavailable(f"connection lost ({words})"), Next.ELSEWHERE, unknown=True, node_down=True)
 
 
 class RestTransport:
-    """The HTTP connections of one client. `saw_leader` gets the leader's gRPC address when an answer names it."""
+    """The HTTP connection pool of one client. `saw_leader` is called with the leader's gRPC address whenever a response
+    reports it."""
 
     def __init__(
         self, saw_leader: Callable[[str], None], token: str = "", *, tls: bool = True, files: TlsFiles | None = None
     ) -> None:
-        """`tls`: whether any base URL is https; loading the certificates for it takes a tenth of a second. `files`: the
-        TLS files; None: the host's own authorities are trusted."""
+        """Creates the transport. `tls` is whether any base URL uses HTTPS, since loading the certificates takes a tenth
+        of a second. `files` are the TLS files. If it is None, the system's CAs are trusted."""
         self._files = files
         self._saw_leader = saw_leader
         self._tls = tls
@@ -303,7 +305,8 @@ class RestTransport:
         self._lock = threading.Lock()
         self._stamps: tuple[object, ...] = ()
         self._before: httpx.Client | None = None
-        """The pool from before the TLS files changed. Its requests in flight go on."""
+        """The pool that was in use before the TLS files changed. It stays open so that its in-flight requests can
+        finish."""
         self._pool: httpx.Client | None = None
 
     def _open(self) -> httpx.Client:
@@ -314,18 +317,18 @@ class RestTransport:
         if self._files is not None and self._tls:
             self._stamps = self._files.stamps()
             verify = client_context(self._files)
-        # The environment's web proxy is not for connections to a cluster.
+        # Ignore proxy environment variables, which are not meant for cluster connections.
         return httpx.Client(
             headers=self._headers, limits=bounds, trust_env=False, follow_redirects=False, verify=verify
         )
 
     def after_fork(self) -> None:
-        """Called in a forked child, which opens its own connections when it needs them."""
+        """Drops the parent's connection pools in a forked child, which opens its own connections on demand."""
         self._lock = threading.Lock()
         self._pool = self._before = None
 
     def keep_only(self, _endpoints: Sequence[str]) -> None:
-        """Does nothing: idle connections end by themselves."""
+        """Does nothing, because idle HTTP connections expire on their own."""
 
     def http(self) -> httpx.Client:
         with self._lock:
@@ -334,8 +337,8 @@ class RestTransport:
             return self._pool
 
     def _renew(self) -> None:
-        """Called after a connection failed or broke. If the TLS files have changed and are valid, later connections use
-        the new ones."""
+        """Replaces the connection pool if the TLS files have changed and are valid. Runs after a connection has failed
+        or broken."""
         if self._files is None or not self._tls or self._stamps == self._files.stamps():
             return
         with self._lock:
@@ -343,7 +346,7 @@ class RestTransport:
                 return
             try:
                 pool = self._open()
-            except ConfigError:  # a certificate and its key are rarely replaced at the same moment
+            except ConfigError:  # a certificate and its key are rarely replaced atomically
                 self._stamps = ()
                 return
             over, self._before, self._pool = self._before, self._pool, pool
@@ -351,7 +354,7 @@ class RestTransport:
             over.close()
 
     def call(self, method: Method[Q, R], request: Q, attempt: Try) -> R:
-        """One attempt of a gRPC method, or of a plain request (`HTTP`). Raises Failed."""
+        """Makes one attempt of a gRPC method, or of a plain `HTTP` request, over REST. Raises `AttemptFailed`."""
         try:
             ask, read = carried(request)
         except InvalidArgument as error:
@@ -360,12 +363,12 @@ class RestTransport:
         try:
             answer: R = read(json.loads(body))
         except (KeyError, TypeError, ValueError):
-            text = f"the answer to {method.name} ({ask.path}) makes no sense: is it a REST address?"
+            text = f"invalid response to {method.name} ({ask.path}): check the REST address"
             raise Failed(Unavailable(text), Next.ELSEWHERE, unknown=True, node_down=True) from None
         return answer
 
     def _content(self, ask: Ask, attempt: Try) -> bytes:
-        """One attempt. Returns the answer's body. Raises Failed."""
+        """Sends one HTTP request and returns the response body. Raises `AttemptFailed`."""
         url = attempt.endpoint + ask.path + (f"?{httpx.QueryParams(ask.query)}" if ask.query else "")
         ends_s = time.monotonic() + attempt.timeout_s
         try:
@@ -381,7 +384,7 @@ class RestTransport:
         except httpx.HTTPError as error:
             self._renew()
             raise _broken(error) from None
-        except RuntimeError as error:  # from httpx, when another thread has closed the client
+        except RuntimeError as error:  # httpx raises this if another thread has closed the client
             began = isinstance(error, httpx.StreamError)
             raise Failed(Unavailable(f"this client is closed ({error})"), Next.STOP, unknown=began) from None
         if leader:
@@ -396,10 +399,10 @@ class RestTransport:
             parts.append(part)
             size += len(part)
             if size > CLIENT_REST_BODY_BYTES_MAX:
-                text = f"the answer has more than {CLIENT_REST_BODY_BYTES_MAX} bytes: {ASKS_FOR_PAGES} it with limit"
+                text = f"the response exceeds {CLIENT_REST_BODY_BYTES_MAX} bytes: {ASKS_FOR_PAGES} the results with limit"
                 raise Failed(ResourceExhausted(text), Next.STOP, unknown=True)
             if time.monotonic() > ends_s:
-                text = "the answer did not come whole in time"
+                text = "timed out while reading the response"
                 raise Failed(OutcomeUnknown(text), Next.ELSEWHERE, unknown=True, node_down=True)
         return b"".join(parts)
 

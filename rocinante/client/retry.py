@@ -1,25 +1,25 @@
-"""The loop around every call: it chooses the node, the timeout, and the step after a failure. gRPC and REST share it.
+"""The retry loop that the gRPC and REST clients share. It chooses the node and timeout of each attempt, and the action
+after a failure.
 
-A transport makes one attempt and raises `Failed` with two facts: whether the request may have been carried out
-(`unknown`), and the next step that makes sense. They determine the caller's result:
+A transport makes one attempt. On failure it raises `AttemptFailed`, which reports whether the request may have been
+executed (`outcome_unknown`) and which action is appropriate. Together they determine what the caller gets:
 
-| the attempts so far                    | the end         | the caller gets                                    |
-| -------------------------------------- | --------------- | -------------------------------------------------- |
-| all certainly not carried out          | time is up      | the last error (Unavailable, ResourceExhausted, …) |
-| one may have been carried out          | time is up      | OutcomeUnknown                                     |
-| one may have been carried out          | session unknown | OutcomeUnknown                                     |
-| all certainly not carried out          | session unknown | a further attempt, in a new session                |
-| any                                    | a final answer  | that answer: with a session it is the first one's  |
-| all certainly not carried out          | client refused  | Unauthenticated, PermissionDenied                  |
-| one may have been carried out          | client refused  | OutcomeUnknown                                     |
-| there was none                         | client closed   | Closed                                             |
-| all certainly not carried out          | client closed   | Unavailable                                        |
-| one may have been carried out          | client closed   | OutcomeUnknown                                     |
+| attempts so far            | terminating event | the caller gets                                       |
+| -------------------------- | ----------------- | ----------------------------------------------------- |
+| none was executed          | timeout           | the last error (Unavailable, ResourceExhausted, ...)  |
+| one may have been executed | timeout           | OutcomeUnknown                                        |
+| one may have been executed | session expired   | OutcomeUnknown                                        |
+| none was executed          | session expired   | a retry in a new session                              |
+| any                        | final response    | that response (with a session, the first execution's) |
+| none was executed          | client rejected   | Unauthenticated or PermissionDenied                   |
+| one may have been executed | client rejected   | OutcomeUnknown                                        |
+| no attempt was made        | client closed     | Closed                                                |
+| none was executed          | client closed     | Unavailable                                           |
+| one may have been executed | client closed     | OutcomeUnknown                                        |
 
-Reads have no session and are simply repeated. A write keeps its name over all attempts. There is one exception: if the
-cluster had no room for it, and no attempt is in doubt, it gets a new name, because the cluster may remember the refusal
-under the old one.
-"""
+Reads have no session and are simply retried. A write keeps its request ID across all attempts, with one exception: if
+the cluster rejected it for lack of capacity and no attempt is in doubt, it gets a new ID, because the cluster may have
+stored the rejection under the old one."""
 
 from __future__ import annotations
 
@@ -49,18 +49,18 @@ from rocinante.limits import CLIENT_TIMEOUT_S_MAX, CLIENT_TRY_TIMEOUT_S
 
 
 def check_timeout(timeout_s: float) -> float:
-    """Returns the timeout. Raises InvalidArgument where it is none."""
+    """Validates and returns a timeout in seconds. Raises InvalidArgument if it is not a number in the allowed range."""
     try:
         if 0 < timeout_s <= CLIENT_TIMEOUT_S_MAX:
             return timeout_s
     except TypeError:
         kind = type(timeout_s).__name__
         raise InvalidArgument("timeout_s", f"is {timeout_s!r} ({kind}), must be a number of seconds") from None
-    raise InvalidArgument("timeout_s", f"{timeout_s} is not above 0 and at most {CLIENT_TIMEOUT_S_MAX:.0f} seconds")
+    raise InvalidArgument("timeout_s", f"is {timeout_s}, must be greater than 0 and at most {CLIENT_TIMEOUT_S_MAX:.0f} seconds")
 
 
 class Deadline:
-    """A point in time by `clock` (monotonic seconds)."""
+    """The point in time at which a call times out. `clock` returns monotonic seconds."""
 
     def __init__(self, timeout_s: float, clock: Callable[[], float]) -> None:
         self.timeout_s = check_timeout(timeout_s)
@@ -75,12 +75,12 @@ class Deadline:
 
 
 Timeout = float | Deadline | None
-"""How long a call may take: seconds, the rest of the time of a larger one, or the client's default."""
+"""The timeout of a call: seconds, the deadline of an enclosing operation, or None for the client's default."""
 
 
 class Backoff:
-    """Pauses that double up to a limit. Each is drawn at random from its upper half, so that clients that failed
-    together do not return together."""
+    """Exponential backoff with jitter. Each delay is drawn from the upper half of the current interval, so that clients
+    that failed together do not retry together."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
@@ -95,23 +95,25 @@ class Backoff:
 T = TypeVar("T")
 CLOSED: Final = "this client is closed"
 TRY_MIN_S: Final = 0.1
-"""With less time left, no further attempt is made: its answer would come too late, and a certain refusal would become
-an unknown outcome."""
+"""Minimum remaining time for another attempt. With less, the response would arrive too late and turn a definite
+rejection into an unknown outcome."""
 
 
 class Next(Enum):
-    """The next step after a failed attempt."""
+    """The action that the retry loop takes after a failed attempt."""
 
-    STOP = "the answer is final"
-    ELSEWHERE = "another node may do it"
-    ELSEWHERE_OR_STOP = "another node may let us in, or be newer; when none is left the answer is final"
-    LATER = "the cluster is busy: pause first"
-    REOPEN = "the cluster does not know the session"
+    STOP = "the error is final"
+    ELSEWHERE = "retry on another node"
+    ELSEWHERE_OR_STOP = "another node may accept the client or be newer; the error is final once all have been tried"
+    LATER = "the cluster is busy: back off before retrying"
+    REOPEN = "the session has expired: open a new one"
 
 
 class Failed(Exception):
-    """A failed attempt. `unknown`: it may have been carried out. `node_down`: the node did not answer, or refuses this
-    client; it is asked last for a while."""
+    """Raised by a transport when a single attempt fails.
+
+    `outcome_unknown` means that the request may have been executed. `node_down` means that the node did not respond or
+    rejected this client, so it is tried last for a while."""
 
     def __init__(self, error: RocinanteError, then: Next, *, unknown: bool = False, node_down: bool = False) -> None:
         super().__init__(error.message)
@@ -124,18 +126,18 @@ class Failed(Exception):
 _THEN: Final = {
     Code.UNAVAILABLE: Next.ELSEWHERE,
     Code.UNAUTHENTICATED: Next.ELSEWHERE_OR_STOP,
-    Code.UNIMPLEMENTED: Next.ELSEWHERE_OR_STOP,  # half-way through an upgrade, the other nodes may be newer
+    Code.UNIMPLEMENTED: Next.ELSEWHERE_OR_STOP,  # during a rolling upgrade, other nodes may be newer
     Code.DEADLINE_EXCEEDED: Next.ELSEWHERE,
     Code.RESOURCE_EXHAUSTED: Next.LATER,
     Code.ABORTED: Next.REOPEN,
 }
 _TOO_LARGE: Final = (protocol_texts.MESSAGE_TOO_LARGE, protocol_texts.ASKS_FOR_PAGES)
-"""Parts of messages that refuse a request or an answer for its size, from gRPC core (message_size) and from the state
-machine. A retry would fail, too."""
+"""Substrings of the errors with which gRPC core (message_size) and the state machine reject an oversized request or
+response. A retry would fail again."""
 
 
 def answered(code: Code, text: str) -> Failed:
-    """The meaning of an error that a node has answered."""
+    """Classifies an error that a node returned, for the retry loop."""
     is_too_large = code is Code.RESOURCE_EXHAUSTED and any(part in text for part in _TOO_LARGE)
     then = Next.STOP if is_too_large else _THEN.get(code, Next.STOP)
     unknown = code in (Code.DEADLINE_EXCEEDED, Code.INTERNAL)
@@ -143,22 +145,25 @@ def answered(code: Code, text: str) -> Failed:
 
 
 def next_step(failed: Failed, router: Router, tried: Collection[str]) -> Next:
-    """The next step after all nodes of `tried` were asked, including the one that failed."""
+    """Returns the retry action for a failed attempt. `tried` holds all nodes tried so far, including the one that
+    failed."""
     if failed.then is not Next.ELSEWHERE_OR_STOP:
         return failed.then
     return Next.STOP if router.pick(tried) is None else Next.ELSEWHERE
 
 
 def final(answer: RocinanteError, *, unknown: bool) -> RocinanteError:
-    """The error for the caller of a write, from a node's final answer. `unknown`: an earlier attempt may have been
-    carried out. A refused or closed client learns nothing about that one."""
+    """Returns the error to raise when a node has definitively rejected a write.
+
+    If an earlier attempt may have been executed (`outcome_unknown`), a client that is now rejected or closed cannot
+    learn its outcome, so the error becomes OutcomeUnknown."""
     if unknown and isinstance(answer, Unauthenticated | PermissionDenied | Unavailable):
-        return OutcomeUnknown(f"an earlier try may or may not have been carried out; then: {answer.message}")
+        return OutcomeUnknown(f"an earlier attempt may or may not have been applied, and the retry failed: {answer.message}")
     return answer
 
 
 class Try(NamedTuple):
-    """The data that a transport needs for one attempt."""
+    """The parameters that a transport needs for one attempt."""
 
     endpoint: str
     timeout_s: float
@@ -167,19 +172,19 @@ class Try(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Caller:
-    """The nodes, the timeouts and the end of a client, for all its calls."""
+    """The state that all calls of a client share: the endpoint selector, the default timeouts and the closed flag."""
 
     router: Router
     _: KW_ONLY
     timeout_s: float
     try_timeout_s: float = CLIENT_TRY_TIMEOUT_S
-    """After this time without an answer another node is asked."""
+    """Timeout of one attempt, after which another node is tried."""
     clock: Callable[[], float]
     rng: random.Random
     _closed: Flag = field(default_factory=Flag, init=False)
 
     def close(self) -> None:
-        """Ends pausing calls at once with Unavailable, and refuses new ones."""
+        """Rejects new calls, and immediately fails calls that are backing off with Unavailable."""
         self._closed.set()
 
     @property
@@ -192,7 +197,7 @@ class Caller:
         return Deadline(self.timeout_s if timeout_s is None else timeout_s, self.clock)
 
     def pause(self, seconds: float) -> None:
-        """Waits. Raises Unavailable when the client is closed meanwhile."""
+        """Sleeps for `seconds`. Raises Unavailable if the client is closed during the sleep."""
         if self._closed.wait(seconds):
             raise Unavailable(CLOSED)
 
@@ -202,36 +207,37 @@ class Caller:
 
 @dataclass(slots=True, eq=False)
 class Attempts:
-    """One call: how it may be repeated, and the state of its attempts."""
+    """The retry policy and retry state of one call."""
 
     caller: Caller
     deadline: Deadline
     _: KW_ONLY
     sessions: Sessions | None = None
-    """Set for a write that has a name, and may be repeated after any failure."""
+    """Set for a write with a request ID, which is safe to retry after any failure."""
     repeat_unknown: bool = True
-    """Without a session: whether the call does no harm when it is carried out twice. A read does none; adding a member
-    does."""
+    """Whether a call without a session is safe to execute twice. A read is, but adding a member is not."""
     patience: float = 1.0
-    """An attempt may take this many times the client's `try_timeout_s`. Doubles when an answer is lost."""
+    """Multiplier for the client's `try_timeout_s` that gives the timeout of one attempt. It doubles whenever a response
+    is lost."""
     endpoint: str | None = None
-    """Ask only this node."""
+    """If set, only this node is tried."""
     is_once: bool = False
-    """Ask each node once at most: no answer is a result, too."""
+    """Whether each node is tried at most once, for callers to whom an unresponsive node is a meaningful result."""
     keeps_name: bool = False
-    """The write keeps its name when `run` fails, so that it can `resume`. The owner ends the `ticket`."""
+    """Whether the write keeps its request ID when `run` fails, so that it can `resume`. The owner must then end the
+    `ticket`."""
     unknown: bool = field(default=False, init=False)
-    """An attempt may have been carried out."""
+    """Whether any attempt may have been executed."""
     ticket: Ticket | None = field(default=None, init=False)
     last: RocinanteError | None = field(default=None, init=False)
     _tried: set[str] = field(default_factory=set, init=False)
     _reasons: dict[str, str] = field(default_factory=dict, init=False)
-    """The last error of each node."""
+    """The last error message from each node."""
     _backoff: Backoff | None = field(default=None, init=False)
 
     def run(self, send: Callable[[Try], T]) -> T:
-        """Sends the call until an attempt succeeds, the answer is final, or the time is up. Raises a RocinanteError
-        according to the table above."""
+        """Calls `send` until an attempt succeeds, an error is final or the deadline expires. Raises a RocinanteError
+        according to the table in the module docstring."""
         caller = self.caller
         try:
             for _ in range(CLIENT_TRIES_MAX):
@@ -260,12 +266,12 @@ class Attempts:
                 self.sessions.end(self.ticket)
 
     def resume(self, deadline: Deadline) -> None:
-        """Prepares a call that timed out for another `run`."""
+        """Prepares a timed-out call for another `run` with a new deadline."""
         self.deadline, self.patience, self._backoff = deadline, 1.0, None
         self._tried.clear()
 
     def _pause(self) -> None:
-        """Waits before all nodes are asked again."""
+        """Waits for the backoff delay before the next round of attempts on all nodes."""
         self._backoff = self._backoff or self.caller.backoff()
         pause_s = self._backoff.pause_s()
         if pause_s >= self.deadline.remaining_s():
@@ -275,8 +281,8 @@ class Attempts:
         self._tried.clear()
 
     def _after(self, endpoint: str, failed: Failed) -> None:
-        """Records a failed attempt, and pauses if that is due. Raises the error for the caller when there is no further
-        attempt."""
+        """Records a failed attempt and backs off if necessary. Raises the final error if the call must not be
+        retried."""
         router, is_only = self.caller.router, self.endpoint is not None
         self.last = failed.error
         self._reasons[endpoint] = failed.error.message
@@ -289,19 +295,19 @@ class Attempts:
         if failed.unknown:
             self.patience *= 2
             if self.sessions is None and not self.repeat_unknown:
-                text = "it may or may not have been done: look before you repeat it"
+                text = "the request may or may not have been applied: check the result before you retry"
                 raise OutcomeUnknown(f"{failed.error.message}; {text}")
         pauses = then in (Next.REOPEN, Next.LATER)
         if self.is_once and (is_only or pauses or router.pick(self._tried) is None):
-            text = self._why if is_only else f"no node answers ({self._why}){router.why_these}"
+            text = self._why if is_only else f"no node responded ({self._why}){router.why_these}"
             raise Unavailable(text) if failed.node_down else failed.error
         if pauses:
             self._rename(failed)
             self._pause()
 
     def _rename(self, failed: Failed) -> None:
-        """Takes the name from a write that the cluster has refused, if no attempt is in doubt. Raises the error for the
-        caller if its session has ended otherwise."""
+        """Discards the request ID of a write that the cluster rejected, provided that no attempt is in doubt. Raises
+        OutcomeUnknown if the session expired while an attempt was in doubt."""
         if self.sessions is None or self.ticket is None:
             if failed.then is Next.REOPEN:
                 raise failed.error
@@ -309,8 +315,7 @@ class Attempts:
             self.sessions.expired(self.ticket)
             if self.unknown:
                 raise OutcomeUnknown(
-                    "the client session ended while the outcome of an earlier try was not known: the write may or may"
-                    " not have been carried out; read the value before you repeat it"
+                    "the client session expired while the outcome of an earlier attempt was unknown: the write may or may not have been applied; read the value before you retry"
                 )
             self.ticket = None
         elif not self.unknown:
@@ -322,18 +327,18 @@ class Attempts:
         return "; ".join(f"{endpoint}: {reason}" for endpoint, reason in self._reasons.items())
 
     def _gave_up(self) -> RocinanteError:
-        """The error for the caller when the time is up."""
+        """Returns the error to raise when the deadline has expired."""
         within = f"within {round(self.deadline.timeout_s, 2):g} s"
         if self.unknown and self.ticket is not None:
-            return OutcomeUnknown(f"no answer {within}: the write may or may not have been carried out ({self._why})")
+            return OutcomeUnknown(f"no response {within}: the write may or may not have been applied ({self._why})")
         if self.last is None:
-            return Unavailable(f"no node was asked {within}: set a longer timeout")
+            return Unavailable(f"no attempt could be made {within}: increase the timeout")
         if isinstance(self.last, Unavailable | OutcomeUnknown):
-            return Unavailable(f"no node could answer {within} ({self._why}){self.caller.router.why_these}")
+            return Unavailable(f"no node could serve the request {within} ({self._why}){self.caller.router.why_these}")
         return self.last
 
     def _ended_by_close(self) -> RocinanteError:
         if self.last is None:
-            return Closed(f"{CLOSED}: make another one")
+            return Closed(f"{CLOSED}: create a new client")
         unknown = self.unknown and self.ticket is not None
         return OutcomeUnknown("this client was closed during a write") if unknown else Unavailable(CLOSED)

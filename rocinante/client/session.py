@@ -1,13 +1,14 @@
-"""Client sessions. They give each write a name, so that a repeated write is applied once.
+"""Client sessions, which give each write a request ID so that a retried write is applied only once.
 
-For each session the cluster remembers which requests it applied, with their answers (dissertation, section 6.3). A
-client names each write (session, seq), and repeats it under the same name if the answer was lost. With every write it
-also sends `ack`, the lowest seq that is still in flight, so that the cluster can forget all earlier answers. Calls run
-concurrently and end in any order. A call that its caller gave up is no longer in flight: the next `ack` passes it, and
-from then on the cluster refuses it if it still arrives.
+For each session, the cluster remembers which requests it has applied and their responses (Raft dissertation, section
+6.3). The client identifies each write by (session, seq) and reuses that ID when it retries after a lost response. Each
+write also carries `ack`, the lowest sequence number still in flight, so that the cluster can discard all earlier
+responses.
 
-Contract: thread-safe, and independent of the transport; gRPC and REST share it.
-"""
+Calls run concurrently and finish in any order. A call that its caller has abandoned is no longer in flight: the next
+`ack` moves past it, and from then on the cluster rejects it if it still arrives.
+
+The module is thread-safe and independent of the transport, so gRPC and REST share it."""
 
 from __future__ import annotations
 
@@ -25,11 +26,12 @@ if TYPE_CHECKING:
 METADATA_SESSION = "rocinante-session"
 METADATA_SEQ = "rocinante-seq"
 METADATA_ACK = "rocinante-ack"
-"""The names in gRPC metadata (proto/rocinante/v1/flow.proto). HTTP headers are the same in title case."""
+"""The gRPC metadata keys of a request ID (proto/rocinante/v1/flow.proto). The HTTP headers are the same names in title
+case."""
 
 
 class SessionRef(NamedTuple):
-    """The name of one write, for one attempt."""
+    """The request ID and acknowledgment that are sent with one attempt of a write."""
 
     session: int
     seq: int
@@ -44,13 +46,13 @@ class SessionRef(NamedTuple):
 
 
 class _Session:
-    """One session on the cluster. Guarded by the lock of `Sessions`."""
+    """The client-side state of one session. Guarded by the lock of `SessionTracker`."""
 
     def __init__(self, identifier: int) -> None:
         self.id = identifier
         self.next_seq = 1
         self.open_seqs: dict[int, None] = {}
-        """Seqs in flight, in the order in which they began."""
+        """Sequence numbers of the writes in flight, oldest first."""
 
     @property
     def ack(self) -> int:
@@ -58,12 +60,12 @@ class _Session:
 
     @property
     def is_full(self) -> bool:
-        """Whether another write would make the cluster forget the outcome of the oldest one."""
+        """Whether one more write would make the cluster discard the outcome of the oldest write in flight."""
         return self.next_seq - self.ack >= SESSION_WINDOW_MAX
 
 
 class Ticket:
-    """One write in flight. It keeps its (session, seq) over all attempts."""
+    """A write in flight. It keeps the same (session, seq) across all attempts."""
 
     def __init__(self, sessions: Sessions, session: _Session, seq: int) -> None:
         self._sessions = sessions
@@ -71,13 +73,14 @@ class Ticket:
         self.seq = seq
 
     def ref(self) -> SessionRef:
-        """The name for the next attempt."""
+        """Returns the request ID and the current acknowledgment for the next attempt."""
         with self._sessions._changed:
             return SessionRef(self.session.id, self.seq, self.session.ack)
 
 
 class Sessions:
-    """The session of one client. It is opened for the first write, and again when the cluster has forgotten it."""
+    """Manages the session of one client. It opens the session on the first write, and reopens it after it has expired
+    on the cluster."""
 
     def __init__(self, open_session: Callable[[Deadline], int]) -> None:
         self._open = open_session
@@ -86,11 +89,10 @@ class Sessions:
         self._opening = False
 
     def begin(self, deadline: Deadline) -> Ticket:
-        """The name of a new write. Opens a session if there is none.
+        """Allocates the request ID of a new write, opening a session if there is none.
 
-        Raises the errors of opening, and ResourceExhausted when too many writes are in flight until `deadline`: the
-        cluster could not keep the outcome of the oldest.
-        """
+        Raises the error from opening the session, or ResourceExhausted if so many writes stay in flight until
+        `deadline` that the cluster could not retain the outcome of the oldest."""
         while True:
             with self._changed:
                 session = self._current
@@ -102,7 +104,7 @@ class Sessions:
                 if session is not None or self._opening:
                     if not self._changed.wait(deadline.remaining_s()) and deadline.passed():
                         raise ResourceExhausted(
-                            f"{SESSION_WINDOW_MAX} writes of this client are under way: wait for some to end"
+                            f"this client already has {SESSION_WINDOW_MAX} writes in flight: wait for some to complete"
                             if session is not None
                             else "another call of this client is still opening a session: try again"
                         )
@@ -121,13 +123,13 @@ class Sessions:
                 self._changed.notify_all()
 
     def end(self, ticket: Ticket) -> None:
-        """The write was answered, or its caller gave up."""
+        """Marks a write as no longer in flight, because it completed or its caller abandoned it."""
         with self._changed:
             ticket.session.open_seqs.pop(ticket.seq, None)
             self._changed.notify_all()
 
     def expired(self, ticket: Ticket) -> None:
-        """The cluster has forgotten the session: the next write opens another one."""
+        """Discards a session that has expired on the cluster, so that the next write opens a new one."""
         with self._changed:
             ticket.session.open_seqs.pop(ticket.seq, None)
             if self._current is ticket.session:
@@ -135,13 +137,13 @@ class Sessions:
             self._changed.notify_all()
 
     def passed(self, ticket: Ticket) -> bool:
-        """Whether every later write makes the cluster refuse this one, which has ended. That is so if its seq is below
-        the next `ack`, or if its session is no longer used."""
+        """Returns whether any later write makes the cluster reject this finished write if it still arrives. That is the
+        case if its sequence number is below the next `ack`, or if its session is no longer in use."""
         with self._changed:
             return ticket.session is not self._current or ticket.session.ack > ticket.seq
 
     def take(self) -> int:
-        """Takes the open session out of use, so that the client can close it. Returns its id; 0: none is open."""
+        """Detaches the current session so that the client can close it. Returns its ID, or 0 if no session is open."""
         with self._changed:
             session, self._current = self._current, None
             return session.id if session is not None else 0

@@ -1,13 +1,12 @@
-"""Finishes work when a program ends: records in its writers, the files of a shared mirror.
+"""Exit hooks that finish pending work, such as flushing writers and cleaning up the files of a shared mirror.
 
-Contract. Each object that was given to `keep` gets a call of `finish` when the process ends: after the last line of a
-script, at `sys.exit`, at the end of a worker of `multiprocessing`, and at SIGTERM. The call takes as long as it needs.
-It logs the work that it cannot finish, to standard error where the program has set up no logging.
+The `finish` method of every object passed to `register` is called when the process exits: at the end of the script, on
+`sys.exit`, at the end of a `multiprocessing` worker, and on SIGTERM. The call has no time limit. It logs any work that
+it cannot finish, to standard error if the program has not configured logging.
 
-SIGTERM ends a Python program at once. So if the application has no handler of its own, this module sets one. It
-finishes in a thread, because the main thread may hold any lock at that moment; then the process ends by SIGTERM, as
-before. A second SIGTERM ends it at once.
-"""
+By default, SIGTERM kills a Python program immediately, so this module installs a handler unless the application has its
+own. The handler runs the hooks in a separate thread, because the main thread may hold any lock at that moment, and then
+terminates the process with SIGTERM. A second SIGTERM terminates it immediately."""
 
 from __future__ import annotations
 
@@ -21,22 +20,24 @@ from typing import Any, Final, Protocol
 from weakref import WeakSet
 
 _AT_ONCE_S: Final = 5.0
-"""After this time the process ends even if its main thread handles no signal."""
+"""Time after which the process exits by force if its main thread does not handle the re-sent signal."""
 
 
 class Holder(Protocol):
+    """An object with pending work to finish before the process exits."""
     def finish(self) -> None:
-        """Called when the process ends. Must not raise."""
+        """Finishes the object's pending work at process exit. Must not raise."""
 
 
 _holders: Final[WeakSet[Holder]] = WeakSet()
 _workers: Final[set[int]] = set()
-"""The ids of `multiprocessing` children that call `_finish` at their end, since they run no `atexit` functions."""
+"""PIDs of the `multiprocessing` children that have registered `_run_exit_hooks` as a finalizer, because they do not run
+`atexit` functions."""
 _is_ending = False
 
 
 def keep(holder: Holder) -> None:
-    """Registers an object to be finished when the process ends. Only a weak reference is kept."""
+    """Registers an object to be finished when the process exits. Only a weak reference is kept."""
     _holders.add(holder)
     if multiprocessing.process.parent_process() is not None and os.getpid() not in _workers:
         from multiprocessing.util import Finalize
@@ -54,7 +55,7 @@ def _finish() -> None:
 
 
 def _told_to_end(number: int, _frame: Any) -> None:
-    """The handler of SIGTERM, in the main thread."""
+    """Handles SIGTERM in the main thread by starting a thread that runs the exit hooks."""
     global _is_ending
     if _is_ending or not _holders:
         signal.signal(number, signal.SIG_DFL)
@@ -75,7 +76,8 @@ def _finish_and_end(number: int) -> None:
 
 
 def _begin_anew() -> None:
-    """Called in a forked child. Its threads are gone, so a signal may end it again."""
+    """Resets the exit state in a forked child, which has none of the parent's threads and must handle SIGTERM
+    itself."""
     global _is_ending
     _is_ending = False
 

@@ -1,4 +1,5 @@
-"""`client.sticks`: HAProxy's stick tables in the cluster. `rocinante.sticks` has the types of tables, keys and data."""
+"""The API for HAProxy stick tables stored in the cluster (`client.sticks`). The types for tables, keys and data are in
+`rocinante.sticks`."""
 
 from __future__ import annotations
 
@@ -29,104 +30,108 @@ STICK_WATCH: Final = Method("/rocinante.v1.Stick/Watch", stick_pb2.WatchSticksRe
 
 
 class PutSticksResult(NamedTuple):
+    """The result of `client.sticks.put`."""
     entries: int
     index: int  # type: ignore[assignment]  # hides tuple.index
     """The log index of the last batch."""
 
 
 class ClearSticksResult(NamedTuple):
+    """The result of `client.sticks.clear`."""
     cleared: int
-    """Entries that existed."""
+    """Number of existing entries that were cleared."""
     index: int  # type: ignore[assignment]  # hides tuple.index
 
 
 class StickTableInfo(NamedTuple):
-    """One table of one source."""
+    """The definition and size of one stick table from one source."""
 
     table: StickTable
     source: str
-    """The load balancer that owns the entries; "": all load balancers share the table."""
+    """The load balancer that owns the entries, or "" if all load balancers share the table."""
     entries: int
     size_bytes: int
     written_ms: int
-    """Unix time of the last write."""
+    """Time of the last write, as Unix time in ms."""
 
 
 class FoundStick(NamedTuple):
-    """An entry with its source."""
+    """A stick table entry as returned by a read, with its table and source."""
 
     table: StickTable
     source: str
     key: bytes
     data: bytes
     left_ms: int | None
-    """The rest of its life; None: it never ends."""
+    """The remaining time to live, or None if the entry never expires."""
     written_ms: int
-    """Unix time of its last write."""
+    """Time of the entry's last write, as Unix time in ms."""
     age_ms: int = 0
-    """The time since then, by the cluster's clock."""
+    """Time since the last write, according to the cluster's clock."""
 
     @property
     def key_text(self) -> str:
         return self.table.key_text(self.key)
 
     def values(self) -> Mapping[str, Value]:
-        """The values by column. Raises StickError where the data does not fit the table."""
+        """Returns the entry's values by column name. Raises StickError if the data does not match the table
+        definition."""
         return decode_data(self.table, self.data)
 
 
 class StickPage(NamedTuple):
+    """One page of stick table entries."""
     entries: tuple[FoundStick, ...]
     cursor: bytes
-    """Empty: there are no more."""
+    """The cursor for the next page. Empty on the last page."""
     index: int  # type: ignore[assignment]  # hides tuple.index
     age_ms: int
 
 
 class StickChange(NamedTuple):
-    """The changes that one write made to a table."""
+    """The changes that one write made to a stick table."""
 
     kind: EventKind
-    """PUT, or DELETE for cleared entries. RESET: forget all entries, the present tables follow. SYNCED: they are
-    complete."""
+    """PUT for written entries, or DELETE for cleared entries. RESET means that the reader must discard all entries
+    because a snapshot follows. SYNCED marks the end of the snapshot."""
     index: int  # type: ignore[assignment]  # hides tuple.index
-    """The log index of the write; in a snapshot, the least index that the tables have."""
+    """The log index of the write. In a snapshot, a lower bound on the log index that the tables reflect."""
     table: StickTable | None = None
     source: str = ""
     entries: tuple[StickEntry, ...] = ()
-    """For PUT. If a key occurs twice, the later entry counts."""
+    """The written entries of a PUT. If a key occurs twice, the later entry wins."""
     keys: tuple[bytes, ...] = ()
-    """For DELETE; none: the whole table was cleared."""
+    """The cleared keys of a DELETE. Empty if the whole table was cleared."""
     writer: str = ""
-    """The writer's name as given in `put`."""
+    """The `writer` name that was passed to `put`."""
     datacenter: str = ""
-    """The datacenter that it came from; "": this one."""
+    """The datacenter in which the write originated, or "" for this datacenter."""
     batch: Columns | None = None
-    """For PUT, instead of the entries, where the watch has `batches`."""
+    """The encoded entries of a PUT. It replaces `entries` if the watch uses `batches`."""
     stamp: int = 0
-    """Each write of an entry has a stamp: about its time, in microseconds since 1970. This is the greatest one here. A
-    change that is not committed yet has none, and this is what its writer gave as `seen`."""
+    """The highest stamp in this change. A stamp is the approximate time of an entry's write, in microseconds since
+    1970. An uncommitted change has no stamp yet, so this is the `seen` value of its writer."""
     is_early: bool = False
-    """It is not committed yet. It comes again when it is, which may be never."""
+    """Whether the change is not committed yet. It is delivered again if and when it commits."""
 
 
 def table_from(definition: bytes) -> StickTable:
-    """Decodes the definition of a table. Raises Internal."""
+    """Decodes a stick table definition from a response. Raises Internal."""
     try:
         table, unknown = read_table(definition)
     except StickError as error:
-        raise Internal(f"the answer has a stick table that cannot be ({error}): is the client older?") from None
+        raise Internal(f"cannot decode a stick table definition in the response ({error}): the client may be older than the node") from None
     if unknown:
-        raise Internal(f"{table.name}: its data types {unknown} are not known: is the client older?")
+        raise Internal(f"stick table {table.name} has unknown data types {unknown}: the client may be older than the node")
     return table
 
 
 def columns_from(batch: bytes) -> Columns:
-    """Decodes a batch. Raises Internal."""
+    """Decodes a batch of stick table entries from a response into columns. Raises Internal."""
     try:
         return read_columns(batch)
     except StickError as error:
-        raise Internal(f"the answer has entries that cannot be ({error}): is the client older?") from None
+        raise Internal(f"cannot decode the stick table entries in the response ({error}): the client may be older than the node") from None
 
 
 def found_from(answer: stick_pb2.ListSticksResponse) -> Iterator[FoundStick]:
@@ -139,7 +144,8 @@ def found_from(answer: stick_pb2.ListSticksResponse) -> Iterator[FoundStick]:
 
 
 def changes_from(message: stick_pb2.StickBatch, index: int, *, batches: bool = False) -> Iterator[StickChange]:
-    """The changes of a write. With `batches`, written entries stay encoded if no entry was cleared with them."""
+    """Decodes one write into stick table changes. With `batches`, written entries stay encoded unless the write also
+    cleared entries."""
     change = StickChange(
         EventKind.DELETE,
         index,
@@ -176,7 +182,7 @@ def changes_from(message: stick_pb2.StickBatch, index: int, *, batches: bool = F
 
 
 class StickWatch(LogWatch[StickChange]):
-    """Changes of stick tables. Each answer has whole entries of the log."""
+    """An iterator over the changes of stick tables, in log order. A log entry is never split across responses."""
 
     _method = STICK_WATCH
 
@@ -205,12 +211,12 @@ class StickWatch(LogWatch[StickChange]):
 
 
 _ENTRY_BYTES_BESIDE: Final = 8
-"""Bytes of an entry in a batch, beside its key and data."""
+"""Per-entry overhead in an encoded batch, in addition to the key and data."""
 
 
 class Sticks:
-    """The stick tables of one cluster. Reads are linearizable; with `stale`, the asked node answers from its own
-    tables."""
+    """The stick table API (`client.sticks`). Reads are linearizable by default. With `stale`, the node that receives
+    the request serves it from its local tables."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -227,29 +233,32 @@ class Sticks:
         until: str = "committed",
         timeout_s: float | None = None,
     ) -> PutSticksResult:
-        """Writes entries. When this returns they are committed: they survive the death of any minority of the nodes,
-        and every linearizable read and every watch has them. After Unavailable the entries of the present batch are
-        certainly not written, after OutcomeUnknown they may be; repeating the write does no harm.
+        """Writes entries to a stick table, creating the table if it does not exist.
 
-        `entries` may be an encoded batch (`rocinante.sticks.batch`).
+        When the call returns, the entries are committed: they survive the failure of any minority of the nodes, and
+        every linearizable read and every watch sees them. After Unavailable, the current batch was definitely not
+        written. After OutcomeUnknown, it may have been. Retrying is safe in both cases.
 
-        The first entry creates the table. `source`: "" if all load balancers share the table, where the last write of
-        an entry counts; otherwise the name of the load balancer that owns the entries, so that readers can add up the
-        counters of several. `writer`: a name that watchers get, to recognise their own writes. `until`: as for
-        `client.flows.put`. `seen`: the greatest `StickChange.stamp` of these entries that the writer knows. Entries
-        that were cleared after it stay cleared, and are not counted in the result; 0: all are written. `early`: watches
-        of others with `early` get the entries at once if the batch is small.
+        - `entries`: the entries, or an encoded batch (`rocinante.sticks.batch`).
+        - `source`: "" if all load balancers share the table, in which case the last write of an entry wins. Otherwise,
+          the name of the load balancer that owns the entries, so that readers can sum the counters of several.
+        - `writer`: a name that is passed to watchers, so that they can recognize their own writes.
+        - `seen`: the highest `StickChange.stamp` of these entries that the writer knows. Entries cleared after it stay
+          cleared and are not counted in the result. With 0, all entries are written.
+        - `uncommitted`: delivers a small batch immediately to other clients' watches with `uncommitted`.
+        - `until`: the same as for `client.flows.put`.
 
-        More than 65,536 entries, or 8 MiB, become several batches, each applied as a whole and once. Without entries
-        nothing happens. Raises InvalidArgument, Unavailable, OutcomeUnknown, ResourceExhausted, FailedPrecondition (the
-        cluster is half-way through an upgrade), NotApplied.
-        """
+        More than 65,536 entries or 8 MiB are split into several batches, each of which is applied atomically and only
+        once. Writing no entries does nothing.
+
+        Raises InvalidArgument, Unavailable, OutcomeUnknown, ResourceExhausted, NotApplied, or FailedPrecondition if the
+        cluster is only partially upgraded."""
         deadline = self._connection.caller.deadline(timeout_s)
         check_place(self._connection, until, deadline)
         try:
             definition = table_bytes(table)
         except UnicodeEncodeError:
-            raise InvalidArgument("table", f"its name {table.name!r:.80} is no valid text") from None
+            raise InvalidArgument("table", f"has a name that cannot be encoded as UTF-8: {table.name!r:.80}") from None
         written = index = 0
         for batch in (entries,) if isinstance(entries, bytes) else _batches(entries):
             request = stick_pb2.PutSticksRequest(
@@ -264,9 +273,10 @@ class Sticks:
     def get(
         self, table: str, key: str, *, stale: bool = False, timeout_s: float | None = None
     ) -> tuple[FoundStick, ...]:
-        """The entries of a key in the tables of this name, one for each source. The key is text: an address
-        (`192.0.2.1`, `2001:db8::1`), a number, a string, hex digits, or a `FoundStick.key_text`. Raises NotFound where
-        there is no such table."""
+        """Returns the entries for a key in the tables with this name, one per source.
+
+        `key` is text: an address (`192.0.2.1`, `2001:db8::1`), a number, a string, hex digits, or a
+        `FoundStick.key_text`. Raises NotFound if the table does not exist."""
         request = stick_pb2.ListSticksRequest(table=table, key=typed(key), one_key=True, stale=stale)
         return tuple(found_from(self._connection.read(STICK_LIST, request, timeout_s)))
 
@@ -281,9 +291,11 @@ class Sticks:
         stale: bool = False,
         timeout_s: float | None = None,
     ) -> StickPage:
-        """One page of entries of the tables of this name ("": all tables), with the cursor for the next one. `source`:
-        only of this source; `server`: only those that stick to this server. A page may be short or even empty and still
-        have a cursor."""
+        """Returns one page of entries and the cursor for the next page. A page may be short or even empty and still
+        have a cursor.
+
+        `table` is a table name, or "" for all tables. `source` selects the entries of one source, and `server` selects
+        the entries that stick to one server."""
         if limit < 1:
             raise InvalidArgument("limit", f"is {limit}, must be positive")
         request = stick_pb2.ListSticksRequest(
@@ -307,8 +319,10 @@ class Sticks:
         stale: bool = False,
         timeout_s: float | None = None,
     ) -> Iterator[FoundStick]:
-        """All entries of the tables of this name ("": all tables), fetched by pages; `source` and `server` as for
-        `page`. Entries that are written meanwhile may be missing. `timeout_s` holds for each page."""
+        """Iterates over all entries of the tables with this name ("" for all tables), fetching them page by page.
+
+        `source` and `server` are the same as for `page`. Entries written during the iteration may be missed.
+        `timeout_s` applies to each page."""
         cursor = b""
         while True:
             found = self.page(
@@ -322,7 +336,7 @@ class Sticks:
     def tables(
         self, table: str = "", *, stale: bool = False, timeout_s: float | None = None
     ) -> tuple[StickTableInfo, ...]:
-        """The tables of this name ("": all), one for each definition and source."""
+        """Returns the stick tables with this name ("" for all tables), one per definition and source."""
         answer = self._connection.read(STICK_TABLES, stick_pb2.StickTablesRequest(table=table, stale=stale), timeout_s)
         return tuple(
             StickTableInfo(table_from(each.definition), each.source, each.entries, each.size_bytes, each.written_ms)
@@ -338,16 +352,17 @@ class Sticks:
         source: str | None = None,
         timeout_s: float | None = None,
     ) -> ClearSticksResult:
-        """Clears the tables of this name, one key of them, or (`server`) all entries that stick to a server; `source`:
-        only of this source. Earlier writes do not come back from another datacenter. The agents make their HAProxys
-        forget the entries; one that is in use is written again. Raises NotFound where there is no such table.
+        """Clears the tables with this name, one `key` in them, or all entries that stick to `server`. `source`
+        restricts this to one source.
 
-        Clearing by server takes several calls, each with the timeout `timeout_s`; entries that are written meanwhile
-        may stay. Raises FailedPrecondition where the node is too old for it.
-        """
+        Earlier writes are not restored by replication from another datacenter. The agents remove the entries from their
+        HAProxy instances, but an entry that is in use is written again. Raises NotFound if the table does not exist.
+
+        Clearing by server takes several requests, and `timeout_s` applies to each. Entries written during that time may
+        remain. Raises FailedPrecondition if the node is too old to clear by server."""
         if server is not None:
             if key is not None or not server:
-                raise InvalidArgument("server", "is given together with a key" if server else "is empty")
+                raise InvalidArgument("server", "cannot be combined with a key" if server else "is empty")
             return self._clear_server(table, server, source, timeout_s)
         request = stick_pb2.ClearSticksRequest(
             table=table,
@@ -382,13 +397,18 @@ class Sticks:
         early: bool = False,
         timeout_s: float | None = None,
     ) -> StickWatch:
-        """Writes to the tables of this name ("": all tables) after the log index `from_index` (0: from now on), as an
-        iterator that continues on another node when one dies. `snapshot`: the present tables come first; if such a
-        watch falls behind, it gets them again, while one without ends with OutOfRange. Expiry is not reported: each
-        entry has its remaining life. `batches`: changes have a `batch` instead of entries, for readers of millions.
-        `cleared`: a snapshot also has cleared entries, for as long as another reader may still have them. `early`:
-        entries that were written with `early` may come before they are committed, too (`StickChange.is_early`).
-        `timeout_s`: as in `client.kv.watch`."""
+        """Watches the tables with this name ("" for all tables) for writes after the log index `from_index`, or from
+        now on if it is 0. The returned iterator resumes on another node if its node fails. Expirations are not
+        reported, because each entry carries its remaining time to live.
+
+        - `snapshot`: delivers the current tables first. If such a watch falls behind, it receives them again. Without
+          `snapshot`, it raises OutOfRange.
+        - `batches`: delivers a `batch` instead of `entries`, for readers of millions of entries.
+        - `cleared`: includes cleared entries in a snapshot for as long as another reader may still have them.
+        - `uncommitted`: may also deliver entries written with `uncommitted` before their commit
+          (`StickChange.is_uncommitted`).
+        - `timeout_s`: the same as for `client.kv.watch`.
+        """
         return StickWatch(
             self._connection,
             table,
@@ -402,7 +422,7 @@ class Sticks:
 
 
 def _batches(entries: Iterable[StickEntry]) -> Iterator[bytes]:
-    """Encodes entries into batches. Raises InvalidArgument."""
+    """Encodes stick table entries into batches that respect the size limits. Raises InvalidArgument."""
     some: list[StickEntry] = []
     size = 0
     for entry in entries:

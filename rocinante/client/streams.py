@@ -1,11 +1,12 @@
-"""Streams that survive the death of their node: they are opened again on another one, from the reader's position.
+"""Resumable streaming calls, which survive a node failure by reopening on another node at the reader's position.
 
-Contract: one thread reads, any thread may close. A stream ends when it or the client is closed, and with the cluster's
-error if that is final. If no node serves it within the client's timeout, a stream that has not begun raises
-Unavailable. One that has begun waits: for `timeout_s`, or as long as it takes, which it logs once. After an error it
-can be read again, and continues where it was. `open_call` asks for the messages after the last one that was read, and
-is responsible for gaps and duplicates.
-"""
+One thread reads a stream, and any thread may close it. A stream ends when it or its client is closed, or when the
+cluster returns a final error.
+
+If no node serves it within the client's timeout, a stream that has not started yet raises Unavailable. A stream that
+has started keeps waiting, either for `timeout_s` or indefinitely, in which case it logs one warning. After an error, it
+can be read again and resumes where it stopped. `open_call` must request the messages after the last one read, and is
+responsible for avoiding gaps and duplicates."""
 
 from __future__ import annotations
 
@@ -30,14 +31,15 @@ R = TypeVar("R")
 C = TypeVar("C")
 
 MOVES: Final = (("rocinante-moves", "true"),)
-"""Metadata of a stream: a node that has had no leader for a while ends it, so that it continues on another node. Older
-nodes do not know this."""
+"""Stream metadata that asks a node to end the stream after it has had no leader for a while, so that the stream resumes
+on another node. Older nodes ignore it."""
 _HEALTHY_S: Final = 1.0
-"""After a stream has lasted for so long, its end counts as a first failure."""
+"""Once a stream has lasted this long, its next failure starts with a fresh backoff and deadline."""
 
 
 class Resumable(Generic[R]):
-    """The messages of a streaming call. `open_call(endpoint)` begins it on a node."""
+    """A streaming call that is reopened on another node after a failure. `open_call(endpoint)` starts the call on a
+    node."""
 
     def __init__(
         self, connection: Connection, open_call: Callable[[str], Messages[R]], timeout_s: float | None = None
@@ -47,26 +49,26 @@ class Resumable(Generic[R]):
         self._lock = threading.Lock()
         self._call: Messages[R] | None = None
         self.endpoint = ""
-        """The node that it reads from, or did last."""
+        """The node that the stream is reading from, or last read from."""
         self._closed = False
         self._too_late = connection.caller.closed
         self._refused: set[str] = set()
-        """Nodes that refused this client, or could not serve it, since the last message."""
+        """Nodes that have rejected this client or could not serve it since the last message."""
         self._refusal: RocinanteError | None = None
-        """The error that the reader reported for the last message, if any, or for that of another node."""
+        """The error with which the reader rejected the last message, from this node or an earlier one."""
         self._left = ""
-        """Why it left the last node, until another one has sent something."""
+        """The reason for leaving the previous node. It is reset when another node delivers a message."""
         self._has_begun = False
-        """A node has served it."""
+        """Whether any node has served this stream."""
         self._waits = False
-        """No node has served it for the client's timeout."""
+        """Whether the stream has been without a node for longer than the client's timeout."""
         self._moves = False
-        """The call was ended only because the stream is to continue on another node."""
+        """Whether the call was canceled only to move the stream to another node."""
         self._inherited = False
         atfork.keep(self)
 
     def after_fork(self) -> None:
-        """The stream stays the parent's, and goes on there."""
+        """Closes the stream in a forked child without affecting the parent, where it continues."""
         self._lock = threading.Lock()
         self._call = None
         self._closed = self._inherited = True
@@ -74,33 +76,34 @@ class Resumable(Generic[R]):
     def check_process(self) -> None:
         """Raises FailedPrecondition in a forked child, which cannot read its parent's stream."""
         if self._inherited:
-            raise FailedPrecondition("this watch belongs to the process that forked: begin one in the child")
+            raise FailedPrecondition("this watch belongs to the parent process: start a new watch after the fork")
 
     def close(self) -> None:
-        """Ends the stream; a waiting reader gets no further message. May be repeated."""
+        """Closes the stream. A waiting reader receives no more messages. Idempotent."""
         self._closed = True
         self.restart()
 
     def restart(self) -> None:
-        """Ends the current call; the reader opens another one."""
+        """Cancels the current call, so that the reader opens a new one."""
         with self._lock:
             call, self._call = self._call, None
         if call is not None:
             call.cancel()
 
     def send(self, request: Message) -> None:
-        """Sends a further request, if the stream is open."""
+        """Sends another request message on the stream, if it is open."""
         if (call := self._call) is not None:
             call.send(request)
 
     def move(self) -> None:
-        """Continues at once on the node that the client would choose now. The present one has not failed."""
+        """Moves the stream immediately to the node that the client currently prefers, without marking the current node
+        as failed."""
         self._moves = True
         self.restart()
 
     def refuse(self, error: RocinanteError) -> None:
-        """Called by the reader for its last message: this node cannot serve it, but another one may. Each node is asked
-        once; when none is left, the stream ends with `error`."""
+        """Abandons the current node because its last message shows that it cannot serve the reader. Each other node is
+        tried once, and if none can serve it, the stream ends with `error`."""
         self._refusal = error
         self.restart()
 
@@ -108,9 +111,10 @@ class Resumable(Generic[R]):
         return self._closed or self._connection.caller.closed
 
     def messages(self) -> Iterator[R]:
-        """The messages as they come. Raises a RocinanteError as the module says."""
+        """Yields the stream's messages as they arrive. Raises a RocinanteError if an error is final or no node serves
+        the stream in time."""
         if self._too_late:
-            raise Closed(f"{CLOSED}: make another one")
+            raise Closed(f"{CLOSED}: create a new client")
         self._refusal = None
         self._refused.clear()
         try:
@@ -125,7 +129,7 @@ class Resumable(Generic[R]):
         while not self.closed():
             if self._waits:
                 deadline = None
-            # the other members are discovered, too, so that they are known when this node dies
+            # discover the other members now, so that they are known if this node fails
             self._connection.discover(deadline or self._connection.caller.deadline())
             endpoint = self._connection.router.pick(self._refused) or self._connection.router.seeds[0]
             began_s = math.inf
@@ -134,7 +138,7 @@ class Resumable(Generic[R]):
                 began_s = time.monotonic()
                 for message in call:
                     if self._waits:
-                        logger.info("a watch goes on at %s", endpoint)
+                        logger.info("watch resumed on %s", endpoint)
                     self._has_begun, self._waits, refusal = True, False, self._refusal
                     yield message
                     if self._refusal is not refusal:
@@ -142,7 +146,7 @@ class Resumable(Generic[R]):
                     backoff = deadline = self._refusal = None
                     self._left = ""
                     self._refused.clear()
-                failed = Failed(Unavailable("the node ended the stream"), Next.ELSEWHERE)
+                failed = Failed(Unavailable("the node closed the stream"), Next.ELSEWHERE)
             except Failed as error:
                 failed = error
             if self.closed():
@@ -167,7 +171,7 @@ class Resumable(Generic[R]):
         return call
 
     def _after(self, endpoint: str, failed: Failed, backoff: Backoff, deadline: Deadline) -> None:
-        """Pauses before the stream is opened again, or raises the final error."""
+        """Backs off before the stream is reopened, or raises the final error."""
         if self._refusal is not None:
             failed = Failed(self._refusal, Next.ELSEWHERE_OR_STOP, node_down=failed.node_down)
         if failed.then is Next.ELSEWHERE_OR_STOP:
@@ -180,33 +184,37 @@ class Resumable(Generic[R]):
             router.failed(endpoint, failed.__cause__)
             if self._left != failed.error.message:
                 self._left = failed.error.message
-                logger.info("a watch leaves %s: %s", endpoint, self._left)
+                logger.info("watch disconnected from %s: %s", endpoint, self._left)
         pause_s = backoff.pause_s()
         if pause_s >= deadline.remaining_s():
             long = f"{round(deadline.timeout_s, 2):g} s"
             if self._refusal is not None or self._timeout_s is not None or not self._has_begun:
-                text = f"the stream could not be opened again within {long} ({failed.error.message})"
+                text = f"could not reopen the stream within {long} ({failed.error.message})"
                 raise self._refusal or Unavailable(text)
             if not self._waits:
                 self._waits = True
-                logger.warning("no node has served a watch for %s, it waits for one: %s", long, failed.error.message)
+                logger.warning("no node has served the watch for %s, still waiting: %s", long, failed.error.message)
         self._connection.caller.pause(pause_s)
 
 
 class Place:
-    """A reader's place among the changes of one log entry or revision. They may come in several answers. If the stream
-    breaks between two of them, the next one repeats the changes in the same order from the first one on."""
+    """Tracks a reader's position within the changes of one log entry or revision, to skip duplicates after a reconnect.
+
+    These changes may span several responses. If the stream breaks between two of them, the next stream repeats all of
+    the changes in the same order."""
 
     def __init__(self) -> None:
         self._at = self._read = self._passed = 0
-        """The entry; how many of its changes were read; and how many came on the open stream."""
+        """The current log index or revision, how many of its changes were delivered, and how many arrived on the
+        current stream."""
 
     def opened(self) -> None:
-        """Another stream has begun."""
+        """Resets the count of received changes when a new stream is opened."""
         self._passed = 0
 
     def known(self, at: int, changes: int = 1) -> int:
-        """How many of the next changes of the entry `at` were read before."""
+        """Advances past the next `changes` changes of the log index or revision `position`, and returns how many of
+        them were already delivered."""
         if at != self._at:
             self._at, self._read, self._passed = at, 0, 0
         before, self._passed = self._passed, self._passed + changes
@@ -219,9 +227,10 @@ class Place:
 
 
 class Watch(ABC, Generic[C]):
-    """An iterator of changes, from a stream that survives its node. Iterate in one thread; any thread may call `close`.
-    The stream begins with the first iteration, and ends with its client. After an error the next iteration continues
-    where the last one was."""
+    """Base class for iterators over changes that survive node failures.
+
+    Only one thread may iterate, but any thread may call `close`. The stream starts on the first iteration and ends when
+    its client closes. After an error, the next iteration resumes where the previous one stopped."""
 
     def __init__(self, connection: Connection, timeout_s: float | None = None) -> None:
         self._connection = connection
@@ -230,15 +239,15 @@ class Watch(ABC, Generic[C]):
 
     @abstractmethod
     def _open(self, endpoint: str) -> Messages[Any]:
-        """Asks a node for the changes that the reader does not have."""
+        """Opens a stream on a node for the changes that have not been delivered yet."""
 
     @abstractmethod
     def _told(self, answer: Any) -> Iterator[C]:
-        """The changes of an answer that the reader does not have yet. Moves the position of the watch."""
+        """Yields the changes in a response that have not been delivered yet, and advances the position of the watch."""
 
     def answers(self) -> Iterator[Iterator[C]]:
-        """The changes of each answer, as an alternative to iterating over the watch. Its position is correct once the
-        changes of an answer are read."""
+        """Yields one iterator of changes per response, as an alternative to iterating over the watch. The position of
+        the watch is accurate once such an iterator is exhausted."""
         try:
             yield from map(self._told, self.stream.messages())
         finally:
@@ -266,5 +275,5 @@ class Watch(ABC, Generic[C]):
         self.close()
 
     def close(self) -> None:
-        """Ends the watch and the iteration. May be repeated."""
+        """Stops the watch and ends its iteration. Idempotent."""
         self.stream.close()

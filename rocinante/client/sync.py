@@ -1,8 +1,7 @@
-"""Ways to wait, for threads and for asyncio tasks alike.
+"""Blocking primitives that work both in threads and in asyncio tasks.
 
-The client's code waits only through this module. So the same code runs in a thread, which blocks, and in a task, while
-the event loop goes on (client/aio/bridge.py). Locks are held only briefly, and never during a wait.
-"""
+The client waits only through this module. The same code can therefore run in a thread, which blocks, or in a task,
+which yields to the event loop (client/aio/bridge.py). Locks are held only briefly and never during a wait."""
 
 from __future__ import annotations
 
@@ -16,26 +15,26 @@ T = TypeVar("T")
 
 
 class Task(Protocol):
-    """Runs the present code, if that is not in a thread of its own."""
+    """The asyncio task in which client code is running, if it is not running in a plain thread."""
 
     def until(self, future: Any, timeout_s: float | None) -> bool:
-        """Waits. Returns whether the future is done in time. `future` has `add_done_callback`, as gRPC's and threads'
-        futures have."""
+        """Suspends the task until `future` is done, and returns False on timeout. `future` must have
+        `add_done_callback`, like the futures of gRPC and `concurrent.futures`."""
 
     def aside(self, function: Callable[[], T]) -> T:
-        """Runs the function on a thread that may block."""
+        """Runs a blocking function in a worker thread and returns its result."""
 
     def soon(self, function: Callable[[], object]) -> None:
-        """Runs the function after the other tasks that are ready now."""
+        """Schedules a function to run after the other tasks that are currently ready."""
 
 
 present_task: Callable[[], Task | None] = lambda: None  # noqa: E731
-"""The task that runs the present code; None in a thread, which may block. `client/aio/bridge.py` replaces this
-function."""
+"""Returns the task that is running the current code, or None in a plain thread, which may block. `client/aio/bridge.py`
+replaces this function."""
 
 
 class Changed:
-    """As `threading.Condition`."""
+    """A condition variable like `threading.Condition` that asyncio tasks can also wait on."""
 
     def __init__(self, lock: threading.Lock | None = None) -> None:
         self._condition = threading.Condition(lock)
@@ -48,7 +47,7 @@ class Changed:
         self._condition.__exit__(kind, error, trace)
 
     def wait(self, timeout_s: float | None = None) -> bool:
-        """Waits with the lock, which is released meanwhile. Returns whether it was notified in time."""
+        """Releases the lock, waits for a notification and reacquires the lock. Returns False on timeout."""
         task = present_task()
         if task is None:
             return self._condition.wait(timeout_s)
@@ -63,7 +62,7 @@ class Changed:
                 self._tasks.remove(told)
 
     def notify(self) -> None:
-        """Wakes one waiting thread, or all waiting tasks."""
+        """Wakes one waiting thread and all waiting tasks."""
         self._condition.notify()
         self._tell_tasks()
 
@@ -78,7 +77,7 @@ class Changed:
 
 
 class Flag:
-    """As `threading.Event`, but set only once."""
+    """An event like `threading.Event` that asyncio tasks can also wait on. It cannot be cleared."""
 
     def __init__(self) -> None:
         self._changed = Changed()
@@ -93,7 +92,7 @@ class Flag:
             self._changed.notify_all()
 
     def wait(self, timeout_s: float | None = None) -> bool:
-        """Waits. Returns whether it is set."""
+        """Waits until the event is set or the timeout expires. Returns whether it is set."""
         if not self._is_set and timeout_s != 0:
             with self._changed:
                 if not self._is_set:
@@ -102,7 +101,7 @@ class Flag:
 
 
 def result_of(future: Future[T], timeout_s: float | None = None) -> T:
-    """Waits for the future. Raises the TimeoutError of futures."""
+    """Waits for a future and returns its result. Raises `concurrent.futures.TimeoutError` on timeout."""
     task = present_task()
     if task is None:
         return future.result(timeout_s)
@@ -112,15 +111,15 @@ def result_of(future: Future[T], timeout_s: float | None = None) -> T:
 
 
 def beside(function: Callable[[], T]) -> Future[T]:
-    """Runs the function in a thread of its own, for a caller that does not wait. An executor would refuse that once the
-    main thread has ended, when a program may still write."""
+    """Runs a function in a new thread and returns a future for its result. An executor is not used because it rejects
+    work after the main thread has exited, when a program may still be writing."""
     future: Future[T] = Future()
     future.set_running_or_notify_cancel()
 
     def run() -> None:
         try:
             future.set_result(function())
-        except Exception as error:  # noqa: BLE001  # the top of a thread: the future raises it again
+        except Exception as error:  # noqa: BLE001  # top of a thread: the future re-raises the error
             future.set_exception(error)
 
     threading.Thread(target=run, name="client-beside", daemon=True).start()
@@ -128,6 +127,7 @@ def beside(function: Callable[[], T]) -> Future[T]:
 
 
 def aside(function: Callable[[], T]) -> T:
-    """Runs a function that blocks in another way, such as waiting for the end of a thread."""
+    """Calls a function that blocks outside of these primitives, such as joining a thread. In an asyncio task, it runs
+    in a worker thread."""
     task = present_task()
     return function() if task is None else task.aside(function)

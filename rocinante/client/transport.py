@@ -1,13 +1,13 @@
-"""Calls to nodes over gRPC: the connections of one client, and the meaning of each failure.
+"""The client's gRPC transport: manages the connections to the nodes, makes single attempts and classifies failures.
 
-Contract: thread-safe. An attempt returns the answer or raises `Failed`. If the answer names the leader, the router gets
-it.
+The transport is thread-safe. An attempt returns the response or raises `AttemptFailed`. If the response identifies the
+leader, the endpoint selector is updated.
 
-The sender of an error decides what is known about the request. A node adds `rocinante-leader` to the trailing metadata
-of every answer, so an error with it is from the node: UNAVAILABLE then means "certainly not carried out"
-(rocinante/errors.py). The same holds for an error whose text explains why no leader can be named. Without either the
-connection broke, and nobody knows how far the request came. If there was no connection yet, it was not sent.
-"""
+What is known about a failed request depends on where the error came from. A node adds `rocinante-leader` to the
+trailing metadata of every response, so an error with that key came from the node, and UNAVAILABLE then means that the
+request was definitely not executed (rocinante/errors.py). The same is true of an error whose text explains why there is
+no leader to report. In all other cases the connection broke, and the outcome is unknown. If no connection had been
+established, the request was not sent."""
 
 from __future__ import annotations
 
@@ -51,19 +51,19 @@ R = TypeVar("R")
 Metadata = tuple[tuple[str, str | bytes], ...]
 
 LEADER_METADATA: Final = "rocinante-leader"
-_LEAVES: Final = "the node takes no more calls on this connection"
+_LEAVES: Final = "the node accepts no more calls on this connection"
 _CERTAINLY_NOT: Final = (protocol_texts.NOT_READY, protocol_texts.NO_LEADER)
-"""Beginnings of a node's own refusals that name no leader because there is none."""
+"""Prefixes of the errors with which a node rejects a request without reporting a leader, because there is none."""
 _OF_EITHER: Final = frozenset({"CANCELLED", "UNKNOWN", "DEADLINE_EXCEEDED", "INTERNAL", "UNAVAILABLE"})
-"""Codes that the node may have sent, or this end."""
+"""Status codes that may originate either from the node or from the client's own connection."""
 _MEANT: Final = {"CANCELLED": Code.DEADLINE_EXCEEDED, "UNKNOWN": Code.INTERNAL}
 
 
 def classify(status: str, text: str, metadata: Collection[tuple[str, str | bytes]], method: str) -> Failed:
-    """The meaning of a call that ended with this gRPC status."""
+    """Classifies the gRPC status of a failed call for the retry loop."""
     if status == "UNIMPLEMENTED":
-        # half-way through an upgrade, the other nodes may be newer
-        older = FailedPrecondition(f"it does not serve {method}: is it a Rocinante node of this version?")
+        # during a rolling upgrade, other nodes may be newer
+        older = FailedPrecondition(f"the server does not implement {method}: check that it is a Rocinante node of this version")
         return Failed(older, Next.ELSEWHERE_OR_STOP)
     is_of_node = status not in _OF_EITHER or LEADER_METADATA in dict(metadata)
     if not is_of_node and not text.startswith(_CERTAINLY_NOT):
@@ -73,41 +73,41 @@ def classify(status: str, text: str, metadata: Collection[tuple[str, str | bytes
         return Failed(OutcomeUnknown(text), Next.ELSEWHERE, unknown=True)
     code = _MEANT.get(status) or Code(status)
     if code is Code.INTERNAL:
-        text = text or "the node reports an internal error: see its log"
+        text = text or "internal error on the node: see its log"
     return answered(code, text)
 
 
 def why_not_connected(error: OSError, *, has_certificate: bool) -> str:
-    """Why there is no connection to a node, for people."""
+    """Returns a human-readable explanation of a failure to connect to a node."""
     text = "cannot connect" + (f" ({error.strerror or error})" if str(error) else "")
     if isinstance(error, NotGrpc):
-        return "it speaks HTTP, not gRPC: give the gRPC port (35001), not the REST port"
+        return "the server speaks HTTP, not gRPC: use the gRPC port (35001), not the REST port"
     if isinstance(error, ssl.SSLCertVerificationError):
-        return "its certificate is not of the authority that was named (--cacert), or not for this address"
+        return "the server's certificate is not signed by the configured CA (--cacert) or is not valid for this address"
     if isinstance(error, ssl.SSLError) and "wrong version number" in str(error).lower().replace("_", " "):
-        return "it speaks plain text, not TLS: leave out the authority (--cacert)"
+        return "the server uses plaintext, not TLS: omit the CA certificate (--cacert)"
     if isinstance(error, ConnectionRefusedError):
         return "connection refused: is the node running?"
     if isinstance(error, socket.gaierror):
-        return "the name cannot be resolved"
+        return "cannot resolve the host name"
     if error.errno == errno.EHOSTUNREACH:
-        return "no route to the host"
+        return "no route to host"
     if isinstance(error, TimeoutError):
-        return "cannot connect in time"
+        return "connection timed out"
     if isinstance(error, ssl.SSLError | ConnectionError):
         text = "the connection was reset" if error.errno == errno.ECONNRESET else "the connection was closed"
         if has_certificate:
-            text += ": does the node accept the certificate (--cert)?"
+            text += ": check that the node accepts the client certificate (--cert)"
     return text
 
 
 _contexts: Final[dict[TlsFiles, tuple[object, ssl.SSLContext]]] = {}
-"""For each client's files: their state when they were last valid, and what was made of them."""
+"""Cache of TLS contexts by their files, each with the file stamps from the last successful load."""
 
 
 def context_of(files: TlsFiles) -> ssl.SSLContext:
-    """The TLS context of the present files, or of their last valid content. Raises ConfigError where they never were
-    valid."""
+    """Returns the TLS context for the current content of the files, or for their last valid content. Raises ConfigError
+    if they have never been valid."""
     from rocinante.net.tls import client_context
 
     stamps, known = files.stamps(), _contexts.get(files)
@@ -115,7 +115,7 @@ def context_of(files: TlsFiles) -> ssl.SSLContext:
         return known[1]
     try:
         made = client_context(files)
-    except ConfigError:  # a certificate and its key are rarely replaced at the same moment
+    except ConfigError:  # a certificate and its key are rarely replaced atomically
         if known is None:
             raise
         return known[1]
@@ -125,11 +125,11 @@ def context_of(files: TlsFiles) -> ssl.SSLContext:
 
 
 class Messages(Iterator[R], Generic[R]):
-    """The answers of a call that has many. One thread or task reads, any thread may cancel. Iterating raises
-    `Failed`."""
+    """An iterator over the responses of a streaming call. One thread or task reads it, and any thread may cancel it.
+    Iteration raises `AttemptFailed` if the call fails."""
 
     def __init__(self, transport: Transport, method: Method[Any, R], call: Call, channel: Channel | None) -> None:
-        """`channel`: the connection, if the call has one of its own."""
+        """Wraps a streaming call. `channel` is its dedicated connection, or None if it uses the shared one."""
         self._transport, self._method, self._call, self._channel = transport, method, call, channel
 
     def __next__(self) -> R:
@@ -141,7 +141,7 @@ class Messages(Iterator[R], Generic[R]):
         raise StopIteration
 
     def send(self, request: Message) -> None:
-        """Sends a further request."""
+        """Sends another request message on the stream."""
         self._call.send(request.SerializeToString())
 
     def cancel(self) -> None:
@@ -158,8 +158,10 @@ class Messages(Iterator[R], Generic[R]):
 
 
 class Transport:
-    """See the module. There is one connection to each node for all calls with one answer. A stream has one of its own:
-    so the thread that waits for its next event needs no other thread, and holds up nobody."""
+    """The gRPC connections of one client.
+
+    All unary calls to a node share one connection. Each stream gets a dedicated connection, so that the thread waiting
+    for its next event neither depends on nor delays other threads."""
 
     def __init__(self, router: Router, token: str = "", tls: TlsFiles | None = None) -> None:
         self._router, self._tls, self._metadata = router, tls, bearer_metadata(token)
@@ -167,16 +169,16 @@ class Transport:
         self._lock = threading.Lock()
         self._channels: dict[str, Channel] = {}
         self._opening: defaultdict[str, threading.Lock] = defaultdict(threading.Lock)
-        """Held by the thread that connects to a node."""
+        """One lock per endpoint, held by the thread that is connecting to it."""
         self._connect_s: defaultdict[str, float] = defaultdict(lambda: CLIENT_CONNECT_S)
-        """Node → the timeout for connecting to it. It doubles after a timeout while no other node is connected, so a
-        slow network or host is usable, and a dead node still delays a failover by only a second."""
+        """The connect timeout of each endpoint. It doubles after a timeout if no other node is connected. This keeps a
+        slow network or host usable, while a dead node still delays a failover by only one second."""
         self._others: set[Channel] = set()
-        """The connections of streams, and those that take no more calls."""
+        """The dedicated connections of streams, and draining connections that accept no more calls."""
         self._is_closed = False
 
     def call(self, method: Method[Q, R], request: Q, attempt: Try) -> R:
-        """One attempt of a call with one answer. Raises Failed."""
+        """Makes one attempt of a unary call and returns the response. Raises `AttemptFailed`."""
         metadata = self._metadata if attempt.ref is None else (*attempt.ref.metadata(), *self._metadata)
         call = self._begin(attempt, method.path, _encoded(request), metadata, timeout_s=attempt.timeout_s)
         answer: bytes | None = None
@@ -187,7 +189,7 @@ class Transport:
             call.cancel()
         self.check(method, found)
         if answer is None:
-            raise _senseless("the node ended the call without an answer")
+            raise _senseless("the node ended the call without a response")
         return _message_of(method, answer)
 
     def follow(
@@ -200,14 +202,15 @@ class Transport:
         timeout_s: float | None = None,
         is_open: bool = False,
     ) -> Messages[R]:
-        """Begins a call with many answers. `is_open`: further requests may follow. Raises Failed."""
+        """Starts a streaming call. `is_open` keeps the request stream open for more messages. Raises
+        `AttemptFailed`."""
         attempt = Try(endpoint, self._connect_s[endpoint], None)
         what = method.path, _encoded(request), (*metadata, *self._metadata)
         with self._lock:
             self._others = {channel for channel in self._others if not channel.is_cut}
             has_own = len(self._others) < CLIENT_STREAMS_MAX
         if not has_own:
-            call = self._begin(attempt, *what, timeout_s=timeout_s, is_open=is_open, is_read_aside=True)
+            call = self._begin(attempt, *what, timeout_s=timeout_s, is_open=is_open, is_background_read=True)
             return Messages(self, method, call, None)
         channel = sync.aside(lambda: self._connect(endpoint, time.monotonic() + attempt.timeout_s))
         with self._lock:
@@ -219,7 +222,8 @@ class Transport:
         return Messages(self, method, own, channel)
 
     def check(self, method: Method[Any, Any], ended: CallEnded) -> None:
-        """Notes the leader that the node has named. Raises Failed if the call has failed."""
+        """Records the leader from the trailing metadata of a finished call. Raises `AttemptFailed` if the call
+        failed."""
         leader = dict(ended.metadata).get(LEADER_METADATA)
         if leader:
             self._router.saw_leader(str(leader))
@@ -231,8 +235,8 @@ class Transport:
     # --- connections
 
     def _begin(self, attempt: Try, path: str, request: bytes, metadata: Metadata, **options: Any) -> Call:
-        """Begins a call on the connection that calls share. If that takes no more, there is a new one. `options` are
-        those of `Channel.call`. Raises Failed."""
+        """Starts a call on the node's shared connection, replacing the connection if it accepts no more calls.
+        `options` are passed to `ClientChannel.call`. Raises `AttemptFailed`."""
         endpoint = attempt.endpoint
         for _ in range(2):
             channel = self._channels.get(endpoint) or sync.aside(lambda: self._open(endpoint, attempt.timeout_s))
@@ -246,10 +250,10 @@ class Transport:
         raise Failed(Unavailable(_LEAVES), Next.ELSEWHERE)
 
     def _open(self, endpoint: str, timeout_s: float) -> Channel:
-        """Opens the connection that calls share, unless another thread does so."""
+        """Returns the shared connection to a node, opening it unless another thread has just done so."""
         until_s, opening = time.monotonic() + timeout_s, self._opening[endpoint]
         if not opening.acquire(timeout=timeout_s):
-            raise Failed(Unavailable("cannot connect in time"), Next.ELSEWHERE, node_down=True)
+            raise Failed(Unavailable("connection timed out"), Next.ELSEWHERE, node_down=True)
         try:
             found = self._channels.get(endpoint)
             if found is None:
@@ -289,7 +293,7 @@ class Transport:
         self._connect_s[endpoint] = min(max(2 * took_s, CLIENT_CONNECT_S), CLIENT_CONNECT_S_MAX)
 
     def keep_only(self, endpoints: Collection[str]) -> None:
-        """Closes the connections to nodes that are no longer members."""
+        """Closes the connections to all nodes that are not in `endpoints`."""
         with self._lock:
             cut = [each for each in (*self._channels.values(), *self._others) if each.endpoint not in endpoints]
             self._channels = {name: channel for name, channel in self._channels.items() if name in endpoints}
@@ -297,13 +301,13 @@ class Transport:
             channel.cut()
 
     def close(self) -> None:
-        """Closes all connections. Calls in flight fail. May be repeated."""
+        """Closes all connections, which fails the calls in flight. Idempotent."""
         self._is_closed = True
         self.keep_only(())
 
 
 def _encoded(request: Any) -> bytes:
-    """Raises Failed for a request that no node takes."""
+    """Serializes a request. Raises `AttemptFailed` if it exceeds the nodes' message size limit."""
     encoded: bytes = request.SerializeToString()
     if len(encoded) > GRPC_MESSAGE_BYTES_MAX:
         text = f"sent message {protocol_texts.MESSAGE_TOO_LARGE} ({len(encoded)} vs. {GRPC_MESSAGE_BYTES_MAX})"
@@ -313,9 +317,9 @@ def _encoded(request: Any) -> bytes:
 
 def _message_of(method: Method[Any, R], answer: bytes) -> R:
     try:
-        found: R = method.response.FromString(answer)  # type: ignore[attr-defined]  # protobuf's messages have it
+        found: R = method.response.FromString(answer)  # type: ignore[attr-defined]  # all protobuf messages have this method
     except DecodeError:
-        raise _senseless("the answer cannot be read") from None
+        raise _senseless("cannot decode the response") from None
     return found
 
 

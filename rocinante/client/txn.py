@@ -1,6 +1,7 @@
-"""Transactions: conditions on keys, and what to do when all of them hold or not, in one step and one revision.
+"""Key-value transactions: conditions on keys, and the operations to execute if they are all met or otherwise. A
+transaction is atomic and creates at most one revision.
 
-done = client.kv.txn().when(value("plan") == "a").then(put("plan", "b")).otherwise(get("plan")).commit()
+    client.kv.txn().when(value("plan") == "a").then(put("plan", "b")).otherwise(get("plan")).commit()
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ __all__ = [
     "Condition", "Operation", "Txn", "create_revision", "delete", "get", "mod_revision", "nested", "put", "value",
     "version",
 ]  # fmt: skip
-# Not public, but `import *` gave these names up to 0.4.0.
+# Not public, but kept for compatibility with `import *` in versions up to 0.4.0.
 __all__ += [
     "KV_END_LEASE", "KV_GRANT_LEASE", "KV_TXN", "Connection", "DeleteResult", "Final", "InvalidArgument", "Iterable",
     "Iterator", "PutResult", "RangeResult", "RocinanteError", "Self", "Ttl", "TxnResult", "annotations", "dataclass",
@@ -48,7 +49,7 @@ _RESULT: Final = rpc_pb2.Compare.CompareResult
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Term:
-    """One side of a condition: compare it with ==, !=, < or >."""
+    """The left operand of a transaction condition. Compare it with ==, !=, < or > to get a `Condition`."""
 
     target: rpc_pb2.Compare.CompareTarget
     field: str
@@ -73,11 +74,11 @@ class _Term:
         condition = Condition(result=result, target=self.target, key=self.key, range_end=self.range_end)
         if self.field == "value":
             if not isinstance(other, bytes | str):
-                raise InvalidArgument("compare", f"a value is compared with bytes or str, not {type(other).__name__}")
+                raise InvalidArgument("compare", f"a value must be compared with bytes or str, not {type(other).__name__}")
             condition.value = to_bytes(other, "compare")
             return condition
         if not isinstance(other, int) or isinstance(other, bool):
-            raise InvalidArgument("compare", f"{self.field} is compared with a whole number, not {other!r}")
+            raise InvalidArgument("compare", f"{self.field} must be compared with an integer, not {other!r}")
         setattr(condition, self.field, other)
         return condition
 
@@ -89,32 +90,37 @@ def _term(
 
 
 def version(key: bytes | str, *, prefix: bool = False, range_end: bytes | str | None = None) -> _Term:
-    """The number of changes since the key's creation; 0: it does not exist. For a range, the condition holds for every
-    key in it."""
+    """Returns an operand for comparing a key's version: the number of writes since its creation, or 0 if it does not
+    exist. For a range, the condition must hold for every key in it."""
     return _term(_TARGET.VERSION, "version", key, prefix, range_end)
 
 
 def create_revision(key: bytes | str, *, prefix: bool = False, range_end: bytes | str | None = None) -> _Term:
+    """Returns an operand for comparing the revision at which a key was created."""
     return _term(_TARGET.CREATE, "create_revision", key, prefix, range_end)
 
 
 def mod_revision(key: bytes | str, *, prefix: bool = False, range_end: bytes | str | None = None) -> _Term:
+    """Returns an operand for comparing the revision at which a key was last modified."""
     return _term(_TARGET.MOD, "mod_revision", key, prefix, range_end)
 
 
 def value(key: bytes | str, *, prefix: bool = False, range_end: bytes | str | None = None) -> _Term:
+    """Returns an operand for comparing a key's value."""
     return _term(_TARGET.VALUE, "value", key, prefix, range_end)
 
 
 def put(key: bytes | str, value: bytes | str, *, previous: bool = False, ttl: Ttl | None = None) -> Operation:
-    """Writes a key. `ttl`: it is deleted after this time, unless it is written again."""
+    """Returns an operation that writes a key. With `ttl`, the key is deleted after that time unless it is written
+    again."""
     request = put_request(key, value, previous=previous)
     if ttl is not None:
-        request.lease = -seconds_of(ttl)  # until `commit` grants a lease
+        request.lease = -seconds_of(ttl)  # placeholder until `commit` grants a lease
     return Operation(request_put=request)
 
 
 def get(key: bytes | str, *, prefix: bool = False, range_end: bytes | str | None = None, limit: int = 0) -> Operation:
+    """Returns an operation that reads a key or a range of keys."""
     start, end = key_range(key, prefix=prefix, range_end=range_end)
     return Operation(request_range=rpc_pb2.RangeRequest(key=start, range_end=end, limit=limit))
 
@@ -122,23 +128,25 @@ def get(key: bytes | str, *, prefix: bool = False, range_end: bytes | str | None
 def delete(
     key: bytes | str, *, prefix: bool = False, range_end: bytes | str | None = None, previous: bool = False
 ) -> Operation:
+    """Returns an operation that deletes a key or a range of keys."""
     start, end = key_range(key, prefix=prefix, range_end=range_end)
     return Operation(request_delete_range=rpc_pb2.DeleteRangeRequest(key=start, range_end=end, prev_kv=previous))
 
 
 def nested(txn: Txn) -> Operation:
-    """A transaction as an operation of another one."""
+    """Returns an operation that runs a transaction nested in another one."""
     return Operation(request_txn=txn.request())
 
 
 class Txn:
-    """A transaction being built. Each method adds to what is there and returns the transaction."""
+    """A builder for a key-value transaction. `when`, `then` and `otherwise` append to it and return it for chaining."""
 
     def __init__(self, connection: Connection | None = None) -> None:
         self._connection = connection
         self._request = rpc_pb2.TxnRequest()
 
     def when(self, *conditions: Condition) -> Self:
+        """Adds conditions, all of which must be met for the `then` operations to run."""
         for condition in conditions:
             if not isinstance(condition, Condition):
                 raise InvalidArgument("when", f"expected a condition such as version(key) == 0, got {condition!r}")
@@ -146,24 +154,27 @@ class Txn:
         return self
 
     def then(self, *operations: Operation) -> Self:
+        """Adds operations to execute if all conditions are met."""
         self._request.success.extend(operations)
         return self
 
     def otherwise(self, *operations: Operation) -> Self:
+        """Adds operations to execute if any condition is not met."""
         self._request.failure.extend(operations)
         return self
 
     def request(self) -> rpc_pb2.TxnRequest:
-        """A copy of what was built."""
+        """Returns a copy of the request that has been built so far."""
         copy = rpc_pb2.TxnRequest()
         copy.CopyFrom(self._request)
         return copy
 
     def commit(self, *, timeout_s: float | None = None) -> TxnResult:
-        """Commits the transaction, once. Without a write in it, it is a read. Raises InvalidArgument (too many
-        operations, a key written twice), …"""
+        """Commits the transaction, which is applied only once even if it is retried. A transaction without writes is
+        sent as a read. Raises a RocinanteError, such as InvalidArgument if there are too many operations or a key is
+        written twice."""
         if self._connection is None:
-            raise InvalidArgument("txn", "belongs to no client: begin with client.kv.txn()")
+            raise InvalidArgument("txn", "is not bound to a client: create it with client.kv.txn()")
         deadline = self._connection.caller.deadline(timeout_s)
         request, leases = self.request(), dict[int, int]()
         for each in _puts_with_ttl((*request.success, *request.failure)):
@@ -174,9 +185,9 @@ class Txn:
         call = self._connection.write if _writes(request) else self._connection.read
         answer = call(KV_TXN, request, deadline)
         done = self._request.success if answer.succeeded else self._request.failure
-        if not any(_puts_with_ttl(done)):  # no key has the leases
+        if not any(_puts_with_ttl(done)):  # no key uses the granted leases
             for lease in leases.values():
-                with suppress(RocinanteError):  # it also ends by itself
+                with suppress(RocinanteError):  # the lease expires anyway
                     self._connection.read(KV_END_LEASE, rpc_pb2.LeaseRevokeRequest(ID=lease))
         return _result(answer)
 

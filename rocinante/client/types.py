@@ -1,5 +1,5 @@
-"""Arguments and results of the client: plain, typed, immutable data. Ids are unsigned 64-bit numbers, revisions and
-indexes integers."""
+"""The immutable argument and result types of the client. IDs are unsigned 64-bit integers, and revisions and indexes
+are integers."""
 
 from __future__ import annotations
 
@@ -35,68 +35,72 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True)
 class FlowEntry:
-    """A flow in the table."""
+    """A flow as stored in the flow table: its record, origin and ID."""
 
     record: FlowRecord
     origin: str
-    """The datacenter that owns it."""
+    """The datacenter that owns the flow."""
     id: str
-    """Its key in hex."""
+    """The flow's packed key in hex."""
 
     @property
     def backend(self) -> Backend | None:
-        """The record's backend."""
+        """The backend of the flow's record, or None if it has none."""
         return self.record.backend
 
 
 @dataclass(frozen=True, slots=True)
 class FlowPage:
+    """One page of a flow listing."""
     flows: tuple[FlowEntry, ...]
     cursor: bytes
-    """The position of the next page; empty: there are no more."""
+    """The cursor for the next page. Empty on the last page."""
     index: int
     age_ms: int
-    """For stale reads: the time since the node last heard from a leader."""
+    """For a stale read, the time since the node's last contact with a leader."""
 
 
 @dataclass(frozen=True, slots=True)
 class FlowCount:
-    """Flows with the same values in the requested columns; the other fields are None."""
+    """The number of flows in one group of `client.flows.count`. Fields that were not grouped by are None."""
 
     flows: int
     tcp_state: TcpState | None
     backend: Backend | None
-    """Also None for flows without a backend, or with only a backend's name."""
+    """The backend of the group. Also None for flows that have no backend or only a backend name."""
     backend_name: str
 
 
 @dataclass(frozen=True, slots=True)
 class FlowCounts:
+    """The result of `client.flows.count`."""
     flows: int
-    """All selected flows. A flow that several datacenters have counts for each."""
+    """Total number of selected flows. A flow that several datacenters have is counted once per datacenter."""
     counts: tuple[FlowCount, ...]
-    """The largest first."""
+    """The count of each group, largest first."""
 
 
 @dataclass(frozen=True, slots=True)
 class FlowChange:
-    """One event of a watch of flows. `kind` and the watch's options determine which fields are set."""
+    """An event of a flow watch. `kind` and the options of the watch determine which fields are set."""
 
     kind: EventKind
     index: int
     origin: str = ""
     flows: tuple[FlowEntry, ...] = ()
-    """For PUT, unless the watch has `batches`."""
+    """The written flows of a PUT, unless the watch uses `batches`."""
     batch: bytes = b""
-    """For PUT where the watch has `batches`; decode it with `rocinante.flows`."""
+    """The encoded batch of a PUT if the watch uses `batches`. Decode it with `rocinante.flows`."""
     keys: tuple[bytes, ...] = ()
-    """For DELETE and EXPIRE: the packed keys of the removed flows."""
+    """The packed keys of the flows that a DELETE or EXPIRE removed."""
     is_early: bool = False
-    """PUT, only where the watch has `early`: it is not committed yet, and may never be. It comes again when it is."""
+    """Whether this PUT is not committed yet, which occurs only if the watch uses `uncommitted`. It is delivered again
+    if and when it commits."""
 
     @property
     def gone(self) -> tuple[FlowTuple, ...]:
-        """For DELETE and EXPIRE: the removed flows. Their keys do not say which end began the connection."""
+        """The tuples of the flows that a DELETE or EXPIRE removed. They do not show which end initiated the
+        connection."""
         from rocinante.flows import unpack_key
 
         return tuple(map(unpack_key, self.keys))
@@ -109,31 +113,37 @@ class FlowChange:
 
 @dataclass(frozen=True, slots=True)
 class PutFlowsResult:
+    """The result of an unconditional `client.flows.put`."""
     records: int
     index: int
     """The log index of the last batch."""
     ended: int = 0
-    """For `flows.put` with records: those whose deadline had passed already, so that no reader sees them."""
+    """Number of records that had already expired when they were written, and that no reader will see. It is counted
+    only if `flows.put` is given record objects."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeleteFlowsResult:
+    """The result of deleting flows."""
     deleted: int
     index: int
 
 
 @dataclass(frozen=True, slots=True)
 class CutFlowsResult:
+    """The result of `client.flows.cut`."""
     cut: int
-    """Records that were marked as cut off."""
+    """Number of flow records that were marked as cut."""
     index: int
     gateways: int | None = field(default=None, compare=False)
-    """Gateways that are connected to this cluster; with 0, nothing here closes the connections. None: unknown."""
+    """Number of gateways connected to this cluster, or None if it is unknown. If it is 0, no local gateway will
+    terminate the connections."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeleteProgress:
-    """Progress of a deletion by filter: rows of the table that were checked, and the present number of rows."""
+    """The progress of `client.flows.delete_where`: the number of flows deleted, the table rows scanned (`scanned`), and
+    the current number of rows (`places`)."""
 
     deleted: int
     looked_at: int
@@ -142,6 +152,7 @@ class DeleteProgress:
 
 @dataclass(frozen=True, slots=True)
 class Member:
+    """A member of the cluster. `port` is its gRPC port, and `rest` is its REST port."""
     id: int
     name: str
     address: str
@@ -163,15 +174,16 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class Members:
+    """The membership of the cluster."""
     members: tuple[Member, ...]
     joint: bool
-    """A membership change is in progress."""
+    """Whether a membership change is in progress."""
     index: int
 
 
 @dataclass(frozen=True, slots=True)
 class PeerStatus:
-    """A peer as the asked node sees it; times in ms, -1: never."""
+    """The status of a peer as seen by the queried node. Times are in ms, and -1 means never."""
 
     id: int
     name: str
@@ -192,13 +204,13 @@ class PeerStatus:
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """The status of a node, with its view of its peers."""
+    """The status of a node, including its view of its peers."""
 
     id: int
     name: str
     endpoint: str
     role: str
-    """not_ready, follower, candidate or leader."""
+    """The node's role: not_ready, follower, candidate or leader."""
     term: int
     leader: int
     leader_endpoint: str
@@ -221,15 +233,17 @@ class Status:
     alarms: tuple[str, ...]
     peers: tuple[PeerStatus, ...]
     lineage: str = ""
-    """The word under which the cluster was restored; "": it began empty."""
+    """The lineage name under which the cluster was restored from a backup, or "" if it started empty."""
     rules: int = 1
-    """The rules by which the cluster applies. It moves to newer ones when all members know them."""
+    """The cluster version, which determines how log entries are applied. It is upgraded once all members support a
+    newer one."""
     headline: Headline | None = None
-    """The state of the whole cluster, with all problems; None: the node's version does not report it."""
+    """The health summary of the whole cluster with all alerts, or None if the node's version does not report it."""
     figures: Mapping[int, Mapping[str, float | None]] = field(default_factory=dict)
-    """Figures of this node and its peers, by id and name (`formats/health.py: FIGURES`); None, or none: unknown."""
+    """Metrics of this node and its peers, by node ID and metric name (see `FIGURES` in formats/health.py). A value that
+    is None or missing is unknown."""
     now_ms: int = 0
-    """The cluster's time (unix ms); 0: the node's version does not report it."""
+    """The cluster time as Unix time in ms, or 0 if the node's version does not report it."""
 
     @classmethod
     def from_pb(cls, status: cluster_pb2.StatusResponse) -> Status:
@@ -239,7 +253,7 @@ class Status:
             PeerStatus(**{name: getattr(peer, name) for name in PeerStatus.__dataclass_fields__})
             for peer in status.peers
         )
-        own["rules"] = max(1, status.rules)  # the first version does not send it
+        own["rules"] = max(1, status.rules)  # the first release does not send this field
         from rocinante.formats.dataclass_convert import view_of
         from rocinante.formats.health import Headline, figures_view
 
@@ -250,6 +264,7 @@ class Status:
 
 @dataclass(frozen=True, slots=True)
 class LogEntry:
+    """A summary of one entry in a node's Raft log."""
     index: int
     term: int
     kind: str
@@ -260,6 +275,7 @@ class LogEntry:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotResult:
+    """The log position, size and digest of a snapshot that a node has taken."""
     index: int
     term: int
     size_bytes: int
@@ -268,7 +284,8 @@ class SnapshotResult:
 
 @dataclass(frozen=True, slots=True)
 class TimeChange:
-    """The cluster's time (unix ms) before and after `set_time`. Both are equal if it was correct."""
+    """The cluster time before and after `set_time`, as Unix time in ms. The values are equal if the time was already
+    correct."""
 
     previous_ms: int
     now_ms: int
@@ -276,6 +293,7 @@ class TimeChange:
 
 @dataclass(frozen=True, slots=True)
 class StateDigest:
+    """The digest of a node's state at a log index."""
     index: int
     digest: bytes
     revision: int
