@@ -1,5 +1,7 @@
-"""The flow model: tuple and key, record and value, batch, filter. PURE: no clock, thread, file, socket; imports nothing
-of ours but itself, the compiled module, and the bases of its errors and enums."""
+"""The flow data model and its codecs: tuples and keys, records and values, batches and filters.
+
+Performs no I/O and uses no clocks or threads. From the rest of Rocinante it imports only the C extension and the base
+classes of its errors and enums."""
 
 from __future__ import annotations
 

@@ -1,15 +1,15 @@
-"""The batch: the unit in which flows are sent, logged and applied, to the byte (docs/internals/flow-format.md). Big
-endian.
+"""Encoding and validation of flow batches, the unit in which flows are sent, logged and applied.
+
+The format is big-endian and specified in docs/internals/flow-format.md:
 
     header, 12 bytes: "RFB1" | u8 version = 1 | u8 kind | u16 zero | u32 count
     kind 1, IPv4:     count × (key 16 | narrow value 74)                        = 90 bytes each
     kind 2, IPv6:     count × (key 40 | wide value 110)                         = 150 bytes each
     kind 3, variable: count × (u8 key length | u16 value length | key | value)  with a wide value and its tail
 
-The records of kinds 1 and 2 have one width, so that numpy reads a batch as an array. It is checked, and
-written into a table (`tables/rows.py`), without Python code for each record. If a key occurs twice, the later record
-counts. Every batch is put together here (`joined`, `framed`).
-"""
+Kinds 1 and 2 have fixed-width records, so numpy can read such a batch as an array, and it can be validated and written
+to a table (`tables/rows.py`) without running Python code per record. If a key occurs more than once, the last record
+wins. All batches are assembled by `build_batch` and `frame_pair`."""
 
 from __future__ import annotations
 
@@ -45,13 +45,13 @@ VERSION: Final = 1
 HEADER: Final = layout.HEADER
 HEADER_BYTES: Final = HEADER.size
 Buffer = bytes | memoryview
-"""A batch may be a part of a larger buffer. A memoryview avoids a copy of megabytes just to read them."""
+"""A batch, possibly a slice of a larger buffer. A memoryview avoids copying megabytes just to read them."""
 _PAIR_V4: Final = struct.Struct(f"{KEY_V4_BYTES}s{NARROW_BYTES}s")
 _PAIR_V6: Final = struct.Struct(f"{KEY_V6_BYTES}s{WIDE_BYTES}s")
 FRAME: Final = struct.Struct(">BH")
-"""The header of a record of the variable kind: the lengths of its key and of its value."""
+"""Header of a record in a variable-kind batch: the key length and the value length."""
 _NOT_AS_IT_IS: Final = (FlowError, AttributeError, TypeError, struct.error)
-"""The exceptions from encoding a record with a wrong value, or with one of another type."""
+"""Exceptions raised by encoding a record that has an invalid value or a field of the wrong type."""
 
 
 class BatchKind(IntEnum):
@@ -61,14 +61,14 @@ class BatchKind(IntEnum):
 
 
 PAIRS: Final[dict[int, struct.Struct]] = {BatchKind.V4: _PAIR_V4, BatchKind.V6: _PAIR_V6}
-"""`PAIRS[kind].iter_unpack(payload)` gives (key, value) of the fixed kinds."""
+"""Record layout of each fixed batch kind. `PAIRS[kind].iter_unpack(payload)` yields (key, value) pairs."""
 _VARIABLE_BYTES_MIN: Final = FRAME.size + KEY_V4_BYTES + WIDE_BYTES
 _VARIABLE_BYTES_MAX: Final = FRAME.size + KEY_V6_BYTES + VALUE_BYTES_MAX
 
 
 @dataclass(frozen=True, slots=True)
 class BatchInfo:
-    """The header of a validated batch."""
+    """The kind and record count of a validated batch."""
 
     kind: BatchKind
     count: int
@@ -76,22 +76,21 @@ class BatchInfo:
 
 RECORDS_MAX: Final = 65_536
 _FEW: Final = 2
-"""Up to this many records are checked one by one, because numpy's check of a whole batch costs as much as three of
-them."""
+"""Batches with at most this many records are validated record by record, because vectorized validation costs as much as
+validating three records."""
 BYTES_MAX: Final = 8 * 1024 * 1024
-"""The default bounds, where a caller gives none. A cluster's own are FLOW_BATCH_RECORDS_MAX and
-FLOW_BATCH_BYTES_MAX."""
+"""Default batch size limit. Like `RECORDS_MAX`, it applies if the caller passes none. A cluster's own limits are
+FLOW_BATCH_RECORDS_MAX and FLOW_BATCH_BYTES_MAX."""
 
 
 def encode_batch(
     records: Iterable[FlowRecord], *, records_max: int = RECORDS_MAX, bytes_max: int = BYTES_MAX
 ) -> list[bytes]:
-    """Encodes records, in order within each kind, as batches of at most `records_max` records and `bytes_max` bytes.
+    """Encodes flow records as batches of at most `records_max` records and `bytes_max` bytes.
 
-    Mapped addresses become IPv4 addresses, and a backend may be text. Records of different kinds (IPv4, IPv6, variable)
-    are put into different batches. So if one key is given as two kinds, the order of the two records is lost. Raises
-    FlowError with the number of the record that cannot be encoded.
-    """
+    IPv4-mapped addresses are converted to IPv4, and a backend may be a string. Each kind of record (IPv4, IPv6,
+    variable) goes into separate batches, so order is preserved only within a kind, even for two records with the same
+    key. Raises FlowError with the index of the record that cannot be encoded."""
     parts: dict[BatchKind, list[bytes]] = {kind: [] for kind in BatchKind}
     for index, given in enumerate(records):
         kind, encoded = encode_record(given, index)
@@ -104,7 +103,7 @@ def encode_batch(
 
 
 def encode_record(given: FlowRecord, index: int = 0) -> tuple[BatchKind, bytes]:
-    """A record as it stands in a batch of its kind. Raises FlowError, with the record's number."""
+    """Encodes one flow record and returns its batch kind and bytes. Raises FlowError with `index` if it is invalid."""
     try:
         record = given.plain()
         record.check_values()
@@ -114,8 +113,8 @@ def encode_record(given: FlowRecord, index: int = 0) -> tuple[BatchKind, bytes]:
 
 
 def _understand(given: FlowRecord, index: int) -> tuple[BatchKind, bytes]:
-    """Handles a record that cannot be encoded as it is: encodes it as it was meant, or raises a FlowError that says
-    what is wrong."""
+    """Encodes a record after coercing its fields, as the slow path of `encode_record`. Raises FlowError if the record
+    is invalid."""
     try:
         record = understood(given).plain()
         record.check_values()
@@ -125,8 +124,9 @@ def _understand(given: FlowRecord, index: int) -> tuple[BatchKind, bytes]:
 
 
 def encode_together(records: Sequence[FlowRecord]) -> bytes:
-    """Encodes records, at least one, as a single batch that has them in order. The batch is of the kind that holds them
-    all, and has no size limit. Raises the errors of `encode_batch`."""
+    """Encodes one or more records, in order, as a single batch with no size limit.
+
+    Uses the variable kind if the records are of different kinds. Raises the same errors as `encode_batch`."""
     batches = encode_batch(records, records_max=len(records), bytes_max=len(records) * _VARIABLE_BYTES_MAX)
     if len(batches) == 1:
         return batches[0]
@@ -134,7 +134,7 @@ def encode_together(records: Sequence[FlowRecord]) -> bytes:
 
 
 def _framed_record(record: FlowRecord) -> bytes:
-    """Encodes a valid record for a batch of the variable kind."""
+    """Encodes a valid record for a variable-kind batch."""
     kind, encoded = _encode(record)
     if kind is BatchKind.VARIABLE:
         return encoded
@@ -155,7 +155,7 @@ def _split(encoded: list[bytes], records_max: int, bytes_max: int) -> Iterator[l
 
 
 def _encode(record: FlowRecord) -> tuple[BatchKind, bytes]:
-    """Encodes a checked record for a batch of its kind."""
+    """Encodes a validated record and returns its batch kind and bytes."""
     key = record.original.key()
     has_tail = bool(record.backend_name or record.application_data)
     if not has_tail and len(key) == KEY_V6_BYTES:
@@ -167,26 +167,27 @@ def _encode(record: FlowRecord) -> tuple[BatchKind, bytes]:
 
 
 def framed(key: bytes, value: bytes) -> bytes:
-    """A record of a batch of the variable kind. `value` is a wide one, with or without a tail."""
+    """Encodes a key and a wide value, with or without a tail, as a record of a variable-kind batch."""
     return FRAME.pack(len(key), len(value)) + key + value
 
 
 def joined(kind: int, count: int, records: Iterable[Buffer]) -> bytes:
-    """The batch of `count` records that are already encoded, in any pieces."""
+    """Builds a batch from `count` encoded records, which may be split into chunks at any boundary."""
     return b"".join((HEADER.pack(MAGIC, VERSION, kind, 0, count), *records))
 
 
 class Claim(NamedTuple):
-    """The header of a batch that has not been validated."""
+    """The kind and record count that a batch header declares. The rest of the batch may be invalid."""
 
     kind: int
-    """A BatchKind, its packed form (`columnar.py`), or an unknown number."""
+    """A `BatchKind`, a packed kind (`columnar.py`), or an unknown value."""
     count: int  # type: ignore[assignment]  # hides tuple.count
 
 
 def claim_of(batch: Buffer) -> Claim:
-    """Reads the header without checking the batch: for a batch that was checked, or to estimate the cost of checking
-    it. Raises FlowError where the header is cut off."""
+    """Reads a batch header without validating it. Raises FlowError if the header is truncated.
+
+    Use this for a batch that is already validated, or to estimate the cost of validation."""
     if len(batch) < HEADER_BYTES:
         raise _cut_off(batch)
     _, _, kind, _, count = HEADER.unpack_from(batch)
@@ -194,20 +195,20 @@ def claim_of(batch: Buffer) -> Claim:
 
 
 def fixed_batch(keys: Raw, values: Raw) -> bytes:
-    """A batch of a fixed kind from packed keys and values, at least one of each, of the widths of one kind."""
+    """Builds a fixed-kind batch from non-empty arrays of packed keys and values, whose widths must match that kind."""
     kind = BatchKind.V6 if keys.dtype.itemsize == KEY_V6_BYTES else BatchKind.V4
     return joined(kind, len(keys), (join(keys, values),))
 
 
 def variable_batch(pairs: Sequence[tuple[bytes, bytes]]) -> bytes:
-    """A batch of the variable kind from (key, wide value) pairs. There must be at least one, and no more than fit into
-    a batch."""
+    """Builds a variable-kind batch from (key, wide value) pairs. There must be at least one, and all must fit in one
+    batch."""
     return joined(BatchKind.VARIABLE, len(pairs), [framed(key, value) for key, value in pairs])
 
 
 def variable_batches(pairs: Iterable[tuple[bytes, bytes]]) -> list[bytes]:
-    """Batches of the variable kind from any number of pairs, each with up to RECORDS_MAX records and BYTES_MAX
-    bytes."""
+    """Builds variable-kind batches from any number of (key, wide value) pairs. Each batch has at most `RECORDS_MAX`
+    records and `BYTES_MAX` bytes."""
     frames = [framed(key, value) for key, value in pairs]
     return [
         joined(BatchKind.VARIABLE, len(some), some) for some in _split(frames, RECORDS_MAX, BYTES_MAX - HEADER_BYTES)
@@ -219,7 +220,7 @@ def _cut_off(batch: Buffer) -> FlowError:
 
 
 def check_header(batch: Buffer, records_max: int) -> Claim:
-    """Reads the header. Raises FlowError for one that no batch of any kind has."""
+    """Reads a batch header and validates every field except the kind. Raises FlowError."""
     if len(batch) < HEADER_BYTES:
         raise _cut_off(batch)
     magic, version, kind, zero, count = HEADER.unpack_from(batch)
@@ -235,7 +236,8 @@ def check_header(batch: Buffer, records_max: int) -> Claim:
 
 
 def validate_batch(batch: Buffer, *, records_max: int, bytes_max: int) -> BatchInfo:
-    """Checks the header, and that the length fits the count, without reading the records. Raises FlowError."""
+    """Validates a batch's header and checks that its length matches the record count, without reading the records.
+    Raises FlowError."""
     if len(batch) > bytes_max:
         raise FlowError("batch", f"{len(batch)} bytes; at most {bytes_max}")
     kind, count = check_header(batch, records_max)
@@ -252,8 +254,8 @@ def validate_batch(batch: Buffer, *, records_max: int, bytes_max: int) -> BatchI
 
 
 def iter_pairs(batch: Buffer, info: BatchInfo) -> Iterator[tuple[bytes, bytes]]:
-    """(key, value) of every record of a validated batch. For the variable kind it raises FlowError where a frame does
-    not fit."""
+    """Iterates over the (key, value) pairs of a validated batch. Raises FlowError if a variable-kind batch has a
+    malformed frame."""
     if info.kind in PAIRS:
         return PAIRS[info.kind].iter_unpack(memoryview(batch)[HEADER_BYTES:])
     return iter(_variable_pairs(bytes(batch), info.count))
@@ -289,19 +291,20 @@ def _variable_pairs(batch: bytes, count: int) -> list[tuple[bytes, bytes]]:
 
 
 def is_complete(batch: Buffer) -> bool:
-    """Whether a batch is valid by a quick look, and can be stored as it is. If not, the other functions find out what
-    it lacks, such as a deadline or plain IPv4 addresses."""
+    """Returns whether a fast check shows that a batch is valid and can be stored unchanged.
+
+    If not, the caller must use full validation, which finds the reason, such as a missing deadline or IPv4-mapped
+    addresses."""
     return native.compiled.is_complete(batch)
 
 
 def check_records(
     batch: Buffer, info: BatchInfo, *, backend_name_bytes_max: int, application_data_bytes_max: int
 ) -> None:
-    """Checks every record of a validated batch strictly. Raises FlowError that names the record and the field.
+    """Validates every record of a batch that passed `validate_batch`. Raises FlowError with the record index and field.
 
-    Strict: canonical keys, known flags, a known TCP state, zero in reserved and absent fields, names in UTF-8, sizes
-    within the bounds.
-    """
+    Requires canonical keys, known flags, a known TCP state, zero in reserved and absent fields, UTF-8 names, and sizes
+    within the limits."""
     if info.kind in PAIRS and info.count > _FEW:
         bad = native.compiled.find_invalid_record(batch)
         if bad >= 0:
@@ -327,17 +330,17 @@ def _check_pair(key: bytes, value: bytes, index: int) -> None:
 
 
 def payload(batch: Buffer) -> memoryview:
-    """The records of a batch, without a copy."""
+    """Returns a zero-copy view of the records of a batch, without the header."""
     return memoryview(batch)[HEADER_BYTES:]
 
 
 def parts_of(batch: Buffer, kind: BatchKind) -> tuple[Raw, Raw]:
-    """(packed keys, packed values) of a valid batch of a fixed kind, as views of it."""
+    """Returns the packed keys and packed values of a valid fixed-kind batch, as zero-copy views."""
     return split(payload(batch), KEY_V6_BYTES if kind is BatchKind.V6 else KEY_V4_BYTES)
 
 
 def decode_batch(batch: Buffer, *, records_max: int = RECORDS_MAX, bytes_max: int = BYTES_MAX) -> list[FlowRecord]:
-    """All records of a batch, in order. Raises FlowError that says which record cannot be read."""
+    """Decodes all records of a batch, in order. Raises FlowError with the index of the first invalid record."""
     info = validate_batch(batch, records_max=records_max, bytes_max=bytes_max)
     records: list[FlowRecord] = []
     for index, (key, value) in enumerate(iter_pairs(batch, info)):
@@ -352,38 +355,40 @@ Raw = NDArray[Any]
 Mask = NDArray[np.bool_]
 KEY_FIELDS: Final = layout.KEY_FIELDS
 VALUE_FIELDS: Final = layout.VALUE_FIELDS
-"""The width of a packed key or value → its fields as a numpy type."""
+"""Maps the width of a packed value to its structured numpy dtype. `KEY_DTYPES` is the equivalent for keys."""
 SLOT_BYTES: Final = layout.SLOT_BYTES
-"""The key's width → the value's width, in batches of a fixed kind."""
+"""Maps key width to value width in fixed-kind batches."""
 
 
 def split(payload: bytes | memoryview, key_bytes: int) -> tuple[Raw, Raw]:
-    """(keys, values) of the records of a fixed kind, as views of the payload. Its length must fit."""
+    """Splits the payload of a fixed-kind batch into zero-copy views of its keys and values. The length must be a
+    multiple of the record width."""
     width = key_bytes + SLOT_BYTES[key_bytes]
     records = np.frombuffer(payload, np.dtype([("key", f"V{key_bytes}"), ("value", f"V{SLOT_BYTES[key_bytes]}")]))
     if records.dtype.itemsize != width:
-        raise AssertionError("the layout has padding")
+        raise AssertionError("the record dtype has unexpected padding")
     return records["key"], records["value"]
 
 
 def join(keys: Raw, values: Raw) -> bytes:
-    """The records of a fixed kind from packed keys and values: the inverse of `split`."""
+    """Interleaves packed keys and values into the payload of a fixed-kind batch. This is the inverse of
+    `split_payload`."""
     records = np.empty(len(keys), np.dtype([("key", keys.dtype), ("value", values.dtype)]))
     records["key"], records["value"] = keys, values
     return records.tobytes()
 
 
 def keys_of(raw: Raw) -> Raw:
-    """The fields of packed keys."""
+    """Returns a structured view of packed keys, with one named field per key field."""
     return raw.view(KEY_FIELDS[raw.dtype.itemsize])
 
 
 def values_of(raw: Raw) -> Raw:
-    """The fields of packed values."""
+    """Returns a structured view of packed values, with one named field per value field."""
     return raw.view(VALUE_FIELDS[raw.dtype.itemsize])
 
 
 def suspect_keys(keys: Raw) -> Mask:
-    """Which keys of one width `check_key` would refuse."""
+    """Returns a mask of the keys that `check_key` would reject. All keys must have the same width."""
     key = keys_of(keys)
     return disorder({name: key[name] for name in key.dtype.names or ()})[0]

@@ -1,9 +1,8 @@
-"""Converts the columns that a caller gives into arrays: numbers, booleans, addresses.
+"""Conversion of caller-supplied columns to numpy arrays of integers, booleans or addresses.
 
-A column is anything that numpy accepts (arrays, `array.array`, memoryviews, lists, columns of pandas), or one value
-that holds for every row. Each function checks every row and raises FlowError with the column's name and the number of
-the first wrong row.
-"""
+A column is anything that numpy accepts (an array, `array.array`, memoryview, list or pandas Series), or a scalar that
+applies to every row. The parsers validate every row and raise FlowError with the column name and the index of the first
+invalid row."""
 
 from __future__ import annotations
 
@@ -29,19 +28,20 @@ _EMPTY: Final = "is empty"
 _V4_MAX: Final = 0xFFFFFFFF
 _HALF: Final = np.uint64(32)
 _MAPPED_LOW: Final = np.uint64(0xFFFF)
-"""Bytes 8 to 11 of a mapped address; those before are zero."""
+"""Bytes 8 to 11 of an IPv4-mapped address. The preceding bytes are zero."""
 _OF_TEXT: Final[dict[str, Callable[[str, str], int]]] = {"protocol": parse_protocol, "tcp_state": parse_state}
-"""Columns whose numbers have names."""
+"""Parsers for the integer columns that also accept symbolic names."""
 _FLOAT_MAX: Final = 2.0**63
 _MAY_BE_EMPTY: Final = frozenset({"backend_port", "reply_source_port", "reply_destination_port"})
-"""Columns of parts that a row may lack. An empty row is 0."""
+"""Integer columns that allow missing values, which are read as 0."""
 _TYPES: Final = {(1 << bits) - 1: np.dtype(f"u{bits // 8}") for bits in (8, 16, 32, 64)}
 
 
 def numbers(column: str, given: Any, rows: int, most: int) -> Array:
-    """Whole numbers from 0 to `most`, the greatest number of an unsigned type; also as text or floats, protocols and
-    states by name, and times as dates (without a time zone: UTC). Returns an array of `rows` numbers of that type, or
-    an array without dimensions for one value that holds for all."""
+    """Converts a column to integers in the range 0 to `maximum`, which must be the maximum of an unsigned dtype.
+
+    Also accepts strings, floats, protocol and state names, and datetimes for timestamps (naive ones are UTC). Returns
+    an array of that dtype with `rows` elements, or a zero-dimensional array for a scalar."""
     found = _array(column, given, rows)
     if found.dtype.kind == "M" and column.endswith("_ms"):
         found = found.astype("M8[ms]").astype(np.int64)
@@ -66,14 +66,14 @@ def _array(column: str, given: Any, rows: int) -> Array:
     try:
         found = np.asarray(given)
     except (ValueError, TypeError, OverflowError) as error:
-        raise FlowError(column, f"is no column of numbers ({error})") from None
+        raise FlowError(column, f"is not a numeric column ({error})") from None
     if found.ndim and found.shape != (rows,):
-        raise FlowError(column, f"has the shape {found.shape}; expected one value, or {rows} as the other columns")
+        raise FlowError(column, f"has shape {found.shape}; expected a scalar, or {rows} rows like the other columns")
     return found
 
 
 def _whole(column: str, found: Array) -> Array:
-    """The whole numbers in a column of floats, which pandas makes of every column with gaps."""
+    """Converts a float column to integers. pandas uses floats for every integer column that has missing values."""
     if column in _MAY_BE_EMPTY:
         found = np.where(np.isnan(found), 0.0, found)
     wrong = np.atleast_1d(~(np.abs(found) < _FLOAT_MAX) | (found % 1 != 0))
@@ -85,8 +85,8 @@ def _whole(column: str, found: Array) -> Array:
 
 
 def _exact(column: str, given: Any, found: Array) -> Array:
-    """Handles a column that numpy did not read as whole numbers: the numbers need 64 bits or have names, or a row is no
-    number."""
+    """Converts a column to integers element by element. This slow path handles values that need all 64 bits, symbolic
+    names and non-numeric values."""
     values = np.atleast_1d(np.array(given, dtype=object)).tolist()
     parse, known = _OF_TEXT.get(column, _parse_number), dict[str, int]()
     for row, given_value in enumerate(values):
@@ -98,7 +98,7 @@ def _exact(column: str, given: Any, found: Array) -> Array:
                 except FlowError as error:
                     raise error.at(row) from None
             value = values[row] = known[value]
-        elif getattr(value, "tzinfo", None) is not None and column.endswith("_ms"):  # a `datetime`
+        elif getattr(value, "tzinfo", None) is not None and column.endswith("_ms"):  # a timezone-aware `datetime`
             value = values[row] = round(value.timestamp() * 1000)
         elif column in _MAY_BE_EMPTY and _is_gap(value):
             value = values[row] = 0
@@ -115,25 +115,26 @@ def _exact(column: str, given: Any, found: Array) -> Array:
 def _parse_number(text: str, column: str) -> int:
     if not (digits := text.strip().removesuffix(".0")).isdecimal():
         raise FlowError(column, f"{text!r} is not a whole number")
-    return int(digits.lstrip("0")[:21] or 0)  # Python refuses to read thousands of digits
+    return int(digits.lstrip("0")[:21] or 0)  # Truncated because `int` rejects strings with thousands of digits.
 
 
 def mask(column: str, given: Any, rows: int) -> Mask:
-    """A boolean for each row."""
+    """Converts a column to a boolean array with one element per row."""
     found = _array(column, given, rows)
     if found.dtype.kind == "O" or found.dtype.kind not in "biu" or (found.size and found.max() > 1):
-        raise FlowError(column, "is not a column of true and false")
+        raise FlowError(column, "is not a boolean column")
     return np.broadcast_to(found.astype(np.bool_), (rows,))
 
 
 def without_gaps(given: Any) -> tuple[Any, Mask | None]:
-    """A column of optional addresses, with some address in its empty rows, and which rows have one of their own; None:
-    all."""
+    """Replaces the missing values in a column of optional addresses with a placeholder address.
+
+    Returns the column and a mask of the rows that had an address. The mask is None if all rows did."""
     if given is None or isinstance(given, str):
         return given, None
     if not isinstance(given, list | tuple):
         found = np.asarray(given)
-        if found.ndim != 1 or found.dtype.kind not in "Of":  # only these can have empty rows
+        if found.ndim != 1 or found.dtype.kind not in "Of":  # only object and float arrays can have missing values
             return given, None
         given = found.tolist()
     if _ADDRESS_TYPES.issuperset(map(type, given)) and "" not in given:
@@ -148,33 +149,34 @@ _SOME_ADDRESS: Final = "0.0.0.0"
 
 
 def _is_gap(value: object) -> bool:
-    """Whether a row is empty: None, a text without characters, or what pandas has for a missing value."""
+    """Returns whether a value is missing: None, a blank string, NaN or `pandas.NA`."""
     if isinstance(value, str):
         return not value.strip()
     return value is None or (isinstance(value, float) and value != value) or type(value).__name__ == "NAType"
 
 
 class Addresses(NamedTuple):
-    """A column of addresses: the upper and the lower 64 bits of each. An IPv4 address is in the first 32 bits, the
-    others are zero, and `is_v4` marks it."""
+    """A column of IP addresses, stored as the upper and lower 64 bits of each.
+
+    An IPv4 address occupies the first 32 bits, with the rest zero, and is flagged in `is_v4`."""
 
     high: U64
     low: U64
     is_v4: Mask
     port: Array | None = None
-    """The ports, if texts such as `10.0.0.5:8443` are among the addresses, and NO_PORT in the other rows."""
+    """The ports, if any address was a string with a port, such as `10.0.0.5:8443`. Rows without one have `NO_PORT`."""
 
     def take(self, rows: Array) -> Addresses:
         port = None if self.port is None else self.port[rows]
         return Addresses(self.high[rows], self.low[rows], self.is_v4[rows], port)
 
     def mapped(self) -> Mask:
-        """Which rows are mapped addresses, the IPv6 form of IPv4 addresses (`::ffff:192.0.2.1`)."""
+        """Returns a mask of the rows that have an IPv4-mapped IPv6 address, such as `::ffff:192.0.2.1`."""
         found: Mask = (self.high == 0) & (self.low >> _HALF == _MAPPED_LOW) & ~self.is_v4
         return found
 
     def plain(self, rows: Mask) -> Addresses:
-        """The column with IPv4 addresses in these rows, which have mapped ones now."""
+        """Returns a copy of the column in which the IPv4-mapped addresses in `rows` are converted to IPv4."""
         low = np.where(rows, np.uint64(0), self.low)
         return Addresses(np.where(rows, self.low << _HALF, self.high), low, self.is_v4 | rows)
 
@@ -186,17 +188,17 @@ def _of_v4(numbers: Array) -> Addresses:
 
 
 def _of_wide(rows: Bytes, is_v4: Mask) -> Addresses:
-    """Rows of 16 bytes."""
+    """Builds an address column from an array with 16 bytes per row."""
     halves = np.ascontiguousarray(rows).view(">u8").astype(np.uint64)
     return Addresses(halves[:, 0], halves[:, 1], is_v4)
 
 
 def addresses(column: str, given: Any, rows: int, is_v4: Any = None) -> Addresses:
-    """Reads addresses as 32-bit numbers (IPv4), as rows of 4 or 16 bytes, or as texts or packed addresses, both
-    families mixed. A text may have a port. One text or number holds for every row.
+    """Converts a column to IP addresses.
 
-    `is_v4`: which rows of 16 bytes hold an IPv4 address in the first 4.
-    """
+    Accepts 32-bit integers (IPv4), rows of 4 or 16 bytes, or strings and packed addresses of either family. A string
+    may include a port. A single string or integer applies to every row. `is_v4` flags the 16-byte rows that hold an
+    IPv4 address in their first 4 bytes."""
     if isinstance(given, str):
         given = [given]
     elif not isinstance(given, list | tuple) and (array := np.asarray(given)).ndim == 1 and array.dtype.kind in "OUT":
@@ -214,7 +216,7 @@ def addresses(column: str, given: Any, rows: int, is_v4: Any = None) -> Addresse
     said = mask(f"{column}_is_v4", is_v4, rows)
     wrong = said & (((found.high << _HALF) | found.low) != 0)
     if wrong.any():
-        raise FlowError(column, "is said to be IPv4, and the last 12 bytes are not zero", int(wrong.argmax()))
+        raise FlowError(column, "is flagged as IPv4, but its last 12 bytes are not zero", int(wrong.argmax()))
     return found._replace(is_v4=found.is_v4 | said)
 
 
@@ -227,16 +229,16 @@ def _arrayed(column: str, given: Any, rows: int) -> Addresses:
             return _of_v4(np.ascontiguousarray(found).view(">u4")[:, 0])
         return _of_wide(found, np.zeros(len(found), np.bool_))
     if found.ndim == 2:
-        raise FlowError(column, f"has the shape {found.shape} of {found.dtype}; expected rows of 4 or 16 uint8")
+        raise FlowError(column, f"has shape {found.shape} and dtype {found.dtype}; expected rows of 4 or 16 uint8")
     return _of_v4(np.atleast_1d(numbers(column, given, rows, _V4_MAX)))
 
 
 def _listed(column: str, given: Sequence[Any]) -> Addresses:
-    """Reads texts and packed addresses. Each text is parsed once."""
+    """Parses a sequence of address strings and packed addresses. Each distinct string is parsed only once."""
     try:
         return _of_v4(np.frombuffer(b"".join(map(inet_pton, repeat(AF_INET), given)), ">u4"))
     except (TypeError, ValueError, OSError):
-        pass  # not only texts of IPv4
+        pass  # not all are IPv4 strings, so use the general path
     packed: list[bytes] = []
     ports: list[int] = []
     known: dict[str, tuple[bytes, int]] = {}
@@ -251,7 +253,7 @@ def _listed(column: str, given: Sequence[Any]) -> Addresses:
         elif isinstance(one, bytes) and len(one) in (4, 16):
             found = one, NO_PORT
         else:
-            raise FlowError(column, _EMPTY if _is_gap(one) else f"{one!r} is neither text nor 4 or 16 bytes", row)
+            raise FlowError(column, _EMPTY if _is_gap(one) else f"{one!r} is neither a string nor 4 or 16 bytes", row)
         packed.append(found[0])
         ports.append(found[1])
     is_v4 = np.fromiter((len(one) == 4 for one in packed), np.bool_, len(packed))
@@ -260,7 +262,7 @@ def _listed(column: str, given: Sequence[Any]) -> Addresses:
 
 
 def _end(text: str, column: str) -> tuple[bytes, int]:
-    """An address, with its port if the text has one; otherwise NO_PORT."""
+    """Parses an address with an optional port. The port is `NO_PORT` if the string has none."""
     try:
         return parse_address(text, column), NO_PORT
     except FlowError:

@@ -1,18 +1,18 @@
-"""The packed kinds of a batch: the records of a fixed kind in columns, to the byte (docs/internals/flow-format.md). Big
-endian.
+"""The packed batch kinds: a compressed, columnar encoding of fixed-kind flow batches.
 
-    header, 12 bytes, as of any batch; kind 4: the records are those of kind 1 (IPv4), kind 5: of kind 2 (IPv6)
-    for each field of key and value, in their order, one column:
+The format is big-endian and specified in docs/internals/flow-format.md:
+
+    header, 12 bytes, as in any batch; kind 4 packs kind 1 (IPv4), and kind 5 packs kind 2 (IPv6)
+    one column for each field of the key and value, in order:
         u8 width (0, 1, 2, 4, 8; at most the field's) | base, as wide as the field | count × (value − base), width
 
-`base` is the column's smallest value, and `width` the smallest one that the differences fit. So there is exactly one
-way to pack a batch.
+`base` is the column's minimum, and `width` is the smallest width that holds all the deltas, so every batch has exactly
+one packed encoding.
 
-Packing is only for transport. `unpacked` restores the batch of the fixed kind, whose bounds still hold; tables,
-digests, snapshots and watchers use only the fixed kinds. Packing and unpacking cost about 10 ns a record each when
-compiled (`rocinante/native`), and 30 to 50 ns with numpy, without Python code for each record. A reader that needs keys
-and values apart uses the columns (`Columns`) and does not restore the batch.
-"""
+Packing is used only for transport. `unpacked` restores the fixed-kind batch, whose size limits still apply. Tables,
+digests, snapshots and watchers use only the fixed kinds. Packing and unpacking each cost about 10 ns per record with
+the C extension (`rocinante/native`) and 30 to 50 ns with numpy; neither runs Python code per record. A caller that
+needs keys and values separately can use `PackedBatch` and avoid restoring the batch."""
 
 from __future__ import annotations
 
@@ -42,28 +42,31 @@ _KIND_AT: Final = 5
 
 
 def is_packed(batch: Buffer) -> bool:
-    """Whether the header names a packed kind."""
+    """Returns whether the batch header declares a packed kind."""
     return len(batch) >= HEADER_BYTES and batch[:4] == MAGIC and batch[_KIND_AT] in PACKED_KINDS
 
 
 def packed(batch: Buffer) -> Buffer:
-    """Packs a valid batch of a fixed kind. Returns the same object if it is of another kind, if packing would not make
-    it smaller, or if it would become smaller than RATIO_MAX allows."""
+    """Packs a valid fixed-kind batch.
+
+    Returns the batch itself if it is of another kind, if packing would not make it smaller, or if the compression ratio
+    would exceed `COMPRESSION_RATIO_MAX`."""
     return (native.compiled.pack(batch) or batch) if batch[_KIND_AT] in FIXED_KINDS else batch
 
 
 def unpacked(batch: Buffer, *, records_max: int = RECORDS_MAX, bytes_max: int = BYTES_MAX) -> Buffer:
-    """Unpacks a packed batch into one of the fixed kind. Any other batch is returned unchanged and unchecked.
+    """Converts a packed batch to a fixed-kind batch. Any other batch is returned unchanged, without validation.
 
-    Raises FlowError where a packed batch is not what `packed` makes, or where it has more than `records_max` records or
-    `bytes_max` bytes when unpacked. The contents of the records are not checked.
-    """
+    Raises FlowError if the packed encoding is not canonical, or if the result would exceed `records_max` records or
+    `bytes_max` bytes. Does not validate the contents of the records."""
     columns = columns_of(batch, records_max=records_max, bytes_max=bytes_max)
     return batch if columns is None else columns.batch()
 
 
 def columns_of(batch: Buffer, *, records_max: int = RECORDS_MAX, bytes_max: int = BYTES_MAX) -> Columns | None:
-    """The columns of a packed batch; None for any other, which is not checked. Raises the errors of `unpacked`."""
+    """Validates the encoding of a packed batch and returns it as a `PackedBatch`.
+
+    Returns None for any other kind of batch, without validating it. Raises the same errors as `unpacked`."""
     if not is_packed(batch):
         return None
     count = check_header(batch, records_max).count
@@ -78,7 +81,7 @@ def columns_of(batch: Buffer, *, records_max: int = RECORDS_MAX, bytes_max: int 
 
 
 class Columns:
-    """The records of a valid packed batch. Made by `columns_of`."""
+    """A packed flow batch whose encoding has been validated by `parse_packed`."""
 
     __slots__ = ("count", "key_bytes", "kind", "packed")
 
@@ -88,33 +91,35 @@ class Columns:
         self.key_bytes = FIXED_KINDS[self.kind]
 
     def keys(self) -> NDArray[Any]:
-        """The packed keys."""
+        """Returns the keys of all records as an array of packed keys."""
         made = np.empty(self.count, f"V{self.key_bytes}")
         native.compiled.unpack_keys(self.packed, made)
         return made
 
     def has_suspects(self) -> bool:
-        """Whether a record breaks a rule of the format. `check_records` of the unpacked batch names it."""
+        """Returns whether any record violates the flow format. To identify it, call `check_records` on the unpacked
+        batch."""
         return native.compiled.has_invalid_records(self.packed)
 
     def batch(self) -> Buffer:
-        """The unpacked batch."""
+        """Returns the equivalent fixed-kind batch."""
         return native.compiled.unpack(self.packed)
 
 
 def least(batch: Buffer, field: str) -> int:
-    """The smallest value of a field in a valid packed batch (`unpacked`)."""
+    """Returns the minimum value of a field across all records of a valid packed batch."""
     return _column(batch, field).base
 
 
 def same_in_all(batch: Buffer, field: str) -> int | None:
-    """The value that a field has in all records of a valid packed batch; None where the records differ."""
+    """Returns the value of a field if it is the same in all records of a valid packed batch, and None otherwise."""
     column = _column(batch, field)
     return None if column.width else column.base
 
 
 def base_at(batch: Buffer, field: str) -> int:
-    """The offset of a field's smallest value in a valid packed batch. Changing it there shifts the whole column."""
+    """Returns the byte offset of a column's base value in a valid packed batch. Changing the base shifts every value in
+    the column."""
     column = _column(batch, field)
     return column.at - column.field_bytes
 
@@ -124,7 +129,7 @@ def _column(batch: Buffer, field: str) -> Column:
 
 
 def unpacked_bytes(batch: Buffer) -> int:
-    """The size of the unpacked batch, from the header alone."""
+    """Returns the size that a batch has when unpacked, computed from its header alone."""
     if not is_packed(batch):
         return len(batch)
     key_bytes = PACKED_KINDS[batch[_KIND_AT]]

@@ -1,4 +1,4 @@
-"""The error for input that the flow model cannot take."""
+"""The exception for invalid flow data, and a range check that raises it."""
 
 from __future__ import annotations
 
@@ -6,8 +6,10 @@ from rocinante.errors import InvalidArgument
 
 
 class FlowError(InvalidArgument, ValueError):
-    """A tuple, record, batch or filter is not valid. `field` names the wrong part ("": all of it); `index` is the
-    record's number in its batch, or -1."""
+    """An invalid flow tuple, record, batch or filter.
+
+    `field` is the name of the invalid field, or empty if the error applies to the entire object. `index` is the
+    record's index in its batch, or -1."""
 
     def __init__(self, field: str, problem: str, index: int = -1) -> None:
         super().__init__(f"records[{index}].{field}".rstrip(".") if index >= 0 else field, problem)
@@ -16,11 +18,11 @@ class FlowError(InvalidArgument, ValueError):
         self.index = index
 
     def at(self, index: int) -> FlowError:
-        """The same error for the record with this number."""
+        """Returns a copy of this error that refers to the record at `index`."""
         return FlowError(self.field, self.problem, index)
 
 
 def check_range(field: str, number: int, most: int) -> None:
-    """Raises FlowError unless 0 <= number <= most."""
+    """Raises FlowError unless `0 <= number <= maximum`."""
     if not 0 <= number <= most:
         raise FlowError(field, f"{number} is not in 0 to {most}")

@@ -1,16 +1,16 @@
-"""Facts about a connection that a flow record has no field for. Gateways write them as the record's application data
-(docs/internals/flow-format.md). PURE.
+"""Flow record extensions: connection attributes for which a record has no field. Performs no I/O.
 
-    "RFX1", then for each fact: u8 kind | u8 length | that many bytes
+Gateways store extensions in the record's application data (docs/internals/flow-format.md):
 
-A reader skips unknown kinds, so a later version can add some. Application data without this beginning is another
-program's, and holds no facts.
+    "RFX1", then for each extension: u8 kind | u8 length | data
 
-The record of a connection that was cut off has the fact `Extra.CUT_OFF` with the time of the cut. It stays for a while,
-so that no gateway keeps such a connection or installs it again. A connection that began later is a new one, and its
-gateway replaces the record. Agents that do not know the fact must not install the flow either. So for TCP the record
-has the state CLOSE, and for other protocols it has no reply tuple.
-"""
+Readers skip unknown kinds, so later versions can add new ones. Application data without this prefix belongs to another
+application and has no extensions.
+
+The record of a connection that was cut has the `ExtensionKind.CUT` extension, with the time of the cut. The record is
+retained for a while so that no gateway keeps or reinstalls the connection. A connection that starts later is a new one,
+and its gateway replaces the record. Agents that do not know this extension must not install the flow either, so a TCP
+record gets the state CLOSE, and a record of any other protocol loses its reply tuple."""
 
 from __future__ import annotations
 
@@ -27,40 +27,42 @@ from rocinante.flows.value import STATE_OFFSET, WIDE, WIDE_BYTES, times_ms, unpa
 MAGIC: Final = b"RFX1"
 _LENGTH_MAX: Final = 0xFF
 Extras = Mapping[int, bytes]
-"""Kind → fact. Kinds that this version does not know are included."""
+"""Maps extension kind to extension data, including kinds that this version does not know."""
 
 
 class Extra(IntEnum):
-    """The kinds of facts."""
+    """The type tag of a flow record extension."""
 
     ADJUSTED = 1
-    """How the kernel shifts TCP's sequence numbers, in each direction."""
+    """The kernel's TCP sequence number adjustment for each direction."""
     CUT_OFF = 2
-    """An operator has cut the connection off, so no gateway installs it again. u64: when, by the cluster's time."""
+    """An operator cut the connection, so no gateway may reinstall it. The data is the cluster time of the cut (u64)."""
     TIMEOUT = 3
-    """u32 seconds: the connection's timeout by a policy, where that is longer than the kernel's own."""
+    """The connection's timeout in seconds (u32), if a timeout policy makes it longer than the kernel's default."""
     SYNPROXY = 4
-    """The numbers with which SYNPROXY began the connection."""
+    """The SYNPROXY state from the connection's handshake."""
     HELPER = 5
-    """The name of the kernel's helper that reads the connection, such as "ftp"."""
+    """The name of the conntrack helper that inspects the connection, such as "ftp"."""
     LABELS = 6
-    """The 128 bits that the firewall's rules set (`ct label`)."""
+    """The 128 bits of conntrack labels set by firewall rules (`ct label`)."""
 
 
 def pack_extras(extras: Extras) -> bytes:
-    """The application data with these facts; empty when there are none. Raises ValueError for one over 255 bytes."""
+    """Encodes extensions as application data, which is empty if there are none. Raises ValueError if one exceeds 255
+    bytes."""
     if not extras:
         return b""
     parts = [MAGIC]
     for kind in sorted(extras):
         if len(extras[kind]) > _LENGTH_MAX:
-            raise ValueError(f"a fact of {len(extras[kind])} bytes; at most {_LENGTH_MAX}")
+            raise ValueError(f"flow extension has {len(extras[kind])} bytes; the maximum is {_LENGTH_MAX}")
         parts += (bytes((kind, len(extras[kind]))), extras[kind])
     return b"".join(parts)
 
 
 def unpack_extras(data: bytes) -> dict[int, bytes]:
-    """The facts in a record's application data. There are none if the data is another program's, or cut off."""
+    """Decodes the extensions in a record's application data. Returns an empty dict if the data is truncated or belongs
+    to another application."""
     if not data.startswith(MAGIC):
         return {}
     found: dict[int, bytes] = {}
@@ -75,7 +77,7 @@ def unpack_extras(data: bytes) -> dict[int, bytes]:
 
 
 def extras_of(value: bytes) -> dict[int, bytes]:
-    """The facts in a flow's value, of any layout."""
+    """Returns the extensions in a packed flow value of any layout."""
     if len(value) <= WIDE_BYTES:
         return {}
     try:
@@ -85,11 +87,11 @@ def extras_of(value: bytes) -> dict[int, bytes]:
 
 
 CUT_BY_COMMAND_MS: Final = 24 * 3_600_000
-"""How long the cluster keeps the record of a connection that a person cut off. A gateway that is away sees it when it
-returns within this time."""
+"""How long the cluster retains the record of a connection that an operator cut. An offline gateway learns of the cut if
+it reconnects within this time."""
 CUT_BY_KERNEL_MS: Final = 3_600_000
-"""The same for entries that were deleted in a gateway's kernel. A flush there may delete the whole table, and the
-records take room."""
+"""How long the cluster retains the record of a connection that was deleted from a gateway's kernel. This is shorter
+than for an operator's cut, because a flush may delete the entire conntrack table and the records use capacity."""
 _ENDED: Final = frozenset({int(TcpState.TIME_WAIT), int(TcpState.CLOSE)})
 _TCP: Final = 6
 _PROTOCOL_AT: Final = 3
@@ -97,7 +99,8 @@ _TIME: Final = struct.Struct(">Q")
 
 
 def cut_off(key: bytes, value: bytes, cut_ms: int, updated_ms: int, kept_ms: int) -> bytes:
-    """The record of a flow that was cut off at `cut_ms`. It is written at `updated_ms`, and stays for `kept_ms`."""
+    """Returns a flow's value marked as cut at `cut_ms`, with update time `updated_ms` and a deadline `retention_ms`
+    after that."""
     _, _, mark, flags, state, _, *others = WIDE.unpack(widened(value))
     if key[_PROTOCOL_AT] == _TCP:
         state = int(TcpState.CLOSE)
@@ -111,13 +114,13 @@ def cut_off(key: bytes, value: bytes, cut_ms: int, updated_ms: int, kept_ms: int
 
 
 def cut_batch(flows: Iterable[tuple[bytes, bytes]], cut_ms: int) -> tuple[bytes, int]:
-    """The batch with which a person cuts these flows off, given as (key, value), and the number of flows in it. Flows
-    that have ended, or were cut off before, are left out."""
+    """Builds the batch that marks these (key, value) flows as cut by an operator, and returns it with its record count.
+    Skips flows that are closed or already cut."""
     pairs: list[tuple[bytes, bytes]] = []
     for key, value in flows:
         if value[STATE_OFFSET] in _ENDED or cut_ms_of(value) is not None:
             continue
-        # so that it is newer, even if another datacenter's clock is ahead
+        # The new record must be newer than the stored one, even if another datacenter's clock is ahead.
         updated_ms = max(cut_ms, times_ms(value)[1] + 1)
         pairs.append((key, cut_off(key, value, cut_ms, updated_ms, CUT_BY_COMMAND_MS)))
     return variable_batch(pairs), len(pairs)
@@ -128,7 +131,7 @@ def is_cut_off(record: FlowRecord) -> bool:
 
 
 def cut_ms_of(value: bytes) -> int | None:
-    """The time at which the flow was cut off; None: it was not cut off."""
+    """Returns the time at which a flow was cut, or None if it was not cut."""
     if len(value) <= WIDE_BYTES or (said := extras_of(value).get(Extra.CUT_OFF)) is None or len(said) != _TIME.size:
         return None
     return int(_TIME.unpack(said)[0])

@@ -1,4 +1,4 @@
-"""The fields that a partial update changes. They are merged into a stored value by a bit mask over its bytes."""
+"""Field masks for partial flow updates. The selected fields are merged into the stored value with a bit mask."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ from rocinante.flows.value import FLAGS_OFFSET, NARROW_BYTES, WIDE_BYTES, unpack
 
 
 class FieldMask(IntFlag):
-    """A set of fields. The numbers are stored in the log. The empty set stands for the whole record."""
+    """The set of flow fields that a partial update changes. The empty set means the entire record.
+
+    The numeric values are stored in the Raft log."""
 
     DEADLINE_MS = 1
     MARK = 2
@@ -34,9 +36,10 @@ class FieldMask(IntFlag):
     NAT_SRC = 8192
     NAT_DST = 16384
     UPDATED_MS = 32768
-    """Every update sets it. Naming it alone changes nothing else."""
+    """The update time, which every update sets. A mask with only this field changes nothing else."""
     ORIGINAL = 65536
-    """The direction. A record keeps its direction if it keeps a backend or a NAT tuple, which depend on it."""
+    """The flow's original direction. It does not change if the record keeps a backend or a NAT tuple, because those
+    depend on it."""
 
 
 WHOLE_RECORD: Final = FieldMask(0)
@@ -59,11 +62,11 @@ _COUNTER_PAIRS: Final = (
 )
 _ORIGINAL_COUNTERS, _REPLY_COUNTERS = slice(24, 40), slice(40, 56)
 _LOW_FLAGS: Final = FLAGS_OFFSET + 1
-"""The offset of the byte that has REVERSED, HAS_BACKEND and HAS_REPLY."""
+"""Offset of the flags byte that contains REVERSED, HAS_BACKEND and HAS_REPLY."""
 
 
 def parse_fields(names: Iterable[str]) -> FieldMask:
-    """Returns the mask of these field names. Raises FlowError."""
+    """Converts field names to a `FieldMask`. Raises FlowError for an unknown name."""
     mask = 0
     for name in names:
         if name not in _BY_NAME:
@@ -73,7 +76,8 @@ def parse_fields(names: Iterable[str]) -> FieldMask:
 
 
 def merge_slots(fields: FieldMask, stored: Raw, given: Raw) -> Raw:
-    """Returns the stored fixed-width values with the given fields. Both must have the same direction."""
+    """Returns the fixed-width `stored` values with the selected fields taken from `update`. Corresponding values must
+    have the same direction."""
     width = stored.dtype.itemsize
     mask = np.frombuffer(_byte_mask(fields, width), np.uint8)
     old, new = (np.ascontiguousarray(slots).view(np.uint8).reshape(-1, width) for slots in (stored, given))
@@ -82,12 +86,13 @@ def merge_slots(fields: FieldMask, stored: Raw, given: Raw) -> Raw:
 
 
 def have_same_direction(stored: Raw, given: Raw) -> bool:
-    """Checks the precondition of `merge_slots`."""
+    """Returns whether all corresponding values have the same REVERSED flag, as `merge_slots` requires."""
     return not ((values_of(stored)["flags"] ^ values_of(given)["flags"]) & REVERSED).any()
 
 
 def merge_value(fields: FieldMask, stored: bytes, given: bytes) -> bytes:
-    """Returns a stored value of any layout with the given fields. Counters follow the direction of the result."""
+    """Returns a stored value of any layout with the selected fields taken from `update`. Counters are swapped as needed
+    to match the direction of the result."""
     if (stored[_LOW_FLAGS] ^ given[_LOW_FLAGS]) & REVERSED:
         if _changes_direction(fields, stored):
             stored = _reversed(stored)
@@ -103,7 +108,7 @@ def merge_value(fields: FieldMask, stored: bytes, given: bytes) -> bytes:
 
 
 def _changes_direction(fields: FieldMask, stored: bytes) -> bool:
-    if FieldMask.REPLY in fields:  # a NAT tuple is only valid with the direction that it was given for
+    if FieldMask.REPLY in fields:  # a NAT tuple is valid only for the direction it was written with
         return True
     has_backend = stored[_LOW_FLAGS] & HAS_BACKEND or (len(stored) > WIDE_BYTES and stored[WIDE_BYTES])
     keeps_backend = has_backend and not fields & (FieldMask.BACKEND | FieldMask.BACKEND_NAME)
@@ -131,10 +136,10 @@ def _merge_bytes(fields: FieldMask, stored: bytes, given: bytes) -> bytes:
 
 @lru_cache(maxsize=256)
 def _byte_mask(fields: FieldMask, width: int) -> bytes:
-    """Returns a value of this width in which the bits of these fields are set."""
+    """Returns a `width`-byte mask over a packed value, with the bits of the selected fields set."""
     mask = np.zeros(1, VALUE_FIELDS[width])
     for column in mask.dtype.names or ():
-        # The columns of an endpoint begin with its name: backend_port, reply_source_low.
+        # The columns of an endpoint have its name as a prefix: backend_port, reply_source_low.
         field = _BY_NAME.get(column) or _BY_NAME.get(column.partition("_")[0])
         if column != "flags" and field is not None and field in fields | FieldMask.UPDATED_MS:
             mask[column] = np.iinfo(mask.dtype[column]).max

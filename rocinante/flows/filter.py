@@ -1,9 +1,10 @@
-"""A filter of flows: conditions on packed keys and values, all of which must hold.
+"""Flow filters and their binary encoding. A filter is a set of conditions on packed keys and values, all of which must
+match.
 
-A condition that is left out holds for every flow. A condition with several choices holds if any of them does. Addresses
-and ports are those of either end of the original tuple.
+An omitted condition matches every flow. A condition with several values matches if any of them does. Address and port
+conditions match either endpoint of the original tuple.
 
-A command has an encoded filter. Every node must read the same filter from it, whatever its version:
+Commands in the log contain encoded filters, which all nodes must decode identically, whatever their version:
 
     u8 version = 1
     u8 has a zone | u16 zone
@@ -12,8 +13,8 @@ A command has an encoded filter. Every node must read the same filter from it, w
     u8 backend: 0 none, 1 an address, 2 an address with its port, 3 a name
        1, 2: u8 length | address | u16 port        3: u8 length | name
 
-Big endian, choices in ascending order. The origin is not part of it: a command has its own field for that.
-"""
+The encoding is big-endian, with the values of each condition in ascending order. It omits the origin, which is a
+separate field of the command."""
 
 from __future__ import annotations
 
@@ -31,24 +32,25 @@ from rocinante.flows.record import BACKEND_V4, HAS_BACKEND, TcpState, parse_stat
 from rocinante.flows.value import BACKEND_OFFSET, FLAGS_OFFSET, NARROW_BYTES, STATE_OFFSET, unpack_tail
 
 CHOICES_MAX: Final = 256
-"""The most choices of one condition. More are refused, because every record is compared with each."""
+"""Maximum number of values in one filter condition. It is limited because every record is compared with each value."""
 _C = TypeVar("_C")
 _T = TypeVar("_T")
 _FLAGS: Final = struct.Struct(">H")
 _MAPPED_BITS: Final = 96
 _MAPPED: Final = 0xFFFF << 32
-"""::ffff:0:0, the prefix of the IPv4 addresses within IPv6."""
+"""The prefix of IPv4-mapped IPv6 addresses, ::ffff:0:0."""
 _MAPPED_MASK: Final = (1 << 128) - (1 << 32)
 _NAME_BYTES_MAX: Final = 255
 _LIKE_ADDRESS: Final = re.compile(
     r"\[.*|\d+(\.\d+){3}([:/].*)?|(?=.*::|([^:]*:){5})[0-9a-f:.]+(/.*)?", re.IGNORECASE | re.ASCII
 )
-"""Text that looks like an address or a network. Even if it is not a valid one, it is not read as a backend's name."""
+"""Matches strings that look like an address or a network. These are never treated as backend names, even if they are
+invalid."""
 
 
 @dataclass(frozen=True, slots=True)
 class Network:
-    """A CIDR as numbers. It contains an address of its family if `address & mask == base`."""
+    """A CIDR prefix as integers. It contains an address of the same family if `address & mask == base`."""
 
     key_bytes: int
     base: int
@@ -63,8 +65,10 @@ class Network:
 
 
 def networks_of(text: str, field: str) -> tuple[Network, ...]:
-    """The networks of a text such as `192.0.2.0/24`, `[2001:db8::1]` or `10.0.0.1/24`. For IPv4 the network of mapped
-    addresses (`::ffff:0:0/96`) is added, since a flow may have been stored with these. Raises FlowError."""
+    """Parses a CIDR or an address, such as `192.0.2.0/24`, `[2001:db8::1]` or `10.0.0.1/24`. Raises FlowError.
+
+    For IPv4, also returns the equivalent IPv4-mapped prefix (within `::ffff:0:0/96`), because a flow may be stored with
+    mapped addresses."""
     bare = _without_brackets(text)
     try:
         network = ipaddress.ip_network(bare, strict=False)
@@ -72,7 +76,7 @@ def networks_of(text: str, field: str) -> tuple[Network, ...]:
         raise FlowError(field, _no_network(text, field)) from error
     if isinstance(network, ipaddress.IPv6Network):
         if network.network_address.scope_id is not None:
-            raise FlowError(field, f"{text!r} has a scope, which a flow's address has not")
+            raise FlowError(field, f"{text!r} has an IPv6 scope ID, which is not allowed in a flow address")
         inner = network.network_address.ipv4_mapped
         if inner is None or network.prefixlen < _MAPPED_BITS:
             return (Network(KEY_V6_BYTES, int(network.network_address), int(network.netmask)),)
@@ -82,7 +86,7 @@ def networks_of(text: str, field: str) -> tuple[Network, ...]:
 
 
 def _without_brackets(text: str) -> str:
-    """`[::1]` and `[2001:db8::]/32` without the brackets; other text is returned unchanged."""
+    """Removes the brackets from a string such as `[::1]` or `[2001:db8::]/32`. Other strings are returned unchanged."""
     inner, bracket, rest = text[1:].partition("]")
     return inner + rest if text.startswith("[") and bracket and (not rest or rest.startswith("/")) else text
 
@@ -91,13 +95,14 @@ def _no_network(text: str, field: str) -> str:
     try:
         address, port = parse_endpoint(text, field)
     except FlowError:
-        return f"{text!r} is not an address or a network, like 192.0.2.1 or 192.0.2.0/24"
-    return f"{text!r} has a port: give the address, {format_address(address)}, and the port, {port}, apart"
+        return f"{text!r} is not an address or a network, such as 192.0.2.1 or 192.0.2.0/24"
+    return f"{text!r} includes a port: specify the address ({format_address(address)}) and the port ({port}) separately"
 
 
 @dataclass(frozen=True, slots=True)
 class BackendMatch:
-    """A backend by address or by networks (port None: any port), or by name."""
+    """A filter condition that matches a flow's backend by address, network or name. If `port` is None, any port
+    matches."""
 
     address: bytes = b""
     port: int | None = None
@@ -106,7 +111,8 @@ class BackendMatch:
 
     @classmethod
     def parse(cls, text: str, field: str = "backend") -> BackendMatch:
-        """Reads an address, a network, address:port or [address]:port. Other text is a name. Raises FlowError."""
+        """Parses a backend condition: an address, a network, `address:port` or `[address]:port`. Any other string is a
+        backend name. Raises FlowError."""
         try:
             return cls(networks=networks_of(text, field))
         except FlowError:
@@ -119,12 +125,12 @@ class BackendMatch:
                 raise
             name = text.encode()
             if len(name) > _NAME_BYTES_MAX:
-                raise FlowError(field, f"a name has at most {_NAME_BYTES_MAX} bytes, this one {len(name)}") from None
+                raise FlowError(field, f"a backend name can have at most {_NAME_BYTES_MAX} bytes, got {len(name)}") from None
             return cls(name=name)
         return cls(port=port, networks=networks_of(format_address(address), field))
 
     def matches(self, value: bytes) -> bool:
-        """Whether the value's backend matches."""
+        """Returns whether the backend in a packed flow value matches this condition."""
         if self.name:
             return unpack_tail(value)[0] == self.name
         backend = backend_of(value)
@@ -134,7 +140,7 @@ class BackendMatch:
 
 
 def backend_of(value: bytes) -> tuple[bytes, int] | None:
-    """(address, port) of a value's backend; None: it has none."""
+    """Returns the backend address and port in a packed flow value, or None if it has no backend."""
     (flags,) = _FLAGS.unpack_from(value, FLAGS_OFFSET)
     if not flags & HAS_BACKEND:
         return None
@@ -146,7 +152,7 @@ def backend_of(value: bytes) -> tuple[bytes, int] | None:
 
 @dataclass(frozen=True, slots=True)
 class FlowFilter:
-    """See the module. Create it by `parse`. An empty filter matches everything."""
+    """A set of conditions that a flow must all match. Create one with `parse`. An empty filter matches every flow."""
 
     networks: tuple[Network, ...] = ()
     ports: frozenset[int] = frozenset()
@@ -168,11 +174,13 @@ class FlowFilter:
         zone: int | str | None = None,
         origin: str = "",
     ) -> FlowFilter:
-        """Creates a filter from the texts and numbers of a request. Numbers may be text; protocols and states may be
-        names. Raises FlowError that names the field."""
+        """Creates a filter from request parameters.
+
+        Numbers may be strings, and protocols and TCP states may be names. Raises FlowError with the name of the invalid
+        field."""
         for field, choices in (("address", address), ("port", port), ("protocol", protocol), ("tcp_state", tcp_state)):
             if len(choices) > CHOICES_MAX:
-                raise FlowError(field, f"{len(choices)} choices; at most {CHOICES_MAX}")
+                raise FlowError(field, f"has {len(choices)} values; the maximum is {CHOICES_MAX}")
         return cls(
             networks=tuple(dict.fromkeys(chain.from_iterable(_each("address", address, networks_of)))),
             ports=frozenset(_each("port", port, parse_u16)),
@@ -185,11 +193,11 @@ class FlowFilter:
 
     @property
     def is_empty(self) -> bool:
-        """Whether it matches everything."""
+        """Whether the filter has no conditions and therefore matches every flow."""
         return self == FlowFilter()
 
     def matches(self, key: bytes, value: bytes, origin: str) -> bool:
-        """Whether the flow with this packed key and value, owned by `origin`, matches."""
+        """Returns whether the filter matches the flow with this packed key, packed value and origin."""
         if self.origin and origin != self.origin:
             return False
         if self.zone is not None and int.from_bytes(key[:2]) != self.zone:
@@ -226,8 +234,10 @@ _ADDRESS_BYTES: Final = {key: address for address, key in _KEY_BYTES.items()}
 
 
 def encode_filter(asked: FlowFilter) -> bytes:
-    """Encodes everything but the origin. A backend must be one address or a name (`state/delete_by_filter.py` makes sure of
-    it), because networks of backends have no encoding."""
+    """Encodes a filter for a log command, omitting its origin.
+
+    A backend condition must be a single address or a name, because backend networks have no encoding.
+    `state/delete_by_filter.py` ensures this."""
     parts = [_HEAD.pack(_VERSION, asked.zone is not None, asked.zone or 0)]
     for choices, width in ((asked.protocols, 1), (asked.states, 1), (asked.ports, 2)):
         parts.append(_COUNT.pack(len(choices)))
@@ -245,13 +255,13 @@ def _encode_backend(backend: BackendMatch | None) -> bytes:
     if backend.name:
         return bytes((_NAME, len(backend.name))) + backend.name
     if backend.networks:
-        raise ValueError("a network of backends has no bytes in a command")
+        raise ValueError("cannot encode a filter that matches backends by network")
     kind = _ADDRESS if backend.port is None else _ENDPOINT
     return bytes((kind, len(backend.address))) + backend.address + (backend.port or 0).to_bytes(2)
 
 
 def decode_filter(data: bytes) -> FlowFilter:
-    """Decodes the bytes of `encode_filter`. Raises FlowError for any others."""
+    """Decodes a filter that `encode_filter` produced. Raises FlowError if the data is malformed."""
     reader = _Reader(data)
     version, has_zone, zone = _HEAD.unpack(reader.take(_HEAD.size))
     if version != _VERSION or has_zone > 1:

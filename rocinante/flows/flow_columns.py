@@ -1,11 +1,11 @@
-"""Flows as columns: builds batches of the fixed kinds from arrays and reads them into arrays, without Python code for
-each record (docs/internals/flow-format.md describes the bytes).
+"""Vectorized conversion between columns of arrays and fixed-kind flow batches (docs/internals/flow-format.md).
 
-This module sorts the two endpoints of a key and sets the flag REVERSED, as `FlowTuple.key` and `pack_value` do for
-objects. So the same flows give the same bytes. Mapped addresses (::ffff:192.0.2.1) become IPv4 addresses. Flows with a
-backend's name or application data are of the variable kind, and so are IPv4 flows whose backend or reply tuple has an
-IPv6 address. That kind is for objects only (`encode_batch`, `decode_batch`).
-"""
+No Python code runs per record. The encoder sorts the two endpoints of each key and sets the REVERSED flag exactly as
+`FlowTuple.key` and `pack_value` do for objects, so the same flows produce the same bytes. IPv4-mapped addresses
+(::ffff:192.0.2.1) are converted to IPv4.
+
+Variable-kind batches are not supported and require `encode_batch` and `decode_batch`. That kind is needed for flows
+with a backend name or application data, and for IPv4 flows whose backend or reply tuple has an IPv6 address."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ _NUMBERS: Final = {
     "packets_reply": U64_MAX,
     "bytes_reply": U64_MAX,
 }
-"""Columns of numbers, with the greatest number of each."""
+"""The maximum value of each integer column."""
 _STATE_MAX: Final = int(max(TcpState))
 _AS_IT_IS: Final = (
     "deadline_ms", "updated_ms", "mark", "tcp_state", "packets_original", "bytes_original", "packets_reply",
@@ -86,7 +86,7 @@ _AS_IT_IS: Final = (
 _LAYOUT: Final = int(LAYOUT_FLAGS)
 _ZERO: Final = np.uint64(0)
 _ALL, _NONE = np.ones((), np.bool_), np.zeros((), np.bool_)
-"""One value that holds for every row."""
+"""Scalar masks that broadcast to every row."""
 _RECORD: Final = {
     key_bytes: np.dtype([("key", KEY_FIELDS[key_bytes]), ("value", VALUE_FIELDS[SLOT_BYTES[key_bytes]])])
     for key_bytes in (KEY_V4_BYTES, KEY_V6_BYTES)
@@ -95,26 +95,28 @@ _RECORD: Final = {
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class FlowColumns:
-    """Flows with one column for each field and one row for each flow. A column may be one value that holds for every
-    row.
+    """Flows in columnar form, with one column per field and one row per flow. A scalar column applies to every row.
 
-    Numbers: anything that numpy reads as whole numbers; protocols and states also by name, times also as dates.
-    Addresses: 32-bit numbers (IPv4), a (rows, 4) or (rows, 16) array of uint8, or texts or packed addresses, both
-    families mixed. Texts may have a port (`10.0.0.5:8443`); then the column of ports is left out. Columns of pandas are
-    taken as they are. Units are those of `FlowRecord`. `source` is the initiator's address. Nothing is checked before
-    `encode_columns`.
-    """
+    Integer columns accept anything that numpy reads as integers. Protocols and TCP states may also be names, and
+    timestamps may be datetimes.
+
+    Address columns accept 32-bit integers (IPv4), a uint8 array of shape (rows, 4) or (rows, 16), or strings and packed
+    addresses of either family. If the strings include ports (`10.0.0.5:8443`), omit the port column. `source` is the
+    initiator's address.
+
+    pandas columns can be passed directly. Units are the same as in `FlowRecord`. Nothing is validated until
+    `encode_columns` is called."""
 
     source: Any
     destination: Any
     protocol: Any
-    """IP protocol numbers, or names."""
+    """IP protocol numbers or names."""
     source_port: Any = 0
     destination_port: Any = 0
     zone: Any = 0
     tcp_state: Any = 0
     flags: Any = 0
-    """`FlowFlag` without the flags of the layout, which are computed."""
+    """`FlowFlag` bits. The layout flags are computed by the encoder."""
     deadline_ms: Any = 0
     updated_ms: Any = 0
     mark: Any = 0
@@ -125,12 +127,12 @@ class FlowColumns:
     backend: Any = None
     backend_port: Any = 0
     has_backend: Any = None
-    """Which rows have a backend; None: all in which `backend` has an address. The other rows of `backend` are
-    ignored."""
+    """Mask of the rows that have a backend; `backend` is ignored in the others. None selects all rows in which
+    `backend` has an address."""
     backend_is_v4: Any = None
-    """Which rows of a 16-byte column hold an IPv4 address, in the first 4 bytes."""
+    """Mask of the rows of a 16-byte `backend` column that hold an IPv4 address in their first 4 bytes."""
     reply_source: Any = None
-    """The reply tuple, where there is NAT. Zone and protocol are the flow's."""
+    """Source address of the reply tuple, for flows with NAT. The reply tuple shares the flow's zone and protocol."""
     reply_destination: Any = None
     reply_source_port: Any = 0
     reply_destination_port: Any = 0
@@ -138,8 +140,8 @@ class FlowColumns:
     reply_is_v4: Any = None
 
     def __len__(self) -> int:
-        """The number of rows: the length of the first column that is not one value for all. Raises FlowError where
-        there is no such column."""
+        """Returns the number of rows: the length of the first non-scalar column, or 1 if all are scalars. Raises
+        FlowError if that column has no length."""
         for field in fields(self):
             given = getattr(self, field.name)
             if given is None or isinstance(given, str | int | np.generic):
@@ -147,16 +149,15 @@ class FlowColumns:
             try:
                 return len(given)
             except TypeError:
-                raise FlowError(field.name, f"{type(given).__name__} is no column") from None
+                raise FlowError(field.name, f"must be a column or a scalar, not {type(given).__name__}") from None
         return 1
 
 
 def encode_columns(flows: FlowColumns, *, records_max: int = RECORDS_MAX, bytes_max: int = BYTES_MAX) -> list[bytes]:
-    """Batches of the flows, in the order of their rows. If both address families occur, the IPv4 batches come first.
+    """Encodes columns of flows as batches, in row order. If both address families occur, the IPv4 batches come first.
 
-    `encode_batch` makes the same bytes from the same flows as objects. Without rows there is no batch. Raises FlowError
-    that names the column and the first wrong row; then no batch is made.
-    """
+    The bytes are the same as `encode_batch` produces for the equivalent records. Returns an empty list if there are no
+    rows. Raises FlowError with the column name and the index of the first invalid row."""
     rows = len(flows)
     if not rows:
         return []
@@ -171,8 +172,10 @@ def encode_columns(flows: FlowColumns, *, records_max: int = RECORDS_MAX, bytes_
 
 
 def encode_keys(flows: FlowColumns) -> bytes:
-    """The packed keys of the flows, joined. All must be of one address family; flows between mapped addresses may stand
-    among those of IPv6. Only the columns of the tuple are needed. Raises FlowError that names column and row."""
+    """Encodes the keys of the flows as concatenated packed keys. Only the tuple columns are required.
+
+    All flows must have the same address family, but IPv4-mapped flows may be mixed with IPv6 flows. Raises FlowError
+    with the column name and row index."""
     rows = len(flows)
     if not rows:
         return b""
@@ -182,7 +185,7 @@ def encode_keys(flows: FlowColumns) -> bytes:
         if is_v4.all() or not is_v4.any():
             packed: bytes = taken.records(BatchKind.V4 if is_v4[0] else BatchKind.V6)["key"].tobytes()
             return packed
-    raise FlowError("source", "keys of both address families; look them up one family at a time", int(is_v4.argmin()))
+    raise FlowError("source", "contains both IPv4 and IPv6 addresses; look up one address family at a time", int(is_v4.argmin()))
 
 
 def _cut(records: Array, kind: BatchKind, records_max: int, bytes_max: int) -> Iterator[bytes]:
@@ -195,21 +198,21 @@ def _cut(records: Array, kind: BatchKind, records_max: int, bytes_max: int) -> I
 
 
 _PARTS: Final = {"backend": "backend", "reply_source": "reply", "reply_destination": "reply"}
-"""The columns of optional addresses, with the part of a flow that each belongs to."""
+"""Maps each optional address column to the part of the flow that it belongs to."""
 
 
 class _Taken:
-    """The checked columns, as arrays."""
+    """The columns of a `FlowColumns`, validated and converted to numpy arrays."""
 
     def __init__(self, flows: FlowColumns, count: int, *, plain: bool = True) -> None:
-        """`plain`: turn mapped addresses into IPv4 addresses."""
+        """Converts and validates the columns. If `unmap` is true, IPv4-mapped addresses are converted to IPv4."""
         self.count = count
         self.number = {name: numbers(name, getattr(flows, name), count, most) for name, most in _NUMBERS.items()}
         self.address: dict[str, Addresses] = {}
         for name in ("source", "destination"):
             self._take_address(name, getattr(flows, name), None)
         self.has: dict[str, Mask] = dict.fromkeys(self.address, _ALL)
-        """Which rows have the address of a column: one value for all, or one for each."""
+        """For each address column, a mask of the rows that have an address. A mask may be a scalar."""
         for name, part in _PARTS.items():
             self._take_optional(name, part, flows)
         if plain:
@@ -220,10 +223,10 @@ class _Taken:
         found = self.address[name] = addresses(name, given, self.count, is_v4)
         if found.port is not None:
             if self.number[f"{name}_port"].any():
-                raise FlowError(f"{name}_port", f"is given twice: the texts of {name} have ports")
+                raise FlowError(f"{name}_port", f"is specified twice: the addresses in {name} already include ports")
             if name not in _PARTS:
                 needs = (found.port == NO_PORT) & np.isin(self.number["protocol"], list(WITH_PORTS))
-                _refuse(name, "has no port, and other rows have one", needs)
+                _refuse(name, "has no port, but other rows do", needs)
             self.number[f"{name}_port"] = np.maximum(found.port, 0).astype(np.uint16)
 
     def _take_optional(self, name: str, part: str, flows: FlowColumns) -> None:
@@ -235,17 +238,19 @@ class _Taken:
             if is_there is not None:
                 is_there = np.broadcast_to(is_there, (self.count,))
                 if has is not None:
-                    _refuse(name, f"is empty, and has_{part} is set", which & ~is_there)
+                    _refuse(name, f"is empty, but has_{part} is set", which & ~is_there)
                 which = which & is_there
             self.has[name] = which
         elif has is not None and which.any():
-            raise FlowError(name, f"is missing, and has_{part} is set")
+            raise FlowError(name, f"is missing, but has_{part} is set")
         elif part == "reply" and (flows.reply_source is None) != (flows.reply_destination is None):
-            raise FlowError(name, "is missing: a reply tuple has both addresses")
+            raise FlowError(name, "is missing: a reply tuple requires both a source and a destination address")
 
     def _unmap(self) -> None:
-        """Turns flows between mapped addresses into IPv4 flows, as `FlowRecord.plain` does. A flow whose backend or
-        reply tuple is IPv6 stays as it is, because columns cannot hold it as an IPv4 flow."""
+        """Converts flows between IPv4-mapped addresses to IPv4 flows, like `FlowRecord.plain`.
+
+        A flow with an IPv6 backend or reply tuple is left unchanged, because a fixed-kind IPv4 record cannot represent
+        it."""
         mapped = {name: part.mapped() for name, part in self.address.items() if not part.is_v4.all()}
         found = mapped.get("source", _NONE) | mapped.get("destination", _NONE)
         if not found.any():
@@ -270,13 +275,13 @@ class _Taken:
         is_v4 = self.address["source"].is_v4
         for name in ("backend", "reply_source"):
             if name in self.address:
-                problem = "is IPv6 behind an IPv4 flow: that is of the variable kind, which is for objects only"
+                problem = "is IPv6 in an IPv4 flow, which columns do not support; use FlowRecord objects instead"
                 _refuse(name, problem, is_v4 & ~self.address[name].is_v4 & self.has[name])
 
     def _check_ends(self, source: str, destination: str) -> None:
-        """Checks the addresses and ports of a tuple."""
+        """Validates that both endpoints of a tuple have the same address family and, for ICMP, the same port."""
         differ = self.address[source].is_v4 != self.address[destination].is_v4
-        _refuse(destination, "its address is not of the family of the source's", differ & self.has[source])
+        _refuse(destination, "must have the same address family as the source", differ & self.has[source])
         protocol = self.number["protocol"]
         is_icmp = (protocol == PROTOCOL_ICMP) | (protocol == PROTOCOL_ICMPV6)
         differ = self.number[f"{source}_port"] != self.number[f"{destination}_port"]
@@ -284,7 +289,7 @@ class _Taken:
         _refuse(f"{destination}_port", problem, is_icmp & differ & self.has[source])
 
     def take(self, rows: Array) -> _Taken:
-        """These rows of all columns."""
+        """Returns a copy of the columns with only the selected rows."""
         made = copy(self)
         made.count = len(rows)
         made.number = {name: found[rows] if found.ndim else found for name, found in self.number.items()}
@@ -293,7 +298,7 @@ class _Taken:
         return made
 
     def records(self, kind: BatchKind) -> Array:
-        """The flows, which are all of one address family, as records of a batch."""
+        """Returns the flows as a structured array of batch records. All flows must have the same address family."""
         number, is_wide = self.number, kind is BatchKind.V6
         records = np.zeros(self.count, _RECORD[KEY_V6_BYTES if is_wide else KEY_V4_BYTES])
         key, value = records["key"], records["value"]
@@ -336,7 +341,7 @@ def _halves(one: Addresses, other: Addresses) -> Iterator[tuple[Array, Array]]:
 
 
 def _write(part: Array, name: str, high: Array, low: Array) -> None:
-    """Writes addresses into a field of keys or values."""
+    """Writes addresses to the field `name` of a structured array of keys or values."""
     if f"{name}_low" in (part.dtype.names or ()):
         part[name], part[f"{name}_low"] = high, low
     else:
@@ -346,16 +351,17 @@ def _write(part: Array, name: str, high: Array, low: Array) -> None:
 def decode_columns(
     batch: bytes | memoryview, *, records_max: int = RECORDS_MAX, bytes_max: int = BYTES_MAX
 ) -> FlowColumns:
-    """Decodes a batch of a fixed kind: numbers in the machine's byte order, addresses as 32-bit numbers (IPv4) or rows
-    of 16 bytes, `has_…` and `…_is_v4` as masks. `encode_columns` turns them into the same bytes again.
+    """Decodes a fixed-kind batch into columns that `encode_columns` converts back to the same bytes.
 
-    Checks every record, as `decode_batch` does. Raises FlowError that names record and field, also for the variable
-    kind, which only `decode_batch` reads.
-    """
+    Integers are in native byte order, addresses are 32-bit integers (IPv4) or rows of 16 bytes, and the `has_…` and
+    `…_is_v4` columns are boolean masks.
+
+    Validates every record like `decode_batch`, and raises FlowError with the record index and field. Also raises
+    FlowError for a variable-kind batch, which requires `decode_batch`."""
     packed = bytes(batch)
     info = validate_batch(packed, records_max=records_max, bytes_max=bytes_max)
     if info.kind is BatchKind.VARIABLE:
-        raise FlowError("batch.kind", "a batch of the variable kind is read as objects (decode_batch), not as columns")
+        raise FlowError("batch.kind", "a variable-kind batch cannot be decoded as columns; use decode_batch")
     check_records(
         packed,
         info,
@@ -366,7 +372,7 @@ def decode_columns(
 
 
 def _columns_of(keys: Array, values: Array) -> FlowColumns:
-    """The columns of checked keys and values."""
+    """Converts arrays of validated keys and values to `FlowColumns`."""
     key, value = keys_of(keys), values_of(values)
     flags = value["flags"].astype(np.uint16)
     turned = (flags & REVERSED) != 0
@@ -397,12 +403,12 @@ def _columns_of(keys: Array, values: Array) -> FlowColumns:
 
 
 def _plain(found: Array) -> Array:
-    """A copy in the machine's byte order."""
+    """Returns a copy of an array in native byte order."""
     return found.astype(found.dtype.newbyteorder("="))
 
 
 def _read(fields_of: Array, name: str, wide: bool) -> Array:
-    """An address field in the form of the public columns."""
+    """Reads an address field in the format of `FlowColumns`: 32-bit integers for IPv4, or rows of 16 bytes."""
     if not wide:
         return _plain(fields_of[name])
     both = np.empty((len(fields_of), 2), ">u8")

@@ -1,9 +1,9 @@
-"""Converts many keys and values between IPv4 and mapped addresses (`::ffff:192.0.2.1`), with which IPv4 flows may be
-stored or sent (`key.twin` converts one key).
+"""Vectorized conversion of flow keys and values between IPv4 and IPv4-mapped IPv6 addresses (`::ffff:192.0.2.1`).
 
-In a mapped address the IPv4 address is bytes 12 to 15, after ten bytes of 0 and two of 255. Two mapped endpoints are
-sorted like the plain ones, so only the addresses change.
-"""
+IPv4 flows may be stored or sent in either form. `key.alternate_key` converts a single key.
+
+A mapped address is ten zero bytes, two 0xFF bytes and the IPv4 address. Mapped endpoints sort in the same order as
+their IPv4 equivalents, so only the addresses change."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from rocinante.flows.record import FlowFlag
 from rocinante.flows.value import NARROW_BYTES, WIDE_BYTES
 
 _FRONT: Final = np.uint64(0xFFFF << 32)
-"""The lower half of ::ffff:0.0.0.0; the upper one is 0."""
+"""The lower 64 bits of ::ffff:0.0.0.0. The upper 64 bits are zero."""
 _LOW32: Final = np.uint64(0xFFFFFFFF)
 _HALF: Final = np.uint64(32)
 _HAS_BACKEND: Final = np.uint16(FlowFlag.HAS_BACKEND)
@@ -45,7 +45,7 @@ _PLAIN_VALUE: Final = tuple(
 
 
 def are_mapped(keys: Raw) -> Mask:
-    """Which packed keys of 40 bytes have mapped addresses at both ends."""
+    """Returns a mask of the 40-byte packed keys in which both addresses are IPv4-mapped."""
     key = keys_of(keys)
     found: Mask = (key["a"] == 0) & (key["b"] == 0)
     if found.any():
@@ -55,7 +55,7 @@ def are_mapped(keys: Raw) -> Mask:
 
 
 def with_mapped(keys: Raw) -> Raw:
-    """Packed IPv4 keys with mapped addresses instead."""
+    """Converts packed IPv4 keys to IPv6 keys with IPv4-mapped addresses."""
     key, made = keys_of(keys), np.zeros(len(keys), KEY_FIELDS[KEY_V6_BYTES])
     made["family"] = FAMILY_V6
     for name in _PLAIN_KEY:
@@ -66,7 +66,7 @@ def with_mapped(keys: Raw) -> Raw:
 
 
 def without_mapped(keys: Raw) -> Raw:
-    """Packed keys that `are_mapped`, with IPv4 addresses instead."""
+    """Converts packed keys with IPv4-mapped addresses (see `find_mapped_keys`) to IPv4 keys."""
     key, made = keys_of(keys), np.empty(len(keys), KEY_FIELDS[KEY_V4_BYTES])
     made["family"] = FAMILY_V4
     for name in _PLAIN_KEY:
@@ -77,8 +77,10 @@ def without_mapped(keys: Raw) -> Raw:
 
 
 def narrowed(values: Raw) -> tuple[Mask, Raw]:
-    """(which wide values have only IPv4 and mapped addresses, all values as narrow ones). The narrow form of the other
-    values is invalid."""
+    """Converts wide (IPv6) values to the narrow (IPv4) layout.
+
+    Returns a mask of the values that have only IPv4 or IPv4-mapped addresses, and all converted values. Values outside
+    the mask are invalid."""
     value, made = values_of(values), np.empty(len(values), VALUE_FIELDS[NARROW_BYTES])
     flags = value["flags"].astype(np.uint16)
     for name in _PLAIN_VALUE:
@@ -95,7 +97,7 @@ def narrowed(values: Raw) -> tuple[Mask, Raw]:
 
 
 def widened(values: Raw) -> Raw:
-    """Narrow values in the wide form."""
+    """Converts narrow (IPv4) values to the wide (IPv6) layout."""
     value, made = values_of(values), np.zeros(len(values), VALUE_FIELDS[WIDE_BYTES])
     flags = value["flags"].astype(np.uint16)
     for name in _PLAIN_VALUE:
@@ -109,9 +111,10 @@ def widened(values: Raw) -> Raw:
 
 
 def plain_batch(batch: Buffer) -> Buffer:
-    """Converts a valid batch of a fixed kind to IPv4 if all its flows are between mapped addresses. A packed batch
-    stays packed. Any other batch is returned unchanged: splitting one that also has real IPv6 flows would cost more
-    than it gives."""
+    """Converts a valid fixed-kind batch to an IPv4 batch if all its flows are between IPv4-mapped addresses.
+
+    A packed batch stays packed. Any other batch is returned unchanged, because splitting one that also has native IPv6
+    flows would cost more than it saves."""
     if is_packed(batch):
         if batch[5] != PACKED_V6 or same_in_all(batch, "a") != 0 or same_in_all(batch, "b") != 0:
             return batch

@@ -1,22 +1,21 @@
-"""The tuple of a flow and its canonical key. Only this module reads and writes protocols, addresses and endpoints as
-text.
+"""Flow tuples and their canonical keys. This is the only module that parses and formats protocols, addresses and
+endpoints.
 
-The key's two endpoints are sorted by (address bytes, port), so both directions of a connection have the same key. The
-record's flag REVERSED is set if the source of the original direction is the second endpoint. To the byte, big endian
+A key's two endpoints are sorted by (address bytes, port), so both directions of a connection have the same key. The
+record's REVERSED flag is set if the source of the original direction is the second endpoint. Keys are big-endian
 (docs/internals/flow-format.md):
 
     IPv4, 16 bytes: u16 zone | u8 family = 4 | u8 protocol | 4 address a |  4 address b | u16 port a | u16 port b
     IPv6, 40 bytes: u16 zone | u8 family = 6 | u8 protocol | 16 address a | 16 address b | u16 port a | u16 port b
 
-For ICMP and ICMPv6 both ports hold the identifier of the query. Type and code are not part of the key, because they
-differ between request and answer. An error message belongs to the flow that it quotes. SCTP has ports as TCP has. A
-protocol without ports has 0 in both.
+For ICMP and ICMPv6, both ports hold the query identifier. Type and code are not part of the key, because they differ
+between request and reply. An ICMP error belongs to the flow that it quotes. SCTP uses ports like TCP. For protocols
+without ports, both are 0.
 
-Sites of one cluster that use the same private addresses are *groups* of gateways. A key has room for a zone, but not
-for a name. So the zone is a hash of the group's name, and nobody has to store it. It is the same in every datacenter
-and after any loss of data. Two names have one zone with a probability of one in 15,000. An agent whose zone is used by
-another group refuses to start (cli/agent/conntrack_run.py), and one of the two groups needs another name.
-"""
+Sites of one cluster that use overlapping private addresses are separated into gateway *groups*. A key has a zone but no
+space for a name, so a group's zone is a hash of its name. The mapping needs no storage, and is the same in every
+datacenter and after any data loss. Two names collide with a probability of 1 in 15,000. An agent whose zone is used by
+another group refuses to start (cli/agent/conntrack_run.py), and one of the two groups must be renamed."""
 
 from __future__ import annotations
 
@@ -39,15 +38,18 @@ FAMILY_V6: Final = 6
 ADDRESS_BYTES: Final = (4, 16)
 _ARROWS: Final = ("->", "→", ">")
 End: TypeAlias = str | tuple[Any, ...]
-"""One end of a flow: text, or an address and a port."""
+"""A flow endpoint, as a string or an (address, port) tuple."""
 
-BACKEND_NAME_HINT: Final = "a name goes into backend_name"
-"""Advice in the error for an invalid backend address. The CLI replaces it with the name of its own option."""
+BACKEND_NAME_HINT: Final = "for a name, use backend_name"
+"""Hint in the error message for an invalid backend address. The CLI replaces it with a hint that names its own
+option."""
 
 
 class FlowTuple(NamedTuple):
-    """One direction of a flow. Addresses are packed: 4 or 16 bytes, both of one length. A tuple with mapped addresses
-    (::ffff:192.0.2.1) means the IPv4 flow: see `plain`. A tuple equals the text that it is printed as."""
+    """The zone, protocol, source and destination of one direction of a flow.
+
+    Addresses are packed, and both have the same length of 4 or 16 bytes. A tuple with IPv4-mapped addresses
+    (::ffff:192.0.2.1) denotes the IPv4 flow; see `plain`. A tuple compares equal to its string form."""
 
     zone: int
     protocol: int
@@ -58,9 +60,11 @@ class FlowTuple(NamedTuple):
 
     @classmethod
     def from_text(cls, protocol: str | int, source: End = "", destination: End = "", zone: int = 0) -> FlowTuple:
-        """Creates a tuple from texts such as `tcp`, `192.0.2.1:1234`, `[2001:db8::1]:443`, or from one text as `str`
-        gives it: `tcp 192.0.2.1:1234 > 198.51.100.7:443`. An end may also be an address of a socket, as `getpeername`
-        and `recvfrom` give it. Raises FlowError, also for an endpoint without a port if the protocol has ports."""
+        """Creates a tuple from a protocol and two endpoints (`tcp`, `192.0.2.1:1234`, `[2001:db8::1]:443`), or from a
+        single string such as `tcp 192.0.2.1:1234 > 198.51.100.7:443`.
+
+        An endpoint may also be a socket address from `getpeername` or `recvfrom`. Raises FlowError for invalid input,
+        including a missing port if the protocol has ports."""
         if isinstance(protocol, str) and not source and not destination:
             protocol, source, destination, zone = _parts_of(protocol, zone)
         number = parse_protocol(protocol)
@@ -71,7 +75,8 @@ class FlowTuple(NamedTuple):
         return made
 
     def plain(self) -> FlowTuple:
-        """The same flow in its usual form: with IPv4 addresses, if each end has an IPv4 address or a mapped one."""
+        """Returns the tuple with IPv4-mapped addresses converted to IPv4, provided that both addresses are IPv4 or
+        IPv4-mapped."""
         if len(self.source) == 4 == len(self.destination):
             return self
         source, destination = plain_address(self.source), plain_address(self.destination)
@@ -80,16 +85,17 @@ class FlowTuple(NamedTuple):
         return self
 
     def check(self, field: str = "") -> None:
-        """Raises FlowError unless this tuple has a key. `field` is put before the field's name in the error."""
+        """Raises FlowError unless the tuple can be encoded as a key. `field` is a prefix for the field name in the
+        error."""
         prefix = f"{field}." if field else ""
         check_range(f"{prefix}zone", self.zone, 0xFFFF)
         check_range(f"{prefix}protocol", self.protocol, 0xFF)
         if len(self.source) not in ADDRESS_BYTES:
-            raise FlowError(f"{prefix}source.address", f"{len(self.source)} bytes; an address has 4 or 16")
+            raise FlowError(f"{prefix}source.address", f"has {len(self.source)} bytes; an address must have 4 or 16")
         if len(self.destination) != len(self.source):
             raise FlowError(
                 f"{prefix}destination.address",
-                f"{len(self.destination)} bytes; the source address has {len(self.source)}",
+                f"has {len(self.destination)} bytes, but the source address has {len(self.source)}",
             )
         check_range(f"{prefix}source.port", self.source_port, 0xFFFF)
         check_range(f"{prefix}destination.port", self.destination_port, 0xFFFF)
@@ -100,12 +106,12 @@ class FlowTuple(NamedTuple):
 
     @property
     def source_host(self) -> str:
-        """The source's address as text."""
+        """The source address as a string."""
         return format_address(self.source)
 
     @property
     def destination_host(self) -> str:
-        """The destination's address as text."""
+        """The destination address as a string."""
         return format_address(self.destination)
 
     @property
@@ -115,13 +121,13 @@ class FlowTuple(NamedTuple):
         return (flow.source, flow.source_port) > (flow.destination, flow.destination_port)
 
     def turned(self) -> FlowTuple:
-        """The other direction."""
+        """Returns the tuple of the opposite direction, with source and destination swapped."""
         return FlowTuple(
             self.zone, self.protocol, self.destination, self.destination_port, self.source, self.source_port
         )
 
     def key(self) -> bytes:
-        """The canonical key; the same for both directions. The tuple must be valid (`check`)."""
+        """Returns the canonical key, which is the same for both directions. The tuple must be valid (see `check`)."""
         zone, protocol, source, source_port, destination, destination_port = (
             self if len(self.source) == 4 else self.plain()
         )
@@ -135,7 +141,7 @@ class FlowTuple(NamedTuple):
             try:
                 return f"FlowTuple.from_text({str(self)!r})"
             except ValueError:
-                pass  # it is no valid tuple, and shows what it has
+                pass  # an invalid tuple is shown field by field
         return f"FlowTuple({', '.join(f'{name}={value!r}' for name, value in zip(self._fields, self, strict=True))})"
 
     def __str__(self) -> str:
@@ -159,7 +165,7 @@ def _text_of(end: End) -> str:
 
 
 def _parts_of(text: str, zone: int) -> tuple[str, str, str, int]:
-    """The parts of a tuple's text. Raises FlowError."""
+    """Splits a tuple string into protocol, source, destination and zone. Raises FlowError."""
     words = text
     for arrow in _ARROWS:
         words = words.replace(arrow, " ")
@@ -168,23 +174,24 @@ def _parts_of(text: str, zone: int) -> tuple[str, str, str, int]:
             return protocol, source, destination, zone
         case [protocol, source, destination, "zone", number] if number.isascii() and number.isdigit():
             return protocol, source, destination, int(number[:6])
-    raise FlowError("", f"{text!r} is not like 'tcp 192.0.2.1:41234 > 198.51.100.7:443'")
+    raise FlowError("", f"{text!r} is not a flow tuple, such as 'tcp 192.0.2.1:41234 > 198.51.100.7:443'")
 
 
 def single_key(flow: object) -> bytes | None:
-    """The key of a FlowTuple with IPv4 addresses, in a fraction of the time of `FlowTuple.key`. None for any other
-    object; `FlowTuple.check` reports what is wrong with it, if anything."""
+    """Returns the key of a valid IPv4 `FlowTuple`, much faster than `FlowTuple.key`.
+
+    Returns None for any other object. Use `FlowTuple.check` to find out whether a tuple is invalid."""
     return native.compiled.flow_key(flow) if type(flow) is FlowTuple else None
 
 
 def plain_key(key: bytes) -> bytes:
-    """The usual key of the same flow: for one between mapped addresses, the key with IPv4 addresses (see `twin`)."""
+    """Converts a key with IPv4-mapped addresses to the equivalent IPv4 key. Other keys are returned unchanged."""
     return twin(key) or key if len(key) == KEY_V6_BYTES else key
 
 
 def twin(key: bytes) -> bytes:
-    """The other key under which an IPv4 flow may be stored: with mapped addresses instead of plain ones, or the
-    reverse. Empty for any other flow."""
+    """Returns the other key under which an IPv4 flow may be stored: the IPv4-mapped key for an IPv4 key, and vice
+    versa. Returns empty bytes for any other flow."""
     if len(key) == KEY_V4_BYTES:
         head, first, second, ports = key[:2], key[4:8], key[8:12], key[12:]
         return b"".join((head, bytes((FAMILY_V6,)), key[3:4], MAPPED, first, MAPPED, second, ports))
@@ -194,8 +201,9 @@ def twin(key: bytes) -> bytes:
 
 
 def unpack_key(key: bytes, *, reverse: bool = False) -> FlowTuple:
-    """The tuple of a key; `reverse` is the record's flag REVERSED. For a key with mapped addresses it has IPv4
-    addresses. Raises FlowError when the bytes are not a canonical key."""
+    """Decodes a key into a flow tuple, converting IPv4-mapped addresses to IPv4.
+
+    `reverse` is the record's REVERSED flag. Raises FlowError if the key is not canonical."""
     check_key(key)
     key = plain_key(key)
     layout = KEY_V4 if len(key) == KEY_V4_BYTES else KEY_V6
@@ -206,7 +214,8 @@ def unpack_key(key: bytes, *, reverse: bool = False) -> FlowTuple:
 
 
 def check_key(key: bytes) -> None:
-    """Raises FlowError unless `key` is canonical: length, family, order of the endpoints, equal ports for ICMP."""
+    """Raises FlowError unless `key` is canonical: a valid length and family, sorted endpoints, and equal ports for
+    ICMP."""
     if len(key) == KEY_V4_BYTES:
         layout, expected = KEY_V4, FAMILY_V4
     elif len(key) == KEY_V6_BYTES:
@@ -239,22 +248,22 @@ PROTOCOLS: Final[dict[str, int]] = {
     "sctp": PROTOCOL_SCTP,
     "udplite": 136,
 }
-"""Names of protocol numbers (IANA's registry, in lower case) that text may use."""
+"""Maps the accepted protocol names (lowercase IANA keywords) to protocol numbers."""
 PROTOCOL_NAMES: Final[dict[int, str]] = {number: name for name, number in PROTOCOLS.items()}
 MAPPED: Final = bytes(10) + b"\xff\xff"
-"""The beginning of an IPv6 address that stands for an IPv4 address: `::ffff:192.0.2.1`, as dual-stack sockets show
-it."""
+"""The 12-byte prefix of IPv4-mapped IPv6 addresses such as `::ffff:192.0.2.1`, which dual-stack sockets report for IPv4
+peers."""
 WITH_PORTS: Final = frozenset(PROTOCOLS[name] for name in ("tcp", "udp", "dccp", "sctp", "udplite"))
 _PORT_DIGITS_MAX: Final = 5
 
 
 def has_ports(protocol: int) -> bool:
-    """Whether the protocol has ports, so that an endpoint without one is a mistake."""
+    """Returns whether a protocol uses ports, in which case its endpoints must include one."""
     return protocol in WITH_PORTS
 
 
 def parse_protocol(protocol: str | int, field: str = "protocol") -> int:
-    """The protocol's number, from a number, its text, or a name of PROTOCOLS. Raises FlowError."""
+    """Converts an integer, a numeric string or a name in `PROTOCOLS` to an IP protocol number. Raises FlowError."""
     if not isinstance(protocol, int):
         lower = str(protocol).strip().lower().removesuffix(".0")
         if lower in PROTOCOLS:
@@ -267,7 +276,8 @@ def parse_protocol(protocol: str | int, field: str = "protocol") -> int:
 
 
 def parse_address(text: str, field: str) -> bytes:
-    """Packed bytes of an IP address without a scope; IPv6 also in brackets. Raises FlowError."""
+    """Parses an IP address into packed bytes. An IPv6 address may be in brackets but must not have a scope ID. Raises
+    FlowError."""
     bare = text.strip()
     if bare.startswith("[") and bare.endswith("]") and ":" in bare:
         bare = bare[1:-1]
@@ -277,16 +287,17 @@ def parse_address(text: str, field: str) -> bytes:
         more = f" ({BACKEND_NAME_HINT})" if field.endswith("backend") else ""
         raise FlowError(field, f"{text!r} is not an IP address{more}") from error
     if isinstance(address, ipaddress.IPv6Address) and address.scope_id is not None:
-        raise FlowError(field, f"{text!r} has a scope, which a flow's address has not")
+        raise FlowError(field, f"{text!r} has an IPv6 scope ID, which is not allowed in a flow address")
     return address.packed
 
 
 def parse_endpoint(text: str, field: str, protocol: int | None = None) -> tuple[bytes, int]:
-    """Reads `192.0.2.1:80` or `[2001:db8::1]:80`; without ports `192.0.2.1` or `2001:db8::1`. Raises FlowError.
+    """Parses an endpoint such as `192.0.2.1:80` or `[2001:db8::1]:80` into a packed address and a port. Raises
+    FlowError.
 
-    If the protocol has ports, the text must have one. Without a protocol (for a backend) the port may be left out; it
-    is 0 then. Text that could also be an IPv6 address followed by a port is refused: it needs brackets.
-    """
+    The port is required if the protocol has ports. Otherwise, or if `protocol` is None (as for a backend), it defaults
+    to 0. A string that could also be an IPv6 address followed by a port is rejected unless the address is in
+    brackets."""
     text = text.strip()
     host, port, has_port = _split(text, field)
     if not has_port:
@@ -298,18 +309,18 @@ def parse_endpoint(text: str, field: str, protocol: int | None = None) -> tuple[
             raise FlowError(field, f"{text!r} has no port: write {format_endpoint(address, 'PORT')}")
         return address, 0
     address = parse_address(host, field)
-    port = port.removesuffix(".0")  # a spreadsheet may store whole numbers as decimals
+    port = port.removesuffix(".0")  # spreadsheets may export integers as decimals
     if not (port.isascii() and port.isdigit()) or int(port[:6]) > 0xFFFF:
         raise FlowError(field, f"port {port!r} is not in 0 to 65535")
     return address, int(port)
 
 
 def _split(text: str, field: str) -> tuple[str, str, bool]:
-    """(address, port, whether the text has a colon for a port)."""
+    """Splits an endpoint string into its address, its port, and whether it has a port separator."""
     if text.startswith("["):
         host, bracket, rest = text[1:].partition("]")
         if not bracket or (rest and not rest.startswith(":")):
-            raise FlowError(field, f"{text!r} is not [address]:port")
+            raise FlowError(field, f"{text!r} does not have the form [address]:port")
         return host, rest[1:], bool(rest)
     if text.count(":") == 1:
         host, _, port = text.partition(":")
@@ -318,7 +329,7 @@ def _split(text: str, field: str) -> tuple[str, str, bool]:
 
 
 def _bracketed(text: str) -> str:
-    """`[address]:port` for text that could be an IPv6 address, a colon and a port; otherwise ""."""
+    """Returns `[address]:port` if `text` could be an IPv6 address followed by a port, and an empty string otherwise."""
     host, _, port = text.rpartition(":")
     if not (port.isascii() and port.isdigit() and len(port) <= _PORT_DIGITS_MAX and int(port) <= 0xFFFF):
         return ""
@@ -329,31 +340,31 @@ def _bracketed(text: str) -> str:
 
 
 def plain_address(address: bytes) -> bytes:
-    """The IPv4 address that a mapped address stands for. Any other address is returned unchanged."""
+    """Converts a packed IPv4-mapped address to IPv4. Other addresses are returned unchanged."""
     return address[12:] if len(address) == 16 and address.startswith(MAPPED) else address
 
 
 def format_address(address: bytes) -> str:
-    """Text of 4 or 16 packed bytes."""
+    """Formats a packed IP address of 4 or 16 bytes as a string."""
     if len(address) == 16 and address.startswith(MAPPED):
         return f"::ffff:{ipaddress.IPv4Address(address[12:])}"
     return str(ipaddress.ip_address(address))
 
 
 def format_endpoint(address: bytes, port: int | str) -> str:
-    """`192.0.2.1:80` or `[2001:db8::1]:80`."""
+    """Formats a packed address and a port as `192.0.2.1:80` or `[2001:db8::1]:80`."""
     text = format_address(address)
     return f"[{text}]:{port}" if len(address) == 16 else f"{text}:{port}"
 
 
 GROUP_ZONES: Final = range(0xC000, 65_000)
-"""The zones of groups. Gateways without a group do not use them."""
+"""The zones reserved for gateway groups. Gateways without a group do not use them."""
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
 
 def zone_of(group: str) -> int:
-    """The zone of a group's flows in the cluster. Raises FlowError for an invalid name."""
+    """Returns the zone in which the cluster stores a gateway group's flows. Raises FlowError if the name is invalid."""
     if not _NAME.fullmatch(group):
-        raise FlowError("group", f"{group!r} is no name: letters, digits, '.', '_' and '-' are expected, 63 at most")
+        raise FlowError("group", f"{group!r} is not a valid group name: use at most 63 letters, digits, '.', '_' and '-', starting with a letter or digit")
     number = int.from_bytes(blake2s(group.encode(), digest_size=8).digest())
     return GROUP_ZONES[number % len(GROUP_ZONES)]

@@ -1,5 +1,4 @@
-"""Finds the flows that match a filter, and the zones of flows, without decoding them: in a batch, in a table, or among
-packed keys."""
+"""Vectorized filter matching and zone extraction on batches, tables and packed keys, without decoding the flows."""
 
 from __future__ import annotations
 
@@ -38,13 +37,15 @@ from rocinante.flows.value import NARROW_BYTES
 _LOW64: Final = (1 << 64) - 1
 _LOW96: Final = (1 << 96) - 1
 PATTERNS_MAX: Final = 16
-"""With more patterns it is faster to check one condition after the other."""
+"""Maximum number of search patterns for a filter. Beyond this, evaluating each condition in turn is faster."""
 _ZONE, _PROTOCOL, _ADDRESS = slice(0, 2), 3, 4
 
 
 def matches(asked: FlowFilter, keys: Raw, values: Raw) -> Mask:
-    """Which records match the filter, without its condition on the origin. Values that are longer than their slot must
-    be given by their beginning. Their backend is not compared correctly: see `FlowFilter.matches`."""
+    """Returns a mask of the records that match a filter, ignoring its origin condition.
+
+    A value that is longer than its slot must be passed truncated to the slot. Backend conditions are unreliable for
+    such values, so use `FlowFilter.matches` for them."""
     found, value = matches_keys(asked, keys), values_of(values)
     if asked.states:
         found &= np.isin(value["tcp_state"], list(asked.states))
@@ -54,7 +55,8 @@ def matches(asked: FlowFilter, keys: Raw, values: Raw) -> Mask:
 
 
 def matches_keys(asked: FlowFilter, keys: Raw) -> Mask:
-    """Which keys of one width match the filter's conditions on keys."""
+    """Returns a mask of the keys that match a filter's zone, protocol, port and address conditions. All keys must have
+    the same width."""
     key = keys_of(keys)
     found: Mask = np.ones(len(keys), np.bool_)
     if asked.zone is not None:
@@ -87,7 +89,7 @@ def _in_network(key: Raw, end: str, network: Network) -> Mask:
 
 def _has_backend(value: Raw, backend: BackendMatch) -> Mask:
     if backend.name:
-        return np.zeros(len(value), np.bool_)  # a name makes a value longer than its slot
+        return np.zeros(len(value), np.bool_)  # a value with a backend name does not fit in a slot
     flags = value["flags"].astype(np.uint16)
     found: Mask = (flags & HAS_BACKEND) != 0
     if backend.port is not None:
@@ -111,7 +113,7 @@ def _backend_in(value: Raw, flags: Raw, network: Network) -> Mask:
         near: Mask = (value["backend"].astype(np.uint32) & np.uint32(network.mask)) == np.uint32(network.base)
         return near
     family: Mask = ((flags & BACKEND_V4) != 0) == is_v4
-    # The other 12 bytes of an IPv4 address are zero.
+    # The remaining 12 bytes of an IPv4 address are zero.
     base, mask = (network.base << 96, network.mask << 96 | _LOW96) if is_v4 else (network.base, network.mask)
     family &= (value["backend"].astype(np.uint64) & np.uint64(mask >> 64)) == np.uint64(base >> 64)
     family &= (value["backend_low"].astype(np.uint64) & np.uint64(mask & _LOW64)) == np.uint64(base & _LOW64)
@@ -119,8 +121,9 @@ def _backend_in(value: Raw, flags: Raw, network: Network) -> Mask:
 
 
 def select_batch(batch: bytes, info: BatchInfo, asked: FlowFilter) -> bytes:
-    """The matching records of a valid batch, as a batch; the filter's origin is ignored. Returns the same object if all
-    records match, and empty bytes if none does."""
+    """Returns a batch with the records of a valid batch that match a filter, ignoring its origin condition.
+
+    Returns the batch itself if all records match, and empty bytes if none do."""
     asked = replace(asked, origin="")
     if asked.is_empty:
         return batch
@@ -142,8 +145,9 @@ def _select_variable(batch: bytes, info: BatchInfo, asked: FlowFilter) -> bytes:
 
 
 def select_keys(packed: bytes, key_bytes: int, asked: FlowFilter) -> bytes:
-    """The packed keys that may match the filter. `packed`: keys of one width, joined. The filter's conditions on origin
-    and values (states, backend) are ignored."""
+    """Returns the keys in `packed` that may match a filter, ignoring its origin, TCP state and backend conditions.
+
+    `packed` and the result are concatenated keys of `key_bytes` each."""
     asked = replace(asked, origin="", states=frozenset(), backend=None)
     if asked.is_empty:
         return packed
@@ -154,14 +158,16 @@ def select_keys(packed: bytes, key_bytes: int, asked: FlowFilter) -> bytes:
 
 @lru_cache(maxsize=64)
 def patterns_of(asked: FlowFilter, key_bytes: int) -> bytes | None:
-    """The patterns of a filter, joined; each is a key and a mask of the bits that count. A key that fits none of them
-    does not match the filter; one that fits may match. None: a search by patterns does not pay, because the filter
-    names neither addresses nor ports, or too many."""
+    """Builds the concatenated search patterns for a filter. Each pattern is a key followed by a mask of the bits to
+    compare.
+
+    The patterns are a prefilter: a key that matches none of them cannot match the filter. Returns None if a pattern
+    search is not worthwhile, because the filter has no addresses or ports, or too many."""
     if not asked.networks and not asked.ports:
         return None
     address_bytes = 4 if key_bytes == KEY_V4_BYTES else 16
     ends: list[tuple[int, bytes, bytes]] = []
-    """(offset in the key, bytes, mask)"""
+    """The offset in the key, the expected bytes and the mask of each pattern."""
     for network in asked.networks:
         if network.key_bytes == key_bytes:
             base, mask = network.base.to_bytes(address_bytes), network.mask.to_bytes(address_bytes)
@@ -188,12 +194,12 @@ def zones_of_keys(keys: Iterable[bytes]) -> set[int]:
 
 
 def zones_of_array(keys: Raw) -> set[int]:
-    """The zones of packed keys of one width."""
+    """Returns the distinct zones in an array of packed keys."""
     return set(np.unique(keys_of(keys)["zone"]).tolist())
 
 
 def zones_of_batch(batch: Buffer) -> set[int]:
-    """The zones of a batch that was checked."""
+    """Returns the distinct zones in a validated batch, which may be packed."""
     plain = unpacked(batch)
     info = validate_batch(plain, records_max=RECORDS_MAX, bytes_max=BYTES_MAX)
     if info.kind not in PAIRS:

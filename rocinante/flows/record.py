@@ -1,7 +1,7 @@
-"""One flow as an object, with its checks. A batch has the same data in bytes (`value.py`, `batch.py`).
+"""The object representation of a flow, and its validation. `value.py` and `batch.py` define the binary encoding.
 
-Units: times are unix milliseconds (0: none), counters are packets and bytes since the flow began, u64.
-"""
+Timestamps are Unix milliseconds, where 0 means unset. Counters are u64 totals of packets and bytes since the flow
+started."""
 
 from __future__ import annotations
 
@@ -32,13 +32,14 @@ U16_MAX: Final = 0xFFFF
 U32_MAX: Final = 0xFFFF_FFFF
 U64_MAX: Final = 0xFFFF_FFFF_FFFF_FFFF
 BACKEND_NAME_BYTES_MAX: Final = 255
-"""The format's limit (u8). The API may allow less."""
+"""Maximum length of a backend name in the binary format (u8). The API may enforce a lower limit."""
 APPLICATION_DATA_BYTES_MAX: Final = 0xFFFF - 4096
-"""The format's limit: the whole value's length is a u16. The API allows less."""
+"""Maximum size of application data in the binary format, where the length of the entire value is a u16. The API
+enforces a lower limit."""
 
 
 class TcpState(NamedNumber):
-    """conntrack's names and numbers (linux/netfilter/nf_conntrack_tcp.h)."""
+    """TCP connection states, with the names and values that conntrack uses (linux/netfilter/nf_conntrack_tcp.h)."""
 
     NONE = 0
     SYN_SENT = 1
@@ -53,17 +54,17 @@ class TcpState(NamedNumber):
 
 
 def parse_u16(number: int | str, field: str) -> int:
-    """A number in 0 to 65535, or its text. Raises FlowError."""
+    """Converts an integer or a numeric string to an integer from 0 to 65535. Raises FlowError."""
     if isinstance(number, str):
         if not (number.isascii() and number.isdigit()) or len(number) > 5:
-            raise FlowError(field, f"{number!r} is not a number in 0 to 65535")
+            raise FlowError(field, f"{number!r} is not an integer from 0 to 65535")
         number = int(number)
     check_range(field, number, 0xFFFF)
     return number
 
 
 def parse_state(state: int | str, field: str) -> int:
-    """The number of a TCP state, from its number or name. Raises FlowError."""
+    """Converts a TCP state name or number to its numeric value. Raises FlowError."""
     if isinstance(state, str) and not state.isdigit():
         name = state.upper()
         if name not in TcpState.__members__:
@@ -75,25 +76,27 @@ def parse_state(state: int | str, field: str) -> int:
 
 
 class FlowFlag(IntFlag):
-    """The flags of a value (u16). The encoder sets those of LAYOUT_FLAGS, which describe the bytes, whatever a record
-    has there."""
+    """The flag bits (u16) of a flow value.
+
+    The flags in `LAYOUT_FLAGS` describe the encoding. The encoder computes them and ignores their values in the
+    record."""
 
     REVERSED = 1
     """The source of the original direction is the second endpoint of the key."""
     SEEN_REPLY = 2
     """Packets were seen in both directions (conntrack's IPS_SEEN_REPLY)."""
     ASSURED = 4
-    """The kernel does not drop the flow early when its table is full (IPS_ASSURED)."""
+    """The kernel does not evict the flow when the conntrack table is full (IPS_ASSURED)."""
     NAT_SRC = 8
-    """The source is translated (IPS_SRC_NAT)."""
+    """Source NAT applies to the flow (IPS_SRC_NAT)."""
     NAT_DST = 16
-    """The destination is translated (IPS_DST_NAT)."""
+    """Destination NAT applies to the flow (IPS_DST_NAT)."""
     HAS_BACKEND = 32
     HAS_REPLY = 64
     BACKEND_V4 = 128
-    """In a wide value: the backend's address is IPv4, in the first 4 of the 16 bytes."""
+    """The backend address in a wide value is IPv4 and occupies the first 4 of its 16 bytes."""
     REPLY_V4 = 256
-    """In a wide value: the addresses of the reply tuple are IPv4, each in the first 4 of its 16 bytes."""
+    """The reply tuple's addresses in a wide value are IPv4, and each occupies the first 4 of its 16 bytes."""
 
     def __str__(self) -> str:
         return self.name or "0"
@@ -103,21 +106,22 @@ LAYOUT_FLAGS: Final = (
     FlowFlag.REVERSED | FlowFlag.HAS_BACKEND | FlowFlag.HAS_REPLY | FlowFlag.BACKEND_V4 | FlowFlag.REPLY_V4
 )
 REVERSED, HAS_BACKEND, HAS_REPLY, BACKEND_V4, REPLY_V4 = map(int, LAYOUT_FLAGS)
-"""As plain numbers, because the operators of an IntFlag cost about a microsecond each."""
+"""The layout flags as plain integers, because each `IntFlag` operation costs about a microsecond."""
 KNOWN_FLAGS: Final = 0x1FF
 _STATE_MAX: Final = int(max(TcpState))
 NO_FLAGS: Final = FlowFlag(0)
 
 
 class Backend(NamedTuple):
-    """The server to which a load balancer sent the flow. It is printed as `10.0.0.5:8443`, and equals this text."""
+    """The server to which a load balancer sent a flow. It is formatted like `10.0.0.5:8443` and compares equal to that
+    string."""
 
     address: bytes
     port: int
 
     @property
     def host(self) -> str:
-        """The address as text, to connect to `(backend.host, backend.port)`."""
+        """The address as a string, for example to connect to `(backend.host, backend.port)`."""
         return format_address(self.address)
 
     def __str__(self) -> str:
@@ -140,10 +144,14 @@ class Backend(NamedTuple):
 
 @dataclass(slots=True, repr=False)
 class FlowRecord:
-    """A flow. `original` is the direction in which the initiator sent. `reply` None: there is no NAT, and the reply is
-    the original turned round. Tuples, the backend and the state may be given as text (`tcp 192.0.2.1:41234 >
-    198.51.100.7:443`, `10.0.0.5:8443`, `ESTABLISHED`), which is parsed. Text that cannot be parsed is kept, and refused
-    with the name of its field when the record is written."""
+    """The state of one network flow.
+
+    `original` is the tuple in the initiator's direction. `reply` is None if there is no NAT, in which case the reply
+    tuple is the reverse of the original.
+
+    The tuples, backend and TCP state may be passed as strings (`tcp 192.0.2.1:41234 > 198.51.100.7:443`,
+    `10.0.0.5:8443`, `ESTABLISHED`), which are parsed. An invalid string is kept as is, and causes an error that names
+    its field when the record is written."""
 
     original: FlowTuple
     tcp_state: TcpState = TcpState.NONE
@@ -160,7 +168,7 @@ class FlowRecord:
     bytes_reply: int = 0
     application_data: bytes = b""
 
-    if TYPE_CHECKING:  # the constructor that dataclass makes, but with texts
+    if TYPE_CHECKING:  # the generated dataclass constructor, with types that also accept strings
 
         def __init__(
             self,
@@ -194,14 +202,14 @@ class FlowRecord:
         return original.key() if type(original) is FlowTuple else meant_tuple(original).key()
 
     def __repr__(self) -> str:
-        """The flow, and the fields that are set, with texts as the constructor takes them."""
+        """Formats the flow tuple and all non-default fields, using strings that the constructor accepts."""
         named = {field.name: getattr(self, field.name) for field in fields(self)[1:]}
         defaults = {field.name: field.default for field in fields(self)}
         more = [f"{name}={_shown(value)}" for name, value in named.items() if value != defaults[name]]
         return f"FlowRecord({', '.join([_shown(self.original), *more])})"
 
     def plain(self) -> FlowRecord:
-        """The record with IPv4 addresses instead of mapped ones; itself where it has none."""
+        """Returns the record with IPv4-mapped addresses converted to IPv4, or the record itself if it has none."""
         original, backend, reply = self.original, self.backend, self.reply
         width = len(original.source) + len(original.destination)
         if backend is not None:
@@ -224,11 +232,11 @@ class FlowRecord:
             yield from (self.reply.source, self.reply.destination)
 
     def check(self) -> None:
-        """Raises FlowError, which names the field, unless the record can be encoded."""
+        """Raises FlowError with the name of the invalid field if the record cannot be encoded."""
         understood(self).check_values()
 
     def check_values(self) -> None:
-        """As `check`, for a record whose values have the right types."""
+        """Validates the field values like `check`, but assumes that their types are correct."""
         self.original.check("original")
         check_range("tcp_state", self.tcp_state, _STATE_MAX)
         flags = int(self.flags)
@@ -239,14 +247,14 @@ class FlowRecord:
             check_range(name, getattr(self, name), U64_MAX)
         if self.backend is not None:
             if len(self.backend.address) not in ADDRESS_BYTES:
-                raise FlowError("backend.address", f"{len(self.backend.address)} bytes; an address has 4 or 16")
+                raise FlowError("backend.address", f"has {len(self.backend.address)} bytes; an address must have 4 or 16")
             check_range("backend.port", self.backend.port, U16_MAX)
         if self.reply is not None:
             self._check_reply(self.reply)
         try:
             name_bytes = len(self.backend_name.encode())
         except UnicodeEncodeError as error:
-            raise FlowError("backend_name", "not encodable as UTF-8") from error
+            raise FlowError("backend_name", "cannot be encoded as UTF-8") from error
         if name_bytes > BACKEND_NAME_BYTES_MAX:
             raise FlowError("backend_name", f"{name_bytes} bytes; at most {BACKEND_NAME_BYTES_MAX}")
         if len(self.application_data) > APPLICATION_DATA_BYTES_MAX:
@@ -257,23 +265,23 @@ class FlowRecord:
     def _check_reply(self, reply: FlowTuple) -> None:
         reply.check("reply")
         if reply.zone != self.original.zone:
-            raise FlowError("reply.zone", f"{reply.zone}; the original tuple has {self.original.zone}")
+            raise FlowError("reply.zone", f"is {reply.zone}, but the zone of the original tuple is {self.original.zone}")
         if reply.protocol != self.original.protocol:
-            raise FlowError("reply.protocol", f"{reply.protocol}; the original tuple has {self.original.protocol}")
+            raise FlowError("reply.protocol", f"is {reply.protocol}, but the protocol of the original tuple is {self.original.protocol}")
 
 
 def _shown(value: object) -> str:
     try:
         return repr(str(value)) if isinstance(value, tuple | IntEnum | IntFlag) else repr(value)
-    except ValueError:  # a tuple without valid addresses
+    except ValueError:  # the tuple has invalid addresses
         return repr(value)
 
 
 _TEXT: Final[Any] = str
 _SHOWN_CHARS: Final = 40
 _NUMBERS: Final = {
-    "tcp_state": "a TcpState, as TcpState.ESTABLISHED",
-    "flags": "a FlowFlag, as FlowFlag.SEEN_REPLY",
+    "tcp_state": "a TcpState, such as TcpState.ESTABLISHED",
+    "flags": "a FlowFlag, such as FlowFlag.SEEN_REPLY",
     **dict.fromkeys(("mark", "deadline_ms", "updated_ms"), "a whole number"),
     **dict.fromkeys(("packets_original", "bytes_original", "packets_reply", "bytes_reply"), "a whole number"),
 }
@@ -285,9 +293,10 @@ _WHOLE: Final = frozenset({int, TcpState, FlowFlag})
 
 
 def understood(given: object) -> FlowRecord:
-    """The record that was meant, with its texts parsed. Called only for objects that cannot be encoded as they are, so
-    that records without text cost nothing. Raises FlowError that names the field with a wrong type, and the right
-    type."""
+    """Returns a copy of a record with its string fields parsed and all field types checked.
+
+    Encoding calls this only after the fast path fails, so records without strings pay no extra cost. Raises FlowError
+    with the field name and the expected type."""
     if not isinstance(given, FlowRecord):
         raise _wrong("", given, "a FlowRecord")
     meant = FlowRecord(*_values_of(given))
@@ -312,7 +321,7 @@ def _wrong(field: str, given: object, wanted: str) -> FlowError:
 
 
 def meant_tuple(given: object, field: str = "") -> FlowTuple:
-    """The tuple itself, or that of its text. Raises FlowError."""
+    """Returns a `FlowTuple` unchanged, or parses a string into one. Raises FlowError for anything else."""
     if single_key(given) is not None:
         return given  # type: ignore[return-value]  # only a FlowTuple has such a key
     if isinstance(given, str):
@@ -326,14 +335,14 @@ def meant_tuple(given: object, field: str = "") -> FlowTuple:
 
 
 def check_tuple(given: object, field: str = "") -> None:
-    """Raises FlowError unless this is a tuple whose parts have the right types."""
+    """Raises FlowError unless `value` is a `FlowTuple` whose fields have the correct types."""
     if not isinstance(given, FlowTuple):
-        raise _wrong(field, given, "a FlowTuple: FlowTuple.from_text makes one of text")
+        raise _wrong(field, given, "a FlowTuple (use FlowTuple.from_text to parse a string)")
     prefix = f"{field}." if field else ""
     for name in ("source", "destination"):
         address = getattr(given, name)
         if not isinstance(address, bytes):
-            raise _wrong(f"{prefix}{name}", address, "4 or 16 bytes: FlowTuple.from_text makes a tuple of text")
+            raise _wrong(f"{prefix}{name}", address, "4 or 16 bytes (use FlowTuple.from_text to create a tuple from strings)")
     for name in ("zone", "protocol", "source_port", "destination_port"):
         _check_number(getattr(given, name), f"{prefix}{name}", "a whole number")
 
@@ -349,19 +358,19 @@ def _state(given: Any) -> Any:
     return TcpState(parse_state(given, "tcp_state")) if isinstance(given, str) else given
 
 
-@lru_cache(maxsize=1024)  # many flows have the same few
+@lru_cache(maxsize=1024)  # many flows share a few backends
 def _read_backend(text: str) -> Backend | None:
-    """The backend that a text names. An empty text, as files have it, names none."""
+    """Parses a backend string. Returns None for a blank string, which input files use for no backend."""
     return Backend(*parse_endpoint(text, "backend")) if text.strip() else None
 
 
 def _backend(given: object) -> Backend | None:
-    """The backend from text such as `10.0.0.5:8443`, or from an address (text, packed, an object of `ipaddress`) and a
-    port."""
+    """Converts a string such as `10.0.0.5:8443` or an (address, port) tuple to a `Backend`. The address may be a
+    string, packed bytes or an `ipaddress` object."""
     if isinstance(given, str):
         return _read_backend(given)
     if not isinstance(given, tuple) or len(given) != len(Backend._fields):
-        raise _wrong("backend", given, 'like "10.0.0.5:8443", or a Backend')
+        raise _wrong("backend", given, 'a Backend or a string such as "10.0.0.5:8443"')
     address, port = given
     if isinstance(address, str | IPv4Address | IPv6Address):
         address = parse_address(str(address), "backend.address")
@@ -377,4 +386,4 @@ _PARSERS: Final[dict[str, Callable[[str], Any]]] = {
     "backend": _read_backend,
     "reply": FlowTuple.from_text,
 }
-"""Of the fields that may be given as text."""
+"""Parsers for the record fields that may be passed as strings."""

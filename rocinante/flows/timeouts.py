@@ -1,11 +1,12 @@
-"""The times of a record: when it was updated, and how long its flow lives without an update. There are timeouts by
-zone, protocol, TCP state, and whether replies were seen.
+"""Flow timeouts, and the assignment of update times and deadlines to records.
 
-A record without an update time (0) or a deadline (0) gets them before it goes into the log, many records at a time. If
-several datacenters have written a flow, the update time shows the newest record. The timeout counts from that time. It
-counts from now if the time is in the future, or if the flow would have ended already: a writer that updates a flow
-keeps it alive. With NO_DEADLINE a flow never ends.
-"""
+A timeout is how long a flow lives without an update. It depends on the zone, protocol, TCP state, and whether a reply
+was seen.
+
+A missing (zero) update time or deadline is filled in, a batch at a time, before the record is appended to the log. If
+several datacenters write the same flow, the update time identifies the newest record. The timeout runs from the update
+time. It runs from the current time instead if the update time is in the future or the flow would already have expired,
+so an update always keeps a flow alive. A flow with `NO_DEADLINE` never expires."""
 
 from __future__ import annotations
 
@@ -32,10 +33,10 @@ from rocinante.flows.key import PROTOCOL_ICMP, PROTOCOL_ICMPV6
 from rocinante.flows.record import U64_MAX, FlowFlag, TcpState
 
 NO_DEADLINE: Final = U64_MAX
-"""A value of `deadline_ms`: the flow stays until it is deleted, whatever the timeouts are."""
+"""The `deadline_ms` of a flow that never expires and stays until it is deleted."""
 _STATES: Final = len(TcpState)
 _PLACES: Final = 256 * _STATES * 2
-"""Entries in the table of one zone: one for each protocol, TCP state, and whether a reply was seen."""
+"""Number of entries in one zone's timeout table: one per combination of protocol, TCP state and SEEN_REPLY flag."""
 _SEEN_REPLY: Final = int(FlowFlag.SEEN_REPLY)
 _REPLY_BIT: Final = _SEEN_REPLY.bit_length() - 1
 _TIMES: Final = struct.Struct(">QQ")
@@ -46,12 +47,15 @@ TIMEOUT_NAMES: Final = (
     *(f"tcp_{state.name.lower()}" for state in TcpState),
     "udp", "udp_stream", "gre", "gre_stream", "sctp", "dccp", "icmp", "icmpv6", "generic",
 )  # fmt: skip
-"""The timeouts of a zone, in seconds. `udp` (also for UDP-Lite) and `gre` hold until a reply is seen, `…_stream` after
-that. `generic` is for any other protocol."""
+"""Names of the timeouts of a zone, whose values are in seconds.
+
+`udp` (also used for UDP-Lite) and `gre` apply until a reply is seen, and their `…_stream` variants afterward. `generic`
+applies to all other protocols."""
 
 
 def _milliseconds(seconds: Mapping[str, int]) -> NDArray[np.uint64]:
-    """The timeouts as an array, indexed by (protocol × states + state) × 2 + seen reply."""
+    """Builds one zone's lookup table of timeouts in milliseconds, indexed by (protocol × states + state) × 2 + seen
+    reply."""
     table = np.full((256, _STATES, 2), seconds["generic"], np.uint64)
     for state in TcpState:
         table[_TCP, state] = seconds[f"tcp_{state.name.lower()}"]
@@ -64,26 +68,30 @@ def _milliseconds(seconds: Mapping[str, int]) -> NDArray[np.uint64]:
 
 
 class Timeouts:
-    """The timeouts of all zones. Any thread may call `stamp`."""
+    """The flow timeouts of all zones, used to fill in missing deadlines. `fill_times` is thread-safe."""
 
     def __init__(self, default: Mapping[str, int] | None, zones: Mapping[int, Mapping[str, int]] | None = None) -> None:
-        """Both parameters have seconds by the names of TIMEOUT_NAMES. `default` is for zones without timeouts of their
-        own, `zones` for the others. None: no record gets a deadline."""
+        """Builds the lookup tables from mappings of `TIMEOUT_NAMES` to seconds.
+
+        `zones` has per-zone timeouts, and `default` applies to all other zones. If `default` is None, no deadlines are
+        assigned."""
         self._are_on, zones = default is not None, zones or {}
         default = default or dict.fromkeys(TIMEOUT_NAMES, 0)
         self._tables: NDArray[np.uint64] = np.concatenate([_milliseconds(one) for one in (default, *zones.values())])
         self._starts: NDArray[np.int64] = np.zeros(1 << 16, np.int64)
-        """Zone → the start of its table in `_tables`."""
+        """For each zone, the offset of its table in `_tables`."""
         for number, zone in enumerate(zones, 1):
             self._starts[zone] = number * _PLACES
 
     def timeout_ms(self, zone: int, protocol: int, state: int, *, seen_reply: bool) -> int:
-        """The timeout of one kind of flow."""
+        """Returns the timeout of a flow with this zone, protocol, TCP state and reply status."""
         return int(self._tables[int(self._starts[zone]) + (protocol * _STATES + state) * 2 + seen_reply])
 
     def stamp_any(self, batch: Buffer, now_ms: int, *, records_max: int, bytes_max: int, ahead_ms: int = 0) -> Buffer:
-        """As `stamp`, for a valid batch within these bounds that may be packed. It stays packed, and is returned
-        unchanged if all records have both times."""
+        """Fills in missing update times and deadlines like `fill_times`, but also accepts a packed batch, which stays
+        packed.
+
+        The batch must be valid and within the given limits. It is returned unchanged if no time is missing."""
         if is_packed(batch) and least(batch, "updated_ms") and (least(batch, "deadline_ms") or not self._are_on):
             return batch
         fixed = unpacked(batch, records_max=records_max, bytes_max=bytes_max)
@@ -92,11 +100,10 @@ class Timeouts:
         return packed(changed) if is_packed(batch) else changed
 
     def stamp(self, batch: Buffer, info: BatchInfo, now_ms: int, ahead_ms: int = 0) -> Buffer:
-        """Gives each record the times that it lacks. Returns the same object if all have both. Update times are
-        `ahead_ms` later than `now_ms`, to follow the clock of a linked datacenter; deadlines are not.
+        """Fills in the missing update times and deadlines of a batch. Returns the batch itself if none are missing.
 
-        The batch must be valid (`validate_batch`, `check_records`).
-        """
+        Update times are set to `now_ms + ahead_ms`, to keep up with the clock of a linked datacenter. Deadlines do not
+        include `ahead_ms`. The batch must have passed `validate_batch` and `check_records`."""
         if info.kind is BatchKind.VARIABLE:
             return self._stamp_variable(batch, info.count, now_ms, ahead_ms)
         _, raw = parts_of(batch, info.kind)

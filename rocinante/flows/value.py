@@ -1,7 +1,7 @@
-"""The value of a flow, which a table stores with its key, to the byte (docs/internals/flow-format.md).
+"""Encoding of flow values, which a table stores next to their keys (docs/internals/flow-format.md).
 
-There are three layouts, which differ in their length. The first 56 bytes are the same in all of them, so that readers
-and the expiry scan find deadline and update time at fixed offsets:
+There are three layouts, distinguished by length. They share the first 56 bytes, so readers and the expiry scan find the
+deadline and update time at fixed offsets:
 
     offset 0 u64 deadline_ms | 8 u64 updated_ms | 16 u32 mark | 20 u16 flags | 22 u8 tcp state | 23 u8 zero |
     24 u64 packets original | 32 u64 bytes original | 40 u64 packets reply | 48 u64 bytes reply
@@ -9,7 +9,7 @@ and the expiry scan find deadline and update time at fixed offsets:
                        62 reply source 4 | 66 reply destination 4 | 70 u16 source port | 72 u16 destination port
     wide (110 bytes):  56 backend address 16 | 72 u16 port
                        74 reply source 16 | 90 reply destination 16 | 106 u16 source port | 108 u16 destination port
-    variable: wide, then u8 length | backend name | u16 length | application data
+    variable: wide, then the tail: u8 length | backend name | u16 length | application data
 """
 
 from __future__ import annotations
@@ -48,14 +48,16 @@ NARROW_BYTES: Final = NARROW.size
 WIDE_BYTES: Final = WIDE.size
 TAIL_BYTES_MIN: Final = 3
 VALUE_BYTES_MAX: Final = 0xFFFF
-"""A value's length is a u16 in a batch of the variable kind."""
+"""Maximum size of a value, because a variable-kind batch stores its length as a u16."""
 _PADDING: Final = bytes(12)
 _TAIL_DATA: Final = struct.Struct(">H")
 
 
 def pack_value(record: FlowRecord, *, narrow: bool, tail: bool) -> bytes:
-    """The value of a checked record. `narrow` is only for records without IPv6 addresses, `tail` False only for those
-    without a name and data."""
+    """Encodes the value of a validated flow record.
+
+    `narrow` may be true only if the record has no IPv6 addresses. `tail` may be false only if it has no backend name
+    and no application data."""
     flags = int(record.flags) & ~_LAYOUT
     if record.original.reversed:
         flags |= REVERSED
@@ -96,21 +98,21 @@ def pack_value(record: FlowRecord, *, narrow: bool, tail: bool) -> bytes:
 
 
 def with_tail(wide: bytes, name: bytes, data: bytes) -> bytes:
-    """A variable value: a wide one with a backend's name and application data."""
+    """Appends a backend name and application data to a wide value, producing a variable-length value."""
     return b"".join((wide, bytes((len(name),)), name, _TAIL_DATA.pack(len(data)), data))
 
 
 def widened(value: bytes) -> bytes:
-    """The same fields as a wide value, without the tail."""
+    """Converts a value of any layout to the wide (IPv6) layout, dropping any backend name and application data."""
     if len(value) != NARROW_BYTES:
         return value[:WIDE_BYTES]
     fields = list(NARROW.unpack(value))
-    fields[3] |= (fields[3] & (HAS_BACKEND | HAS_REPLY)) << 2  # the flag of an IPv4 address is two bits above
+    fields[3] |= (fields[3] & (HAS_BACKEND | HAS_REPLY)) << 2  # each *_V4 flag is two bits above its HAS_* flag
     return WIDE.pack(*fields)
 
 
 def is_narrow(record: FlowRecord) -> bool:
-    """Whether the record has no IPv6 address."""
+    """Returns whether a record has only IPv4 addresses and therefore fits the narrow layout."""
     return (
         len(record.original.source) == 4
         and (record.backend is None or len(record.backend.address) == 4)
@@ -119,8 +121,8 @@ def is_narrow(record: FlowRecord) -> bool:
 
 
 def unpack_record(key: bytes, value: bytes) -> FlowRecord:
-    """The record of a key and its value as stored in a table, with plain addresses (`FlowRecord.plain`). Raises
-    FlowError when they are not valid."""
+    """Decodes a stored key and value into a `FlowRecord`, converting IPv4-mapped addresses to IPv4. Raises FlowError if
+    either is invalid."""
     check_value(key, value)
     narrow = len(value) == NARROW_BYTES
     (
@@ -170,8 +172,8 @@ def unpack_record(key: bytes, value: bytes) -> FlowRecord:
 
 
 def unpack_tail(value: bytes) -> tuple[bytes, bytes]:
-    """(backend name, application data) of a value; both empty where there is no tail. Raises FlowError when it is cut
-    off."""
+    """Returns the backend name and application data of a value. Both are empty if it has a fixed-width layout. Raises
+    FlowError if it is truncated."""
     if len(value) <= WIDE_BYTES:
         return b"", b""
     name_end = WIDE_BYTES + 1 + value[WIDE_BYTES]
@@ -185,18 +187,19 @@ def unpack_tail(value: bytes) -> tuple[bytes, bytes]:
 
 
 def times_ms(value: bytes) -> tuple[int, int]:
-    """(deadline, update time) of a value of any layout."""
+    """Returns the deadline and update time of a packed value of any layout."""
     deadline_ms, updated_ms = _TIMES.unpack_from(value)
     return deadline_ms, updated_ms
 
 
 def is_past(value: bytes, now_ms: int) -> bool:
-    """Whether the record's deadline has passed. A record without a deadline (0) does not end."""
+    """Returns whether the deadline in a packed value has passed. A deadline of 0 never passes."""
     return 0 < int.from_bytes(value[:8]) <= now_ms
 
 
 def check_value(key: bytes, value: bytes) -> None:
-    """Raises FlowError unless the value is valid for this key: layout, known bits, and zero in absent fields."""
+    """Raises FlowError unless a value is valid for its key: a correct layout, only known flags, and zero in absent
+    fields."""
     narrow = len(value) == NARROW_BYTES
     if not narrow and len(value) != WIDE_BYTES and len(value) < WIDE_BYTES + TAIL_BYTES_MIN:
         raise FlowError("value", f"{len(value)} bytes is neither narrow ({NARROW_BYTES}), wide ({WIDE_BYTES}) nor more")
@@ -226,7 +229,8 @@ def check_value(key: bytes, value: bytes) -> None:
 def _check_optional(
     field: str, present: int, is_v4: int, narrow: bool, addresses: tuple[bytes, ...], ports: tuple[int, ...]
 ) -> None:
-    """Checks that an absent field is zero, and that the last 12 bytes of an IPv4 address in a wide value are zero."""
+    """Checks that an absent backend or reply tuple is all zero, and that an IPv4 address in a wide value is padded with
+    12 zero bytes."""
     if not present and (any(ports) or b"".join(addresses).strip(b"\0")):
         raise FlowError(field, f"its bytes are not zero, and the flag HAS_{field.upper()} is not set")
     if is_v4:

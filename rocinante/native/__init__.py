@@ -1,12 +1,14 @@
-"""`native.compiled` works on thousands of flows or keys at once, and encodes and decodes nodes' messages.
+"""Selects the C extension or its Python fallback, and exports it as `native.compiled`.
 
-`_compiled.pyi` says what each function does. The module is in C. Where it is missing, `fallback` has the same functions in
-Python, under the same name. Both make the same bytes and the same row numbers, so both kinds can be in one cluster. A
-module that was compiled from other sources than those beside it is not used: after `git pull` it is old until `make
-run` or `make test` compiles it again.
+The extension processes thousands of flows or keys per call, and encodes and decodes Raft messages. `_compiled.pyi`
+documents the API, which `fallback` implements in Python. Both produce the same bytes and row numbers, so a cluster can
+mix nodes that use either.
 
-With `ROCINANTE_COMPILED=no` the module is neither compiled nor used; with `yes` its absence is an error.
-"""
+An extension that was built from different sources than those in this directory is not used. After `git pull` it may be
+stale until `make run` or `make test` rebuilds it.
+
+With `ROCINANTE_COMPILED=no` the extension is neither built nor used. With `yes`, it is an error if it cannot be
+used."""
 
 from __future__ import annotations
 
@@ -24,16 +26,16 @@ VARIABLE: Final = "ROCINANTE_COMPILED"
 
 
 def _problem() -> str:
-    """The reason why the module is not used; empty if it is used."""
+    """Returns the reason why the C extension cannot be used, or an empty string if it can."""
     if os.environ.get(VARIABLE) == "no":
-        return f"{VARIABLE} is no"
+        return f"disabled by {VARIABLE}=no"
     try:
         from rocinante.native import _compiled
     except ImportError as error:
         missing = isinstance(error, ModuleNotFoundError) or "cannot import name" in str(error)
-        return "it was not compiled: that takes a C compiler and Python's header files" if missing else str(error)
+        return "the extension is not built: building it requires a C compiler and the Python header files" if missing else str(error)
     sources = version_of(Path(__file__).parent)
-    return "" if sources in ("", _compiled.SOURCES) else "it is of other sources: `make run` compiles it again"
+    return "" if sources in ("", _compiled.SOURCES) else "the extension is out of date: rebuild it with `make run`"
 
 
 why_not: Final = _problem()

@@ -1,5 +1,4 @@
-"""Ordered stores of keys and values, which are sequences of bytes. The nodes' stores are in LevelDB
-(`storage/leveldb.py`)."""
+"""The interface of an ordered store of byte-string keys and values. `storage/leveldb.py` implements it with LevelDB."""
 
 from __future__ import annotations
 
@@ -17,61 +16,66 @@ T = TypeVar("T")
 
 
 class KeyStore(Protocol):
-    """An ordered store. Any thread may call it. Each method raises StorageError if the disk fails, or if the data is
-    damaged.
+    """An ordered, thread-safe key-value store. Methods raise StorageError on disk failure or data corruption.
 
-    The items whose key begins with "r" are the values, and are stored apart from all others."""
+    Items with the key prefix "r" hold the values, and are stored in a separate partition from all other items."""
 
     @property
     def name(self) -> str:
-        """The name by which the store can be opened again."""
+        """The name under which the store can be reopened."""
 
     @property
     def is_quick(self) -> bool:
-        """Whether reads need not wait for the disk, as it seems."""
+        """Whether reads are currently expected to complete without waiting for disk I/O."""
 
     def get(self, key: bytes) -> bytes | None: ...
 
     def get_all(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """The values of these keys, which begin with the same letter."""
+        """Returns the value of each key. All keys must start with the same byte."""
 
     def seek_all(self, starts: Sequence[bytes], stops: Sequence[bytes]) -> list[Item | None]:
-        """For each start, the first item from there on, before the stop at the same place."""
+        """Returns the first item in each range [start, stop), or None where the range is empty."""
 
     def scan(self, start: bytes, stop: bytes, items_max: int) -> tuple[list[Item], bool]:
-        """The first items from `start` on, before `stop`, and whether these are all. Returns fewer than `items_max`
-        where they are large."""
+        """Returns the first items in [start, stop), and whether these are all. May return fewer than `items_max` if the
+        items are large."""
 
     @property
     def walks(self) -> Walks | None:
-        """Walks over all keys that hold up nobody. None: only the compiled module can make them."""
+        """A scanner for full scans that do not hold the GIL, or None if the store does not use the C extension."""
 
     def write(self, items: list[Item], removed: list[bytes] | None = None) -> None:
-        """Writes first the items and removals of "r", then the others. A crash may leave only the first of these two
-        parts, but neither in pieces. It does not sync."""
+        """Writes `items` and deletes the `removed` keys, without syncing.
+
+        The "r" partition is written first, then the other. Each partition is written atomically, but a crash may leave
+        only the first write."""
 
     def settle(self, marks: list[Item]) -> None:
-        """Returns when everything that was written is synced, and then the marks: those of "r", then the others. A mark
-        is found only together with everything that was written before it to the same part of the store."""
+        """Makes all previous writes durable, then writes and syncs `marks`, starting with those in the "r" partition.
+
+        If a mark survives a crash, so does everything that was written to the same partition before it."""
 
     def damaged(self, what: str) -> StorageError:
-        """The error to raise when the content of the store contradicts itself."""
+        """Returns the error to raise when the contents of the store are inconsistent."""
 
     def reclaim(self, start: bytes, stop: bytes) -> None:
-        """Frees the disk space of removed items in this range, while other threads go on."""
+        """Frees the disk space of the deleted items in a range, without blocking other threads."""
 
     def close(self) -> None:
-        """Call it once nobody reads the store any more."""
+        """Closes the store. No thread may still be reading from it."""
 
 
 class Guard(Protocol):
+    """A wrapper that adds database error handling to a scan iterator."""
     def __call__(self, found: Iterator[T], /) -> Iterator[T]:
-        """The same items. Handles the errors of the database."""
+        """Yields the items of a scan and handles any database error that it raises."""
 
 
 class Walks:
-    """Walks over all keys on the disk. The compiled module makes them without the interpreter's lock, so that they hold
-    up nobody, although they may take minutes. `_compiled.pyi` says what each walk yields."""
+    """Scans all on-disk key versions using the C extension.
+
+    A scan may take minutes, but it releases the GIL and so does not block other threads. `_compiled.pyi` describes what
+    each scan yields."""
 
     def __init__(
         self, keys: native.compiled.NativeLevelDb, values: native.compiled.NativeLevelDb, guard: Guard
@@ -79,14 +83,14 @@ class Walks:
         self._databases, self._values, self._guard = (keys, values), values, guard
 
     def sections(self, compacted: int, revision: int, section_bytes: int) -> Iterator[tuple[bytes, int]]:
-        """The versions of all keys, as a snapshot has them."""
+        """Iterates over the versions of all keys, encoded as snapshot sections."""
         found = native.compiled.SnapshotScanner(
             *self._databases, compacted=compacted, revision=revision, limit=section_bytes
         )
         return self._guard(found)
 
     def places(self, compacted: int, revision: int, places_most: int) -> Iterator[tuple[bytes, bytes, bytes]]:
-        """The places of the same versions."""
+        """Iterates over the positions (main and sub revision) of the versions that `scan_snapshot_sections` yields."""
         found = native.compiled.PositionScanner(
             *self._databases, compacted=compacted, revision=revision, limit=places_most
         )
@@ -95,5 +99,5 @@ class Walks:
     def written(
         self, mains: NDArray[np.int64], subs: NDArray[np.uint32], piece_bytes: int
     ) -> Iterator[tuple[bytes, bytes]]:
-        """The versions at some places, as etcd's database has them."""
+        """Iterates over the key versions at the given positions, encoded as in etcd's database."""
         return self._guard(native.compiled.RevisionScanner(self._values, mains, subs, chunk_bytes=piece_bytes))

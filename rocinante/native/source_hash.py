@@ -1,5 +1,5 @@
-"""Identifies the C sources of the compiled module. `setup.py` writes their version into the module, and a clone
-compares it with its own sources."""
+"""Hashes the C extension's sources to detect a stale build. `setup.py` embeds the hash in the extension, and a source
+checkout compares it with the hash of its own files."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 
 
 def version_of(directory: Path) -> str:
-    """A hash of the C files in the directory; empty if there are none, as in an installed package."""
+    """Returns a hash of the C files in a directory, or an empty string if there are none, as in an installed
+    package."""
     files = sorted(path for path in directory.iterdir() if path.suffix in (".c", ".h"))
     return hashlib.sha256(b"".join(path.read_bytes() for path in files)).hexdigest()[:16] if files else ""

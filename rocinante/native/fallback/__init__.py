@@ -1,9 +1,7 @@
-"""The functions and types of `_compiled.pyi` in Python and numpy, for hosts without the compiled module. They make the
-same bytes and give the same rows. The callers check the arguments.
+"""The Python and numpy implementation of `_compiled.pyi`, for hosts without the C extension.
 
-A function that only saves time may leave all work to its caller, who has a general way for whatever the function does
-not do.
-"""
+It produces the same bytes and row numbers as the extension. Callers are responsible for validating arguments. A
+function that is only a fast path may do nothing, in which case the caller uses its general implementation."""
 
 from __future__ import annotations
 

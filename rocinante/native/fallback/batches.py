@@ -1,4 +1,5 @@
-"""Packs, unpacks and checks batches of flows. `flows/columnar.py` describes the packed kinds."""
+"""Python fallback for packing, unpacking and validating flow batches. `flows/columnar.py` describes the packed
+format."""
 
 from __future__ import annotations
 
@@ -21,18 +22,18 @@ from rocinante.native.fallback.layout import (
 
 Mask = NDArray[np.bool_]
 Fields = Mapping[str, Any]
-"""Field name → an array, or one number that holds for all records."""
+"""Maps each field name to an array, or to a scalar that applies to all records."""
 
 RATIO_MAX: Final = 16
-"""A packed batch may be smaller than the original by at most this factor. So a bound on its bytes also bounds the work
-of unpacking it."""
+"""Maximum compression ratio of a packed batch. With this cap, a limit on the packed size also limits the work of
+unpacking."""
 _RECORDS: Final = {
     key_bytes: np.dtype(
         [(name, part[name]) for part in (key, VALUE_FIELDS[SLOT_BYTES[key_bytes]]) for name in part.names or ()]
     )
     for key_bytes, key in KEY_FIELDS.items()
 }
-"""The key's width → the fields of a record."""
+"""Maps key width to the structured dtype of a batch record."""
 _WIDTHS: Final = (0, 1, 2, 4, 8)
 _WIDTH_OF_BITS: Final = [next(width for width in _WIDTHS if bits <= 8 * width) for bits in range(65)]
 _ICMP: Final = 1, 58
@@ -40,22 +41,22 @@ _STATE_MAX: Final = 9
 _REVERSED, _HAS_BACKEND, _HAS_REPLY, _BACKEND_V4, _REPLY_V4 = 1, 32, 64, 128, 256
 _FLAGS_MAX: Final = 511
 _LOW32: Final = np.uint64(0xFFFFFFFF)
-"""The bits that are zero in the upper half of an address that holds an IPv4 address."""
+"""The bits of an address's upper 64-bit word that must be zero if it holds an IPv4 address."""
 
 
 class Column(NamedTuple):
-    """A field of a packed batch."""
+    """The layout of one field's column in a packed batch."""
 
     name: str
     field_bytes: int
     width: int
     base: int
     at: int
-    """The offset of the column's differences."""
+    """Byte offset of the column's deltas within the batch."""
 
 
 def columns_in(batch: Buffer) -> Iterator[Column]:
-    """The columns of a packed batch. Raises ValueError where their sizes do not fit the batch."""
+    """Iterates over the columns of a packed batch. Raises ValueError if their sizes do not match the batch."""
     fields = _RECORDS[_key_bytes(batch, PACKED_KINDS)]
     at, count = HEADER.size, _count(batch)
     for name in fields.names or ():
@@ -73,10 +74,10 @@ def columns_in(batch: Buffer) -> Iterator[Column]:
 
 
 def _key_bytes(batch: Buffer, kinds: Mapping[int, int]) -> int:
-    """The width of the keys in a batch of one of these kinds. Raises ValueError for any other."""
+    """Returns the key width of a batch. Raises ValueError if its kind is not in `kinds`."""
     key_bytes = kinds.get(HEADER.unpack_from(batch)[2]) if len(batch) >= HEADER.size else None
     if key_bytes is None:
-        raise ValueError(f"this is no batch of the kinds {', '.join(map(str, kinds))}")
+        raise ValueError("not a packed batch" if kinds is PACKED_KINDS else "not a batch of a fixed kind")
     return key_bytes
 
 
@@ -85,18 +86,18 @@ def _count(batch: Buffer) -> int:
 
 
 def _values(batch: Buffer, column: Column) -> Any:
-    """The values of a column, in the machine's byte order; one number if all are the same. Raises ValueError where
-    there is another way to pack them, or none."""
+    """Decodes a column into an array in native byte order, or a scalar if all values are equal. Raises ValueError if
+    the encoding is not canonical or a value overflows its field."""
     width, field = column.width, _native(column.field_bytes)
     if not width:
         return field.type(column.base)
     differences = np.frombuffer(batch, f">u{width}", _count(batch), column.at).astype(_native(width))
-    most = int(np.maximum.reduce(differences))  # for a small batch `max` and `min` would cost twice as much in Python
+    most = int(np.maximum.reduce(differences))  # `max` and `min` are twice as slow on small batches
     if np.minimum.reduce(differences) or _width(most) != width:
         raise ValueError(f"the column {column.name} is not packed as it should be")
     if column.base + most >= 1 << 8 * column.field_bytes:
         raise ValueError(f"the column {column.name} is beyond what the field holds")
-    # Converted to the field's width only here, because the checks above are faster on narrow numbers.
+    # Widen to the field's width only now, because the checks above are faster on narrow integers.
     values = differences if width == column.field_bytes else differences.astype(field)
     if column.base:
         values += field.type(column.base)
@@ -116,7 +117,7 @@ def _fields(batch: Buffer) -> dict[str, Any]:
 
 
 def problem_in(batch: Buffer) -> str:
-    """What is wrong with the columns of a packed batch; empty if nothing is."""
+    """Describes the error in the column encoding of a packed batch. Returns an empty string if there is none."""
     try:
         _fields(batch)
     except ValueError as error:
@@ -133,7 +134,7 @@ def has_invalid_records(batch: Buffer) -> bool:
 
 
 def _unpacked(batch: Buffer, fields: np.dtype[Any]) -> NDArray[Any]:
-    """These fields of the records of a packed batch."""
+    """Decodes the given fields of a packed batch into a structured array."""
     made = np.empty(_count(batch), fields)
     for column in list(columns_in(batch)):
         if column.name in (fields.names or ()):
@@ -177,7 +178,7 @@ def pack(batch: Buffer) -> bytes | None:
     return b"".join(parts) if len(batch) / RATIO_MAX <= size < len(batch) else None
 
 
-# --- checks
+# --- validation
 
 
 def find_invalid_record(batch: Buffer) -> int:
@@ -187,12 +188,12 @@ def find_invalid_record(batch: Buffer) -> int:
 
 
 def is_complete(_batch: Buffer) -> bool:
-    """A batch that is not complete by this quick look is looked at in full."""
+    """Always returns False, so that the caller validates the batch in full."""
     return False
 
 
 def disorder(key: Fields) -> tuple[Mask, Mask]:
-    """(keys that are not canonical, those whose endpoints are the same)."""
+    """Returns two masks: the keys that are not canonical, and the keys whose two endpoints are equal."""
     wide = "a_low" in key
     protocol = key["protocol"]
     a_port, b_port = key["a_port"].astype(np.uint16), key["b_port"].astype(np.uint16)
@@ -210,7 +211,7 @@ def disorder(key: Fields) -> tuple[Mask, Mask]:
 
 
 def _suspects(record: Fields) -> Mask:
-    """Which records break a rule of the format."""
+    """Returns a mask of the records that violate the flow format."""
     flags = record["flags"].astype(np.uint16)
     disordered, same_ends = disorder(record)
     bad: Mask = disordered | (same_ends & ((flags & _REVERSED) != 0))
@@ -234,7 +235,8 @@ def _suspects(record: Fields) -> Mask:
 
 
 def _any(record: Fields, names: Sequence[str]) -> Mask:
-    """Whether any of these fields is not zero. Fields that the record does not have are skipped."""
+    """Returns a mask of the records in which any of the named fields is nonzero. Skips names that are not in
+    `record`."""
     found: Mask = np.zeros((), np.bool_)
     for name in names:
         if name in record:

@@ -1,13 +1,13 @@
-"""Finds the rows of many keys at a time. `native/index.c` does the same with another layout of the same array.
+"""Python fallback for the hash index that maps keys to row numbers in bulk. `native/index.c` uses the same array with a
+different layout.
 
-It is a hash table with open addressing. An entry has the number of a row, and its place is the hash of the row's key.
-If another row is there, places further on are tried, at growing distances. The entry of a removed row is marked as
-*left*, so that the rows behind it are still found. When three quarters of the table are used, all rows are entered
-again, into a larger one if necessary.
+The index is a hash table with open addressing and quadratic probing. Each slot holds a row number, and probing starts
+at the hash of the row's key. Removing a row leaves a tombstone, so that rows later in the probe sequence are still
+found. When three quarters of the slots are in use, all rows are rehashed, into a larger table if necessary.
 
-Each process draws its own secrets for the hash, so an attacker who chooses addresses and ports cannot make keys meet in
-one place. The upper half of the product is mixed in, because keys that follow on each other, such as the ports of one
-client, would otherwise meet with some secrets. Replicated data never depends on the secrets."""
+Each process generates its own hash secrets, so an attacker who chooses addresses and ports cannot force collisions. The
+upper half of the product is mixed into the hash, because consecutive keys, such as the ports of one client, would
+otherwise collide for some secrets. Replicated data never depends on the secrets."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from rocinante.native.fallback.layout import I64, U32, U64
 
 _FREE, _LEFT, _FIRST = 0, 1, 2
-"""Row 0 has the entry _FIRST."""
+"""Special slot values. A slot that refers to row `n` holds `n + _ROW_BIAS`."""
 _SIZE_MIN: Final = 1024
 _PAGE_ENTRIES: Final = 2048
 _MIX: Final = 0x9E3779B97F4A7C15
@@ -30,13 +30,14 @@ _MASK: Final = (1 << _BITS) - 1
 
 
 class Index:
+    """A hash index from keys to row numbers. `_compiled.pyi` documents the methods."""
     def __init__(
         self,
         keys: NDArray[Any],
         buckets: U32,
         key_bytes: int,
         secrets: bytes,
-        read_only: bool = False,  # noqa: ARG002  (the arrays refuse to be written)
+        read_only: bool = False,  # noqa: ARG002  # (read-only arrays already reject writes)
     ) -> None:
         self._keys: U64 = keys.reshape(-1).view(np.uint64).reshape(-1, key_bytes // 8)
         self._entries = buckets
@@ -44,7 +45,7 @@ class Index:
         self._factor_list: list[int] = self._factors.tolist()
         self._halves = struct.Struct(f"={key_bytes // 4}I")
         self._size = _SIZE_MIN
-        """The entries that are in use: a power of 2."""
+        """The current number of slots in the table, always a power of 2."""
         self._left = 0
         self._count = 0
 
@@ -61,7 +62,7 @@ class Index:
     def pages(self) -> int:
         return -(-self._size // _PAGE_ENTRIES)
 
-    # --- look up
+    # --- lookup
 
     def find_one(self, key: bytes) -> int:
         total = sum([half * factor for half, factor in zip(self._halves.unpack(key), self._factor_list, strict=True)])
@@ -83,19 +84,19 @@ class Index:
         return int(np.count_nonzero(there))
 
     def _words(self, keys: NDArray[Any] | bytes) -> U64:
-        """Packed keys as numbers, with a line for each key."""
+        """Converts packed keys to a matrix of uint64 words with one row per key."""
         numbers = np.frombuffer(keys, np.uint64) if isinstance(keys, bytes) else np.ascontiguousarray(keys)
         return numbers.view(np.uint64).reshape(-1, self._keys.shape[1])
 
     def _homes(self, words: U64) -> I64:
-        """The place at which the look-up of each key begins."""
+        """Returns the slot at which probing starts for each key."""
         mixed: U64 = (words.view(np.uint32) * self._factors).sum(axis=1)
         mixed ^= mixed >> np.uint64(32)
         mixed *= np.uint64(_MIX)
         return (mixed >> np.uint64(_BITS + 1 - self._size.bit_length())).astype(np.int64)
 
     def _look(self, words: U64) -> I64:
-        """The place of each key; -1: it is not in the index."""
+        """Returns the slot of each key, or -1 for a key that is not in the index."""
         found = np.full(len(words), -1, np.int64)
         numbers, places = np.arange(len(words)), self._homes(words)
         for step in range(1, self._size):
@@ -109,7 +110,7 @@ class Index:
             numbers, places = numbers.take(others), (places.take(others) + step) & (self._size - 1)
         return found
 
-    # --- change
+    # --- modification
 
     def find_or_add(
         self, keys: NDArray[Any] | bytes, rows: I64, free: U32, first: int, _states: NDArray[np.uint8]
@@ -127,7 +128,7 @@ class Index:
         words = self._words(keys)[fresh]
         taken: I64 = np.concatenate((reused, np.arange(first, first + len(fresh) - len(reused))))
         self._keys[taken] = words
-        # A dict keeps the last of equal keys, and is faster here than any way of sorting them.
+        # A dict keeps the last of duplicate keys, and is faster here than sorting.
         names = words.view(f"V{words.itemsize * words.shape[1]}").reshape(-1).tolist()
         last = dict(zip(names, taken.tolist(), strict=True))
         rows[fresh] = final = taken if len(last) == len(taken) else np.array([last[name] for name in names], np.int64)
@@ -141,7 +142,8 @@ class Index:
         self._insert(np.array([row]))
 
     def _insert(self, rows: I64) -> None:
-        """Adds rows with different keys, which are written already and not in the index."""
+        """Adds rows to the index, rehashing if necessary. Their keys must be distinct, already stored, and not yet in
+        the index."""
         self._count += len(rows)
         if 4 * (self._count + self._left) > 3 * self._size:
             held = self._entries[: self._size]
@@ -157,7 +159,7 @@ class Index:
         while rows.size:
             free = self._entries.take(places) == _FREE
             self._entries[places[free]] = rows[free] + _FIRST
-            others = self._entries.take(places) != rows + _FIRST  # another row is there
+            others = self._entries.take(places) != rows + _FIRST  # the slot is occupied by another row
             step += 1
             rows, places = rows[others], (places[others] + step) & (self._size - 1)
 

@@ -1,4 +1,4 @@
-"""Encodes changes of keys for the disk, and keys for answers."""
+"""Python fallback for encoding key changes as on-disk records, and key versions as etcd responses."""
 
 from __future__ import annotations
 
@@ -72,26 +72,26 @@ def varint(number: int) -> bytes:
 
 
 def gc_untrack_changes(changes: object, lists: object, /) -> None:
-    """Does nothing: only C code can hide objects from the garbage collector."""
+    """Does nothing, because only C code can stop the garbage collector from tracking an object."""
 
 
 class NativeVersionCache:
-    """Remembers nothing."""
+    """A no-op version cache in which every lookup is a miss."""
 
     def __init__(self, bytes_max: int, secret: bytes, version: object, unread: bytes, *, is_complete: bool) -> None:
-        """Takes the arguments of the compiled module."""
+        """Accepts and ignores the arguments of the C extension's version cache."""
 
     def lookup(self, keys: Sequence[bytes], /) -> tuple[list[None], list[int]]:
         return [None] * len(keys), list(range(len(keys)))
 
     def update(self, versions: object, /) -> None:
-        """Does nothing."""
+        """Discards the versions, because the fallback caches nothing."""
 
     invalidate = update
 
     def preload(self, _versions: object, /) -> bool:
-        """There is no room."""
+        """Always returns False, which means that the cache is full."""
         return False
 
     def mark_complete(self) -> None:
-        """Does nothing."""
+        """Does nothing, because the fallback caches nothing."""

@@ -1,5 +1,6 @@
-"""The bytes of flows as numpy types (docs/internals/flow-format.md): batches, keys and values. An address of IPv6 is
-two numbers, its upper and its lower half."""
+"""numpy dtypes and constants for the binary format of flow batches, keys and values (docs/internals/flow-format.md).
+
+An IPv6 address is represented as two 64-bit fields, its upper and lower half."""
 
 from __future__ import annotations
 
@@ -15,7 +16,7 @@ U32 = NDArray[np.uint32]
 U64 = NDArray[np.uint64]
 
 HEADER: Final = struct.Struct(">4sBBHI")
-"""The header of a batch: "RFB1", the version, the kind, 0, and the number of records."""
+"""The batch header: the magic "RFB1", version, kind, a reserved zero and the record count."""
 _HEAD: Final = [("zone", ">u2"), ("family", "u1"), ("protocol", "u1")]
 _PORTS: Final = [("a_port", ">u2"), ("b_port", ">u2")]
 _KEY_V4: Final = np.dtype([*_HEAD, ("a", ">u4"), ("b", ">u4"), *_PORTS])
@@ -57,14 +58,14 @@ _WIDE: Final = np.dtype(
     ]
 )
 KEY_FIELDS: Final[dict[int, np.dtype[Any]]] = {fields.itemsize: fields for fields in (_KEY_V4, _KEY_V6)}
-"""The key's width → its fields."""
+"""Maps the width of a packed key to its structured dtype."""
 VALUE_FIELDS: Final[dict[int, np.dtype[Any]]] = {fields.itemsize: fields for fields in (_NARROW, _WIDE)}
-"""The value's width → its fields."""
+"""Maps the width of a packed value to its structured dtype."""
 SLOT_BYTES: Final = dict(zip(KEY_FIELDS, VALUE_FIELDS, strict=True))
-"""The key's width → the value's width, in batches of a fixed kind."""
+"""Maps key width to value width in fixed-kind batches."""
 FIXED_KINDS: Final = dict(zip((1, 2), KEY_FIELDS, strict=True))
-"""The kinds of batches with records of one width → the key's width."""
+"""Maps each batch kind with fixed-width records to its key width."""
 TO_PACKED: Final = 3
-"""A fixed kind plus this is the packed one."""
+"""The number to add to a fixed batch kind to get the corresponding packed kind."""
 PACKED_KINDS: Final = {kind + TO_PACKED: key_bytes for kind, key_bytes in FIXED_KINDS.items()}
-"""The packed kinds → the key's width."""
+"""Maps each packed batch kind to its key width."""

@@ -1,5 +1,7 @@
-"""Functions for single flows, writes, messages and frames, which only save time. Here they return None, and the caller
-takes its general way. Also checksums."""
+"""Python fallback for checksums, and stubs for the C extension's fast paths for single flows, writes, Raft messages and
+WAL frames.
+
+The stubs return None or an empty result, so the caller uses its general implementation."""
 
 from __future__ import annotations
 
@@ -43,7 +45,8 @@ def encode_frame(*_fields: object) -> None:
 
 
 class NativeWalWriter:
-    """Takes no writes: the caller wakes the thread instead."""
+    """A fallback that only wakes the WAL writer thread. `claim` always fails, so writes are never submitted
+    directly."""
 
     def __init__(self) -> None:
         self._calls: SimpleQueue[None] = SimpleQueue()
@@ -55,10 +58,10 @@ class NativeWalWriter:
         return False
 
     def release(self) -> None:
-        raise RuntimeError("not claimed")
+        raise RuntimeError("the writer thread was not claimed")
 
     def submit(self, *_write: object) -> None:
-        raise RuntimeError("not claimed")
+        raise RuntimeError("the writer thread was not claimed")
 
     def wait(self) -> None:
         self._calls.get()
@@ -83,7 +86,7 @@ def crc32c(data: bytes, value: int) -> int:
 
 @cache
 def _steps() -> list[int]:
-    """The register after a byte, for each value of the byte. It was empty before."""
+    """Returns the CRC-32C lookup table: the register after each possible byte, starting from zero."""
     steps = list(range(256))
     for _ in range(8):
         steps = [step >> 1 ^ _POLYNOMIAL if step & 1 else step >> 1 for step in steps]

@@ -1,8 +1,7 @@
-"""Writes and searches the rows of tables (`tables/rows.py` has the arrays).
+"""Python fallback for writing and searching the rows of a table. `tables/rows.py` describes the arrays.
 
-If numpy assigns several values to one place, the last one stays (user guide, "Indexing with arrays of indices"). So the
-last of several values for one row counts.
-"""
+If a row is written more than once in a call, the last value wins. This relies on numpy keeping the last of several
+assignments to the same index (user guide, "Indexing with arrays of indices")."""
 
 from __future__ import annotations
 
@@ -16,7 +15,7 @@ from rocinante.native.fallback.layout import I64, U32, U64, Buffer
 
 _BLOCK_ROWS: Final = 64
 _FREE, _HELD, _OVER = 0, 1, 3
-"""States of rows."""
+"""Row states, as defined in `tables/rows.py`."""
 _WORD_BYTES: Final = 8
 
 
@@ -57,7 +56,8 @@ def write_packed(
 
 
 def _place(rows: I64) -> I64 | slice:
-    """The rows as a slice if they follow one another, because that is faster."""
+    """Returns the rows as a slice if they are consecutive, because slicing is faster. Otherwise returns them
+    unchanged."""
     if not rows.size:
         return rows
     first, count = int(rows[0]), len(rows)
@@ -66,7 +66,7 @@ def _place(rows: I64) -> I64 | slice:
 
 
 def _deadlines(values: NDArray[Any]) -> U64:
-    """The deadlines at the beginning of values. 0, which means none, becomes the greatest number."""
+    """Reads the deadline at the start of each value. A deadline of 0 (none) is converted to the maximum uint64."""
     width = values.dtype.itemsize
     beginning = np.dtype({"names": ["deadline_ms"], "formats": [">u8"], "offsets": [0], "itemsize": width})
     deadlines: U64 = values.view(beginning)["deadline_ms"].astype(np.uint64)
