@@ -1,4 +1,4 @@
-"""Formats that several parts read and write: flows, stick tables, keys, problems, links and agents as messages and as
-JSON, histograms of metrics, saved snapshots, and text files."""
+"""Data formats shared by servers, clients and tools: protobuf and JSON representations of flows, stick tables, keys,
+alerts, links and agents, as well as metric histograms, snapshot files and text file decoding."""
 
 __all__: list[str] = []

@@ -1,4 +1,4 @@
-"""The status of an agent, as agents report it and nodes show it."""
+"""The status of an agent, as reported by agents and displayed by nodes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from rocinante.errors import InvalidArgument
 from rocinante.formats.dataclass_convert import values_of
 
 SILENT_MS: Final = 35_000
-"""Agents report every 10 s. One that has been silent for this long may be gone."""
+"""An agent that has not reported for this long is considered silent and may have exited. Agents report every 10 s."""
 _TEXT_BYTES_MAX: Final = {"kind": 32, "host": 255, "place": 255, "version": 64, "problem": 1_000, "about": 1_000}
 
 
@@ -23,23 +23,24 @@ class AgentState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class AgentView:
-    """One agent's last report, from `heard_ms` ago. The texts describe the fields in the OpenAPI document, too."""
+    """The last status report of an agent, received `heard_ms` ago. The annotations also serve as field descriptions in
+    the OpenAPI document."""
 
     kind: Annotated[str, "conntrack, haproxy or sniff"]
     host: str
-    place: Annotated[str, "The place at which it listens or captures; empty: the default"] = ""
+    place: Annotated[str, "Where the agent listens or captures; empty for the default"] = ""
     ready: bool = True
-    problem: Annotated[str, "Why it is not ready, for people"] = ""
-    about: Annotated[str, "A description of its work, in one line"] = ""
-    coverage: Annotated[float | None, "For a gateway: the share of its flows that another one could take over"] = None
-    waiting: Annotated[int, "Flows or entries that the cluster does not have yet"] = 0
+    problem: Annotated[str, "Human-readable reason why the agent is not ready"] = ""
+    about: Annotated[str, "One-line summary of what the agent is doing"] = ""
+    coverage: Annotated[float | None, "For a gateway, the fraction of its flows that another gateway could take over"] = None
+    waiting: Annotated[int, "Number of flows or entries that have not been written to the cluster yet"] = 0
     lag_ms: Annotated[
-        int, "How far the cluster is behind: the time of the last batch, or the time since it accepts none"
+        int, "Write lag: the latency of the last batch, or the time since the cluster stopped accepting batches"
     ] = 0
     up_ms: int = 0
     version: str = ""
-    instance: Annotated[int, "A random number of its process"] = 0
-    heard_ms: Annotated[int, "The time since this report"] = 0
+    instance: Annotated[int, "Random ID of the agent process"] = 0
+    heard_ms: Annotated[int, "Time since this report was received"] = 0
 
     @property
     def state(self) -> AgentState:
@@ -49,8 +50,10 @@ class AgentView:
 
 
 def newest(views: Iterable[AgentView]) -> tuple[AgentView, ...]:
-    """The last report of each process, ordered by kind, host and place. If an agent was killed and started again, only
-    the new process counts. Two processes that both report are on hosts with the same name."""
+    """Returns the latest report of each agent process, sorted by kind, host and place.
+
+    If an agent was killed and restarted, only the new process is included. Two such processes that both keep reporting
+    run on different hosts with the same name."""
     views = sorted(views, key=lambda view: -view.heard_ms)
     processes = {view.instance: view for view in views}
     last = {_who(view): view for view in views}
@@ -59,7 +62,8 @@ def newest(views: Iterable[AgentView]) -> tuple[AgentView, ...]:
 
 
 def connected_gateways(views: Iterable[AgentView]) -> int:
-    """Count the conntrack agents that are still reporting. Only these close connections that are cut off."""
+    """Returns the number of conntrack agents that are still reporting. Only these agents can close connections that
+    have been cut."""
     return sum(view.kind == "conntrack" and view.state is not AgentState.SILENT for view in views)
 
 
@@ -68,18 +72,18 @@ def _who(view: AgentView) -> tuple[str, str, str]:
 
 
 def check_agent(view: AgentView) -> None:
-    """Checks a report before it is kept and shown. Raises InvalidArgument."""
+    """Validates an agent's report before it is stored and displayed. Raises InvalidArgument."""
     for name, most in _TEXT_BYTES_MAX.items():
         if (size := len(getattr(view, name).encode())) > most:
-            raise InvalidArgument(f"agent.{name}", f"has {size} bytes, at most {most} are expected")
+            raise InvalidArgument(f"agent.{name}", f"must be at most {most} bytes, got {size}")
     if not view.kind or not view.host or not view.instance:
-        raise InvalidArgument("agent", "says not who it is: kind, host and instance are expected")
+        raise InvalidArgument("agent", "must include kind, host and instance")
     if view.coverage is not None and not 0 <= view.coverage <= 1:
-        raise InvalidArgument("agent.coverage", f"is {view.coverage}, from 0 to 1 is expected")
+        raise InvalidArgument("agent.coverage", f"must be between 0 and 1, got {view.coverage}")
 
 
 def agent_to_json(view: AgentView) -> dict[str, Any]:
-    """An agent as in the REST API."""
+    """Converts an agent's status to its REST API representation."""
     return values_of(view) | {"instance": f"{view.instance:016x}", "state": view.state}
 
 

@@ -1,7 +1,6 @@
-"""The history file of `rocinante snapshot backup`: which backups the command wrote, as JSON.
+"""The JSON history file in which `rocinante snapshot backup` records the backups that it has written.
 
-Retention deletes only files that are listed here, and a node reads its backup metrics from the same file.
-"""
+Retention deletes only files that are listed here, and a node reads its backup metrics from the same file."""
 
 from __future__ import annotations
 
@@ -14,12 +13,12 @@ from typing import Final
 from rocinante.errors import FailedPrecondition
 
 MAX_AGE_S: Final = 26 * 3600.0
-"""The default age at which a backup is overdue: a daily schedule, with two hours to spare."""
+"""Default age at which a backup is overdue: a daily schedule plus two hours of slack."""
 
 
 @dataclass(frozen=True, slots=True)
 class BackupRecord:
-    """One verified backup."""
+    """A history entry for one backup that was written and verified."""
 
     path: str
     cluster: str
@@ -30,18 +29,19 @@ class BackupRecord:
 
 @dataclass(slots=True)
 class BackupHistory:
-    """The backups in the order in which they were written, regardless of their timestamps."""
+    """The recorded backups, in the order in which they were written regardless of their timestamps."""
 
     backups: list[BackupRecord] = field(default_factory=list)
     max_age_s: float = MAX_AGE_S
 
     def of(self, cluster: str, datacenter: str) -> list[BackupRecord]:
-        """Return the backups of one datacenter, oldest first."""
+        """Returns the backups of one datacenter, oldest first."""
         return [record for record in self.backups if (record.cluster, record.datacenter) == (cluster, datacenter)]
 
 
 def read_history(path: Path) -> BackupHistory:
-    """Read a history; a missing file is an empty one. Raises FailedPrecondition if it is damaged, and OSError."""
+    """Reads a backup history file, treating a missing file as empty. Raises FailedPrecondition if the file is corrupt,
+    and OSError if it cannot be read."""
     try:
         document = json.loads(path.read_bytes())
         texts = [each.name for each in fields(BackupRecord) if each.name != "taken_ms"]
@@ -54,12 +54,12 @@ def read_history(path: Path) -> BackupHistory:
         return BackupHistory()
     except (ValueError, TypeError, KeyError, OverflowError):
         raise FailedPrecondition(
-            f"{path} is not a backup history, or is damaged: move it away; existing backups are then never deleted"
+            f"{path} is corrupt or not a backup history: move it aside; the existing backups will then never be deleted automatically"
         ) from None
 
 
 def write_history(path: Path, history: BackupHistory) -> None:
-    """Replace the file atomically. The caller excludes other writers. Raises OSError."""
+    """Replaces a backup history file atomically. The caller must exclude other writers. Raises OSError."""
     temporary = path.with_name(f".{path.name}.part")
     try:
         with temporary.open("w") as file:

@@ -1,4 +1,4 @@
-"""Conversions for dataclasses whose fields have the names of a message's fields, or of the REST API's JSON."""
+"""Converts dataclasses to and from protobuf messages and REST API JSON objects that have the same field names."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ V = TypeVar("V")
 
 
 def values_of(view: Any) -> dict[str, Any]:
-    """The fields of a dataclass with slots, as `dataclasses.asdict`, which takes ten times as long."""
+    """Converts a dataclass with slots to a dict. Equivalent to `dataclasses.asdict`, but ten times faster."""
     return {name: _plain(getattr(view, name)) for name in view.__slots__}
 
 
@@ -25,11 +25,13 @@ def _plain(value: Any) -> Any:
 
 
 def message_of(kind: type[M], view: Any) -> M:
+    """Converts a dataclass to a protobuf message with the same field names."""
     return kind(**values_of(view))
 
 
 def view_of(kind: type[V], message: Message) -> V:
-    """Converts a message. An enumeration decides itself what it makes of a word that only newer software knows."""
+    """Converts a protobuf message to a dataclass with the same field names. Each enum decides how to handle a value
+    that only newer releases know."""
     return kind(**{name: _read(hint, message, name) for name, hint in _hints(kind).items()})
 
 

@@ -1,12 +1,13 @@
-"""Decodes text files as editors save them: UTF-8 with or without a byte-order mark, UTF-16 and UTF-32 (Windows'
-"Unicode")."""
+"""Decodes text files in the encodings that editors use: UTF-8 with or without a byte order mark, UTF-16 (called
+"Unicode" on Windows) and UTF-32."""
 
 from __future__ import annotations
 
 
 def decode_text(content: bytes, errors: str = "strict") -> str:
-    """The text without the byte-order mark. Raises UnicodeDecodeError."""
-    import json  # loaded only where there is a file
+    """Detects the encoding of `content` and returns the text without its byte order mark. Raises UnicodeDecodeError."""
+    import json  # imported lazily, only when a file is read
 
-    # RFC 4627's rule for JSON holds for all text that begins with two ASCII characters or with a mark.
+    # The detection rule for JSON in RFC 4627 works for any text that starts with two ASCII characters or a byte order
+    # mark.
     return content.decode(json.detect_encoding(content), errors)

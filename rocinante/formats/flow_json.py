@@ -1,18 +1,17 @@
-"""Flows in JSON, for servers, clients and the command alike: addresses as text, names for protocol, state and flags,
-ids in hex.
+"""The JSON representation of flows, shared by servers, clients and the CLI. Addresses are strings, IDs are hex, and the
+protocol, state and flags are given by name.
 
     {"zone": 0, "protocol": "tcp",
      "source": {"address": "192.0.2.1", "port": 41234}, "destination": {"address": "198.51.100.7", "port": 443},
      "reply": {"source": {…}, "destination": {…}},                        only with NAT
      "tcp_state": "ESTABLISHED", "flags": ["SEEN_REPLY"], "mark": 0, "deadline_ms": 0, "updated_ms": 1767222000000,
-     "backend": {"address": "10.0.0.5", "port": 8443}, "backend_name": "web-1",       only where there is one
+     "backend": {"address": "10.0.0.5", "port": 8443}, "backend_name": "web-1",       only if set
      "packets_original": 10, "bytes_original": 5120, "packets_reply": 12, "bytes_reply": 9000,
-     "application_data": "aGVsbG8="}                                      base64, only where there is some
+     "application_data": "aGVsbG8="}                                      base64, only if set
 
-Input needs only `protocol`, `source` and `destination`; other members may be absent or null. An endpoint may also be
-text (`"192.0.2.1:41234"`). Output may also have `id`, `origin` and the rates of `flow top`; `record_from_json` ignores
-them.
-"""
+Input requires only `protocol`, `source` and `destination`; other fields may be absent or null. An endpoint may also be
+a string (`"192.0.2.1:41234"`). Output may also include `id`, `origin` and the rates of `flow top`, which
+`record_from_json` ignores."""
 
 from __future__ import annotations
 
@@ -67,7 +66,7 @@ def record_to_json(record: FlowRecord, origin: str, identifier: str = "") -> dic
         "flags": [str(flag.name) for flag in FlowFlag if flag & record.flags and not flag & LAYOUT_FLAGS],
     }
     value |= {name: getattr(record, name) for name in NUMBERS}
-    value["deadline_ms"] = exact(record.deadline_ms)  # 2^64 - 1: never
+    value["deadline_ms"] = exact(record.deadline_ms)  # 2^64 - 1 means no deadline
     if record.reply is not None:
         value["reply"] = _ends_to_json(record.reply)
     if record.backend is not None:
@@ -80,7 +79,7 @@ def record_to_json(record: FlowRecord, origin: str, identifier: str = "") -> dic
 
 
 def count_to_json(flows: int, tcp_state: int | None, backend: tuple[bytes, int] | None, name: str) -> dict[str, Any]:
-    """The number of flows with this state and backend. The backend may have an empty address, or be None."""
+    """Converts the flow count of one TCP state and backend to JSON. `backend` may be None or have an empty address."""
     value: dict[str, Any] = {"flows": flows}
     if tcp_state is not None:
         value["tcp_state"] = TcpState(tcp_state).name
@@ -92,8 +91,8 @@ def count_to_json(flows: int, tcp_state: int | None, backend: tuple[bytes, int] 
 
 
 def record_from_json(item: Any, where: str, now_ms: int) -> FlowRecord:
-    """The record that a JSON object describes. `updated_ms` defaults to `now_ms`. Raises InvalidArgument that names
-    `where` and the field."""
+    """Parses a flow record from a JSON object. `updated_ms` defaults to `now_ms`. Raises InvalidArgument, naming
+    `field_path` and the invalid field."""
     if not isinstance(item, Mapping):
         raise InvalidArgument(where, "must be an object")
     unknown = [name for name in item if name not in _FIELDS]
@@ -118,13 +117,13 @@ def record_from_json(item: Any, where: str, now_ms: int) -> FlowRecord:
         record.check()
         _check_sizes(record)
     except FlowError as error:
-        # The model's field `original` is not part of the JSON's names.
+        # The model's `original` field has no counterpart in the JSON field names.
         raise InvalidArgument(f"{where}.{error.field.removeprefix('original.')}", error.problem) from None
     return record
 
 
 def _said(item: Mapping[str, Any]) -> Mapping[str, Any]:
-    """The members that are not null; null counts as absent."""
+    """Returns the fields of a JSON object that are not null, because null is treated as absent."""
     return {name: value for name, value in item.items() if value is not None}
 
 
@@ -158,7 +157,7 @@ def _tuple(item: Mapping[str, Any], zone: int, protocol: Any, prefix: str) -> Fl
 
 
 def _end(value: Any, field: str, protocol: int | None = None) -> tuple[bytes, int]:
-    """(address, port) of an endpoint. `protocol` None: it is a backend, whose port may be left out."""
+    """Parses an endpoint into (address, port). `protocol` is None for a backend, whose port is optional."""
     if isinstance(value, str):
         return parse_endpoint(value, field, protocol)
     if not isinstance(value, Mapping) or not set(value) <= {"address", "port"}:
@@ -166,7 +165,7 @@ def _end(value: Any, field: str, protocol: int | None = None) -> tuple[bytes, in
     value = _said(value)
     address = value.get("address")
     if not isinstance(address, str):
-        raise FlowError(f"{field}.address", "must be the text of an IP address")
+        raise FlowError(f"{field}.address", "must be an IP address string")
     if protocol is not None and has_ports(protocol) and "port" not in value:
         raise FlowError(f"{field}.port", "is missing")
     return parse_address(address, f"{field}.address"), _number(value, "port", 0, f"{field}.port")
@@ -179,7 +178,7 @@ def _number(item: Mapping[str, Any], name: str, default: int, field: str = "") -
     if isinstance(value, str) and value.isascii() and value.isdigit() and len(value) <= _DIGITS_MAX:
         return int(value)
     if isinstance(value, bool) or not isinstance(value, int):
-        raise FlowError(field or name, f"must be a whole number, not {json.dumps(value)[:_SHOWN_CHARS]}")
+        raise FlowError(field or name, f"must be an integer, not {json.dumps(value)[:_SHOWN_CHARS]}")
     return value
 
 
@@ -202,7 +201,7 @@ def _flags(value: Any) -> FlowFlag:
     flags = FlowFlag(0)
     for name in value:
         if not isinstance(name, str) or name.upper() not in FLAG_NAMES:
-            raise FlowError("flags", f"has {str(name)[:40]!r}, which is not one of {', '.join(FLAG_NAMES)}")
+            raise FlowError("flags", f"contains {str(name)[:40]!r}, which is not one of {', '.join(FLAG_NAMES)}")
         flags |= FlowFlag[name.upper()]
     return flags
 
@@ -211,4 +210,4 @@ def _data(text: str) -> bytes:
     try:
         return base64.b64decode(text, validate=True)
     except (ValueError, binascii.Error):
-        raise FlowError("application_data", "is not base64") from None
+        raise FlowError("application_data", "is not valid base64") from None

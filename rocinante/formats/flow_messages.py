@@ -1,8 +1,7 @@
-"""Converts flows between messages of `rocinante.v1` and objects of `rocinante.flows`, for servers and clients alike.
+"""Converts flows between `rocinante.v1` protobuf messages and `rocinante.flows` objects. Shared by servers and clients.
 
-A message that cannot be converted raises InvalidArgument, which names the field as in the message, such as
-`flows[3].original.zone`.
-"""
+An invalid message raises InvalidArgument with the path of the field in the message, such as
+`flows[3].original.zone`."""
 
 from __future__ import annotations
 
@@ -32,21 +31,22 @@ from rocinante.pb.v1 import flow_pb2 as pb
 
 
 def invalid(error: FlowError, where: str = "") -> InvalidArgument:
-    """The error for a client. `where` is the field of the request that holds the flow, the batch or the filter."""
+    """Converts a FlowError to the InvalidArgument that a client receives. `field_path` is the request field that holds
+    the flow, batch or filter."""
     if error.index >= 0:
         return InvalidArgument(f"{where or 'records'}[{error.index}].{error.field}", error.problem)
     return InvalidArgument(f"{where}.{error.field}" if where else error.field, error.problem)
 
 
 def tuple_as_sent(message: pb.Tuple) -> FlowTuple:
-    """Converts a tuple without any check."""
+    """Converts a protobuf tuple to a `FlowTuple` without validating it."""
     source, destination = message.source, message.destination
     return FlowTuple(message.zone, message.protocol, source.address, source.port, destination.address, destination.port)
 
 
 def tuple_from_message(message: pb.Tuple) -> FlowTuple:
-    """Returns plain addresses (`FlowTuple.plain`). Raises FlowError for an invalid tuple, with the field's name without
-    a prefix."""
+    """Converts and validates a protobuf tuple, normalizing its addresses with `FlowTuple.plain`. Raises FlowError with
+    an unprefixed field name."""
     made = tuple_as_sent(message).plain()
     made.check()
     return made
@@ -63,7 +63,8 @@ def tuple_to_message(flow_tuple: FlowTuple) -> pb.Tuple:
 
 
 def record_as_sent(message: pb.FlowRecord, original: FlowTuple, reply: FlowTuple | None) -> FlowRecord:
-    """Converts the rest of a record, whose tuples are converted already. Raises ValueError for an unknown TCP state."""
+    """Builds a `FlowRecord` from a protobuf record and its already converted tuples, without validating it. Raises
+    ValueError for an unknown TCP state."""
     return FlowRecord(
         original=original,
         tcp_state=TcpState(message.tcp_state),
@@ -83,24 +84,25 @@ def record_as_sent(message: pb.FlowRecord, original: FlowTuple, reply: FlowTuple
 
 
 def record_from_message(message: pb.FlowRecord) -> FlowRecord:
-    """Converts a record. Raises FlowError. `origin` and `id` are only for output, and are ignored here."""
+    """Converts and validates a protobuf flow record. The output-only fields `origin` and `id` are ignored. Raises
+    FlowError."""
     if not message.HasField("original"):
         raise FlowError("original", "missing")
     if message.tcp_state > max(TcpState):
-        raise FlowError("tcp_state", f"{message.tcp_state} is not in 0 to {int(max(TcpState))}")
+        raise FlowError("tcp_state", f"must be between 0 and {int(max(TcpState))}, got {message.tcp_state}")
     original = _prefixed("original", message.original)
     reply = _prefixed("reply", message.reply) if message.HasField("reply") else None
     record = record_as_sent(message, original, reply)
     record.check()
     if len(record.application_data) > limits.FLOW_APPLICATION_DATA_BYTES_MAX:
         size = len(record.application_data)
-        raise FlowError("application_data", f"{size} bytes; at most {limits.FLOW_APPLICATION_DATA_BYTES_MAX}")
+        raise FlowError("application_data", f"must be at most {limits.FLOW_APPLICATION_DATA_BYTES_MAX} bytes, got {size}")
     return record
 
 
 def record_to_message(record: FlowRecord, origin: str = "") -> pb.FlowRecord:
-    """Converts a record. `id` gets the flow's key. `origin` is the datacenter that owns the record, where it is
-    known."""
+    """Converts a flow record to protobuf, with the flow's key as its `id`. `origin` is the datacenter that owns the
+    record, if known."""
     message = pb.FlowRecord(
         original=tuple_to_message(record.original),
         tcp_state=record.tcp_state,
@@ -125,7 +127,7 @@ def record_to_message(record: FlowRecord, origin: str = "") -> pb.FlowRecord:
 
 
 def records_from_messages(messages: Iterable[pb.FlowRecord]) -> list[FlowRecord]:
-    """Converts records. Raises InvalidArgument with the number of the first invalid one."""
+    """Converts and validates protobuf flow records. Raises InvalidArgument with the index of the first invalid one."""
     records: list[FlowRecord] = []
     for index, message in enumerate(messages):
         try:
@@ -136,29 +138,28 @@ def records_from_messages(messages: Iterable[pb.FlowRecord]) -> list[FlowRecord]
 
 
 def encode_put(records: Sequence[FlowRecord], where: str = "flows") -> bytes:
-    """Encodes all records, in order, as one batch. One batch is one command, so the records become visible together,
-    and a retry is one request.
+    """Encodes records, in order, as a single batch. A batch is one command, so its records become visible atomically
+    and are retried as one request.
 
-    Raises InvalidArgument for a record that cannot be encoded, for no records, and for more than fit into a batch.
-    """
+    Raises InvalidArgument if a record cannot be encoded, if there are no records, or if they do not fit into one
+    batch."""
     if not 1 <= len(records) <= limits.FLOW_BATCH_RECORDS_MAX:
-        raise InvalidArgument(where, f"{len(records)} flows; expected 1 to {limits.FLOW_BATCH_RECORDS_MAX}")
+        raise InvalidArgument(where, f"must contain 1 to {limits.FLOW_BATCH_RECORDS_MAX} flows, got {len(records)}")
     try:
         batch = encode_together(records)
     except FlowError as error:
         raise invalid(error, where) from None
     if len(batch) > limits.FLOW_BATCH_BYTES_MAX:
-        raise InvalidArgument(where, f"{len(batch)} bytes encoded; at most {limits.FLOW_BATCH_BYTES_MAX}")
+        raise InvalidArgument(where, f"must be at most {limits.FLOW_BATCH_BYTES_MAX} bytes when encoded, got {len(batch)}")
     return batch
 
 
 def checked_batch(batch: Buffer, where: str = "batch") -> Buffer:
-    """Checks an encoded batch before it goes into the log. Returns it unchanged, or with IPv4 addresses if its flows
-    are between mapped addresses (`flows/ipv4_mapped.py`).
+    """Validates an encoded batch before it is written to the log. Returns it unchanged, except that flows between
+    IPv4-mapped addresses are converted to IPv4 (`flows/ipv4_mapped.py`).
 
-    The check is strict: header, sizes, and every record, also those of a packed batch. Raises InvalidArgument that
-    names the record and the field.
-    """
+    Validation is strict and covers the header, the sizes and every record, including those of a packed batch. Raises
+    InvalidArgument, naming the record and the field."""
     try:
         bounds = {"records_max": limits.FLOW_BATCH_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
         columns = columns_of(batch, **bounds)
@@ -182,7 +183,7 @@ def checked_batch(batch: Buffer, where: str = "batch") -> Buffer:
 
 
 def filter_from_message(message: pb.FlowFilter) -> FlowFilter:
-    """Converts a filter. Raises InvalidArgument that names the condition."""
+    """Converts a protobuf flow filter to a `FlowFilter`. Raises InvalidArgument, naming the invalid condition."""
     try:
         return FlowFilter.parse(
             address=message.address,

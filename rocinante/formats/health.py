@@ -1,4 +1,5 @@
-"""The problems, events, figures and traffic of a cluster, as servers report them and clients show them."""
+"""Data types for the alerts, events, metrics and traffic of a cluster, as reported by servers and displayed by
+clients."""
 
 from __future__ import annotations
 
@@ -14,17 +15,18 @@ from rocinante.pb.v1 import monitoring_pb2 as pb
 
 
 class Level(StrEnum):
+    """The severity of an alert, an event, or the cluster's overall health."""
     GOOD = "good"
     INFO = "info"
-    """An event that is neither trouble nor the end of it."""
+    """An informational event that neither raises nor resolves an alert."""
     UNKNOWN = "unknown"
-    """Nobody can tell whether all is well."""
+    """The health cannot be determined."""
     WARN = "warn"
     BAD = "bad"
 
     @classmethod
     def _missing_(cls, _word: object) -> Level:
-        """A level that only newer software knows."""
+        """Maps a level that only newer releases know to `UNKNOWN`."""
         return cls.UNKNOWN
 
     @property
@@ -34,74 +36,75 @@ class Level(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Concern:
-    """A problem that somebody has to look at. Here and below, the texts describe the fields in the OpenAPI document,
-    too."""
+    """A problem that needs an operator's attention. In this module, the annotations also serve as field descriptions in
+    the OpenAPI document."""
 
-    kind: Annotated[str, "A name for programs: `member-silent`, `disk-full`, …"]
+    kind: Annotated[str, "Machine-readable alert type, such as `member-silent` or `disk-full`"]
     level: Level
-    subject: Annotated[str, "The node, datacenter or agent with the problem"]
+    subject: Annotated[str, "The affected node, datacenter or agent"]
     text: str
-    advice: Annotated[str, "The action that helps"] = ""
-    runbook: Annotated[str, "A heading of docs/operations.md"] = ""
-    since_ms: Annotated[int, "Unix time; 0: not known"] = 0
-    effect: Annotated[str, "What it means for users, as whole sentences"] = ""
-    command: Annotated[str, "A command that shows more, or helps"] = ""
+    advice: Annotated[str, "Suggested action"] = ""
+    runbook: Annotated[str, "Anchor of the runbook section in docs/operations.md"] = ""
+    since_ms: Annotated[int, "Start time (Unix ms); 0 if unknown"] = 0
+    effect: Annotated[str, "Impact on users, in complete sentences"] = ""
+    command: Annotated[str, "A command that helps to diagnose or fix the problem"] = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Headline:
-    """The state of the cluster in one line, and all of its problems."""
+    """A one-line summary of the cluster's health, with all of its active alerts."""
 
     level: Level
     text: str
-    concerns: Annotated[tuple[Concern, ...], "The worst comes first"] = ()
-    state: Annotated[str, "The end of the text: who leads, and how many are connected"] = ""
+    concerns: Annotated[tuple[Concern, ...], "Active alerts, most severe first"] = ()
+    state: Annotated[str, "The last part of `text`: the current leader and the number of connected nodes"] = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """Something that happened on a node. `node` and `at_ms` name it: no two events of a node have the same time."""
+    """An event recorded by a node. It is identified by `node` and `at_ms`, because no two events of a node have the
+    same timestamp."""
 
     node: int
-    at_ms: Annotated[int, "Unix time, by the cluster's clock"]
-    node_name: Annotated[str, "The node that reports it"]
+    at_ms: Annotated[int, "Time of the event (Unix ms) on the cluster clock"]
+    node_name: Annotated[str, "The node that reported the event"]
     kind: str
     level: Level
-    subject: Annotated[str, "The node, datacenter, agent or backend that it is about"]
+    subject: Annotated[str, "The node, datacenter, agent or backend that the event is about"]
     text: str
 
 
 @dataclass(frozen=True, slots=True)
 class Episode:
-    """An uninterrupted period in which a problem was present."""
+    """An uninterrupted period during which an alert was active."""
 
-    from_ms: Annotated[int, "Unix time"]
-    to_ms: Annotated[int, "Unix time; 0: it lasts"]
+    from_ms: Annotated[int, "Start time (Unix ms)"]
+    to_ms: Annotated[int, "End time (Unix ms); 0 if ongoing"]
 
 
 @dataclass(frozen=True, slots=True)
 class Incident:
-    """A problem from its beginning to its end, or something that happened at a moment."""
+    """An alert from its start to its resolution, or a single point-in-time event."""
 
     kind: str
     level: Level
-    subject: Annotated[str, "The node, datacenter, agent or backend that it is about"]
+    subject: Annotated[str, "The node, datacenter, agent or backend that the incident is about"]
     text: str
-    from_ms: Annotated[int, "Unix time; 0: not known"]
-    to_ms: Annotated[int, "Unix time; 0: it lasts"]
-    times: Annotated[int, "How often it began. A problem that comes back within 10 minutes is the same one"] = 1
-    episodes: Annotated[tuple[Episode, ...], "If it began more than once: when it was present, oldest first"] = ()
+    from_ms: Annotated[int, "Start time (Unix ms); 0 if unknown"]
+    to_ms: Annotated[int, "End time (Unix ms); 0 if ongoing"]
+    times: Annotated[int, "Number of occurrences. An alert that recurs within 10 minutes belongs to the same incident"] = 1
+    episodes: Annotated[tuple[Episode, ...], "The period of each occurrence, oldest first; empty if there was only one"] = ()
 
 
 def moment(event: Event) -> Incident:
-    """The event as an incident that ends when it begins. The text names the node that it is about."""
+    """Converts an event to an incident of zero duration, making sure that its text names the node it is about."""
     is_named = event.subject != event.node_name or event.subject in event.text
     text = event.text if is_named else f"{event.subject}: {event.text}"
     return Incident(event.kind, event.level, event.subject, text, event.at_ms, event.at_ms)
 
 
 class Series(NamedTuple):
-    """Figures over a time: `values[node][figure]` has one for each step, NaN where it is not known."""
+    """Time series of node metrics. `values[node][metric]` has one value per step, with NaN where it is unknown."""
 
     first_ms: int
     step_ms: int
@@ -110,9 +113,10 @@ class Series(NamedTuple):
 
 
 class Figure(NamedTuple):
+    """The name of a node metric and how it is aggregated over time."""
     name: str
     is_peak: bool = False
-    """Over a longer time, the greatest value is shown, not the mean."""
+    """Whether downsampling keeps the maximum instead of the mean."""
 
 
 FIGURES: Final = (
@@ -133,23 +137,24 @@ FIGURES: Final = (
     Figure("link_lag_ms", is_peak=True),
     Figure("uptime_ms"),
 )
-"""Nodes send each other the values in this order. So new figures are added at the end, and none is removed."""
+"""The node metrics, in the order in which nodes exchange their values. New metrics must be appended, and none may be
+removed."""
 FIGURE_NAMES: Final = tuple(figure.name for figure in FIGURES)
 
 
 def event_to_json(event: Event) -> dict[str, Any]:
-    """The event as in the REST API."""
+    """Converts an event to its REST API representation."""
     return values_of(event) | {"node": format_id(event.node)}
 
 
 def worst_first(concerns: Iterable[Concern]) -> tuple[Concern, ...]:
-    """Sorts problems by level, the worst first. Problems of one level keep their order."""
+    """Sorts alerts by level, most severe first. Alerts of the same level keep their order."""
     return tuple(sorted(concerns, key=lambda each: -each.level.rank))
 
 
 def figures_view(values: Iterable[float]) -> dict[str, float | None]:
-    """The values by name; None: not known. An older node sends fewer of them. A newer node may send more, which are
-    ignored."""
+    """Maps a node's metric values to their names, with None for unknown values. An older node sends fewer values; extra
+    values from a newer node are ignored."""
     told = dict(zip(FIGURE_NAMES, values, strict=False))
     return {name: None if math.isnan(value := told.get(name, math.nan)) else value for name in FIGURE_NAMES}
 
@@ -160,17 +165,18 @@ def figures_message(node: int, values: Mapping[str, float | None]) -> pb.NodeFig
 
 
 BUSIEST: Final = "busiest-backend"
-"""The kind of the event that another backend has the most flows now."""
+"""The kind of event that is recorded when a different backend becomes the one with the most flows."""
 GROWN: Final = "backend-grown"
 OF_FLOWS: Final = frozenset({BUSIEST, GROWN})
-"""Kinds of events and concerns that only callers see who may read all flows."""
+"""Kinds of events and alerts that are visible only to callers with permission to read all flows."""
 
 
-Rate = Annotated[float | None, "Of both directions together; null: not known yet"]
+Rate = Annotated[float | None, "Both directions combined; null if not known yet"]
 
 
 @dataclass(frozen=True, slots=True)
 class Client:
+    """The traffic of one client of a backend or service."""
     address: str
     flows: int
     bytes_per_second: Rate
@@ -178,12 +184,12 @@ class Client:
 
 @dataclass(frozen=True, slots=True)
 class Carrier:
-    """A backend, or a service, which is an address that clients connect to."""
+    """The traffic of one backend or service. A service is an address that clients connect to."""
 
     name: str
-    address: Annotated[str, "The address with its port; empty for a backend that has only a name"]
+    address: Annotated[str, "Address and port; empty for a backend that has only a name"]
     flows: int
-    share: Annotated[float, "The share of all flows that it carries"]
+    share: Annotated[float, "Its fraction of all flows"]
     bytes_per_second: Rate
     states: Mapping[str, int]
     clients: Annotated[tuple[Client, ...], "The busiest clients"]
@@ -191,33 +197,34 @@ class Carrier:
 
 @dataclass(frozen=True, slots=True)
 class TrafficView:
-    flows: Annotated[int, "Flows in the table"]
-    is_exact: Annotated[bool, "false: the figures are estimated from a sample of a large table"]
+    flows: Annotated[int, "Total number of flows in the table"]
+    is_exact: Annotated[bool, "False if the numbers are estimated from a sample of a large table"]
     bytes_per_second: Rate
-    count: Annotated[int, "The number of backends or services; there may be more"]
-    carriers: Annotated[tuple[Carrier, ...], "The ones with the most flows come first"]
+    count: Annotated[int, "Total number of backends or services, which may exceed the number listed"]
+    carriers: Annotated[tuple[Carrier, ...], "The busiest backends or services, by descending flow count"]
 
 
 @dataclass(frozen=True, slots=True)
 class Maker:
-    name: Annotated[str, "A client; for a client, the backend to which it connects"]
-    share: Annotated[float, "The share of the growth that it makes"]
+    """A client or backend that accounts for part of the growth of a traffic anomaly."""
+    name: Annotated[str, "The contributing client or, if the anomaly is about a client, the backend that it connects to"]
+    share: Annotated[float, "The fraction of the growth that it accounts for"]
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """A backend, service or client whose flows differ much from those of the hour before."""
+    """A backend, service or client whose flow count differs significantly from the previous hour."""
 
     kind: Annotated[str, "`backend`, `service` or `client`"]
     name: str
     flows: int
-    usual: Annotated[int, "The median of the hour before"]
-    curve: Annotated[tuple[int, ...], "Its flows in each minute, oldest first"]
-    makers: Annotated[tuple[Maker, ...], "Those who make most of its growth"]
-    unanswered: Annotated[float, "The share of its flows that are TCP connections without an answer"]
+    usual: Annotated[int, "Median flow count over the previous hour"]
+    curve: Annotated[tuple[int, ...], "Flow count for each minute, oldest first"]
+    makers: Annotated[tuple[Maker, ...], "The main contributors to the growth"]
+    unanswered: Annotated[float, "The fraction of its flows that are unanswered TCP connection attempts"]
 
 
 @dataclass(frozen=True, slots=True)
 class ChangesView:
-    minutes: Annotated[int, "The length of the curves. Up to 10 minutes, nothing is compared yet"]
-    changes: Annotated[tuple[Change, ...], "The largest comes first"]
+    minutes: Annotated[int, "Number of minutes in each curve. No anomalies are reported during the first 10 minutes"]
+    changes: Annotated[tuple[Change, ...], "The anomalies, largest first"]

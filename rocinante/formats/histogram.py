@@ -1,4 +1,4 @@
-"""Durations for /metrics as Prometheus has them: cumulative buckets, a sum and a count."""
+"""Duration histograms for `/metrics` in the Prometheus format: cumulative buckets, a sum and a count."""
 
 from __future__ import annotations
 
@@ -7,12 +7,13 @@ from collections.abc import Sequence
 
 
 class Histogram:
-    """One thread observes, any thread reads. An observation allocates nothing."""
+    """A Prometheus-style histogram of durations. One thread records observations, and any thread may read. Recording
+    allocates no memory."""
 
     __slots__ = ("_bounds_s", "_counts", "count", "sum")
 
     def __init__(self, bounds_s: Sequence[float]) -> None:
-        """`bounds_s`: the upper bounds of the buckets. One more bucket has all longer durations."""
+        """Creates a histogram with the bucket upper bounds `bounds_s`, plus one bucket for all longer durations."""
         self._bounds_s = bounds_s
         self._counts = [0] * (len(bounds_s) + 1)
         self.count = 0
@@ -24,11 +25,13 @@ class Histogram:
         self.sum += seconds * times
 
     def samples(self, name: str, labels: str = "") -> dict[str, float]:
-        """The values by Prometheus name, with the labels in braces. `labels`: further ones, such as `method="Put"`."""
+        """Returns the histogram's samples, keyed by Prometheus series name including labels. `labels` holds additional
+        labels, such as `method="Put"`."""
         result: dict[str, float] = {}
         before_le, of_all = (f"{labels},", f"{{{labels}}}") if labels else ("", "")
         total = 0
-        # One copy for all values, so that an observation meanwhile does not make them differ.
+        # Derive the buckets and the count from one copy, so that a concurrent observation cannot make them
+        # inconsistent.
         for bound, count in zip((*self._bounds_s, "+Inf"), list(self._counts), strict=True):
             total += count
             result[f'{name}_bucket{{{before_le}le="{bound}"}}'] = total

@@ -1,4 +1,4 @@
-"""Keys and values in JSON, for REST and the command line."""
+"""The JSON representation of keys and values, used by the REST API and the CLI."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from rocinante.identity import exact
 
 
 def bytes_to_json(name: str, content: bytes) -> dict[str, str]:
-    """Bytes as text if they are UTF-8, and otherwise in base64. `<name>_encoding` says which."""
+    """Encodes bytes as a JSON field: as text if they are valid UTF-8, otherwise as base64. The field `<name>_encoding`
+    says which."""
     try:
         return {name: content.decode(), f"{name}_encoding": "utf-8"}
     except UnicodeDecodeError:
@@ -17,7 +18,8 @@ def bytes_to_json(name: str, content: bytes) -> dict[str, str]:
 
 
 def kv_to_json(kv: Any, *, with_value: bool = True) -> dict[str, Any]:
-    """A key. `kv` is etcd's message or the client's `KeyValue`, whose fields have the same names."""
+    """Converts a key-value pair to JSON. `kv` is either etcd's protobuf message or the client's `KeyValue`, which have
+    the same field names."""
     value = bytes_to_json("value", kv.value) if with_value else {}
     numbers = {name: getattr(kv, name) for name in ("create_revision", "mod_revision", "version")}
     return {**bytes_to_json("key", kv.key), **value, **numbers, "lease": exact(kv.lease)}

@@ -1,4 +1,4 @@
-"""The status of a link to another datacenter, as nodes report it and clients show it."""
+"""The status of a link to another datacenter, as reported by nodes and displayed by clients."""
 
 from __future__ import annotations
 
@@ -13,17 +13,18 @@ from rocinante.formats.key_json import bytes_to_json
 class LinkState(StrEnum):
     LIVE = "live"
     SYNCING = "syncing"
-    """Its whole table is being transferred; until that is done, the old copy is used."""
+    """A full sync is in progress. The old replica stays in use until it completes."""
     PAUSED = "paused"
     DOWN = "down"
     REFUSED = "refused"
-    """The other side answers but refuses this cluster, or it cannot be linked: `problem` says why."""
+    """The remote datacenter responds, but rejects this cluster or is incompatible with it. `problem` gives the
+    reason."""
     STARTING = "starting"
-    """No attempt was made yet, or this node has not heard from its leader."""
+    """No connection has been attempted yet, or this node has not heard from its leader."""
 
     @classmethod
     def _missing_(cls, _word: object) -> LinkState:
-        """A state that only newer nodes know."""
+        """Maps a state that only newer releases know to `STARTING`."""
         return cls.STARTING
 
 
@@ -37,97 +38,102 @@ class LinkAction(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class LinkView:
-    """One other datacenter as this one sees it. The fields before `out_state` are about its flows here, the others
-    about this datacenter's flows there. The texts describe the fields in the OpenAPI document, too."""
+    """The status of replication between the local datacenter and one remote datacenter.
 
-    datacenter: Annotated[str, "The other datacenter"]
-    via: Annotated[str, "The datacenter from which its flows come: itself, or a hub"]
+    Fields that start with `out_` describe outbound replication of the local flows. The others describe the remote
+    datacenter and inbound replication from it. The annotations also serve as field descriptions in the OpenAPI
+    document."""
+
+    datacenter: Annotated[str, "Name of the remote datacenter"]
+    via: Annotated[str, "The datacenter from which its flows are pulled: the remote datacenter itself, or a hub"]
     state: LinkState = LinkState.STARTING
-    problem: Annotated[str, "For people; empty: there is none"] = ""
-    endpoint: Annotated[str, "IP:PORT of the node that its flows come from now"] = ""
-    lag_ms: Annotated[int, "The age of the copy here, including the time in buffers and on the line"] = 0
-    lag_records: Annotated[int, "About so many of its records are not here yet"] = 0
-    flows: Annotated[int, "Its flows that are here"] = 0
-    records_total: Annotated[int, "This counter and the next three begin when a leader here starts to pull"] = 0
+    problem: Annotated[str, "Human-readable description of the current error; empty if there is none"] = ""
+    endpoint: Annotated[str, "IP:PORT of the node from which its flows are currently pulled"] = ""
+    lag_ms: Annotated[int, "Replication lag of the local replica, including time spent in buffers and in transit"] = 0
+    lag_records: Annotated[int, "Approximate number of records that have not been replicated yet"] = 0
+    flows: Annotated[int, "Number of flows in the local replica"] = 0
+    records_total: Annotated[int, "Records received. This counter and the next three restart when a local leader starts replicating"] = 0
     bytes_total: int = 0
-    full_syncs_total: Annotated[int, "How often its whole table was transferred"] = 0
-    refused_total: Annotated[int, "Changes that were refused because they were malformed"] = 0
+    full_syncs_total: Annotated[int, "Number of full syncs"] = 0
+    refused_total: Annotated[int, "Number of changes that were rejected as malformed"] = 0
     records_per_second: float = 0.0
     bytes_per_second: float = 0.0
-    since_ms: Annotated[int, "How long it has been in this state"] = 0
-    out_state: Annotated[LinkState, "The state of this datacenter's flows there"] = LinkState.STARTING
+    since_ms: Annotated[int, "How long the link has been in this state"] = 0
+    out_state: Annotated[LinkState, "State of outbound replication to the remote datacenter"] = LinkState.STARTING
     out_lag_ms: int = 0
     out_lag_records: int = 0
-    version: Annotated[str, "The version of its software; empty: not known yet"] = ""
-    arrived: Annotated[bool, "Its flows have arrived since this datacenter started, or need not be waited for"] = False
+    version: Annotated[str, "Software version of the remote datacenter; empty if not known yet"] = ""
+    arrived: Annotated[bool, "Whether its flows have been received since the local datacenter started, or no longer need to be waited for"] = False
     keys_apart: Annotated[
         str,
-        "Key prefixes that only one of the two datacenters has in `links.keys`, so that their keys are not exchanged",
+        "Key prefixes that are not replicated because only one of the two datacenters lists them in `links.keys`",
     ] = ""
-    conflicts_total: Annotated[int, "Concurrent writes of a key there and elsewhere: neither had seen the other"] = 0
-    clock_skew_ms: Annotated[int, "How far its clock is ahead of this cluster's; negative: behind"] = 0
-    verifications_total: Annotated[int, "Comparisons of the copy here with its source, by digest"] = 0
-    mismatches_total: Annotated[int, "Comparisons that found a difference"] = 0
-    diverged: Annotated[bool, "The last comparison found a difference, which is not repaired yet"] = False
+    conflicts_total: Annotated[int, "Number of conflicts between concurrent writes to a key in that datacenter and in another one"] = 0
+    clock_skew_ms: Annotated[int, "How far the remote clock is ahead of this cluster's clock; negative if it is behind"] = 0
+    verifications_total: Annotated[int, "Number of digest comparisons between the local replica and its source"] = 0
+    mismatches_total: Annotated[int, "Number of digest comparisons that found a difference"] = 0
+    diverged: Annotated[bool, "Whether the last digest comparison found a difference that has not been repaired yet"] = False
     out_ahead: Annotated[
-        bool, "Its copy of our flows has changes that this datacenter lost and has not recovered yet"
+        bool, "Whether the remote replica of the local flows has changes that this datacenter has lost and not yet recovered"
     ] = False
 
 
 @dataclass(frozen=True, slots=True)
 class KeyWrite:
-    """One of the two writes of a conflict."""
+    """One of the two conflicting writes to a key."""
 
     datacenter: str
     written_ms: int
-    """Its stamp: unix time, if the clocks were right."""
+    """Timestamp of the write, which is Unix time if the clocks were correct."""
     value: bytes
-    """The beginning of a long value; empty where the key was deleted."""
+    """The value, truncated if it is long. Empty if the write deleted the key."""
     size: int
-    """Size of the whole value."""
+    """Size of the complete value."""
     deleted: bool
 
 
 @dataclass(frozen=True, slots=True)
 class KeyConflict:
-    """Concurrent writes of a key in two datacenters: neither had seen the other."""
+    """A conflict between concurrent writes to a key in two datacenters, neither of which had seen the other's write."""
 
     key: bytes
     seen_ms: int
-    """When this cluster found it (unix time)."""
+    """When this cluster detected the conflict (Unix ms)."""
     won: KeyWrite
     lost: KeyWrite
 
 
 class KeyConflicts(NamedTuple):
     conflicts: tuple[KeyConflict, ...]
-    """The newest first."""
+    """The recent conflicts, newest first."""
     total: int
-    """All conflicts, including those that are no longer in the list."""
+    """Total number of conflicts, including those that are no longer in the list."""
 
 
 class LinkDone(NamedTuple):
+    """The progress of an administrative action on a link."""
     index: int  # type: ignore[assignment]  # hides tuple.index
     flows: int
-    """Flows that were taken over or dropped."""
+    """Number of flows that were taken over or deleted."""
     left: int = 0
-    """Roughly how many are left; another call continues."""
+    """Approximate number of remaining flows. Repeat the call to process them."""
 
 
 def link_to_json(view: LinkView) -> dict[str, Any]:
-    """A link as in the REST API."""
+    """Converts a link status to its REST API representation."""
     values = values_of(view).items()
     return {camel_case(name): round(value, 1) if isinstance(value, float) else value for name, value in values}
 
 
 def link_from_json(item: dict[str, Any]) -> LinkView:
-    """Decodes a link. Fields that an older node does not send get their defaults."""
+    """Parses a link status from its REST API representation. Fields that an older node does not send get their
+    defaults."""
     values = {name: item[camel_case(name)] for name in LinkView.__slots__ if camel_case(name) in item}
     return LinkView(**values | {name: LinkState(values[name]) for name in ("state", "out_state")})
 
 
 def conflict_to_json(conflict: KeyConflict) -> dict[str, Any]:
-    """A conflict as in the REST API."""
+    """Converts a key conflict to its REST API representation."""
     fixed = {**bytes_to_json("key", conflict.key), "seen_ms": conflict.seen_ms}
     return {**fixed, "won": _write_to_json(conflict.won), "lost": _write_to_json(conflict.lost)}
 

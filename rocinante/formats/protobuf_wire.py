@@ -1,4 +1,4 @@
-"""Parts of protobuf's encoding, for messages whose large fields are encoded already."""
+"""Helpers for the protobuf wire format, used to assemble messages whose large fields are already encoded."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ _LENGTH_DELIMITED: Final = 2
 
 
 def tag(message: type[Message], name: str) -> bytes:
-    """The tag in front of a field of bytes, or of a message. A length follows it."""
+    """Returns the encoded tag of a length-delimited (bytes or message) field. The caller appends the length."""
     return varint(message.DESCRIPTOR.fields_by_name[name].number << 3 | _LENGTH_DELIMITED)
 
 
 def varint(number: int) -> bytes:
-    """Encodes a number >= 0, as protobuf does lengths."""
+    """Encodes a non-negative integer as a protobuf varint."""
     if number < 0x80:
         return bytes((number,))
     if number < 0x4000:

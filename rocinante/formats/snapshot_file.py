@@ -1,13 +1,12 @@
-r"""A saved snapshot: one file with a header, whose content can be checked without a cluster.
+r"""The file format of a saved snapshot: a header followed by content that can be verified without a cluster.
 
-    4096 bytes   "ROCINANTE-SNAPSHOT 1\n", a JSON object, spaces, "\n": `head -c 4096 FILE` shows it
-    the content  of a snapshot as a node has it: its members, then the state (docs/internals/storage.md)
+    header    4096 bytes: "ROCINANTE-SNAPSHOT 1\n", a JSON object, spaces, "\n" (view it with `head -c 4096 FILE`)
+    content   a node's snapshot: the members, then the state (docs/internals/storage.md)
 
-The JSON has `cluster`, `datacenter`, `lineage`, `index`, `term`, `taken_ms` (unix time), `bytes` and `digest`
-(BLAKE2b-256, hex) of the content. An incomplete file has no header: it is written last, and the file gets its name only
-after that. Until then it has no name at all where the file system supports this (O_TMPFILE), so a killed save leaves
-nothing behind.
-"""
+The JSON object has `cluster`, `datacenter`, `lineage`, `index`, `term`, `taken_ms` (Unix time), and the `bytes` and
+`digest` (BLAKE2b-256, hex) of the content. An incomplete file has no header, because the header is written last, and
+the file gets its final name only after that. If the file system supports O_TMPFILE, the file has no name at all until
+then, so a killed save leaves nothing behind."""
 
 from __future__ import annotations
 
@@ -27,14 +26,14 @@ from rocinante.limits import SNAPSHOT_CHUNK_BYTES
 MAGIC: Final = b"ROCINANTE-SNAPSHOT 1\n"
 HEADER_BYTES: Final = 4096
 _MODE: Final = 0o600
-"""The file has the whole state."""
+"""Owner-only permissions, because the file contains the entire state."""
 _NO_UNNAMED: Final = frozenset({errno.EOPNOTSUPP, errno.EISDIR, errno.EINVAL})
 _OPEN_FILES: Final = "/proc/self/fd"
 
 
 @dataclass(frozen=True, slots=True)
 class SavedSnapshot:
-    """The header of a saved snapshot."""
+    """The header of a snapshot file."""
 
     cluster: str
     datacenter: str
@@ -43,23 +42,24 @@ class SavedSnapshot:
     bytes: int
     digest: str
     lineage: str = ""
-    """The word under which the cluster was restored that it was taken from; "": that cluster began empty."""
+    """The lineage under which the source cluster was restored, or "" if that cluster started empty."""
     taken_ms: int = 0
-    """By the clock of the host that wrote it; 0: not known."""
+    """When the snapshot was saved, on the clock of the host that wrote it, or 0 if unknown."""
 
 
 def encode_header(saved: SavedSnapshot) -> bytes:
-    """The first HEADER_BYTES of the file."""
+    """Encodes a snapshot header as the first `HEADER_BYTES` of the file."""
     text = MAGIC + json.dumps(asdict(saved), ensure_ascii=True).encode()
     return text.ljust(HEADER_BYTES - 1) + b"\n"
 
 
 class SnapshotWriter:
-    """Writes a snapshot beside `path` and gives it its name at the end. Use it as a context manager: without `finish`,
-    no file stays."""
+    """Writes a snapshot to a temporary file in the directory of `path`, and gives it that name in `finish`. Use it as a
+    context manager: the file is discarded unless `finish` is called."""
 
     def __init__(self, path: Path, *, replace: bool = False) -> None:
-        """Raises OSError, and FailedPrecondition where the file exists and must not be replaced."""
+        """Opens the temporary file. Raises FailedPrecondition if `path` exists and `replace` is false, and OSError on
+        I/O errors."""
         if not replace and os.path.lexists(path):
             raise _is_there(path)
         self._path, self._replace = path, replace
@@ -100,7 +100,7 @@ class SnapshotWriter:
         self.size_bytes += len(chunk)
 
     def content(self) -> Iterator[bytes]:
-        """Reads the content back that was written so far."""
+        """Reads back the content written so far, in chunks."""
         self._file.flush()
         at = HEADER_BYTES
         while chunk := os.pread(self._file.fileno(), SNAPSHOT_CHUNK_BYTES, at):
@@ -108,8 +108,8 @@ class SnapshotWriter:
             yield chunk
 
     def finish(self, cluster: str, datacenter: str, index: int, term: int, lineage: str = "") -> SavedSnapshot:
-        """Syncs the file to disk under its name. Raises OSError, and FailedPrecondition where the file has appeared
-        meanwhile."""
+        """Writes the header, syncs the file to disk and gives it its final name. Raises FailedPrecondition if another
+        process has created that file since the writer was opened, and OSError on I/O errors."""
         digest, now_ms = self._digest.hexdigest(), time.time_ns() // 1_000_000
         saved = SavedSnapshot(cluster, datacenter, index, term, self.size_bytes, digest, lineage, now_ms)
         self._file.seek(0)
@@ -127,11 +127,12 @@ class SnapshotWriter:
         return saved
 
     def _give_name(self, directory: int) -> None:
-        """Gives the file its name atomically."""
+        """Links or renames the temporary file to its final path atomically."""
         try:
             if not self._named:
                 target = self._temporary.name if self._replace else self._path.name
-                # With a directory's descriptor Python calls linkat, which follows the link in /proc to the open file.
+                # Passing a directory descriptor makes Python call linkat, which follows the /proc symlink to the open
+                # file.
                 os.link(f"{_OPEN_FILES}/{self._file.fileno()}", target, dst_dir_fd=directory, follow_symlinks=True)
                 self._named = self._replace
             elif not self._replace:
@@ -153,16 +154,17 @@ class SnapshotWriter:
 
 
 def _is_there(path: Path) -> FailedPrecondition:
-    return FailedPrecondition(f"{path} is there already: choose another name, or say --force")
+    return FailedPrecondition(f"{path} already exists: choose another name, or use --force")
 
 
 def read_header(path: Path) -> SavedSnapshot:
-    """The file's header. Raises FailedPrecondition when it is no saved snapshot, or an incomplete one; OSError."""
+    """Reads and validates the header of a snapshot file. Raises FailedPrecondition if the file is not a complete
+    snapshot, and OSError on I/O errors."""
     with path.open("rb") as source:
         header = source.read(HEADER_BYTES)
         size = os.fstat(source.fileno()).st_size
     if len(header) < HEADER_BYTES or not header.startswith(MAGIC):
-        raise FailedPrecondition(f"{path} is not a snapshot that `rocinante snapshot save` finished")
+        raise FailedPrecondition(f"{path} is not a complete snapshot written by `rocinante snapshot save`")
     try:
         saved = SavedSnapshot(**json.loads(header[len(MAGIC) :]))
         numbers, texts = (saved.index, saved.term, saved.bytes), (saved.cluster, saved.datacenter, saved.lineage)
@@ -171,14 +173,15 @@ def read_header(path: Path) -> SavedSnapshot:
     except (ValueError, TypeError):
         well_formed = False
     if not well_formed:
-        raise FailedPrecondition(f"{path}: the header is damaged; use another copy")
+        raise FailedPrecondition(f"{path}: the header is corrupt; use another copy")
     if size != HEADER_BYTES + saved.bytes:
         raise FailedPrecondition(f"{path} has {size} bytes, expected {HEADER_BYTES + saved.bytes}; use another copy")
     return saved
 
 
 def read_content(path: Path, saved: SavedSnapshot) -> Iterator[bytes]:
-    """The content in chunks. Raises FailedPrecondition after the last one if the digest is wrong; OSError."""
+    """Yields the content of a snapshot file in chunks. Raises FailedPrecondition after the last chunk if the digest
+    does not match, and OSError on I/O errors."""
     digest = blake2b(digest_size=32)
     with path.open("rb") as source:
         source.seek(HEADER_BYTES)
@@ -186,4 +189,4 @@ def read_content(path: Path, saved: SavedSnapshot) -> Iterator[bytes]:
             digest.update(chunk)
             yield chunk
     if digest.hexdigest() != saved.digest:
-        raise FailedPrecondition(f"{path}: the content does not have its digest, it is damaged; use another copy")
+        raise FailedPrecondition(f"{path}: the content is corrupt (digest mismatch); use another copy")

@@ -1,4 +1,4 @@
-"""Stick tables and their entries as JSON, for REST and the command line."""
+"""The JSON representation of stick tables and their entries, used by the REST API and the CLI."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from rocinante.sticks import Column, Rate, Shape, StickError, StickTable, Value,
 
 
 def table_to_json(table: StickTable) -> dict[str, Any]:
-    """A table's definition as JSON. For text keys `key_bytes` is the longest key that the table accepts."""
+    """Converts a stick table definition to JSON. For string keys, `key_bytes` is the maximum key length."""
     return {
         "table": table.name,
         "key_type": table.key_type.name.lower(),
@@ -29,8 +29,8 @@ def _column_to_json(column: Column) -> dict[str, Any]:
 
 
 def data_to_json(table: StickTable, data: bytes, age_ms: int) -> dict[str, Any]:
-    """The values of an entry that was written `age_ms` ago. Data that cannot be decoded is given in hex, with the
-    problem."""
+    """Converts the data of an entry that was written `age_ms` ago to JSON. Data that cannot be decoded is returned in
+    hex, together with the error."""
     try:
         return {"values": values_to_json(table, decode_data(table, data), age_ms)}
     except StickError as error:
@@ -52,6 +52,6 @@ def _item(column: Column, item: Value, age_ms: int) -> Any:
     if isinstance(item, Rate):
         now = item.per_period(column.period_ms, age_ms)
         return {"per_period": now, "period_ms": column.period_ms, **item._asdict()}
-    if isinstance(item, str):  # the name of a server, which may have any bytes
+    if isinstance(item, str):  # a server name, which may contain arbitrary bytes
         return item.encode(errors="surrogateescape").decode(errors="backslashreplace")
     return item

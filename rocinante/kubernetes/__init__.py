@@ -1,10 +1,10 @@
-"""`rocinante pod`: a node as a pod of a Kubernetes StatefulSet.
+"""Implements `rocinante pod`, which runs a node as a pod of a Kubernetes StatefulSet.
 
-pod           the process: starts the node, watches it, ends it
-seat          the node's place among the members: joins, is promoted, leaves
-stateful_set  what only the Kubernetes API knows
-description   the YAML for a pod that the cluster's file does not name
-asking        the node's own token and certificate
+    pod           the supervisor process that starts, monitors and stops the node
+    membership    adds the node to the cluster, promotes it and removes it
+    stateful_set  queries the Kubernetes API
+    pod_config    generates the configuration of a pod that the cluster YAML does not list
+    node_client   connects to nodes with this node's token and certificate
 """
 
 from rocinante.kubernetes.membership import Seat

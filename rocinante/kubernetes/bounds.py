@@ -1,21 +1,22 @@
-"""Limits of a pod's life, with their units."""
+"""Timeouts, intervals and size limits of the pod supervisor."""
 
 from typing import Final
 
 ASK_S: Final = 3.0
-"""For one answer of a node, or of the Kubernetes API."""
+"""Timeout of one request to a node or to the Kubernetes API."""
 LOOK_S: Final = 1.0
-"""Between two looks at the members while this node joins …"""
+"""Interval between membership checks while this node is joining the cluster."""
 SETTLED_LOOK_S: Final = 5.0
-"""… and once it is a voter."""
+"""Interval between membership checks once this node is a voter."""
 LEAVE_S: Final = 60.0
-"""How long a node that is scaled away tries to leave the cluster. The pod's terminationGracePeriodSeconds must be
-longer, by LEFT_S and STOP_S."""
+"""How long a node keeps trying to leave the cluster when its pod is scaled down. The pod's
+terminationGracePeriodSeconds must exceed this by `DRAIN_TIMEOUT_S` and `STOP_TIMEOUT_S`."""
 LEFT_S: Final = 15.0
-"""How long a node that has left goes on until the others know it."""
+"""How long a removed node keeps running so that the other nodes can learn of its removal."""
 SILENT_MS: Final = 10_000
-"""A member beyond the replicas that was silent for so long has not left by itself: its pod was killed."""
+"""A member outside the StatefulSet's replica range that has been unresponsive for this long is assumed to have been
+killed before it could leave."""
 ANSWER_BYTES_MAX: Final = 4 << 20
-"""An answer of the Kubernetes API; a StatefulSet has some KiB."""
+"""Maximum size of a Kubernetes API response. A StatefulSet takes a few KiB."""
 STOP_S: Final = 45.0
-"""For the node to stop before it is started again, as TimeoutStopSec of the systemd unit."""
+"""How long the node may take to stop before it is killed, like TimeoutStopSec in the systemd unit."""

@@ -1,9 +1,10 @@
-"""Keeps this pod's place among the members of the cluster: joins, is promoted, leaves.
+"""Manages the cluster membership of a pod's node: joining, promotion and leaving.
 
-- A pod that is no member adds itself, as a learner. It is promoted once it has caught up, so the cluster never counts
-  on a node that has nothing yet.
-- A pod that is scaled away removes itself before its node stops, so each change is agreed while all nodes still run.
-- A pod that was killed while it should have left is removed by the leader's pod.
+- A pod that is not a member adds itself as a learner. It is promoted once it has caught up, so the quorum never depends
+  on a node without data.
+- A pod that is scaled down removes itself before its node stops, so that each change is committed while all nodes are
+  still running.
+- A pod that was killed before it could leave is removed by the leader's pod.
 """
 
 from __future__ import annotations
@@ -28,14 +29,16 @@ logger = logging.getLogger(__name__)
 
 class Standing(StrEnum):
     UNKNOWN = "unknown"
-    """No node with a leader answers."""
+    """No node that knows a leader is reachable."""
     OUTSIDE = "outside"
     LEARNER = "learner"
     VOTER = "voter"
 
 
 class Seat:
-    """See the module. For one thread. `others` are the gRPC addresses of other nodes; the cluster names the rest."""
+    """Reconciles the cluster membership of this pod's node with the StatefulSet. Not thread-safe.
+
+    `seed_endpoints` are the gRPC addresses of other nodes; the remaining nodes are discovered from the cluster."""
 
     def __init__(
         self,
@@ -58,8 +61,9 @@ class Seat:
             self._client = None
 
     def look(self, own: Mapping[str, Any] | None) -> None:
-        """Takes the next step towards the right place. `own`: the status of this node (`GET /v1/status`), if it
-        answers."""
+        """Performs the next membership step: joins the cluster, promotes this node, or, on the leader, removes the
+        members of killed pods. `node_status` is this node's `GET /v1/status` response, or None if it did not
+        respond."""
         try:
             members = self._members()
             me = self._find(members)
@@ -76,20 +80,20 @@ class Seat:
             if isinstance(error, Unavailable):
                 self.standing = Standing.UNKNOWN
             elif isinstance(error, Unauthenticated):
-                self.close()  # the next connection has the present token
+                self.close()  # reconnect with the current token
             self._say(error.message)
 
     def leave(self) -> bool:
-        """Removes this node from the cluster if the StatefulSet does not keep its pod. Returns whether it did."""
+        """Removes this node from the cluster if its pod is being scaled down. Returns whether the node was removed."""
         try:
             replicas = self._stateful_set.replicas()
         except Unavailable as error:
-            logger.warning("cannot tell whether this pod is scaled away, so its node stays a member: %s", error)
+            logger.warning("cannot determine whether this pod is being scaled down, so its node remains a member: %s", error)
             return False
         if replicas.keeps(self._stateful_set.ordinal):
             return False
         until_s = time.monotonic() + bounds.LEAVE_S
-        logger.info("%s is scaled away: it leaves the cluster", self._controller.name)
+        logger.info("%s is being scaled down and is leaving the cluster", self._controller.name)
         while time.monotonic() < until_s:
             try:
                 members = self._members()
@@ -102,28 +106,28 @@ class Seat:
             except NotFound:
                 return True
             except RocinanteError as error:
-                self._say(f"not left yet: {error.message}")
+                self._say(f"failed to leave the cluster, will retry: {error.message}")
                 time.sleep(bounds.LOOK_S)
         logger.warning(
-            "%s could not leave the cluster in %g s; the leader's pod removes it", self._controller.name, bounds.LEAVE_S
+            "%s failed to leave the cluster within %g s; the leader's pod will remove it", self._controller.name, bounds.LEAVE_S
         )
         return False
 
     def has_leader(self) -> bool:
-        """Whether the cluster has a leader now."""
+        """Returns whether the cluster currently has a leader."""
         try:
             self._members()
         except RocinanteError as error:
-            self._say(f"no data here, and the cluster has begun, so its leader is waited for: {error.message}")
+            self._say(f"this node has no data and the cluster is already bootstrapped; waiting for its leader: {error.message}")
             return False
         return True
 
     def others_serve(self) -> bool:
-        """Whether a majority answers without this pod's node, which has ended."""
+        """Returns whether the other nodes have a working quorum without this pod's node, which has exited."""
         try:
             self._connected.kv.get("rocinante", timeout_s=bounds.ASK_S)
         except RocinanteError as error:
-            logger.warning("the other nodes do not answer: %s", error.message)
+            logger.warning("the other nodes are not serving requests: %s", error.message)
             return False
         return True
 
@@ -134,7 +138,8 @@ class Seat:
         return self._client
 
     def _members(self) -> Sequence[Member]:
-        """Raises Unavailable where no node knows a leader: its members may be those of long ago."""
+        """Returns the cluster members. Raises Unavailable if no node knows a leader, because the member list may then
+        be stale."""
         members = self._connected.cluster.members(timeout_s=bounds.ASK_S).members
         if not any(member.leader for member in members):
             raise Unavailable("no leader is known")
@@ -150,21 +155,22 @@ class Seat:
         try:
             self._connected.cluster.add(own.address, own.port, name=own.name, rest=own.rest, timeout_s=bounds.ASK_S)
         except AlreadyExists as error:
-            self._say(error.message)  # the node that gave the members was behind, or another member has the name
+            self._say(error.message)  # the member list was stale, or another member has this name
             return
-        logger.info("%s was added to the cluster, as a learner", own.name)
+        logger.info("%s was added to the cluster as a learner", own.name)
 
     def _promote(self, me: Member) -> None:
         try:
             self._connected.cluster.promote(me.id, timeout_s=bounds.ASK_S)
         except FailedPrecondition:
-            self._say(f"{me.name} is a learner until it has caught up")
+            self._say(f"{me.name} remains a learner until it has caught up")
             return
         self.standing = Standing.VOTER
-        logger.info("%s has caught up and is a voter", me.name)
+        logger.info("%s has caught up and was promoted to voter", me.name)
 
     def _hand_over(self, members: Sequence[Member], keeps: Callable[[int], bool]) -> None:
-        """Lets a node lead that stays, since those of higher ordinals may be leaving, too."""
+        """Transfers leadership to a voter whose pod is being kept, since other pods with high ordinals may be leaving
+        too."""
         for member in members:
             ordinal = ordinal_of(member.name, self._stateful_set.name)
             if not member.learner and ordinal is not None and keeps(ordinal):
@@ -187,10 +193,10 @@ class Seat:
         for identifier, ordinal in suspects.items():
             if not keeps(ordinal):
                 self._connected.cluster.remove(identifier, timeout_s=bounds.ASK_S)
-                logger.info("%s-%d was scaled away without leaving: removed", self._stateful_set.name, ordinal)
+                logger.info("removed %s-%d, which was scaled down without leaving the cluster", self._stateful_set.name, ordinal)
 
     def _say(self, message: str) -> None:
-        """Logs a reason once, not at every look."""
+        """Logs a message unless it repeats the previous one."""
         if message != self._said:
             self._said = message
             logger.info("%s", message)

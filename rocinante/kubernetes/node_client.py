@@ -1,4 +1,4 @@
-"""Asks this pod's node for its status, and connects to the cluster with the node's own token and certificate."""
+"""Queries the status of this pod's node, and connects to the cluster with the node's own token and certificate."""
 
 from __future__ import annotations
 
@@ -20,24 +20,25 @@ if TYPE_CHECKING:
     from rocinante.client import Client
 
 _OF_ALL: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}
-"""The address of this host at which a node answers that listens on all."""
+"""Maps each wildcard listen address to the loopback address at which the node can be reached."""
 
 
 class Asking:
-    """See the module. The files are read again for each connection, since both are replaced now and then."""
+    """Connects to this pod's node and to the cluster with the node's own credentials. The token and certificate files
+    are reread for each connection, because both are rotated."""
 
     def __init__(self, config: ClusterConfig, controller: Controller, listen: str = "") -> None:
-        """`listen`: as of `rocinante node`."""
+        """Creates a client. `listen` has the same format as the listen option of `rocinante node`."""
         self._config = config
         self._controller = controller
         self._files = None if config.tls.plain else config.tls.files
         self.listen = tuple(filter(None, map(str.strip, listen.split(",")))) or controller.listen
-        """Empty: the node listens on its own address."""
+        """The addresses on which the node listens. Empty if it listens on its configured address."""
         place = (self.listen or (controller.address,))[0]
         self._place = _OF_ALL.get(place, place)
 
     def connect(self, endpoints: Sequence[str]) -> Client:
-        """Raises ConfigError."""
+        """Returns a cluster client for `endpoints` that uses the node's credentials. Raises ConfigError."""
         from rocinante.client import Client
 
         files = self._files
@@ -50,7 +51,7 @@ class Asking:
         )
 
     def status(self) -> dict[str, Any] | None:
-        """What `GET /v1/status` of this node answers; None where it does not."""
+        """Returns the `GET /v1/status` response of this pod's node, or None if the node does not respond."""
         connection: http.client.HTTPConnection | None = None
         try:
             context = client_context(self._files) if self._files else None
@@ -72,8 +73,8 @@ class Asking:
 
 
 class _Connection(http.client.HTTPConnection):
-    """To this host, under the node's name: DNS may still lead to the pod that had the name before, or to another one
-    that has its address by now."""
+    """An HTTP connection to the local host that uses the node's name but bypasses DNS. DNS may still point to the
+    previous pod with that name, or to another pod that has since been given its address."""
 
     def __init__(self, place: str, controller: Controller, context: ssl.SSLContext | None) -> None:
         super().__init__(controller.address, controller.rest, timeout=bounds.ASK_S)

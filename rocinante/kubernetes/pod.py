@@ -1,9 +1,9 @@
-"""Runs the node of a pod as a child process, and takes care of everything that depends on Kubernetes.
+"""Runs a pod's node as a child process and handles everything that is specific to Kubernetes.
 
-At the start it decides whether the node may be one of a new cluster. While the node runs, it keeps the node's place
-among the members (`membership.py`). At SIGTERM it first removes the node from the cluster if the pod is scaled away. Then it
-stops the node, as `systemctl stop` does. The process ends when the node ends, with the same exit status.
-"""
+On startup, the supervisor decides whether the node may bootstrap a new cluster. While the node runs, it maintains the
+node's cluster membership (`membership.py`). On SIGTERM, it first removes the node from the cluster if the pod is being
+scaled down, and then stops the node as `systemctl stop` would. The process exits when the node does, with the same exit
+status."""
 
 from __future__ import annotations
 
@@ -29,15 +29,18 @@ logger = logging.getLogger(__name__)
 
 _STOP: Final = (signal.SIGTERM, signal.SIGINT)
 FAILED: Final = ".failed"
-"""The end of the name of a data directory that is no longer used because its disk failed."""
+"""Suffix for a data directory that is no longer used because its disk failed."""
 
 
 class Pod:
-    """One run of one pod.
+    """Supervises the node process for the lifetime of one pod.
 
-    `command` starts the node; `is_founder`: the cluster YAML names it; `data`: the directory with the node's data, if
-    there is any; `status` asks the node for its status; `renew` is called before SIGHUP is passed on.
-    `tell_probes` answers probes with a reason while there is no node yet, and stops at an empty one.
+    - `command` starts the node.
+    - `is_founder` is true if the cluster YAML lists the node.
+    - `find_data_dir` returns the directory with the node's data, if there is any.
+    - `fetch_status` queries the node's status.
+    - `refresh_config` is called before SIGHUP is forwarded to the node.
+    - `set_probe_reason` responds to probes with the given reason until the node exists. An empty reason stops that.
     """
 
     def __init__(
@@ -64,13 +67,13 @@ class Pod:
         self._stop_signalled = False
         self._reload_signalled = False
         self._noted = False
-        """Whether the record says that the cluster has begun."""
+        """Whether the ConfigMap records that the cluster has been bootstrapped."""
         self._said = ""
         self._woken, self._wake = socket.socketpair()
-        """The kernel's signal handler writes a byte to it, as in server/daemon/main.py."""
+        """Socket pair for signal wakeups: the signal handler writes a byte to it, as in `server/daemon/main.py`."""
 
     def run(self) -> int:
-        """Returns the exit status."""
+        """Starts and supervises the node until it exits or the pod is stopped. Returns the exit status."""
         self._hear_signals()
         try:
             join = self._must_join()
@@ -88,7 +91,7 @@ class Pod:
         signal.set_wakeup_fd(self._wake.fileno(), warn_on_full_buffer=False)
         for number in (*_STOP, signal.SIGHUP, signal.SIGCHLD):
             signal.signal(number, self._on_signal)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})  # rocinante/cli blocks it at the start
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})  # rocinante/cli blocks SIGHUP on startup
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
         if number in _STOP:
@@ -97,32 +100,31 @@ class Pod:
             self._reload_signalled = True
 
     def _sleep(self, seconds: float) -> None:
-        """Waits, or until a signal comes."""
+        """Sleeps for `seconds` or until a signal arrives."""
         if select.select([self._woken], [], [], seconds)[0]:
             self._woken.recv(limits.KIB)
 
     def _must_join(self) -> bool:
-        """Whether the node, if it has nothing, waits for a running cluster. Otherwise it begins one with the others of
-        the YAML.
+        """Returns whether the node must join a running cluster if it has no data, instead of bootstrapping one with the
+        other nodes in the YAML.
 
-        Nodes that lost their volumes could take each other for a new cluster. So the record decides. An empty node
-        starts only when the cluster has a leader: it learns then which cluster it is (server/daemon/discovery.py), and until then
-        it would give no vote anyway.
-        """
+        Nodes that have lost their volumes could mistake each other for a new cluster, so the ConfigMap decides. An
+        empty node starts only once the cluster has a leader. It then learns which cluster it belongs to
+        (`server/daemon/discovery.py`), and it would not vote before that anyway."""
         if self._data() is not None:
             return True
         while not self._stop_signalled:
             try:
                 self._noted = not self._is_founder or self._stateful_set.has_begun()
             except Unavailable as error:
-                self._warn("no data here, and unknown whether the cluster has begun", error)
+                self._warn("this node has no data, and it is unknown whether the cluster is already bootstrapped", error)
             else:
                 if not self._noted:
                     return False
                 if self._seat.has_leader():
-                    logger.info("no data here, and the cluster has begun: this node joins it, empty")
+                    logger.info("this node has no data and the cluster is already bootstrapped; joining it as an empty node")
                     return True
-                self._tell_probes("no data here, and the cluster, which has begun, has no leader")
+                self._tell_probes("this node has no data, and the existing cluster has no leader")
             self._sleep(bounds.LOOK_S)
         return True
 
@@ -131,7 +133,7 @@ class Pod:
 
     @property
     def _running(self) -> subprocess.Popen[bytes]:
-        assert self._node is not None, "it was started"
+        assert self._node is not None, "the node process has not been started"
         return self._node
 
     def _supervise(self) -> int:
@@ -160,16 +162,16 @@ class Pod:
                 self._stateful_set.note_begun(own["cluster_id"])
                 self._noted = True
             except Unavailable as error:
-                self._warn("not recorded yet that the cluster has begun", error)
+                self._warn("failed to record that the cluster is bootstrapped, will retry", error)
         if _is_out(own) and self._seat.standing in (Standing.LEARNER, Standing.VOTER):
-            logger.info("the node was removed and is a member again: it starts anew")
+            logger.info("the node was removed from the cluster and has been added again; restarting it")
             self._stop_node()
             self._start(join=True)
 
     def _end(self) -> int:
-        """Leaves the cluster if the pod does not come back, and stops the node."""
+        """Leaves the cluster if the pod is being scaled down, then stops the node and returns its exit status."""
         if self._seat.leave():
-            # The others may need its vote until they have the news (server/node/consensus/drain.py).
+            # The other nodes may need its vote until they learn of the removal (server/node/consensus/drain.py).
             until_s = time.monotonic() + bounds.LEFT_S
             while time.monotonic() < until_s and (own := self._status()) is not None and not _is_out(own):
                 time.sleep(bounds.LOOK_S / 5)
@@ -184,22 +186,26 @@ class Pod:
             return _exit_status(self._running.wait())
 
     def _put_aside(self) -> None:
-        """After an error of the disk nobody knows what is on it, and Kubernetes starts the pod again. So the next node
-        begins empty, if the others serve without this one. Otherwise the data may be the last there is, and stays."""
+        """Moves the data directory aside after a disk failure, so that the node starts empty when Kubernetes restarts
+        the pod.
+
+        The contents of the disk cannot be trusted after such a failure. However, if the other nodes have no quorum
+        without this one, the data may be the last copy and is left in place."""
         data = self._data()
         if data is None or not self._seat.others_serve():
-            logger.error("the disk failed, and the other nodes do not serve without this one: its data stays in use")
+            logger.error("the disk failed, but the other nodes have no quorum without this one; keeping its data in place")
             return
         aside = data.with_name(f"{data.name}{FAILED}")
         try:
             shutil.rmtree(aside, ignore_errors=True)
             data.rename(aside)
-            logger.error("the disk failed: the data is in %s now, and the next start is that of an empty node", aside)
+            logger.error("the disk failed; moved the data to %s, and the node will start empty", aside)
         except OSError as error:
-            logger.error("the disk failed: delete the volume's claim, then the pod (%s)", error)  # noqa: TRY400
+            logger.error("the disk failed and the data could not be moved aside: delete the PersistentVolumeClaim, then the pod (%s)", error)  # noqa: TRY400
 
     def _warn(self, what: str, error: Unavailable) -> None:
-        """Logs a reason once, not at every try."""
+        """Logs a warning unless its error repeats the previous one, and reports it to probes until the node has
+        started."""
         if self._node is None:
             self._tell_probes(f"{what}: {error.message}")
         if self._said != error.message:
@@ -208,10 +214,11 @@ class Pod:
 
 
 def _is_out(own: dict[str, Any]) -> bool:
-    """Whether the node takes no more part because it was removed."""
+    """Returns whether a node's status shows that it was removed from the cluster."""
     return own["role"] == "not_ready" and protocol_texts.REMOVED in own["not_ready_reason"]
 
 
 def _exit_status(status: int) -> int:
-    """As a shell gives it: 128 and the number of a signal."""
+    """Converts a subprocess return code to a shell-style exit status, which is 128 plus the signal number for a killed
+    process."""
     return status if status >= 0 else 128 - status

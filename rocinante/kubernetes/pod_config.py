@@ -1,8 +1,8 @@
-"""Describes a pod that the cluster YAML does not name.
+"""Generates the configuration for a pod that the cluster YAML does not list.
 
-The YAML has the controllers with which the cluster began. Further pods of the StatefulSet are like the first one, but
-for their name and address. Such a pod runs with a copy of the file that has these pods, too.
-"""
+The YAML lists the nodes with which the cluster was bootstrapped. Additional pods of the StatefulSet have the same
+settings as the first node, except for their name and address. Such a pod runs with a copy of the file that also lists
+the additional pods."""
 
 from __future__ import annotations
 
@@ -19,8 +19,11 @@ _TEXT: Final = "tag:yaml.org,2002:str"
 
 
 def further_pods(known: Container[str], of: str, ordinal: int, address: str) -> dict[str, str]:
-    """Names and addresses of the pods of the StatefulSet `of` that the YAML does not know, up to this one, which has
-    the `address`. There is one more where the cluster would have an even number of nodes: it never stays so."""
+    """Returns the names and addresses of the StatefulSet's pods that the YAML does not list, up to and including this
+    pod, whose address is `address`.
+
+    If that would give the cluster an even number of nodes, the next pod is included too, because a cluster never stays
+    at an even size."""
     own = f"{of}-{ordinal}"
     if own not in address:
         return {own: address}
@@ -29,8 +32,8 @@ def further_pods(known: Container[str], of: str, ordinal: int, address: str) -> 
 
 
 def with_controllers(file: Path, more: Mapping[str, str]) -> str:
-    """A valid cluster YAML with more controllers, by name and address, which are otherwise like the first one. Raises
-    ConfigError where the file cannot be read."""
+    """Returns the text of a valid cluster YAML file with `extra_nodes` (name to address) appended to `controllers`. The
+    new nodes copy their other settings from the first one. Raises ConfigError if the file cannot be read."""
     problems = Problems(str(file))
     document: Any = compose(file, problems)
     problems.stop_if_any()

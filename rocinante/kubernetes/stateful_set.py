@@ -1,9 +1,9 @@
-"""Asks the Kubernetes API what a pod cannot know by itself.
+"""Queries the Kubernetes API for the facts that a pod cannot determine by itself.
 
-- *How many replicas its StatefulSet shall have.* A pod that ends because of scaling down and one that merely restarts
-  get the same signal. Only the StatefulSet tells them apart: it is changed before any pod is ended.
-- *Whether the cluster has begun.* A node without data may be one of a new cluster, or one that lost its volume. The
-  record is outside of all volumes, in the ConfigMap that has the StatefulSet's name.
+- *The desired number of replicas of its StatefulSet.* A pod receives the same signal whether it is being scaled down or
+  just restarted. Only the StatefulSet tells the two apart, because it is updated before any pod is terminated.
+- *Whether the cluster has been bootstrapped.* A node without data may belong to a new cluster or may have lost its
+  volume. The answer is stored outside all volumes, in the ConfigMap that has the same name as the StatefulSet.
 """
 
 from __future__ import annotations
@@ -21,43 +21,44 @@ from rocinante.errors import InvalidArgument, Unavailable
 from rocinante.kubernetes import bounds
 
 ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
-"""Kubernetes mounts the pod's namespace, its token and the API's authority here."""
+"""The directory in which Kubernetes mounts the pod's namespace, its service account token and the API server's CA
+certificate."""
 HOST: Final = "KUBERNETES_SERVICE_HOST"
 PORT: Final = "KUBERNETES_SERVICE_PORT"
 BEGUN: Final = "begun"
-"""The key in the ConfigMap. Its value is the cluster's id."""
+"""The ConfigMap key that marks the cluster as bootstrapped. Its value is the cluster ID."""
 _POD: Final = re.compile(r"(.+)-(\d+)")
 
 
 class Replicas(NamedTuple):
-    """The ordinals of the pods that shall run."""
+    """The range of pod ordinals that a StatefulSet should be running."""
 
     first: int
     number: int
 
     def keeps(self, ordinal: int) -> bool:
-        """Whether the pod stays a member. With no replicas at all the cluster only stops: nobody would be left to have
-        the data."""
+        """Returns whether the pod with this ordinal should remain a cluster member. Scaling to zero replicas only stops
+        the cluster and removes no members, because no node would be left to hold the data."""
         return not self.number or self.first <= ordinal < self.first + self.number
 
 
 def ordinal_of(pod: str, of: str) -> int | None:
-    """The ordinal of a pod of the StatefulSet `of`; None for any other name."""
+    """Returns the ordinal of a pod of the given StatefulSet, or None if the name does not belong to it."""
     found = _POD.fullmatch(pod)
     return int(found[2]) if found and found[1] == of else None
 
 
 class StatefulSet:
-    """The StatefulSet of this pod, which is called `pod`. Every method raises Unavailable where the API does not answer
-    or refuses."""
+    """A Kubernetes API client for the StatefulSet of the pod named `pod`. Every method raises Unavailable if the API
+    does not respond or rejects the request."""
 
     def __init__(self, pod: str, *, account: Path | None = None, environment: Mapping[str, str] = os.environ) -> None:
-        """`account`: where the service account is mounted, if not in the usual place. Raises InvalidArgument where this
-        is not a pod of a StatefulSet."""
+        """Creates a client. `account_dir` overrides the directory in which the service account is mounted. Raises
+        InvalidArgument if this process is not running in a pod of a StatefulSet."""
         account = account or ACCOUNT
         found = _POD.fullmatch(pod)
         if found is None:
-            raise InvalidArgument("name", f"{pod!r} is not a pod of a StatefulSet: expected NAME-0, NAME-1, …")
+            raise InvalidArgument("name", f"{pod!r} is not the name of a StatefulSet pod: expected NAME-0, NAME-1, …")
         self.pod, self.name, self.ordinal = pod, found[1], int(found[2])
         self._account = account
         try:
@@ -65,11 +66,11 @@ class StatefulSet:
             self._namespace = (account / "namespace").read_text().strip()
         except (KeyError, ValueError, OSError):
             raise InvalidArgument(
-                "", f"this is no pod of Kubernetes with a service account ({HOST}, {account}): use `rocinante node`"
+                "", f"not running in a Kubernetes pod with a service account ({HOST}, {account}): use `rocinante node` instead"
             ) from None
 
     def replicas(self) -> Replicas:
-        """The replicas that are wanted now. Where the StatefulSet itself is deleted, every pod counts as kept."""
+        """Returns the desired replica range. If the StatefulSet itself is being deleted, every pod counts as kept."""
         found = self._ask("GET", f"apis/apps/v1/namespaces/{self._namespace}/statefulsets/{self.name}")
         if found is None or found.get("metadata", {}).get("deletionTimestamp"):
             return Replicas(0, 0)
@@ -77,29 +78,30 @@ class StatefulSet:
         return Replicas(int((wanted.get("ordinals") or {}).get("start", 0)), int(wanted.get("replicas", 1)))
 
     def has_begun(self) -> bool:
-        """Whether the cluster has ever had a leader."""
+        """Returns whether the cluster has ever had a leader, according to the ConfigMap."""
         found = self._ask("GET", self._record)
         if found is None:
-            raise Unavailable(f"the ConfigMap {self.name} is missing in the namespace {self._namespace}")
+            raise Unavailable(f"ConfigMap {self.name} not found in namespace {self._namespace}")
         return bool((found.get("data") or {}).get(BEGUN))
 
     def note_begun(self, cluster_id: str) -> None:
-        """Records that the cluster has had a leader."""
+        """Records in the ConfigMap that the cluster has had a leader."""
         if self._ask("PATCH", self._record, {"data": {BEGUN: cluster_id}}) is None:
-            raise Unavailable(f"the ConfigMap {self.name} is missing in the namespace {self._namespace}")
+            raise Unavailable(f"ConfigMap {self.name} not found in namespace {self._namespace}")
 
     @property
     def _record(self) -> str:
         return f"api/v1/namespaces/{self._namespace}/configmaps/{self.name}"
 
     def _ask(self, method: str, path: str, change: Mapping[str, Any] | None = None) -> dict[str, Any] | None:
-        """The object; None where there is none."""
+        """Sends a request to the Kubernetes API and returns the object in the response, or None if it does not
+        exist."""
         body = None if change is None else json.dumps(change)
         try:
-            # The token is replaced now and then, and so may be the authority.
+            # Reread both for every request: the token is rotated, and the CA may be too.
             token = (self._account / "token").read_text().strip()
             context = ssl.create_default_context(cafile=str(self._account / "ca.crt"))
-            # Python 3.13 refuses the authorities of some clusters, which lack extensions.
+            # Python 3.13 rejects the CA certificates of some clusters because they lack extensions.
             context.verify_flags &= ~ssl.VERIFY_X509_STRICT
             connection = http.client.HTTPSConnection(self._host, self._port, timeout=bounds.ASK_S, context=context)
             headers = {"Authorization": f"Bearer {token}", "Accept": "application/json"}
@@ -114,17 +116,17 @@ class StatefulSet:
             if answer.status == 404:
                 return None
             if answer.status != 200:
-                raise Unavailable(f"the Kubernetes API refuses {method} /{path}: {answer.status} {_reason(said)}")
+                raise Unavailable(f"the Kubernetes API rejected {method} /{path}: {answer.status} {_reason(said)}")
             found = json.loads(said)
         except (OSError, http.client.HTTPException, ValueError) as error:
-            raise Unavailable(f"the Kubernetes API does not answer: {error}") from None
+            raise Unavailable(f"request to the Kubernetes API failed: {error}") from None
         if not isinstance(found, dict):
-            raise Unavailable(f"the Kubernetes API gave no object for /{path}")
+            raise Unavailable(f"the Kubernetes API response for /{path} is not a JSON object")
         return found
 
 
 def _reason(said: bytes) -> str:
-    """The message of a Status object."""
+    """Extracts the message from a Kubernetes Status object, falling back to the start of the raw body."""
     try:
         return str(json.loads(said)["message"])
     except (ValueError, KeyError, TypeError):

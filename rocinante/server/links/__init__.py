@@ -1,5 +1,8 @@
-"""Links to other datacenters. The leader of a cluster pulls their flows and keys, and every node can report the state
-of the links. `state/links/commands.py` applies what was pulled, and `state/linked_keys` decides which write of a key stays."""
+"""Replication links between datacenters.
+
+The leader of a cluster pulls flows and keys from the other datacenters, and every node can report the status of the
+links. `state/links/commands.py` applies the pulled changes, and `state/replicated_keys` resolves conflicting writes to
+a key."""
 
 from rocinante.server.links.dialer import Dialer
 from rocinante.server.links.manager import Links

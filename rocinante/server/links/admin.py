@@ -1,9 +1,8 @@
-"""An operator's actions on a link: pause and resume it, transfer its whole table again, take over its flows, or delete
-them. This module also copies the prefixes of exchanged keys from the leader's configuration into the state.
+"""Administrative actions on a link: pause, resume, force a full sync, take over its flows, or delete them. This module
+also copies the replicated key prefixes from the leader's configuration into the state machine.
 
-Taking over or dropping a large table takes longer than a client waits for an answer. So a call ends after some seconds
-with the numbers of finished and remaining flows, and the client repeats it.
-"""
+Taking over or deleting a large table takes longer than a client's request timeout. A call therefore returns after a few
+seconds with the numbers of processed and remaining flows, and the client repeats it."""
 
 from __future__ import annotations
 
@@ -25,7 +24,7 @@ from rocinante.tables.flow_commands import Rows, encode_delete_where
 logger = logging.getLogger(__name__)
 
 STEP_S: Final = 3.0
-"""After this time a call for an action returns its progress, even if flows are left."""
+"""Time budget of one call to a link action. When it is used up, the call returns its progress even if flows remain."""
 _SETTINGS: Final = {
     LinkAction.PAUSE: LinkSet.PAUSE,
     LinkAction.RESUME: LinkSet.RESUME,
@@ -34,18 +33,21 @@ _SETTINGS: Final = {
 
 
 async def act(node: NodePort, own: str, datacenter: str, action: LinkAction) -> LinkDone:
-    """Executes an action on a link. Raises RocinanteError. Some flows may then already be taken over or deleted, and
-    the action can be repeated."""
+    """Executes an administrative action on the link from `datacenter`.
+
+    Raises RocinanteError. Some flows may already have been taken over or deleted by then, and the action can be
+    retried."""
     if action in _SETTINGS:
         outcome = await propose(node, Kind.LINK_SET, encode_link_set(datacenter, _SETTINGS[action]))
         return LinkDone(outcome.index, 0)
     until_s = asyncio.get_running_loop().time() + STEP_S
     if action is LinkAction.TAKEOVER:
-        # The link is not paused, so that it resumes by itself when the datacenter returns.
+        # Do not pause the link, so that replication resumes automatically when the datacenter comes back.
         done, whole = await take_over(node, datacenter, own, later_ms_of(node, datacenter), until_s)
     else:
         await propose(node, Kind.LINK_SET, encode_link_set(datacenter, LinkSet.PAUSE))
-        # This comes first, so that a later `resume` transfers the whole table even if the action is interrupted.
+        # Reset the link before deleting flows, so that a later `resume` does a full sync even if this action is
+        # interrupted.
         reset = LinkSet.DISCARD if node.state.rules.causal_links else LinkSet.RESYNC
         await propose(node, Kind.LINK_SET, encode_link_set(datacenter, reset))
         done, whole = await _propose_for_ranges(
@@ -55,7 +57,7 @@ async def act(node: NodePort, own: str, datacenter: str, action: LinkAction) -> 
         taken = node.state.flows_duplicates() if action is LinkAction.TAKEOVER else 0
         return LinkDone(node.state.position.index, done, max(1, node.state.flows_counts().get(datacenter, 0) - taken))
     if action is LinkAction.FORGET and datacenter not in {view.datacenter for view in node.links.views()}:
-        # The configuration no longer names the datacenter, so its state is deleted.
+        # The datacenter is no longer in the configuration, so delete its link state too.
         await propose(node, Kind.LINK_SET, encode_link_set(datacenter, LinkSet.FORGET))
     return LinkDone(node.state.position.index, done)
 
@@ -63,14 +65,15 @@ async def act(node: NodePort, own: str, datacenter: str, action: LinkAction) -> 
 async def take_over(
     node: NodePort, origin: str, own: str, later_ms: int, until_s: float = math.inf
 ) -> tuple[int, bool]:
-    """Turns the flows of an origin into this datacenter's own flows. See `_propose_for_ranges`."""
+    """Makes the local datacenter the owner of the flows of `origin`. Returns the number of flows taken over, and
+    whether the takeover finished before the deadline."""
     return await _propose_for_ranges(
         node, origin, lambda rows: (Kind.LINK_TAKE, encode_take(rows, own, later_ms)), until_s
     )
 
 
 def later_ms_of(node: NodePort, origin: str) -> int:
-    """Returns how far this cluster's clock is ahead of the clock for the deadlines of an origin's flows."""
+    """Returns how many milliseconds the cluster clock is ahead of the clock that expires the flows of `origin`."""
     now_ms = node.now_ms()
     return max(0, now_ms - node.state.origin_now_ms(origin, now_ms))
 
@@ -78,8 +81,10 @@ def later_ms_of(node: NodePort, origin: str) -> int:
 async def _propose_for_ranges(
     node: NodePort, origin: str, command: Callable[[Rows], tuple[Kind, bytes]], until_s: float = math.inf
 ) -> tuple[int, bool]:
-    """Proposes a command for every range of rows of an origin that has flows. Returns the sum of the results, and
-    whether it finished in time. Each call handles at least one range, so repeated calls finish."""
+    """Proposes one command for each row range that contains flows of `origin`. Returns the sum of the command results,
+    and whether all ranges were processed before the deadline.
+
+    Each call processes at least one range, so repeated calls eventually finish."""
     done, cursor = 0, b""
     while True:
         page = node.state.flows_matching(FlowFilter(origin=origin), cursor)
@@ -94,18 +99,20 @@ async def _propose_for_ranges(
 
 
 async def propose(node: NodePort, kind: Kind, body: bytes) -> Outcome:
+    """Proposes a command to Raft and waits for its outcome."""
     return await asyncio.wrap_future(node.propose(kind, body))
 
 
 _LESS_S: Final = 60.0
-"""A leader removes a prefix from the state only after it has led for this long. While the nodes receive a new
-configuration one after the other, a node with the old configuration can lead for some time. If it removed a prefix, the
-history of the prefix would be lost."""
+"""How long a node must have been the leader before it removes a replicated key prefix from the state. During a rolling
+configuration change, a node with the old configuration can briefly be the leader. If it removed a new prefix, the
+history of that prefix would be lost."""
 
 
 async def keep_prefixes(node: NodePort, config: ClusterConfig, led_s: float) -> None:
-    """Changes the state's prefixes to those of the leader's configuration. `led_s`: the time since it became the
-    leader. Raises RocinanteError."""
+    """Updates the replicated key prefixes in the state machine to match the leader's configuration.
+
+    `leader_for_s` is the time since this node became the leader. Raises RocinanteError."""
     state, wanted = node.state, tuple(sorted(prefix.encode() for prefix in config.links.keys))
     if led_s < _LESS_S:
         wanted = joined({*wanted, *state.linked_prefixes})
@@ -114,7 +121,7 @@ async def keep_prefixes(node: NodePort, config: ClusterConfig, led_s: float) -> 
 
 
 def joined(prefixes: Collection[bytes]) -> tuple[bytes, ...]:
-    """Returns the prefixes in order, without those that another one includes."""
+    """Returns the prefixes in sorted order, omitting those that are covered by a shorter prefix."""
     made: list[bytes] = []
     for prefix in sorted(prefixes):
         if not made or not prefix.startswith(made[-1]):

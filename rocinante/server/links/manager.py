@@ -1,10 +1,9 @@
-"""The links of one node (`rocinante.server.interfaces.LinksPort`). The leader pulls from the other datacenters; every node knows
-the links' state.
+"""Manages a node's links to other datacenters and implements `rocinante.server.interfaces.LinksPort`. Only the leader
+pulls from other datacenters, but every node can report the status of the links.
 
-All methods but `views` and `control` run on the driver's event loop. About once a second the leader sends the state of
-its links to the other nodes, together with its own status, and each node does so with the datacenters that read from
-it. So any node can show all links.
-"""
+All methods except `views` and `control` run on the driver's event loop. About once a second, the leader sends the
+status of its inbound links to the other nodes along with its own status, and every node does the same for the
+datacenters that replicate from it. Any node can therefore report all links."""
 
 from __future__ import annotations
 
@@ -36,16 +35,19 @@ logger = logging.getLogger(__name__)
 
 _LOOK_S: Final = 0.25
 _RECOVER_S_MAX: Final = 3.0
-"""The longest pause between two attempts to recover this datacenter's own flows while no other datacenter answers."""
+"""Maximum backoff between attempts to recover the local datacenter's flows while no other datacenter responds."""
 _UPGRADE_S: Final = 5.0
-"""A new leader waits this long for the newest rules before it recovers by older ones, which cannot compare copies."""
+"""How long a new leader waits for the cluster version upgrade before it falls back to the recovery of older versions,
+which cannot compare replicas."""
 _RATE_S: Final = 2.0
-"""Rates are averages over this many seconds."""
+"""Length of the window over which link throughput is averaged."""
 
 
 class Links:
-    """The links of one node (see the module). `told`: the links as each peer last reported them, the leader's first
-    (NodeInfo.links)."""
+    """Runs a node's links to other datacenters and reports their status.
+
+    `peer_reports` returns the link statuses that each peer last reported (`NodeInfo.links`), with the leader's
+    first."""
 
     def __init__(
         self, node: NodePort, config: ClusterConfig, dialer: Dialer, told: Callable[[], Mapping[int, bytes]]
@@ -59,7 +61,7 @@ class Links:
         self._written = IndexTimes()
         self._reaching = Reaching(node, config, dialer)
         self._figures: dict[str, PullFigures] = {}
-        """The links that this node pulls; empty while it does not lead."""
+        """Metrics of the links that this node pulls, by datacenter. Empty unless this node is the leader."""
         self._rates: dict[str, _Rate] = {}
         self._views: tuple[LinkView, ...] = ()
         self._arrivals = Arrivals(self._monotonic())
@@ -68,7 +70,7 @@ class Links:
         self._leader_tasks: list[asyncio.Task[None]] = []
         self._leads = False
 
-    # --- for any thread
+    # --- thread-safe methods
 
     def views(self) -> tuple[LinkView, ...]:
         mine = {view.datacenter: view for view in self._views}
@@ -84,7 +86,7 @@ class Links:
         return tuple(self._with_pause(replace(view, arrived=view.datacenter in self._arrivals.names)) for view in views)
 
     def _with_pause(self, view: LinkView) -> LinkView:
-        """Shows a link as paused when the state has it as paused, even if the puller has not ended yet."""
+        """Marks a link as paused if the state machine has it paused, even if its puller has not stopped yet."""
         imported = self._node.state.imports.get(view.datacenter)
         if imported is None or not imported.paused or view.state is LinkState.PAUSED:
             return view
@@ -94,7 +96,7 @@ class Links:
         return LinkView(datacenter.name, self._source_of(datacenter).name)
 
     def encoded(self) -> bytes:
-        """Returns the encoded state of the links, for this node's peers."""
+        """Encodes the status of the links for sending to this node's peers."""
         if not self._config.datacenters:
             return b""
         message: bytes = pb.ListLinksResponse(
@@ -122,28 +124,29 @@ class Links:
         return self._written.since(index)
 
     def _check(self, datacenter: str) -> None:
-        """Checks that a datacenter is known. Raises NotFound. A datacenter that was removed from the configuration
-        counts as known while the state has its flows."""
+        """Raises NotFound if `datacenter` is unknown. A datacenter that was removed from the configuration stays known
+        while the state machine still has its flows."""
         if datacenter not in {*(each.name for each in self._config.datacenters), *self._node.state.imports}:
-            raise NotFound(f"datacenter: {datacenter!r:.80} is none of those in the configuration")
+            raise NotFound(f"datacenter: {datacenter!r:.80} is not in the configuration")
 
-    # --- on the loop
+    # --- methods that run on the event loop
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Starts the work on the links, on this loop. May be called from another thread."""
+        """Starts the link tasks on `loop`. May be called from another thread."""
         self._reaching.start(loop)
         loop.call_soon_threadsafe(self._adopt)
 
     def adopt(self, config: ClusterConfig) -> None:
-        """Applies a new configuration with other datacenters and options. May be called from another thread."""
+        """Applies a new configuration, which may change the datacenters and the link options. May be called from
+        another thread."""
         before, self._config = self._config, config
         new = {each.name for each in config.datacenters} - {each.name for each in before.datacenters}
         if self._reaching.started:
             self._reaching.loop.call_soon_threadsafe(self._adopt, new)
 
     def _adopt(self, new: Iterable[str] = ()) -> None:
-        """Applies the configuration. Unchanged links continue. `new` are added datacenters, for whose flows
-        `/readyz?links` does not wait."""
+        """Applies the current configuration on the event loop, without interrupting unchanged links. `/readyz?links`
+        does not wait for the flows of the newly `added` datacenters."""
         self._arrivals.excuse(new)
         config = self._config
         self._node.state.links.hold_ms = config.links.hold_seconds * 1000
@@ -154,7 +157,7 @@ class Links:
             self._pull()
 
     def stop(self) -> None:
-        """Ends all work on the links. Must be called on the loop."""
+        """Stops all link tasks and closes their connections. Must be called on the event loop."""
         self._lead(leads=False)
         self._reaching.stop()
         if self._task is not None:
@@ -164,7 +167,7 @@ class Links:
         return self._readers.add(datacenter)
 
     def beat(self, *, leads: bool) -> None:
-        """Starts or stops the work of the leader. The driver calls it regularly."""
+        """Starts or stops the leader-only tasks when leadership has changed. The driver calls this periodically."""
         if self._task is not None and leads != self._leads:
             self._lead(leads=leads)
 
@@ -181,7 +184,8 @@ class Links:
             self._pull()
 
     def _pull(self) -> None:
-        """Starts a puller for each datacenter. A puller whose source has not changed is kept."""
+        """Ensures that one puller runs for each configured datacenter. A running puller is kept if its source has not
+        changed."""
         config = self._config
         wanted = {each.name: self._source_of(each) for each in config.datacenters}
         for name, pulling in list(self._pulling.items()):
@@ -213,11 +217,12 @@ class Links:
             await asyncio.sleep(_LOOK_S)
 
     def _update_views(self) -> None:
-        """Updates the views. It is also called when a link changes its state, so that no caller receives an old one."""
+        """Refreshes the cached link statuses. Runs periodically and on every link state change, so that callers never
+        see a stale state."""
         try:
             self._look()
-        except Exception:  # the caller continues, and the next update may succeed
-            logger.exception("the state of the links could not be updated")
+        except Exception:  # must not break the caller; the next update may succeed
+            logger.exception("failed to update the link status")
 
     def _look(self) -> None:
         state, now_ms = self._node.state, self._node.now_ms()
@@ -242,14 +247,15 @@ class Links:
         self._look_who_arrived()
 
     def _with_reverse_link(self, view: LinkView, figures: PullFigures) -> LinkView:
-        """Adds what the other datacenter reports about our flows there, also if it does not read from this node."""
+        """Adds the outbound link state that the remote datacenter reports, which is available even if it does not
+        replicate from this node."""
         is_unread = view.out_state in (LinkState.STARTING, LinkState.DOWN)
         if is_unread and figures.reverse_state and figures.state is LinkState.LIVE:
             view = replace(view, out_state=LinkState(figures.reverse_state))
         return replace(view, out_ahead=view.out_ahead or not self._node.state.covers(figures.our_copy))
 
     def _views_of_peers(self, status: NodeStatus) -> Iterator[LinkView]:
-        """Yields the links as connected peers report them."""
+        """Yields the link statuses reported by connected peers."""
         told = self._told()
         for peer in status.peers:
             if peer.connected:
@@ -276,9 +282,9 @@ class Links:
         imported = state.imports.get(view.datacenter)
         shown = figures.state
         if shown is LinkState.LIVE and imported is not None and (imported.incomplete or imported.sweeping):
-            shown = LinkState.SYNCING  # the puller notices skipped flows only at the next message
+            shown = LinkState.SYNCING  # the puller only notices skipped flows at the next message
         lag_ms = figures.lag_ms(now) if figures.heard else 0
-        if shown is not LinkState.LIVE:  # only parts are arriving; the rest of the copy is older
+        if shown is not LinkState.LIVE:  # only part of the data is arriving; the rest of the replica is older
             lag_ms = max(lag_ms, unheard_ms(imported, now_ms))
         if imported is not None and imported.incomplete:
             lag_ms = max(lag_ms, int((now - figures.complete_s) * 1000))
@@ -287,7 +293,7 @@ class Links:
         is_recovering = not (state.incarnation and state.covers(figures.our_copy))
         return replace(
             view,
-            # A link is not `live` until this datacenter has recovered its own flows.
+            # A link is not `live` until the local datacenter has recovered its own flows.
             state=LinkState.SYNCING if shown is LinkState.LIVE and is_recovering else shown,
             clock_skew_ms=figures.skew_ms if figures.heard or imported is None else imported.skew_ms,
             verifications_total=figures.verifications,
@@ -308,12 +314,13 @@ class Links:
             since_ms=int((now - figures.since) * 1000),
         )
 
-    # --- further work of the leader
+    # --- leader-only background tasks
 
     async def _maintain(self) -> None:
-        """Starts the epoch of this term, and deletes flows that were missing in the last whole table."""
+        """Runs the leader's link maintenance loop: starts the epoch of this term, updates the replicated key prefixes,
+        and deletes flows that were absent from the last full sync."""
         config, began_s, state = self._config, self._monotonic(), self._node.state
-        is_first = True  # the state still has the previous epoch until an entry of this term is applied
+        is_first = True  # the state keeps the previous epoch until an entry of this term is applied
         while True:
             try:
                 if state.rules.causal_links and (is_first or not state.links.history.current):
@@ -325,15 +332,17 @@ class Links:
                     if imported.sweeping:
                         await self._sweep(origin)
             except RocinanteError as error:
-                logger.debug("the leader's work on the links waits: %s", error)
+                logger.debug("link maintenance failed, will retry: %s", error)
             await asyncio.sleep(_LOOK_S)
 
     def _random_id(self) -> bytes:
         return encode_incarnation(self._dialer.around.chance.getrandbits(63) + 1)
 
     async def _recover(self) -> None:
-        """Recovers this datacenter's own flows from every copy that is ahead. A cluster that starts empty, or from a
-        backup, gets its incarnation when the first datacenter has responded."""
+        """Recovers the local datacenter's flows from every remote replica that is ahead of this cluster.
+
+        A cluster that starts empty or from a backup is assigned its incarnation once the first datacenter has
+        responded."""
         recovery, state, began_s = Recovery(self._node, self._dialer), self._node.state, self._monotonic()
         pause_s, has_logged = _LOOK_S, False
         while True:
@@ -349,7 +358,7 @@ class Links:
                 if copies and not state.incarnation:
                     await propose(self._node, Kind.LINK_INCARNATION, self._random_id())
             except RocinanteError as error:
-                logger.debug("the recovery of our flows waits: %s", error)
+                logger.debug("recovery of local flows failed, will retry: %s", error)
                 continue
             for pulling in self._pulling.values():
                 figures = pulling.puller.figures
@@ -357,7 +366,7 @@ class Links:
             if copies:
                 pause_s = _LOOK_S
             elif not has_logged:
-                logger.info("waiting to recover our flows from another datacenter; the others keep their copies")
+                logger.info("waiting for another datacenter to respond so that local flows can be recovered; remote replicas are preserved")
                 has_logged = True
 
     def _recovery_sources(self) -> list[Datacenter]:
@@ -383,7 +392,7 @@ class _Pulling(NamedTuple):
 
 
 class _Rate:
-    """The rates of a link: records and bytes per second."""
+    """Computes the throughput of a link in records and bytes per second."""
 
     def __init__(self, now: float) -> None:
         self._at, self._records, self._bytes = now, 0, 0
@@ -392,7 +401,7 @@ class _Rate:
     def of(self, now: float, figures: PullFigures) -> tuple[float, float]:
         if now - self._at >= _RATE_S:
             span = now - self._at
-            # A new leader counts from 0.
+            # The counters restart at 0 on a new leader.
             records, size = max(0, figures.records - self._records), max(0, figures.bytes - self._bytes)
             self._last = records / span, size / span
             self._at, self._records, self._bytes = now, figures.records, figures.bytes
@@ -416,8 +425,10 @@ _KNOWS: Final = dict.fromkeys(LinkState, 0) | {
 
 
 def _merged(view: LinkView, other: LinkView | None) -> LinkView:
-    """Adds another node's report about our flows in that datacenter. The report of the node that serves the reader
-    wins. Until the reader has confirmed a position to it, the previously used node reports the age of the copy."""
+    """Merges another node's report of the outbound link into `view`.
+
+    The report of the node that serves the subscriber takes precedence. Until the subscriber has acknowledged a position
+    to that node, the lag comes from the node that served it before."""
     if other is None or not _KNOWS[other.out_state]:
         return view
     view = replace(view, out_ahead=view.out_ahead or other.out_ahead)

@@ -1,4 +1,4 @@
-"""Measures one incoming link: its state, its counters, the age of its copy, and the skew of the source's clock."""
+"""Metrics of an inbound link: its state, counters, replication lag, and the clock skew of the source."""
 
 from __future__ import annotations
 
@@ -12,18 +12,20 @@ from rocinante.tables.link_history import Copy
 from rocinante.tables.links import Imported
 
 SILENT_S: Final = 1.5
-"""A source sends a message every half second, and its reader confirms it. Silence counts as lag after this time."""
+"""Idle time after which a lack of messages counts as lag. A source normally sends a message every half second, and the
+subscriber acknowledges it."""
 LIVE_S: Final = 5.0
-"""A link on which no byte has arrived for this long no longer counts as live."""
+"""A link is no longer considered live after it has received no data for this long."""
 SKEW_MS_MIN: Final = 250
-"""A skew below this plus the round trip may be an error of measurement, and does not affect timestamps."""
+"""Clock skew below this value plus the round-trip time may be measurement error, so timestamps are not corrected for
+it."""
 _SEEN_MS: Final = 500
-"""The longest time after which a source notices a waiting write."""
+"""Maximum time that a source takes to notice a pending write."""
 _JITTER_MS: Final = 50
 
 
 class PullFigures:
-    """The metrics of one link. The event loop writes them, any thread reads them."""
+    """The metrics of one inbound link. Written on the event loop and readable from any thread."""
 
     def __init__(self, changed: Callable[[], None] = lambda: None, around: Surroundings = REAL) -> None:
         self._changed = changed
@@ -37,37 +39,40 @@ class PullFigures:
         self.diverged = False
         self.head = self.index = 0
         self.waits_since_ms = 0
-        """The time of the oldest write that this cluster lacks, by the source's clock, as of its last message; 0:
-        none."""
+        """Time of the oldest write that this cluster has not received, on the source's clock and as of its last
+        message, or 0 if there is none."""
         self.source_ms = 0
         self.heard = 0.0
         self.transit_ms = 0
-        """How old the last message was when it arrived, including the lag of a hub."""
+        """Age of the last message on arrival, including the lag of a relaying hub."""
         self.complete_s = self.since
-        """The time up to which the copy has all flows, although later ones were skipped."""
+        """Time up to which the replica is complete. Later flows may have been skipped."""
         self.skew_ms = 0
         self.reverse_state = ""
-        """The state of the source's link from this datacenter, unless that is live."""
+        """State of the reverse link, over which the source replicates from this datacenter. Empty if that link is
+        live."""
         self.our_copy = Copy()
-        """The source's copy of this datacenter's own flows."""
+        """Describes the source's replica of the local datacenter's flows."""
         self.partial_bytes: Callable[[], int] = lambda: 0
-        """Returns the received bytes of a message that is still incomplete."""
+        """Callback that returns how many bytes of an incomplete message have been received."""
         self._partial = (0, 0.0)
 
     def lag_ms(self, now: float) -> int:
-        """Returns the age of this cluster's copy since the first message. It grows while no messages arrive."""
+        """Returns the replication lag in milliseconds, which keeps growing while no messages arrive. Only valid after
+        the first message."""
         silent_ms = int((now - self.heard) * 1000)
         behind_ms = max(0, self.source_ms - self.waits_since_ms) if self.waits_since_ms else 0
         is_late = behind_ms or max(silent_ms, self.transit_ms) > SILENT_S * 1000
         return self.transit_ms + behind_ms + (silent_ms if is_late else 0)
 
     def look(self) -> None:
-        """Called regularly: a live link that falls silent is down until its next message."""
+        """Marks a live link as down if it has stopped receiving data. The next message makes it live again. Must be
+        called periodically."""
         now = self._monotonic()
         if (size := self.partial_bytes()) and size != self._partial[0]:
             self._partial = size, now
         if self.state is LinkState.LIVE and now - max(self.heard, self._partial[1]) > LIVE_S:
-            self.be(LinkState.DOWN, f"it has been silent for {LIVE_S:g} s")
+            self.be(LinkState.DOWN, f"no data received for {LIVE_S:g} s")
 
     def be(self, state: LinkState, problem: str = "") -> None:
         was, self.state, self.problem = self.state, state, problem
@@ -77,16 +82,17 @@ class PullFigures:
 
 
 class RoundTrips:
-    """Measures the delay of one stream and the skew of the source's clock, as NTP does. Neither needs equal clocks."""
+    """Estimates the transit delay of one stream and the clock skew of its source, as NTP does. Neither estimate
+    requires synchronized clocks."""
 
     def __init__(self, figures: PullFigures, skew_ms: int) -> None:
         self._figures = figures
         self._shortest_ms: int | None = None
         self.skew_ms = figures.skew_ms = skew_ms
-        """The skew by which timestamps are corrected."""
+        """The clock skew by which timestamps are corrected."""
 
     def add(self, response: pb.PullResponse, monotonic_ms: int, cluster_ms: int) -> None:
-        """Takes a message at its arrival."""
+        """Updates the delay and skew estimates from a response that has just arrived."""
         figures = self._figures
         if not response.echo_ms:
             figures.transit_ms = 0
@@ -94,7 +100,7 @@ class RoundTrips:
         round_trip_ms = max(0, monotonic_ms - response.echo_ms)
         if self._shortest_ms is None or round_trip_ms < self._shortest_ms:
             self._shortest_ms = round_trip_ms
-        # Requests are small, so all delay beyond the shortest round trip is that of the response.
+        # Requests are small, so any delay beyond the minimum round-trip time is attributed to the response.
         figures.transit_ms = round_trip_ms - self._shortest_ms // 2 + response.relay_lag_ms
         if response.clock_ms and round_trip_ms <= 2 * self._shortest_ms + _JITTER_MS:
             figures.skew_ms = response.clock_ms + round_trip_ms // 2 - cluster_ms
@@ -102,28 +108,32 @@ class RoundTrips:
 
 
 def as_of_ms(response: pb.PullResponse) -> int:
-    """Returns the source's time up to which its writes have arrived. A later write may extend a flow's life, so the
-    clock of the flows stops at this time."""
+    """Returns the time, on the source's clock, up to which all of its writes have been received.
+
+    A later write may extend the lifetime of a flow, so the expiry clock of the replicated flows does not advance past
+    this time."""
     return min(response.now_ms, response.since_ms - _SEEN_MS) if response.since_ms else response.now_ms
 
 
 def unheard_ms(imported: Imported | None, now_ms: int) -> int:
-    """Returns the age of this cluster's copy before the leader has received a message; 0: there is no copy."""
+    """Returns the age of the local replica for use before the leader has received a message, or 0 if there is no
+    replica."""
     if not imported or not imported.here_ms:
         return 0
-    # During the transfer of a table only its last part is new. The rest is as old as the source's time, which is not
-    # updated.
+    # During a full sync, only the latest part is fresh. The rest is as old as the stored source time, which is not
+    # updated until the sync ends.
     since_ms = min(imported.here_ms, imported.source_ms - imported.skew_ms) if imported.place.part else imported.here_ms
     return max(0, now_ms - since_ms)
 
 
 def apart(here: Collection[bytes], there: Collection[bytes], name: str) -> str:
-    """Returns a text with the prefixes that only one of the two datacenters has."""
+    """Describes the replicated key prefixes that are configured in only one of the two datacenters. Returns "" if both
+    have the same prefixes."""
     if not here and not there:
         return ""
     sides = (("here", set(here) - set(there)), (f"in {name}", set(there) - set(here)))
     said = [f"{_named(prefixes)} only {where}" for where, prefixes in sides if prefixes]
-    return f"links.keys names {' and '.join(said)}: such keys are not exchanged" if said else ""
+    return f"links.keys lists {' and '.join(said)}: these keys are not replicated" if said else ""
 
 
 def _named(prefixes: Collection[bytes]) -> str:

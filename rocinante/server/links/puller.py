@@ -1,10 +1,9 @@
-"""Pulls the flows of one origin into this cluster's log. Runs on the leader.
+"""Replicates the flows of one origin into this cluster's log. Runs on the leader.
 
-It turns the messages of the other cluster's node into commands. Each command has the position in the source's log that
-it expects in the state, and the position after it. Several are in flight at a time, and the state machine applies them
-in this order or not at all. So if a stream, a command or the leader fails, the next stream continues from the position
-in the state.
-"""
+The puller converts messages from a node of the source cluster into commands. Each command carries the source log
+position that it expects in the state machine, and the position after it. Several commands are in flight at a time, and
+the state machine applies them in order or not at all. If a stream, a command or the leader fails, the next stream
+resumes from the position in the state machine."""
 
 from __future__ import annotations
 
@@ -45,28 +44,28 @@ logger = logging.getLogger(__name__)
 PULL: Final = "/rocinante.v1.Link/Pull"
 VERSION: Final = 1
 LINK_RULES: Final = 2
-"""A cluster needs these rules (state/versions.py) before it can import flows."""
+"""Minimum cluster version (`state/versions.py`) that can import flows over a link."""
 COMMANDS_MAX: Final = 8
-"""Commands in flight."""
+"""Maximum number of import commands in flight."""
 _PERSIST_S: Final = 5.0
-"""If nothing changes, the position and the source's time are written into the log this often."""
+"""How often an idle link writes its position and the source's time to the log."""
 _HANGS_S: Final = 60.0
-"""A source whose connection is alive, but that has sent no byte for this long, hangs. The puller then uses another
-node."""
+"""A source that keeps its connection alive but sends no data for this long is considered hung, and the puller switches
+to another node."""
 _PAUSE_S_MAX: Final = 3.0
 _LOOK_S: Final = 0.2
 _SAID_MAX: Final = 16
 _STEADY_S: Final = 1.0
 _BREAKS_MAX: Final = 8
-"""The number of consecutive connections that may break before they have lasted _STEADY_S. Further ones count as
+"""Number of consecutive connections that may break within `_STABLE_CONNECTION_S` before further breaks count as
 failures."""
 _MOVED_S: Final = 0.02
-"""Pause before the puller continues from a position that another command has set."""
+"""Delay before the puller restarts its stream from a position that another command has set."""
 _ROOM: Final = 0.9
-"""The share of `flows.max` and `limits.keyBytes` that imported data may fill; the rest is for local writers."""
+"""Fraction of `flows.max` and `limits.keyBytes` that imported data may fill. The rest is reserved for local writers."""
 _NO_ROOM_S: Final = 1.0
 _REFILL_S: Final = 30.0
-"""Skipped flows are requested again after this time if only some of them fit."""
+"""Delay before skipped flows are requested again when there is capacity for only some of them."""
 REFUSALS: Final = (
     Status.NOT_FOUND,
     Status.FAILED_PRECONDITION,
@@ -78,38 +77,41 @@ REFUSALS: Final = (
 
 
 class _Moved(Exception):
-    """The position in the state is not the one that the command expected."""
+    """Restarts the stream, typically because the link position in the state machine is not the one that a command
+    expected."""
 
 
 class _UnderWay(NamedTuple):
+    """An import command that has been proposed but whose outcome has not been processed yet."""
     future: asyncio.Future[Outcome]
     reached: int
-    """The position in the source's log after the command; 0 within a table."""
+    """The index in the source's log after this command, or 0 during a full sync."""
     records: int
     is_whole: bool
-    """Whether the command is the last one of a table."""
+    """Whether this command completes a full sync."""
 
 
 class End(NamedTuple):
-    """The reason why a stream ended."""
+    """The reason why a pull stream ended."""
 
     problem: str = ""
-    """A description for people, or ""."""
+    """Human-readable error, or "" if the stream ended normally."""
     refused: bool = False
-    """Whether the other side rejects this cluster."""
+    """Whether the source rejected this cluster."""
     broke: bool = False
     """Whether the connection broke."""
 
 
 class Tries:
-    """Counts failures in a row. One broken connection does not make a link 'down': the next attempt decides."""
+    """Counts consecutive stream failures. A single broken connection does not mark a link as down; the next attempt
+    decides."""
 
     def __init__(self) -> None:
         self._failures = self._breaks = 0
 
     def count(self, end: End, heard_s: float) -> int:
-        """Counts the end of a stream. Returns the number of consecutive failures. `heard_s`: how long messages arrived
-        on the connection."""
+        """Records the end of a stream and returns the number of consecutive failures. `active_s` is how long the
+        connection delivered messages."""
         if heard_s >= _STEADY_S:
             self._failures = self._breaks = 0
         if end.broke and heard_s > 0:
@@ -121,8 +123,10 @@ class Tries:
 
 
 class Puller:
-    """Pulls the flows of one origin (see the module). `run` pulls until it is cancelled, because this node no longer
-    leads. `once` pulls one whole table, with `label` as its origin."""
+    """Replicates the flows of one origin from a source datacenter into this cluster's log.
+
+    `run` replicates continuously until it is canceled because this node has lost leadership. `pull_once` performs a
+    single full sync and stores the flows under `temporary_origin`."""
 
     def __init__(
         self,
@@ -136,7 +140,7 @@ class Puller:
     ) -> None:
         self._node = node
         self.config = config
-        """The caller may replace it by a configuration with the same source."""
+        """The cluster configuration. The caller may replace it with one that has the same source."""
         self._asked = origin
         self._origin = label or origin
         self._once = bool(label)
@@ -145,27 +149,27 @@ class Puller:
         self._monotonic, self._chance = dialer.around.monotonic, dialer.around.chance
         self._endpoints = self._chance.sample(source.endpoints, len(source.endpoints))
         self._place = LinkPlace()
-        """The position after the last proposed command."""
+        """The link position after the last proposed command."""
         self._under_way: deque[_UnderWay] = deque()
         self._steps: dict[LinkPlace, pb.LinkStep] = {}
-        """Position → the progress of a table's transfer at this position. An interrupted transfer continues from it."""
+        """Progress of the full sync at each recent link position, from which an interrupted sync resumes."""
         self._keys_since = 0
-        """The index in this cluster's log of the last change of its key prefixes before the stream began."""
+        """Local log index of the last change to the replicated key prefixes before the stream started."""
         self._incarnation = 0
-        """The incarnation of this cluster when the stream began."""
+        """The incarnation of this cluster when the stream started."""
         self._avoided = ""
-        """The leader of the other cluster when this puller began. The puller tries the other nodes first."""
+        """Endpoint of the source cluster's leader when this puller started. The puller tries the other nodes first."""
         self._new = True
-        """Whether this cluster has never had a flow of this origin."""
+        """Whether this cluster has never imported a flow of this origin."""
         self._said: set[str] = set()
         self._persisted = 0.0
         self._paid = 0.0
-        """The time until which the received bytes use up `bytesPerSecond`."""
+        """Time until which the bytes received so far use up the `bytesPerSecond` limit."""
         self._with_keys, self._is_causal = not label, False
         self._round_trips = RoundTrips(figures, 0)
         self._verifier = Verifier(node, self._origin, figures, self._monotonic)
         self._source_state: SourceState | None = None
-        """That of the last proposed command of this stream."""
+        """The source state sent with the last command proposed on this stream."""
         self.figures = figures
 
     async def run(self) -> None:
@@ -174,7 +178,7 @@ class Puller:
             is_old = self._node.state.rules.number < LINK_RULES
             if self._is_paused() or is_old:
                 if is_old:
-                    self.figures.be(LinkState.STARTING, "it begins when all nodes here run a version that has links")
+                    self.figures.be(LinkState.STARTING, "waiting for all nodes of this cluster to run a version that supports links")
                 else:
                     self.figures.be(LinkState.PAUSED)
                 await asyncio.sleep(_LOOK_S)
@@ -183,7 +187,7 @@ class Puller:
             began = self._monotonic()
             end = await self._run_stream(endpoint, failures)
             if end.problem:
-                logger.debug("the link from %s broke (%s): %s", self._origin, endpoint, end.problem)
+                logger.debug("link from %s was interrupted (%s): %s", self._origin, endpoint, end.problem)
                 self._endpoints.append(self._endpoints.pop(0))
                 failures = tries.count(end, self.figures.heard - began)
                 if failures >= max(2, min(3, len(self._endpoints))) or end.refused:
@@ -195,21 +199,22 @@ class Puller:
                 await asyncio.sleep(_MOVED_S)
 
     def _log_failure(self, state: LinkState, endpoint: str, problem: str) -> None:
-        """Logs each reason once until the link is back, also when several nodes fail for different reasons in turn."""
+        """Sets a failure state and logs each distinct error once until the link recovers, even if several nodes
+        alternately fail with different errors."""
         if problem not in self._said and len(self._said) < _SAID_MAX:
             self._said.add(problem)
-            logger.warning("the link from %s is %s (%s): %s", self._origin, state, endpoint, problem)
+            logger.warning("link from %s is %s (%s): %s", self._origin, state, endpoint, problem)
         self.figures.be(state, problem)
 
     async def once(self, *, with_keys: bool = False) -> bool:
-        """Pulls one whole table. Returns whether the other side answered: with its table, without one, or with a
-        rejection."""
+        """Performs a single full sync. Returns whether the source responded, whether with a table, without one, or with
+        a rejection."""
         self._with_keys = with_keys
         for endpoint in self._endpoints:
             end = await self._run_stream(endpoint)
             if end.refused or self.figures.syncs:
                 return True
-            logger.debug("%s (%s) does not return our flows: %s", self.source.name, endpoint, end.problem)
+            logger.debug("failed to fetch the replica of local flows from %s (%s): %s", self.source.name, endpoint, end.problem)
         return False
 
     def _is_paused(self) -> bool:
@@ -217,7 +222,8 @@ class Puller:
         return imported is not None and imported.paused
 
     async def _run_stream(self, endpoint: str, failures: int = 0) -> End:
-        """Runs one stream until it ends. `failures`: the number of consecutive failures before it."""
+        """Runs one pull stream until it ends and returns the reason. `failures` is the number of consecutive failures
+        so far."""
         try:
             with closing(await self._dialer.open(endpoint, failures)) as channel:
                 self.figures.endpoint = endpoint
@@ -226,25 +232,25 @@ class Puller:
             return End()
         except CallFailed as failure:
             if failure.status is Status.UNIMPLEMENTED:
-                return End("its software knows no links: upgrade it", refused=True)
+                return End("the remote node runs a version that does not support links: upgrade it", refused=True)
             return End(failure.text or failure.status.name, refused=failure.status in REFUSALS, broke=True)
         except ResourceExhausted as error:
             await asyncio.sleep(_NO_ROOM_S)
-            return End(f"no room: {error.message}")
+            return End(f"out of capacity: {error.message}")
         except RocinanteError as error:
             return End(error.message)
-        except Exception as error:  # an unexpected message must not end the link
-            logger.exception("the link from %s failed", self._origin)
-            return End(f"failed: {error!r:.200}")
+        except Exception as error:  # an unexpected message must not stop the link permanently
+            logger.exception("unexpected error on the link from %s", self._origin)
+            return End(f"unexpected error: {error!r:.200}")
         finally:
             self._verifier.cancel()
             for left in self._under_way:
-                left.future.cancel()  # its result is in the state
+                left.future.cancel()  # the next stream reads its effect from the state machine
             self._under_way.clear()
-        return End("" if self._is_paused() or self._once else "the other side ended the stream")
+        return End("" if self._is_paused() or self._once else "the remote node closed the stream")
 
     async def _pull(self, channel: ClientCarrier) -> None:
-        await asyncio.wrap_future(self._node.read(linearizable=True))  # so that the position is the newest
+        await asyncio.wrap_future(self._node.read(linearizable=True))  # ensures that the stored position is current
         imported = self._node.state.imports.get(self._origin)
         self._place = imported.place if imported else LinkPlace()
         self._new = not (imported and imported.source_ms)
@@ -275,7 +281,7 @@ class Puller:
         return int(self._monotonic() * 1000) + 1
 
     def _first_request(self, imported: Imported) -> bytes:
-        # `once` requests the whole table, even if an earlier leader has received it without using it.
+        # `pull_once` always requests a full sync, even if a previous leader received the table but did not use it.
         state, at, place = self._node.state, self._place, pb.LinkPlace()
         if not (self._once or at.is_in_table):
             epoch = imported.position.epoch
@@ -303,27 +309,27 @@ class Puller:
             except TimeoutError:
                 before, came = came, call.unfinished_bytes
                 if came != before:
-                    continue  # a large message arrives over a slow line
-                raise Unavailable(f"it has sent nothing for {_HANGS_S:g} s") from None
+                    continue  # a large message is still arriving over a slow network
+                raise Unavailable(f"the remote node has sent no data for {_HANGS_S:g} s") from None
             came = 0
             if raw is None and self.figures.state is LinkState.SYNCING and self.figures.bytes > received:
-                raise _Moved  # the source has recovered its flows, and sends a table now
+                raise _Moved  # the source has recovered its flows and will now send a full sync
             if raw is None:
-                raise Unavailable("the other side ended the stream")
+                raise Unavailable("the remote node closed the stream")
             await self._limit_rate(len(raw))
             self.figures.bytes += len(raw)
             yield pb.PullResponse.FromString(raw)
 
     async def _limit_rate(self, size: int) -> None:
-        """Waits until the rate of received bytes is within the configured limit, so that the other side sends more
-        slowly."""
+        """Sleeps as needed to keep the receive rate within the configured limit. The resulting backpressure slows down
+        the source."""
         most = self.config.links.bytes_per_second
         if most:
             now = self._monotonic()
             self._paid = max(self._paid, now) + size / most
             await asyncio.sleep(self._paid - now - size / most)
 
-    # --- commands
+    # --- import commands
 
     async def _take(self, response: pb.PullResponse) -> None:
         if (self._node.state.keys_since, self._node.state.incarnation) != (self._keys_since, self._incarnation):
@@ -342,7 +348,7 @@ class Puller:
         was_syncing = figures.state is LinkState.SYNCING
         figures.be(LinkState.SYNCING)
         if not was_syncing and self._is_source_recovering(response):
-            logger.info("%s is recovering its flows; receiving only its new writes until it has them", self._origin)
+            logger.info("%s is recovering its flows; only its new writes are replicated until the recovery completes", self._origin)
         if response.mode == pb.PullResponse.WHOLE:
             following = LinkPlace(response.place.incarnation, response.place.index)
             await self._propose(following, response, ImportFlags.WHOLE)
@@ -351,11 +357,11 @@ class Puller:
             part = self._chance.randint(1, CHANGES_PART - 1) + (0 if is_table else CHANGES_PART)
             await self._propose(self._place._replace(part=part), response, ImportFlags(0))
         elif response.mode == pb.PullResponse.CHANGED:
-            if not (was_syncing or response.HasField("step")):  # otherwise it only shows that the source is alive
-                text = "receiving the changes of %s since %d from %s"
+            if not (was_syncing or response.HasField("step")):  # otherwise the message is only a keepalive
+                text = "starting incremental sync of %s after index %d from %s"
                 logger.info(text, self._origin, self._place.index, figures.endpoint)
         else:
-            logger.info("receiving the whole table of %s from %s", self._origin, figures.endpoint)
+            logger.info("starting full sync of %s from %s", self._origin, figures.endpoint)
             following = LinkPlace(self._keys_since, self._chance.getrandbits(63) + 1, 1)
             await self._propose(following, response, ImportFlags.BEGIN)
 
@@ -378,7 +384,8 @@ class Puller:
         figures.our_copy = copy
         history = state.links.history
         if not state.covers(copy) and (history.fork(copy) or copy.history[-1].epoch == history.current):
-            # Our log was rewound. Until the recovery, the source's keys would delete ours that reuse lost numbers.
+            # The local log was rewound. Until recovery completes, the source's keys would delete local keys that reuse
+            # the lost sequence numbers.
             figures.be(LinkState.SYNCING)
             await asyncio.sleep(_LOOK_S)
             raise _Moved
@@ -395,7 +402,7 @@ class Puller:
         elif not self._under_way:
             figures.index = following.index
         if response.checkpoint_ms or figures.state is not LinkState.LIVE:
-            await self._settle(0)  # the link is not live before its backlog is applied
+            await self._settle(0)  # the link is not live until its backlog has been applied
         await self._report_live(response)
         if response.checkpoint_ms:
             self._verifier.begin(response.checkpoint_ms)
@@ -403,23 +410,24 @@ class Puller:
             await self._resync()
 
     async def _report_live(self, response: pb.PullResponse) -> None:
-        """Sets the state of a link that is receiving live changes. Requests skipped flows again when there is room."""
+        """Updates the state of a link that is receiving live changes, and requests skipped flows again once there is
+        capacity."""
         figures, imported = self.figures, self._node.state.imports.get(self._origin, Imported())
         if imported.skipped:
             count, most = self._node.state.flows_usage()[0], self._flows_max
             is_due = figures.state is LinkState.DOWN and self._monotonic() - figures.since >= _REFILL_S
             if most - count >= max(1, 0 if is_due else min(imported.skipped, most // 10)):
                 await self._resync()
-            problem = "no room: new flows are skipped above 90 % of flows.max; updates and deletions still arrive"
+            problem = "out of capacity: new flows are skipped above 90 % of flows.max; updates and deletions are still replicated"
             self._log_failure(LinkState.DOWN, figures.endpoint, problem)
             return
         if response.relay_incomplete:
             self._log_failure(
-                LinkState.DOWN, figures.endpoint, f"no room in the hub {self.source.name}: it skips new flows"
+                LinkState.DOWN, figures.endpoint, f"the hub {self.source.name} is out of capacity and is skipping new flows"
             )
             return
         if self._said:
-            logger.info("the link from %s is live again (%s)", self._origin, figures.endpoint)
+            logger.info("link from %s is live again (%s)", self._origin, figures.endpoint)
             self._said.clear()
         figures.be(LinkState.LIVE)
 
@@ -434,11 +442,12 @@ class Puller:
 
     async def _propose(self, following: LinkPlace, response: pb.PullResponse, flags: ImportFlags) -> None:
         node = self._node
-        here_ms = node.now_ms()  # the lives of stick entries count from this time
+        here_ms = node.now_ms()  # the lifetimes of stick table entries are relative to this time
         source_ms = as_of_ms(response) if self.source.name == self._asked else response.now_ms
         if following.part and not self._new:
-            # The clock of the flows is not updated during a whole table. Otherwise flows that are sent last would end
-            # by their old deadline. But if that clock was set back, all of them would end by the old one.
+            # Do not advance the flows' expiry clock during a full sync, or the flows that are sent last would expire on
+            # their old deadlines. The exception is a source clock that was set back: the old time would then expire all
+            # flows.
             known_ms = node.state.imports[self._origin].source_ms
             source_ms = source_ms if 0 < source_ms < known_ms - SOURCE_LATE_MS_MAX else known_ms
         if self._once:
@@ -466,23 +475,23 @@ class Puller:
         self._place, self._persisted = following, self._monotonic()
         if response.HasField("step"):
             self._steps[following] = response.step
-            if len(self._steps) > 2 * COMMANDS_MAX:  # positions before that of the state are not needed
+            if len(self._steps) > 2 * COMMANDS_MAX:  # positions older than the applied one are no longer needed
                 del self._steps[next(iter(self._steps))]
 
     def _check_room(self, response: pb.PullResponse) -> None:
-        """Raises ResourceExhausted when only the share for local writers is left. From rules 5 on, the state machine
-        skips new flows instead."""
+        """Raises ResourceExhausted if only the capacity reserved for local writers remains. From cluster version 5 on,
+        the state machine skips new flows instead."""
         state, flows, keys = self._node.state, self.config.flows.max_records, self.config.limits.key_bytes
         if not state.rules.causal_links and response.records and (count := state.flows_usage()[0]) >= self._flows_max:
-            full = f"{count} of {flows} flows (flows.max) are here"
+            full = f"the cluster holds {count} of {flows} flows (flows.max)"
         elif (size := state.key_bytes) >= int(keys * _ROOM) and has_values(response.changes):
-            full = f"keys take {size} of {keys} bytes (limits.keyBytes)"
+            full = f"keys use {size} of {keys} bytes (limits.keyBytes)"
         else:
             return
-        raise ResourceExhausted(f"{full}, and the last tenth is kept for those who write here")
+        raise ResourceExhausted(f"{full}, and the last 10 % is reserved for local writers")
 
     async def _settle(self, left: int) -> None:
-        """Waits until at most `left` commands are in flight. Raises _Moved, RocinanteError."""
+        """Waits until at most `in_flight_max` commands are in flight. Raises `_RestartStream` or RocinanteError."""
         while self._under_way and (len(self._under_way) > left or self._under_way[0].future.done()):
             first = self._under_way[0]
             outcome = await first.future

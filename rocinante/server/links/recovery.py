@@ -1,10 +1,9 @@
-"""Recovers this datacenter's own flows from the copies in other datacenters. Runs on the leader.
+"""Recovery of the local datacenter's flows from their replicas in other datacenters. Runs on the leader.
 
-Each copy that has changes which this cluster lacks is pulled under a temporary origin and merged
-(`state/links/recovery.py`). A datacenter that is unreachable now is recovered from when it connects, and receives no
-table until then. A copy in a datacenter of version 0.4.0 has no known position. Only a cluster that has just started
-empty or from a backup pulls it, and only adds its flows.
-"""
+Each replica with changes that this cluster lacks is pulled under a temporary origin and then merged
+(`state/links/recovery.py`). A datacenter that is currently unreachable is recovered from when it connects, and receives
+no full sync until then. A replica in a datacenter that runs version 0.4.0 has no known position. It is pulled only by a
+cluster that has just started empty or from a backup, and its flows are only added."""
 
 from __future__ import annotations
 
@@ -38,28 +37,29 @@ _PROBE_S: Final = 15.0
 
 
 class _Offer(NamedTuple):
-    """A datacenter's response to the question for its copy."""
+    """A datacenter's response to a probe for its replica of the local flows."""
 
     source: Datacenter
     copy: Copy | None
-    """None: it has a copy whose position is unknown."""
+    """The position of the replica, or None if the datacenter has a replica at an unknown position."""
 
 
 class Recovery:
-    """Lives while this node leads, so that an interrupted transfer continues at the next attempt."""
+    """Recovers the local datacenter's flows from remote replicas. An instance lives as long as this node is the leader,
+    so that the next attempt can resume an interrupted transfer."""
 
     def __init__(self, node: NodePort, dialer: Dialer) -> None:
         self._node, self._dialer = node, dialer
         self._pullers: dict[str, Puller] = {}
 
     async def attempt(self, config: ClusterConfig, sources: Iterable[Datacenter]) -> dict[str, Copy]:
-        """Recovers from these datacenters, the most advanced copy first. Returns the copy of each one that has
-        responded and has nothing more to recover. Raises RocinanteError."""
+        """Recovers flows from `sources`, starting with the most recent replica. Returns the replica of each datacenter
+        that responded and has nothing more to recover. Raises RocinanteError."""
         probes = await asyncio.gather(*(self._probe(config, source) for source in sources))
         offers = [offer for offer in probes if offer is not None]
         positions = [offer.copy.history[-1] for offer in offers if offer.copy and offer.copy.history]
         offers.sort(key=lambda offer: -sum(map(offer.copy.covers, positions)) if offer.copy else 0)
-        await asyncio.wrap_future(self._node.read(linearizable=True))  # a copy may be ahead of the applied index
+        await asyncio.wrap_future(self._node.read(linearizable=True))  # a replica may be ahead of the applied index
         state, done = self._node.state, dict[str, Copy]()
         for source, copy in offers:
             if copy is None:
@@ -73,7 +73,8 @@ class Recovery:
         return done
 
     async def _probe(self, config: ClusterConfig, source: Datacenter) -> _Offer | None:
-        """Asks a datacenter for its copy, and reads only the first message. Returns None if it is unreachable."""
+        """Queries a datacenter for the position of its replica by reading only the first message of a pull stream.
+        Returns None if the datacenter is unreachable."""
         own = config.datacenter
         request = pb.PullRequest(cluster=config.name, datacenter=own, origin=own, link_version=VERSION)
         for endpoint in self._dialer.around.chance.sample(source.endpoints, len(source.endpoints)):
@@ -89,20 +90,21 @@ class Recovery:
             except (CallFailed, Unavailable, TimeoutError) as error:
                 if isinstance(error, CallFailed) and error.status in REFUSALS:
                     return _Offer(source, Copy())
-                logger.debug("%s (%s) does not return our flows: %r", source.name, endpoint, error)
+                logger.debug("failed to probe the replica of local flows in %s (%s): %r", source.name, endpoint, error)
                 continue
             has_position = first.HasField("copy") and self._node.state.rules.causal_links
             return _Offer(source, copy_from_message(first.copy, source.name) if has_position else None)
         return None
 
     async def _pull(self, config: ClusterConfig, source: Datacenter, *, with_keys: bool = False) -> PullFigures | None:
-        """Pulls a copy under its temporary origin. Returns None if that has failed."""
+        """Pulls a remote replica under its temporary origin. Returns the metrics of the transfer, or None if it
+        failed."""
         puller, label = self._pullers.get(source.name), copy_of(config.datacenter, source.name)
         if puller is None or puller.source != source:
             figures = PullFigures(around=self._dialer.around)
             puller = Puller(self._node, config, config.datacenter, source, self._dialer, figures, label=label)
             self._pullers[source.name] = puller
-        if self._node.state.imports.get(label, Imported()).paused:  # an earlier leader was dropping it
+        if self._node.state.imports.get(label, Imported()).paused:  # a previous leader was deleting it
             await propose(self._node, Kind.LINK_SET, encode_link_set(label, LinkSet.RESUME))
         if not await puller.once(with_keys=with_keys):
             return None
@@ -113,7 +115,7 @@ class Recovery:
         node, own = self._node, config.datacenter
         incarnation = self._dialer.around.chance.getrandbits(63) + 1
         if (await propose(node, Kind.LINK_REWIND, encode_rewind(incarnation, copy))).result:
-            logger.warning("%s has changes that are missing on our disks, which were rewound", source.name)
+            logger.warning("%s has changes that this cluster has lost because its disks were rolled back", source.name)
         figures = await self._pull(config, source, with_keys=node.state.links.history.fork(copy) is not None)
         if figures is None or not figures.syncs:
             return False
@@ -126,12 +128,13 @@ class Recovery:
                 counts[-1] += outcome.result if isinstance(outcome.result, int) else 0
         await propose(node, Kind.LINK_RECOVER, encode_recover(RecoveryStep.FINISH, own, label))
         logger.info(
-            "recovered %d of our flows from %s, and deleted %d that had ended", counts[1], source.name, counts[0]
+            "recovered %d local flows from %s and deleted %d that had ended", counts[1], source.name, counts[0]
         )
         return True
 
     async def _remove_temporary_origins(self, own: str, recovered: Iterable[Copy]) -> None:
-        """Adds the flows of copies without a position, and drops the unfinished transfers of outdated copies."""
+        """Takes over the flows of replicas that have no position, and discards incomplete transfers of outdated
+        replicas."""
         node = self._node
         has_recovered = any(copy.history for copy in recovered)
         for label, imported in node.state.imports.items():
@@ -141,7 +144,7 @@ class Recovery:
                 later_ms = later_ms_of(node, label)
                 await propose(node, Kind.LINK_SET, encode_link_set(label, LinkSet.FORGET))
                 taken, _ = await take_over(node, label, own, later_ms)
-                logger.info("recovered %d of our flows from %s", taken, label.removeprefix(copy_of(own)))
+                logger.info("recovered %d local flows from %s", taken, label.removeprefix(copy_of(own)))
             elif has_recovered and node.state.covers(imported.copy._replace(holder=imported.source)):
                 await propose(node, Kind.LINK_SET, encode_link_set(label, LinkSet.PAUSE))
                 for rows in node.state.flows_ranges(label):

@@ -1,5 +1,5 @@
-"""The datacenters that read flows from this node, with their positions, and the datacenters whose flows this one has
-received. Used on the event loop, except where noted."""
+"""Tracks the datacenters that replicate from this node (subscribers) and their positions, and which datacenters have
+completed their initial sync to this one. Used on the event loop unless noted otherwise."""
 
 from __future__ import annotations
 
@@ -14,13 +14,15 @@ from rocinante.runtime_env import REAL, Surroundings
 from rocinante.server.links.progress import LIVE_S, SILENT_S
 
 _SAMPLES_MAX: Final = 4096
-"""Samples of the log's last index. With one for each update of the views they cover about twenty minutes."""
+"""Maximum number of samples of the last log index. At one sample per link status update, they cover about twenty
+minutes."""
 _BACK_S: Final = 1.0
-"""A reader that disconnected less than this ago may reconnect, because its leader changed or its connection broke."""
+"""Grace period in which a disconnected subscriber is expected to reconnect, as it does after a leader change or a
+broken connection."""
 
 
 class IndexTimes:
-    """Samples of the log's last index over time, one for each update of the views."""
+    """Maps log indexes to approximate times, using one sample of the last log index per link status update."""
 
     def __init__(self) -> None:
         self._samples: deque[tuple[int, int]] = deque(maxlen=_SAMPLES_MAX)
@@ -30,25 +32,26 @@ class IndexTimes:
             self._samples.append((index, now_ms))
 
     def since(self, index: int) -> int:
-        """Returns the time of the first sample with an entry after `index`; 0: there is none. Any thread may call
-        this."""
+        """Returns the time of the first sample that includes an entry after `index`, or 0 if there is none.
+        Thread-safe."""
         samples = list(self._samples)
         at = bisect_right(samples, index, key=lambda sample: sample[0])
         return samples[at][1] if at < len(samples) else 0
 
 
 class Reader:
-    """One datacenter that reads from this node (`rocinante.server.interfaces.LinkReader`)."""
+    """A remote datacenter that replicates from this node. Implements `rocinante.server.interfaces.LinkReader`."""
 
     def __init__(self, readers: Readers, datacenter: str, before: Reader | None) -> None:
         self._readers = readers
         self.datacenter = datacenter
         self.index: int = before.index if before else 0
-        """The last index that this reader or its predecessor has confirmed."""
+        """The last log index that this subscriber or its predecessor has acknowledged."""
         self.heard: float = before.heard if before else readers.monotonic()
-        """The time at which the reader confirmed `index`."""
+        """The time at which the subscriber acknowledged `index`."""
         self.is_live = False
-        """Whether it has confirmed an index on this connection, and receives the changes when they are made."""
+        """Whether the subscriber has acknowledged an index on this connection and is receiving changes as they
+        happen."""
         self.left = readers.monotonic()
         self.is_ahead = False
         self._told = 0
@@ -61,8 +64,8 @@ class Reader:
         self.is_live = self.is_live and index > 0
 
     def reached(self, index: int) -> None:
-        """Records that the reader has applied an index. An index beyond the last sent one is ignored, because it
-        belongs to an earlier log, or to the time before a table."""
+        """Records that the subscriber has applied the log up to `index`. An index beyond the last one sent is ignored,
+        because it refers to an earlier log or predates a full sync."""
         if 0 < index <= self._told:
             self.index, self.heard, self.is_live = index, self._readers.monotonic(), True
 
@@ -71,14 +74,14 @@ class Reader:
 
 
 class Readers:
-    """The readers of this node. `changed` is called when a reader connects or disconnects."""
+    """The subscribers that replicate from this node. `on_change` is called when one connects or disconnects."""
 
     def __init__(self, changed: Callable[[], None] = lambda: None, around: Surroundings = REAL) -> None:
         self._changed = changed
         self.monotonic = around.monotonic
         self._open: list[Reader] = []
         self._left: dict[str, Reader] = {}
-        """The last reader of each datacenter that no longer reads from this node."""
+        """The last subscriber of each datacenter that no longer replicates from this node."""
 
     def add(self, datacenter: str) -> Reader:
         reader = Reader(self, datacenter, self._left.pop(datacenter, None))
@@ -95,17 +98,17 @@ class Readers:
 
     @property
     def left(self) -> Iterable[str]:
-        """The datacenters that no longer read from this node."""
+        """The datacenters that no longer replicate from this node."""
         return tuple(self._left)
 
     def forget(self, datacenter: str) -> None:
-        """Removes a datacenter that reads from another node. This node's figures of it are old, and must not be shown
-        when the datacenter stops reading from that node."""
+        """Discards the record of a datacenter that now replicates from another node. This node's metrics for it are
+        stale, and must not be reported if it later disconnects from that node."""
         self._left.pop(datacenter, None)
 
     def shown(self, view: LinkView, written: IndexTimes, head: int, now_ms: int) -> LinkView:
-        """Adds the state of our flows in that datacenter to the view. If that datacenter has not read from this node,
-        the view is not changed."""
+        """Returns `view` with the state and lag of the outbound link filled in. Returns it unchanged if its datacenter
+        has not replicated from this node."""
         reader = next((each for each in reversed(self._open) if each.datacenter == view.datacenter), None)
         is_there = reader is not None
         reader = reader or self._left.get(view.datacenter)
@@ -132,12 +135,15 @@ _CAUGHT_UP_MS: Final = 1000
 
 
 class Arrivals:
-    """Tracks which datacenters' flows have arrived since this datacenter started. A restarted site waits for them
-    before it announces routes. `names`: the datacenters for which it need not wait any more. Call `look` regularly.
+    """Tracks which remote datacenters' flows have been received since the local datacenter started. A restarted site
+    waits for them before it announces routes.
 
-    The result is that of the datacenter, not of the node: a node that restarts in a running cluster uses the result of
-    its peers. A dead source does not block for ever. It is ignored when it has been down for `links.holdSeconds`, after
-    which the clock of its flows continues, or while its link is paused."""
+    `synced_datacenters` holds the datacenters that it no longer needs to wait for. `update` must be called
+    periodically.
+
+    The result applies to the whole datacenter: a node that restarts in a running cluster adopts the result of its
+    peers. A dead source does not block readiness indefinitely. It is ignored while its link is paused, and once it has
+    been down for `links.holdSeconds`, after which the expiry clock of its flows resumes."""
 
     def __init__(self, now_s: float) -> None:
         self.names: frozenset[str] = frozenset()
@@ -146,22 +152,23 @@ class Arrivals:
     def look(
         self, now_s: float, hold_s: float, *, led: bool, views: Iterable[LinkView], told: Iterable[LinkView]
     ) -> None:
-        """Updates the result. `led`: the cluster has a leader, and this node has its state. `told`: the links as
-        connected peers report them."""
+        """Updates the set of synced datacenters. `is_current` means that the cluster has a leader and this node has
+        caught up with it. `peer_views` are the link statuses reported by connected peers."""
         if led:
             self._led_s = now_s
             self.names |= {view.datacenter for view in views if _counts(view, hold_s)}
             self.names |= {view.datacenter for view in told if view.arrived}
         elif now_s - self._led_s > hold_s:
-            # After this time without a leader, the datacenter counts as restarted.
+            # After this long without a leader, the datacenter is considered to have restarted.
             self.names = frozenset()
 
     def excuse(self, names: Iterable[str]) -> None:
-        """Stops waiting for these datacenters."""
+        """Marks datacenters as synced, so that readiness does not wait for their flows."""
         self.names |= frozenset(names)
 
 
 def _counts(view: LinkView, hold_s: float) -> bool:
+    """Returns whether readiness no longer needs to wait for the flows of a link."""
     return (
         view.state is LinkState.PAUSED
         or (view.state is LinkState.LIVE and view.lag_ms <= _CAUGHT_UP_MS)

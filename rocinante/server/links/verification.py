@@ -1,9 +1,9 @@
-"""Compares the copy of an origin with its source in the background, and repairs a difference (anti-entropy).
+"""Anti-entropy for links: compares the replica of an origin with its source in the background and repairs any
+difference.
 
-The reader requests a checkpoint. The source freezes its flows and marks that position in the stream; the reader freezes
-its copy when it has applied the stream up to the mark. Both compute a digest (`state/links/digest.py`) while the stream
-continues. If the digests differ, the whole table is transferred again.
-"""
+The subscriber requests a checkpoint. The source freezes its flows and marks that position in the stream, and the
+subscriber freezes its replica once it has applied the stream up to the mark. Both compute a digest
+(`state/links/digest.py`) while the stream continues. If the digests differ, a full sync follows."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from rocinante.state.links.digest import BUCKETS, FlowDigest
 logger = logging.getLogger(__name__)
 
 _FLOWS_PER_INTERVAL: Final = 2_000_000
-"""The interval grows in proportion for a larger copy, so that the share of the CPU stays the same."""
+"""Replica size above which the verification interval grows proportionally, to keep the CPU share constant."""
 _RECHECK_S: Final = 2.0
-"""The time from a difference until the repaired copy is compared."""
+"""Delay between finding a mismatch and verifying the repaired replica."""
 
 
 class Verifier:
-    """Verifies one link. Used on the event loop."""
+    """Verifies the replica of one link against its source by comparing digests. Used on the event loop."""
 
     def __init__(self, node: NodePort, origin: str, figures: PullFigures, monotonic: Callable[[], float]) -> None:
         self._node, self._origin, self._figures, self._monotonic = node, origin, figures, monotonic
@@ -37,7 +37,7 @@ class Verifier:
         self._of_source: Sequence[int] = ()
 
     def request(self, interval_s: float) -> bool:
-        """Returns whether to request a checkpoint now."""
+        """Returns whether the puller should request a verification checkpoint now."""
         waited_s = self._monotonic() - self._last_s
         if self._is_requested or not interval_s or waited_s < (_RECHECK_S if self._rechecks else interval_s):
             return False
@@ -46,7 +46,8 @@ class Verifier:
         return self._is_requested
 
     def begin(self, after_ms: int) -> None:
-        """Freezes the copy. The stream must be applied exactly up to the checkpoint."""
+        """Freezes the replica and starts computing its digest. The stream must have been applied exactly up to the
+        checkpoint."""
         self.cancel()
         imported = self._node.state.imports.get(self._origin)
         if imported is None or imported.sweeping or imported.incomplete:
@@ -57,7 +58,8 @@ class Verifier:
         self._task = asyncio.create_task(self._digest.compute(asyncio.sleep), name=f"link-digest-{self._origin}")
 
     def has_found_difference(self, of_source: Sequence[int]) -> bool:
-        """Compares the digests once both are complete. `of_source` is the one in a message, if it has one."""
+        """Compares the local and source digests once both are complete, and returns whether they differ.
+        `source_digest` is the digest in the current message, or empty if it has none."""
         if len(of_source) == BUCKETS:
             self._of_source = of_source
         if self._digest is None or self._task is None or not (self._task.done() and self._of_source):
@@ -66,10 +68,10 @@ class Verifier:
         different, figures = self._digest.differences(self._of_source), self._figures
         self.cancel()
         if different:
-            text = "the copy of %s differs from its source in %d of %d groups of flows; copying the whole table again"
+            text = "replica of %s differs from its source in %d of %d digest buckets; starting a full sync"
             logger.warning(text, self._origin, different, BUCKETS)
         elif figures.diverged:
-            logger.info("the copy of %s is repaired", self._origin)
+            logger.info("replica of %s has been repaired", self._origin)
         self._last_s, self._rechecks = self._monotonic(), bool(different) and not figures.diverged
         figures.verifications += 1
         figures.mismatches += bool(different)
@@ -77,7 +79,7 @@ class Verifier:
         return figures.diverged
 
     def cancel(self) -> None:
-        """Abandons the present comparison."""
+        """Cancels the verification in progress, if any."""
         if self._task is not None:
             self._task.cancel()
         if self._digest is not None:

@@ -1,16 +1,16 @@
-"""The answers that an operator wants at night: is anything wrong, since when, and what happened before?
+"""Built-in cluster monitoring: what is wrong, since when, and what happened before.
 
-monitor     once a second: measures the node, finds what is wrong, and tells the peers
-concerns    finds everything that is wrong in the cluster, and sums it up in a headline
-problems    all kinds of problems, each with its texts
-event_log   the events of all nodes, and their file
-incidents   problems with their beginning and their end, joined from events
-figures     measures the node, and how long writes take
-history     the figures of all nodes over a day, and their file
-reports     the reports that nodes send each other
-traffic     the busiest backends, services and clients
-changes     those whose flows differ from the hour before
-bounds      limits and intervals of this package
+    monitor        collects metrics, runs health checks and reports to the peers, once a second
+    health_checks  finds the alerts of the cluster and builds the health summary
+    alert_catalog  the severity and the texts of every kind of alert
+    event_log      the events of all nodes, and their file
+    incidents      groups events into incidents with a start and an end
+    stats          collects a node's metrics, including write latency
+    stats_history  one day of metrics for all nodes, and their file
+    reports        the health reports that nodes exchange
+    top_talkers    the busiest backends, services and clients
+    anomalies      backends, services and clients whose flow counts differ from the previous hour
+    bounds         the limits and intervals of this package
 """
 
 from rocinante.server.monitoring.monitor import Monitor

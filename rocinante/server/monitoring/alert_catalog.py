@@ -1,8 +1,8 @@
-"""All kinds of problems: how bad each is, what to do, what it means for users, and a command that shows more or helps.
+"""The catalog of alert kinds: the severity of each, the suggested action, the impact on users, and a command that helps
+to diagnose or fix it.
 
-The effect and the command are added where a headline is made, so they are the same for problems that nodes of an older
-version report.
-"""
+The impact and the command are added when the health summary is built, so alerts reported by nodes of an older version
+get the same texts."""
 
 from __future__ import annotations
 
@@ -24,8 +24,10 @@ BAD, WARN, UNKNOWN = Level.BAD, Level.WARN, Level.UNKNOWN
 
 
 class Problem(NamedTuple):
-    """In the texts `{subject}` is the node, datacenter or agent with the problem, quoted for a shell in `command`.
-    `{own}` is this datacenter, `{cluster}` is `rocinante` with the endpoint of this node."""
+    """The severity and the message templates of one kind of alert.
+
+    In the templates, `{subject}` is the affected node, datacenter or agent (shell-quoted in `command`), `{own}` is the
+    local datacenter, and `{cluster}` is the `rocinante` command with this node's endpoint."""
 
     level: Level
     advice: str
@@ -33,31 +35,32 @@ class Problem(NamedTuple):
     effect: str
     command: str = ""
     alarm: str = ""
-    """How the alarm of the node begins that raises this problem."""
+    """Prefix of the node alarm that raises this alert."""
     end: str = ""
-    """The text of the event that it is over; "": "over: …"."""
+    """Text of the event that is recorded when the alert is resolved. If empty, the alert's own text is used with the
+    prefix "over: "."""
 
 
-_SERVED: Final = "Users are served."
+_SERVED: Final = "Service remains available."
 _OTHER_NODES: Final = f"{_SERVED} Clients of {{subject}} use the other nodes."
-_FAILING: Final = "Requests to {subject} fail; its clients have to use other nodes."
-_OF_THERE: Final = f"{_SERVED} If {{subject}} fails now, its newest connections break."
-_OF_HERE: Final = f"{_SERVED} If {{own}} fails now, its newest connections break."
-_OF_AGENT: Final = f"{_SERVED} If that host fails now, its newest connections break."
-_LATER: Final = f"{_SERVED} When nothing is left, new {{what}} are refused."
-_NO_CHANGE: Final = f"{_SERVED} The last changes of the files have no effect yet."
+_FAILING: Final = "Requests to {subject} fail; its clients must use other nodes."
+_OF_THERE: Final = f"{_SERVED} If {{subject}} fails now, its newest connections will be dropped."
+_OF_HERE: Final = f"{_SERVED} If {{own}} fails now, its newest connections will be dropped."
+_OF_AGENT: Final = f"{_SERVED} If that host fails now, its newest connections will be dropped."
+_LATER: Final = f"{_SERVED} Once the limit is reached, new {{what}} will be rejected."
+_NO_CHANGE: Final = f"{_SERVED} The latest changes to the files have not taken effect."
 _REFUSED: Final = "Nodes and clients refuse to connect to {subject}."
-_REFUSED_LATER: Final = f"{_SERVED} After that, nodes and clients refuse to connect to {{subject}}."
+_REFUSED_LATER: Final = f"{_SERVED} After it expires, nodes and clients will reject {{subject}}."
 _KEYS: Final = "delete keys, compact, or raise limits.keyBytes", "rocinantekeysnearlyfull"
 _FLOWS: Final = (
     "raise flows.max or flows.maxBytes, shorten flows.timeouts, or delete flows",
     "rocinanteflowsnearlyfull",
 )
-_STICKS: Final = "clear a table that nobody needs, or let entries end sooner", "alarms"
-_FILES: Final = "correct the file that it names and reload again; the node goes on with what it had", "alarms"
-_RENEW: Final = "renew it: nodes take new files by themselves", "alarms"
+_STICKS: Final = "clear an unused stick table, or shorten the expiry time of entries", "alarms"
+_FILES: Final = "fix the file named in the alarm and reload; the previous settings still apply", "alarms"
+_RENEW: Final = "renew the certificate; nodes load the new files automatically", "alarms"
 _SET_TIME: Final = (
-    "if the clocks of the nodes are right (chronyc tracking), run rocinante time set",
+    "if the nodes' clocks are correct (chronyc tracking), run rocinante time set",
     "rocinanteclockoff",
 )
 _LOG: Final = "journalctl -u rocinante@{subject} -n 50"
@@ -67,112 +70,120 @@ _AGENTS: Final = "systemctl status 'rocinante-*'"
 
 PROBLEMS: Final = {
     SILENT: Problem(
-        WARN, "look at its process, its host, and the way to it", "rocinantenodedown",
-        _SERVED, "systemctl status rocinante@{subject}", end="{subject} answers again"),
+        WARN, "check the node's process, its host and the network path to it", "rocinantenodedown",
+        _SERVED, "systemctl status rocinante@{subject}", end="{subject} is responding again"),
     NO_LEADER: Problem(
-        BAD, "a majority of the nodes must run and reach each other: start what is down", "rocinantenoleader",
-        "Clients cannot write, and read only what may be old.", "{cluster} status",
-        end="{subject} knows a leader again"),
+        BAD, "start the nodes that are down; a majority must be running and connected", "rocinantenoleader",
+        "Writes are unavailable, and only reads that may be stale are served.", "{cluster} status",
+        end="{subject} has a leader again"),
     "not-ready": Problem(
-        WARN, "wait; if it stays so, look at its log", "rocinantenotready",
-        _OTHER_NODES, _LOG, end="{subject} takes part in the cluster again"),
-    STARTING: Problem(WARN, "wait: it is catching up with the leader", "rocinantenotready", _OTHER_NODES, _LOG),
+        WARN, "wait for the node to become ready; if it does not, check its log", "rocinantenotready",
+        _OTHER_NODES, _LOG, end="{subject} is ready again"),
+    STARTING: Problem(
+        WARN, "wait for the node to catch up with the leader", "rocinantenotready",
+        _OTHER_NODES, _LOG),
     "untold": Problem(
-        UNKNOWN, "look at its own page, its log and its disk", "",
-        "Whether users are served by {subject} is not known.", _LOG),
+        UNKNOWN, "check the node's own web UI, its log and its disk", "",
+        "It is unknown whether {subject} is serving requests.", _LOG),
     "disk-slow": Problem(
-        WARN, "look for another user of that disk, or a failing one; if the node leads, hand leadership over",
-        "rocinantediskslow", f"{_SERVED} If {{subject}} leads, all writes are slow.", _TOP),
+        WARN, "check for a failing or busy disk; if the node is the leader, transfer leadership",
+        "rocinantediskslow", f"{_SERVED} If {{subject}} is the leader, all writes are slow.", _TOP),
     "processor-short": Problem(
-        WARN, "look for other programs on that host, and whether it swaps", "rocinantedriverlate",
+        WARN, "check the host for other busy processes and for swapping", "rocinantedriverlate",
         f"{_SERVED} Requests to {{subject}} are slow.", _TOP),
     "behind": Problem(
-        WARN, "look at its disk and its processor; after a restart, wait", "rocinantefollowerbehind",
-        f"{_SERVED} Reads from {{subject}} wait, or are old.", _TOP),
+        WARN, "check the node's disk and CPU; after a restart, wait for it to catch up", "rocinantefollowerbehind",
+        f"{_SERVED} Reads from {{subject}} are delayed or stale.", _TOP),
     GROWN: Problem(
-        WARN, "cut off or limit the clients that make them", "rocinantebackendgrown",
-        "{subject} may become slow for its users.", "{cluster} flow list --backend {subject}"),
+        WARN, "block or rate-limit the clients that open these connections", "rocinantebackendgrown",
+        "{subject} may become overloaded and respond slowly.", "{cluster} flow list --backend {subject}"),
 
     "link-down": Problem(
-        BAD, "look at the network between the datacenters, and whether that one runs", "rocinantelinkdown",
-        _OF_THERE, _LINKS, end="flows of {subject} come again"),
+        BAD, "check the network between the datacenters, and that the remote cluster is running", "rocinantelinkdown",
+        _OF_THERE, _LINKS, end="replication from {subject} has resumed"),
     "link-behind": Problem(
-        WARN, "wait while its whole table comes; else one of the two datacenters is overloaded", "rocinantelinkbehind",
+        WARN, "wait if a full sync is running; otherwise one of the datacenters is overloaded", "rocinantelinkbehind",
         _OF_THERE, _LINKS),
     "link-unknown": Problem(
-        UNKNOWN, "wait for a leader", "rocinantelinkdown",
-        "Whether connections survive the loss of {subject} is not known.", _LINKS),
+        UNKNOWN, "wait for a leader to be elected", "rocinantelinkdown",
+        "It is unknown whether connections would survive the loss of {subject}.", _LINKS),
     "link-paused": Problem(
-        WARN, "rocinante link resume {subject}, when it is time", "rocinantelinkdown",
+        WARN, "run rocinante link resume {subject} when replication should continue", "rocinantelinkdown",
         _OF_THERE, "{cluster} link resume {subject}"),
     "link-out-down": Problem(
-        WARN, "ask a node of {subject} why", "rocinantelinkdown",
-        _OF_HERE, _LINKS, end="{subject} gets our flows again"),
+        WARN, "check the link status on a node of {subject}", "rocinantelinkdown",
+        _OF_HERE, _LINKS, end="replication to {subject} has resumed"),
     "link-out-behind": Problem(
-        WARN, "wait while the changes are transferred", "rocinantelinkbehind",
+        WARN, "wait for the pending changes to be replicated", "rocinantelinkbehind",
         _OF_HERE, _LINKS),
     "link-out-paused": Problem(
         WARN, "resume the link in {subject}", "rocinantelinkdown",
-        _OF_HERE, _LINKS, end="the link from here is no longer paused in {subject}"),
+        _OF_HERE, _LINKS, end="replication to {subject} is no longer paused"),
     "link-out-ahead": Problem(
-        WARN, "wait; the recovery needs a connection to {subject}", "rocinantelinkdown",
-        f"{_SERVED} Some flows of {{own}} are missing or outdated here until then.", _LINKS,
-        end="{subject} no longer has a newer copy of our flows"),
+        WARN, "wait for the recovery to finish; it requires a connection to {subject}", "rocinantelinkdown",
+        f"{_SERVED} Until the recovery finishes, some flows of {{own}} are missing or stale in this cluster.",
+        _LINKS,
+        end="{subject} no longer has a newer replica of the local flows"),
     "link-clock-skew": Problem(
         WARN, "check NTP on the nodes of both datacenters (chronyc tracking)", "rocinantelinkclockskew",
-        f"{_SERVED} Flows can expire early or late, and the earlier of two concurrent writes can win.",
-        "chronyc tracking", end="the clock skew to {subject} is within the limit again"),
+        f"{_SERVED} Flows may expire early or late, and the earlier of two concurrent writes may win.",
+        "chronyc tracking", end="the clock skew to {subject} is back within the limit"),
     "link-diverged": Problem(
-        WARN, "wait: the node repairs it by copying the table again", "rocinantelinkdiverged",
-        f"{_SERVED} If {{subject}} fails now, some of its connections may break.", _LINKS,
-        end="the copy of the flows of {subject} is repaired"),
+        WARN, "wait; the replica is repaired automatically by a full sync", "rocinantelinkdiverged",
+        f"{_SERVED} If {{subject}} fails now, some of its connections may be dropped.", _LINKS,
+        end="the local replica of {subject} has been repaired"),
 
     "agent-silent": Problem(
-        BAD, "look at its process and its host", "agents",
-        _OF_AGENT, _AGENTS, end="the agent {subject} reports again"),
+        BAD, "check the agent's process and its host", "agents",
+        _OF_AGENT, _AGENTS, end="agent {subject} is reporting again"),
     "agent-not-ready": Problem(
-        WARN, "its log on that host says more", "agents",
-        "That host's state is not synchronized, so its connections may break in a failover.", _AGENTS,
-        end="the agent {subject} is ready again"),
+        WARN, "check the agent's log on its host", "agents",
+        "The state of that host is not synchronized, so its connections may be dropped in a failover.",
+        _AGENTS,
+        end="agent {subject} is ready again"),
     "agent-behind": Problem(
-        WARN, "look at the cluster first", "agents",
+        WARN, "check the health and load of the cluster first", "agents",
         _OF_AGENT, _TOP),
     "agent-coverage": Problem(
-        WARN, "the others do not have all of its flows yet: do not take it down now", "agents",
-        f"{_SERVED} If that host fails now, its other connections break.", _AGENTS),
+        WARN, "do not take this gateway down yet; the other gateways do not have all of its flows", "agents",
+        f"{_SERVED} If that host fails now, its unreplicated connections will be dropped.",
+        _AGENTS),
 
     "disk-stalled": Problem(
-        BAD, "check the device of that directory; the node recovers when the sync completes", "rocinantediskstalled",
-        _FAILING, "dmesg | tail; iostat -x 1 3", Alarm.DISK_STALLED, end="the disk of {subject} works again"),
+        BAD, "check that directory's device; the node recovers when the sync completes", "rocinantediskstalled",
+        _FAILING, "dmesg | tail; iostat -x 1 3", Alarm.DISK_STALLED,
+        end="the disk of {subject} has recovered"),
     "stalled": Problem(
-        BAD, "check its CPU, memory and disk; restart the node if it does not recover", "rocinantenodestalled",
-        _FAILING, _LOG, Alarm.STALLED, end="{subject} makes progress again"),
+        BAD, "check the node's CPU, memory and disk; restart it if it does not recover", "rocinantenodestalled",
+        _FAILING, _LOG, Alarm.STALLED, end="{subject} is making progress again"),
     "not-serving": Problem(
-        BAD, "check the other alarms, the node's lag and its network to the leader", "rocinantenodestalled",
-        _FAILING, _TOP, Alarm.NOT_SERVING, end="{subject} serves requests again"),
+        BAD, "check the other alarms, the node's lag and its connection to the leader", "rocinantenodestalled",
+        _FAILING, _TOP, Alarm.NOT_SERVING, end="{subject} is serving requests again"),
     "disk-full": Problem(
-        BAD, "make room on this host's disk, but delete nothing in a data directory", "a-full-disk",
-        "Clients cannot write through {subject}; if it leads, through no node.", "df -h",
+        BAD, "free up disk space on that host, but do not delete anything in a data directory", "a-full-disk",
+        "Writes through {subject} fail. If it is the leader, all writes fail.", "df -h",
         Alarm.DISK_FULL),
     "log-conflict": Problem(
-        BAD, "stop {subject}, move its data directory away and keep it, then start the node again", "a-conflicting-log",
-        "Acknowledged writes may be missing in the cluster. Clients of {subject} use the other nodes.",
+        BAD, "stop {subject}, move its data directory aside and keep it, then restart the node", "a-conflicting-log",
+        "The cluster may have lost acknowledged writes. Clients of {subject} use the other nodes.",
         "systemctl stop rocinante@{subject}", Alarm.LOG_CONFLICT),
     "no-snapshot": Problem(
-        BAD, "give the node what the alarm names: room, inodes or file descriptors", "alarms",
-        f"{_SERVED} The log grows until the disk of {{subject}} is full.", "df -h; df -i",
+        BAD, "free up the resource named in the alarm: disk space, inodes or file descriptors", "alarms",
+        f"{_SERVED} The log will grow until the disk of {{subject}} is full.", "df -h; df -i",
         Alarm.NO_SNAPSHOT),
     "keys-full": Problem(
         BAD, *_KEYS, "Clients cannot write new keys.", _TOP,
         Alarm.KEYS_FULL),
     "etcd-alarm": Problem(
-        BAD, "run etcdctl alarm disarm when its cause is gone", "alarms", "Clients cannot write keys.",
+        BAD, "fix the cause, then run etcdctl alarm disarm", "alarms", "Clients cannot write keys.",
         "etcdctl alarm list", Alarm.ETCD_ALARM),
     "flows-full": Problem(
-        BAD, *_FLOWS, "Users are served, but their new connections break when a gateway or load balancer fails.",
+        BAD, *_FLOWS,
+        "Service remains available, but new connections will be dropped if a gateway or load balancer fails.",
         "{cluster} flow top", Alarm.FLOWS_FULL),
     "sticks-full": Problem(
-        BAD, *_STICKS, "Users are served, but new ones may reach another server after a load balancer fails.",
+        BAD, *_STICKS,
+        "Service remains available, but new clients may be sent to a different server if a load balancer fails.",
         "{cluster} stick list", Alarm.STICKS_FULL),
     "keys-nearly-full": Problem(
         WARN, *_KEYS, _LATER.format(what="keys"), _TOP,
@@ -184,54 +195,58 @@ PROBLEMS: Final = {
         WARN, *_STICKS, _LATER.format(what="entries"), "{cluster} stick list",
         Alarm.STICKS_NEARLY_FULL),
     "connections-full": Problem(
-        WARN, "raise the node's limit of open files, or find the client that opens so many connections",
-        "rocinantefewfiledescriptors", "New clients of {subject} have to use the other nodes.",
+        WARN, "raise the node's open file limit, or find the client that is opening too many connections",
+        "rocinantefewfiledescriptors", "New clients of {subject} must use the other nodes.",
         "ss -tn state established", Alarm.CONNECTIONS_FULL),
     "clock-off": Problem(
-        WARN, "repair NTP on that host (chronyc tracking)", "rocinanteclockoff",
-        f"{_SERVED} Times of {{subject}} are wrong.", "chronyc tracking",
+        WARN, "fix NTP on that host (chronyc tracking)", "rocinanteclockoff",
+        f"{_SERVED} Timestamps from {{subject}} are incorrect.", "chronyc tracking",
         Alarm.CLOCK_OFF),
     "time-ahead": Problem(
-        BAD, *_SET_TIME, "Flows with their writer's deadline expire too early, or on arrival.", "{cluster} time set",
+        BAD, *_SET_TIME, "Flows with a deadline set by their writer expire too early, or immediately.",
+        "{cluster} time set",
         Alarm.TIME_AHEAD),
     "time-behind": Problem(
-        WARN, *_SET_TIME, f"{_SERVED} Flows with their writer's deadline expire too late.", "{cluster} time set",
+        WARN, *_SET_TIME, f"{_SERVED} Flows with a deadline set by their writer expire too late.",
+        "{cluster} time set",
         Alarm.TIME_BEHIND),
     "catching-up": Problem(
-        WARN, "wait; if it stays so, start the other nodes: it needs to hear from them", "a-lost-node",
-        f"{_SERVED} {{subject}} does not vote yet.", "{cluster} status --watch",
+        WARN, "wait; if this persists, start the other nodes, because this node must contact them first", "a-lost-node",
+        f"{_SERVED} {{subject}} cannot vote yet.", "{cluster} status --watch",
         Alarm.CATCHING_UP),
-    "configuration-refused": Problem(WARN, *_FILES, _NO_CHANGE, _LOG, Alarm.CONFIGURATION_REFUSED),
-    "access-refused": Problem(WARN, *_FILES, _NO_CHANGE, _LOG, Alarm.ACCESS_REFUSED),
+    "configuration-refused": Problem(
+        WARN, *_FILES, _NO_CHANGE, _LOG, Alarm.CONFIGURATION_REFUSED),
+    "access-refused": Problem(
+        WARN, *_FILES, _NO_CHANGE, _LOG, Alarm.ACCESS_REFUSED),
     "audit-refused": Problem(WARN, *_FILES, _NO_CHANGE, _LOG, Alarm.AUDIT_REFUSED),
     "certificate-refused": Problem(
-        WARN, "replace the file that it names; the node looks every ten seconds", "alarms",
+        WARN, "replace the file named in the alarm; the node checks it every ten seconds", "alarms",
         _NO_CHANGE, _LOG, Alarm.CERTIFICATE_REFUSED),
     "certificate-disbelieved": Problem(
-        BAD, "give this node a certificate for its address, of the authority that the others have", "alarms",
+        BAD, "install a certificate for this node's address, signed by the CA that the other nodes trust", "alarms",
         _REFUSED, _LOG, Alarm.CERTIFICATE_UNTRUSTED),
     "certificate-ended": Problem(BAD, *_RENEW, _REFUSED, "", Alarm.CERTIFICATE_EXPIRED),
     "authority-ended": Problem(BAD, *_RENEW, _REFUSED, "", Alarm.AUTHORITY_EXPIRED),
     "certificate-ends": Problem(WARN, *_RENEW, _REFUSED_LATER, "", Alarm.CERTIFICATE_EXPIRING),
     "authority-ends": Problem(WARN, *_RENEW, _REFUSED_LATER, "", Alarm.AUTHORITY_EXPIRING),
     "alarm": Problem(
-        WARN, "look at the log of that node", "alarms",
-        "Whether users notice it is not known.", _LOG),
+        WARN, "check the node's log", "alarms",
+        "The impact on users is unknown.", _LOG),
 }  # fmt: skip
-"""By the kind of a problem. `alarm` is any other alarm of a node."""
-_ONE_LEFT: Final = f"{_SERVED} If one more node fails, nothing can be written."
+"""Alert definitions by kind. The kind `alarm` covers every node alarm that has no kind of its own."""
+_ONE_LEFT: Final = f"{_SERVED} If one more node fails, the cluster will lose quorum and writes will fail."
 
 
 def concern(kind: str, subject: str, text: str, **other: Any) -> Concern:
-    """A problem of this kind. `other` has what differs from the usual."""
+    """Creates an alert of the given kind. `overrides` replace the defaults from the catalog."""
     known = PROBLEMS[kind]
     usual = {"level": known.level, "advice": known.advice.format(subject=subject), "runbook": known.runbook}
     return Concern(kind=kind, subject=subject, text=text, **(usual | other))
 
 
 def alarm_concern(node: str, alarm: str, directory: str = "") -> Concern:
-    """Makes a concern of an alarm's text. `node` is the name of the node that raises it, `directory` a place on its
-    disk."""
+    """Creates an alert from the text of a node alarm. `node` is the name of the node that raised it, and `directory` is
+    a path on its data disk."""
     known = (kind for kind, each in PROBLEMS.items() if each.alarm and alarm.startswith(each.alarm))
     kind = next(known, "alarm")
     command = f"df -h {shlex.quote(directory)}" if directory and kind == "disk-full" else ""
@@ -239,7 +254,7 @@ def alarm_concern(node: str, alarm: str, directory: str = "") -> Concern:
 
 
 def end_of(concern: Concern) -> str:
-    """The text of the event that a problem is over."""
+    """Returns the text of the event that records the resolution of an alert."""
     known = PROBLEMS.get(concern.kind)
     return (
         known.end.format(subject=concern.subject) if known and known.end else protocol_texts.ALARM_OVER + concern.text
@@ -247,7 +262,7 @@ def end_of(concern: Concern) -> str:
 
 
 def explained(concerns: Iterable[Concern], status: NodeStatus) -> tuple[Concern, ...]:
-    """Adds to each problem what it means for users, and a command."""
+    """Returns the alerts with their impact on users and a suggested command filled in."""
     cluster = f"rocinante -c {endpoint(status.address, status.port)}"
     return tuple(_explained(each, status, cluster) for each in concerns)
 
@@ -255,7 +270,7 @@ def explained(concerns: Iterable[Concern], status: NodeStatus) -> tuple[Concern,
 def _explained(concern: Concern, status: NodeStatus, cluster: str) -> Concern:
     known = PROBLEMS.get(concern.kind, PROBLEMS["alarm"])
     if concern.kind == NO_LEADER and concern.subject != status.cluster:
-        known = known._replace(effect=_OTHER_NODES, command=_LOG)  # other nodes know a leader
+        known = known._replace(effect=_OTHER_NODES, command=_LOG)  # other nodes have a leader
     elif concern.kind == SILENT and concern.level is Level.BAD:
         known = known._replace(effect=_ONE_LEFT) if status.leader else PROBLEMS[NO_LEADER]
     effect = known.effect.format(subject=concern.subject, own=status.datacenter)

@@ -1,8 +1,7 @@
-"""Compares the flows of each backend, service and client, once a minute, with those of the hour before.
+"""Anomaly detection: once a minute, compares the flow count of each backend, service and client with the previous hour.
 
-Each node compares, so that any page shows what is out of the ordinary, and a new leader knows the hour before. The
-leader reports backends that have grown too much, and when another one is the busiest.
-"""
+Every node runs the comparison, so that the web UI of any node shows the anomalies and a new leader already has the
+baseline. The leader reports backends whose flow count has surged, and changes of the busiest backend."""
 
 from __future__ import annotations
 
@@ -22,20 +21,21 @@ _PAST_MINUTES_MIN: Final = 10
 _GROWN_TIMES: Final = 10
 _GROWN_FLOWS_MIN: Final = 1_000
 _CHANGED_TIMES: Final = 2
-"""Out of the ordinary are at least so many times the flows, or so many times fewer, …"""
+"""Minimum factor by which a flow count must rise or fall to be an anomaly."""
 _CHANGED_FLOWS_MIN: Final = 100
 _CHANGED_SAMPLED_MIN: Final = 30
-"""… and a change of so many flows, of which so many are in the sample. Fewer may be there by chance."""
+"""Minimum number of sampled flows behind a change, in addition to `_ANOMALY_FLOWS_MIN` flows in total. Smaller changes
+may be sampling noise."""
 _CHANGES_MAX: Final = 8
 _MAKERS_MAX: Final = 3
 _MAKER_SHARE_MIN: Final = 0.1
-"""Who makes a smaller share of the growth is not named."""
+"""Contributors with a smaller share of the growth are not listed."""
 _KINDS: Final = {"backend": "client", "service": "client", "client": "backend"}
-"""What is compared, and what makes its growth."""
+"""Maps each compared dimension to the dimension that its growth is attributed to."""
 
 
 class Grown(NamedTuple):
-    """A backend that has many times the flows of the hour before."""
+    """A backend that has many times more flows than in the previous hour."""
 
     backend: str
     times: float
@@ -44,17 +44,18 @@ class Grown(NamedTuple):
 
 
 class Compared(NamedTuple):
+    """The current flow count of a backend, service or client, compared with its baseline."""
     name: str
     flows: int
     usual: float
-    """The median of the hour before."""
+    """The median flow count over the previous hour."""
     expected: float
-    """The same, with the growth or the decline that all others have, too."""
+    """The baseline, scaled by the growth or decline of all other traffic."""
 
 
 class _Minute(dict[str, int]):
-    """The flows by name. Of more than a hundred only the largest are here, so one that is missing has at most as many
-    as the smallest."""
+    """Flow counts by name for one minute. Only the hundred largest are kept, so a missing name is assumed to have the
+    smallest kept count, which is an upper bound."""
 
     def __init__(self, counted: Mapping[str, int]) -> None:
         super().__init__(counted)
@@ -65,7 +66,7 @@ class _Minute(dict[str, int]):
 
 
 class Hour:
-    """The flows of the last hour by name, a number each minute."""
+    """Per-minute flow counts by name for the last hour."""
 
     def __init__(self) -> None:
         self._past: deque[_Minute] = deque(maxlen=_PAST_MINUTES)
@@ -74,7 +75,8 @@ class Hour:
         return len(self._past)
 
     def add(self, counted: Mapping[str, int]) -> list[Compared]:
-        """Returns the comparison with the hour before; nothing until ten minutes are known."""
+        """Records the counts of the current minute and returns their comparison with the previous hour. The result is
+        empty until ten minutes have been recorded."""
         now = _Minute(counted)
         found = self._compare(now) if len(self._past) >= _PAST_MINUTES_MIN else []
         self._past.append(now)
@@ -102,11 +104,11 @@ class Hour:
 
 
 def growing(compared: list[Compared], before: Iterable[Grown]) -> list[Grown]:
-    """The backends that have many times the flows of the hour before. `before`: those of the last comparison.
+    """Returns the backends that have many times more flows than in the previous hour. `previous` is the result of the
+    last call.
 
-    If all backends have more flows, only what a backend has beyond that counts. So neither the morning nor a failover
-    is out of the ordinary, nor is a backend that is new. After half an hour its new number of flows is the ordinary
-    one."""
+    If traffic grows on all backends, only the growth beyond that counts, so the morning ramp-up and failovers are not
+    reported. Neither is a new backend. After half an hour, the new flow count becomes the baseline."""
     least = dict.fromkeys((each.backend for each in before), _GROWN_TIMES / 2)
     found = [Grown(each.name, each.flows / each.expected, each.flows) for each in compared if each.expected]
     found = [
@@ -116,19 +118,22 @@ def growing(compared: list[Compared], before: Iterable[Grown]) -> list[Grown]:
 
 
 class Changes:
-    """See the module. It belongs to one thread; the fields without an underscore may be read by any."""
+    """Detects backends, services and clients whose flow counts deviate from the previous hour. Owned by one thread; the
+    public attributes may be read from any thread."""
 
     def __init__(self, traffic: Traffic, monotonic: Callable[[], float]) -> None:
         self._traffic, self._monotonic = traffic, monotonic
         self._next_s = 0.0
         self._hours = {by: Hour() for by in _KINDS}
         self.grown: tuple[Grown, ...] = ()
-        """The backends that have many times the flows of the hour before."""
+        """The backends that have many times more flows than in the previous hour."""
         self.view = ChangesView(0, ())
 
     def look(self, flows: int, last: Callable[[], str]) -> tuple[str, str] | None:
-        """Compares, if a minute has passed. Returns the busiest backend and a sentence, if it is another one than
-        `last`. It must have clearly more flows, so that two equally busy backends do not alternate."""
+        """Runs the comparison with the previous hour if a minute has passed since the last one.
+
+        Returns the name of the busiest backend and an event text if it differs from the one that `last_busiest`
+        returns. The new backend must have clearly more flows, so that two equally busy backends do not alternate."""
         if self._monotonic() < self._next_s or not (flows or len(self._hours["backend"])):
             return None
         self._next_s = self._monotonic() + _LOOK_S
@@ -147,7 +152,7 @@ class Changes:
         name, count = found.most_common(1)[0]
         if name == before or count < _LEAD * found[before]:
             return None
-        return name, f"{name} has most flows now{f', before it was {before}' if before else ''}"
+        return name, f"{name} is now the busiest backend{f' (previously {before})' if before else ''}"
 
     def _changes(self, compared: Mapping[str, list[Compared]], tally: Tally) -> tuple[Change, ...]:
         least = max(_CHANGED_FLOWS_MIN, _CHANGED_SAMPLED_MIN * tally.scale)
@@ -173,7 +178,8 @@ class Changes:
         )
 
     def _makers(self, by: str, name: str, flows: int, tally: Tally) -> tuple[Maker, ...]:
-        """Those who make most of the growth. What a client has had in the hour before is no growth."""
+        """Returns the clients or backends that account for most of the growth in flows. The flows that a client already
+        had in the previous hour do not count as growth."""
         growth = flows - self._hours[by].usual(name)
         if growth <= 0:
             return ()

@@ -1,11 +1,11 @@
-"""One node's copy of the events of all nodes: a bounded list in memory, and a file that is read at the next start.
+"""A node's copy of the events of all nodes: a bounded in-memory list, backed by a file that is loaded on startup.
 
-Each node records its own events, and its peers copy them. A report says up to which event of each node the sender has
-them. It also carries the events that the peer furthest behind lacks. So any node can show what happened to a node that
-has stopped, and a node that returns gets the events that it missed. The events do not go through the replicated log.
+Each node records its own events, and its peers copy them. A health report lists the latest event that the sender has
+from each node, and carries the events that the peer furthest behind is missing. Any node can therefore show what
+happened to a stopped node, and a node that returns receives the events that it missed. Events do not go through the
+replicated log.
 
-The files have an event a line, as JSON. A damaged line is skipped, such as one that a power cut left incomplete.
-"""
+The files contain one JSON event per line. Corrupt lines, such as one truncated by a power failure, are skipped."""
 
 from __future__ import annotations
 
@@ -24,24 +24,24 @@ from rocinante.formats.health import Event, Level
 from rocinante.server.monitoring import bounds
 
 _SAME_MS: Final = 10_000
-"""If several nodes report the same event within this time, it is shown once."""
+"""Identical events that several nodes report within this time are shown only once."""
 _WRITE_ANEW: Final = 1 << 32
-"""As the number of the file's lines: more than it may have."""
+"""A line count above the limit, which forces the next write to rewrite the whole file."""
 
 
 class Told(NamedTuple):
-    """Events on their way to a peer."""
+    """A batch of events that is sent to peers in a health report."""
 
     events: tuple[Event, ...] = ()
     before: Mapping[int, int] = MappingProxyType({})
-    """For each node, the time of the event before its first one in `events`."""
+    """For each node, the time of the event that precedes its first one in `events`."""
 
 
 NOTHING: Final = Told()
 
 
 class EventLog:
-    """See the module. From any thread."""
+    """Stores the events of all nodes in memory and in a file. Thread-safe."""
 
     def __init__(self, own: int) -> None:
         self._own = own
@@ -49,13 +49,13 @@ class EventLog:
         self._events: dict[int, list[Event]] = {}
         """The events of each node, oldest first."""
         self._has_begun = False
-        """Whether this run of the node has an event here."""
+        """Whether this node has recorded an event since its process started."""
         self._file: Path | None = None
         self._lines = 0
         self._unwritten: list[Event] = []
 
     def keep_in(self, file: Path) -> None:
-        """Loads the events that an earlier run of this node saved in `file`, and saves new ones there."""
+        """Loads the events that a previous run of this node saved in `file`, and saves new events there."""
         events, lines = read_events(file)
         with self._lock:
             for event in events:
@@ -63,8 +63,8 @@ class EventLog:
             self._file, self._lines = file, _WRITE_ANEW if lines is None else lines
 
     def happened(self, event: Event) -> Event:
-        """Adds an event of this node. If an earlier event has the same time or a later one, the new event gets the next
-        millisecond."""
+        """Records an event of this node and returns it. If its timestamp is not later than that of the previous event,
+        it is moved to the following millisecond."""
         with self._lock:
             mine = self._events.get(self._own)
             last_ms = mine[-1].at_ms if mine else 0
@@ -75,9 +75,11 @@ class EventLog:
         return event
 
     def learn(self, told: Told) -> None:
-        """Adds events from a peer's report. It skips known events. It also skips the events of a node where an earlier
-        one is missing: the peer sends that one once it has heard what this node has. Until this run has an event, peers
-        may also bring events of this node's earlier runs, which a lost disk or a power cut has taken from it."""
+        """Merges events from a peer's health report, skipping duplicates.
+
+        A node's events are also skipped if an earlier one is missing; the peer sends that one once it learns what this
+        node has. Until this run records its first event, peers may also supply events of this node's previous runs that
+        were lost to a disk failure or power failure."""
         with self._lock:
             last = {node: events[-1].at_ms for node, events in self._events.items() if events}
             for event in told.events:
@@ -97,8 +99,8 @@ class EventLog:
             del oldest[0]
 
     def drop_after(self, at_ms: int) -> None:
-        """Drops the events after this time. Once the cluster's time is set back, all new events would be ordered and
-        dated after them."""
+        """Drops the events that are later than `at_ms`. After the cluster time has been set back, they would force all
+        new events to be ordered and timestamped after them."""
         with self._lock:
             for events in self._events.values():
                 while events and events[-1].at_ms > at_ms:
@@ -106,13 +108,13 @@ class EventLog:
                     self._lines = _WRITE_ANEW
 
     def known(self) -> dict[int, int]:
-        """For each node, the time of its last event that is here."""
+        """Returns the timestamp of the latest stored event of each node."""
         with self._lock:
             return {node: events[-1].at_ms for node, events in self._events.items() if events}
 
     def missing(self, known: Sequence[Mapping[int, int]]) -> Told:
-        """The next events that at least one peer lacks, oldest first for each node. `known` has what each peer has
-        reported as known."""
+        """Returns the next events that at least one peer is missing, oldest first for each node. `peer_latest` holds
+        the latest timestamps that each peer has reported."""
         found: list[Event] = []
         before: dict[int, int] = {}
         with self._lock:
@@ -122,18 +124,18 @@ class EventLog:
                     continue
                 first = bisect_left(events, since_ms + 1, key=lambda event: event.at_ms)
                 found += events[first : first + bounds.REPORT_EVENTS_MAX]
-                if first:  # otherwise the earlier events were dropped, and no node can send them
+                if first:  # otherwise the earlier events were dropped and no node can send them
                     before[node] = events[first - 1].at_ms
         return Told(tuple(found), before)
 
     def since(self, since_ms: int) -> list[Event]:
-        """The events of all nodes since this time, oldest first."""
+        """Returns the events of all nodes since `since_ms`, oldest first."""
         with self._lock:
             found = [event for events in self._events.values() for event in events if event.at_ms >= since_ms]
         return sorted(found, key=lambda event: (event.at_ms, event.node))
 
     def last(self, kind: str) -> Event | None:
-        """The newest event of this kind, of any node."""
+        """Returns the latest event of the given kind from any node, or None."""
         with self._lock:
             found = [
                 next((each for each in reversed(events) if each.kind == kind), None) for events in self._events.values()
@@ -150,8 +152,9 @@ class EventLog:
         return self._file is not None and bool(self._unwritten)
 
     def write(self) -> None:
-        """Writes new events to the file. It is not synced, so a power cut may cost the last events. Raises OSError. The
-        call after that writes the whole file anew, so no event is missing there."""
+        """Writes new events to the event file without syncing, so a power failure may lose the latest ones.
+
+        Raises OSError. After an error, the next call rewrites the whole file so that no event is missing."""
         with self._lock:
             file, new = self._file, self._unwritten
             self._unwritten = []
@@ -159,7 +162,7 @@ class EventLog:
             written = [event for events in self._events.values() for event in events] if whole else new
         if file is None or not written:
             return
-        lines, self._lines = self._lines, _WRITE_ANEW  # until it is written
+        lines, self._lines = self._lines, _WRITE_ANEW  # forces a rewrite if this write fails
         content = b"".join(event_line(event) for event in sorted(written, key=lambda event: event.at_ms))
         if whole:
             write_anew(file, content)
@@ -172,8 +175,8 @@ class EventLog:
 
 
 def told_once(events: Iterable[Event]) -> list[Event]:
-    """Drops repeated events: where several nodes report the same thing at about the same time, the first report
-    stays."""
+    """Removes duplicate events. If several nodes report the same event at about the same time, only the first report is
+    kept."""
     last: dict[tuple[str, Level, str, str], int] = {}
     found = []
     for event in events:
@@ -186,12 +189,12 @@ def told_once(events: Iterable[Event]) -> list[Event]:
 
 
 _SEEN_BY_ALL: Final = frozenset({"member-silent", "members"})
-"""Kinds of events about other nodes, which several nodes may report."""
+"""Kinds of events that are about other nodes and may therefore be reported by several nodes."""
 
 
 logger = logging.getLogger(__name__)
 _TIME_MS_MAX: Final = 1 << 48
-"""The year 10889."""
+"""Upper limit for a valid event timestamp (the year 10889)."""
 
 
 def event_line(event: Event) -> bytes:
@@ -199,15 +202,17 @@ def event_line(event: Event) -> bytes:
 
 
 def write_anew(file: Path, content: bytes) -> None:
-    """Replaces a file at once, without a sync. Raises OSError."""
+    """Replaces the content of a file atomically, without syncing it. Raises OSError."""
     temporary = file.with_name(f".{file.name}")
     temporary.write_bytes(content)
     temporary.replace(file)
 
 
 def read_events(file: Path) -> tuple[list[Event], int | None]:
-    """The events of a file, and the number of its lines; None: the last line has no end, so nothing may be appended. A
-    file that is missing or cannot be read has no events."""
+    """Reads an event file and returns its events and its line count.
+
+    The count is None if the last line is unterminated, in which case the file must not be appended to. A missing or
+    unreadable file has no events."""
     found: list[Event] = []
     lines, line = 0, b"\n"
     try:
@@ -219,12 +224,12 @@ def read_events(file: Path) -> tuple[list[Event], int | None]:
     except FileNotFoundError:
         pass
     except OSError as error:
-        logger.warning("the events of this node cannot be read: %s", error)
+        logger.warning("failed to read the event file: %s", error)
     return found, lines if line.endswith(b"\n") else None
 
 
 def _parsed(line: bytes) -> Event | None:
-    """Returns None for a damaged line."""
+    """Parses one line of an event file. Returns None if the line is corrupt."""
     if len(line) > bounds.EVENT_LINE_BYTES_MAX:
         return None
     try:
@@ -239,18 +244,18 @@ def _parsed(line: bytes) -> Event | None:
 class _Early(NamedTuple):
     event: Event
     wall_ms: int
-    """When it happened, by this host's clock."""
+    """When the event occurred, on this host's wall clock."""
     at_s: float | None = None
-    """The same by the monotonic clock; None: in an earlier run of this node."""
+    """When the event occurred on the monotonic clock, or None if it is from a previous run of this node."""
 
 
 class EarlyEvents:
-    """Events of this node from before it knows the cluster's time. Any thread may use it.
+    """Buffers the events that this node records before it knows the cluster time. Thread-safe.
 
-    Right after a start, this host's clock may be wrong, and the time in the node's data is that of the last write
-    before it stopped. So these events get their time once the cluster's is known, and only then the other nodes get
-    them. Until then this node alone shows them. A node may end before it knows the time, so they have a file of their
-    own, with the times of this host's clock."""
+    Right after startup, the host clock may be wrong, and the time in the node's data is that of its last write before
+    it stopped. These events are therefore timestamped, and sent to the other nodes, only once the cluster time is
+    known. Until then, only this node shows them. The node may exit before that, so they are saved in a separate file
+    with host clock timestamps."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -259,15 +264,15 @@ class EarlyEvents:
         self.has_unwritten = False
 
     def keep_in(self, file: Path) -> None:
-        """Loads the events that earlier runs left in `file`, and saves new ones there."""
+        """Loads the events that previous runs left in `file`, and saves new events there."""
         events, _ = read_events(file)
         with self._lock:
             self._events = [_Early(event, event.at_ms) for event in events]
             self._file = file
 
     def add(self, event: Event, at_s: float, wall_ms: int) -> None:
-        """Keeps an event that happens now, at this time of both clocks. Beyond the limit, the oldest ones are
-        dropped."""
+        """Buffers an event with the current monotonic and wall clock times. The oldest events are dropped when the
+        buffer is full."""
         with self._lock:
             self._events.append(_Early(event, wall_ms, at_s))
             del self._events[: -bounds.EARLY_EVENTS_MAX]
@@ -277,13 +282,16 @@ class EarlyEvents:
         return len(self._events)
 
     def shown(self) -> list[Event]:
-        """The events, in the order in which they happened."""
+        """Returns the buffered events in the order in which they occurred."""
         with self._lock:
             return [early.event for early in self._events]
 
     def take(self, now_ms: int, now_s: float, began_s: float) -> list[Event]:
-        """Takes all events out, with their times by the cluster's clock, which says `now_ms` now. `began_s`: when this
-        run began; an event of an earlier run happened before that."""
+        """Removes all buffered events and returns them with timestamps on the cluster clock, which currently reads
+        `now_ms`.
+
+        `start_s` is the monotonic time at which this run started. Events of previous runs are dated no later than
+        that."""
         with self._lock:
             events, self._events = self._events, []
             self.has_unwritten = self._file is not None and bool(events)
@@ -294,7 +302,7 @@ class EarlyEvents:
         ]
 
     def write(self) -> None:
-        """Writes the file anew, or removes it when nothing is left. Raises OSError."""
+        """Rewrites the file of buffered events, or deletes it if the buffer is empty. Raises OSError."""
         with self._lock:
             file, events, was_unwritten = self._file, self._events.copy(), self.has_unwritten
             self.has_unwritten = False

@@ -1,4 +1,5 @@
-"""Joins the events of all nodes to incidents: a problem with its beginning, its end, and how often it came and went."""
+"""Groups the events of all nodes into incidents. An incident records when an alert started, when it was resolved, and
+how often it recurred."""
 
 from __future__ import annotations
 
@@ -15,8 +16,10 @@ _FIGURES: Final = re.compile(r"\d+")
 
 
 def name_of(what: Concern | Event) -> tuple[str, str, str]:
-    """The identity of a problem. A node may have several alarms, which differ by their texts. The figures in them may
-    change while the alarm lasts."""
+    """Returns the key that identifies an alert across its events.
+
+    A node may have several alarms, which are distinguished by their text. Numbers are removed from that text because
+    they can change while the alarm is active."""
     is_alarm = what.kind == "alarm"
     return (
         what.kind,
@@ -26,29 +29,29 @@ def name_of(what: Concern | Event) -> tuple[str, str, str]:
 
 
 def _until(incident: Incident, to_ms: int) -> Incident:
-    """Sets the end of the incident and of its last episode."""
+    """Returns the incident with its end time, and that of its last episode, set to `to_ms`."""
     last = [replace(episode, to_ms=to_ms) for episode in incident.episodes[-1:]]
     return replace(incident, to_ms=to_ms, episodes=(*incident.episodes[:-1], *last))
 
 
 def _recurred(incident: Incident, at_ms: int) -> Incident:
-    """Adds an episode that starts at `at_ms`."""
+    """Returns the incident with a new episode that starts at `at_ms`."""
     earlier = incident.episodes or (Episode(incident.from_ms, incident.to_ms),)
     return replace(incident, to_ms=at_ms, times=incident.times + 1, episodes=(*earlier, Episode(at_ms, at_ms)))
 
 
 class Incidents:
-    """The incidents of these events, which are in order."""
+    """Builds incidents from a chronologically ordered sequence of events."""
 
     def __init__(self, events: Iterable[Event] = ()) -> None:
         self._found: list[Incident] = []
         self._last: dict[tuple[str, str, str], int] = {}
-        """The place of each problem's last incident in `_found`. Its `to_ms` is the last time at which it began or
-        ended."""
+        """Index in `_incidents` of the latest incident of each alert. Its `to_ms` is the last time at which the alert
+        started or was resolved."""
         self._open: set[tuple[str, str, str]] = set()
-        """The problems whose end is not known."""
+        """Keys of the alerts for which no resolution has been seen."""
         self._reporters: dict[tuple[str, str, str], int] = {}
-        """The node that last reported the start of each problem."""
+        """The node that last reported the start of each alert."""
         for event in events:
             self._add(event)
 
@@ -67,7 +70,7 @@ class Incidents:
             if place is None or event.at_ms - self._found[place].to_ms > bounds.COMES_BACK_MS:
                 self._last[name] = len(self._found)
                 self._found.append(moment(event))
-            elif name in self._open and self._reporters[name] != event.node:  # a second witness, or a new leader
+            elif name in self._open and self._reporters[name] != event.node:  # reported by a second node or by a new leader
                 self._found[place] = _until(self._found[place], event.at_ms)
             else:
                 self._found[place] = _recurred(self._found[place], event.at_ms)
@@ -75,7 +78,8 @@ class Incidents:
             self._reporters[name] = event.node
 
     def beside(self, concerns: Iterable[Concern]) -> list[Incident]:
-        """All incidents, ordered by their last change. Those of the present problems last, and are at the end."""
+        """Returns all incidents ordered by their last change. Incidents of the currently active `alerts` are marked as
+        ongoing and come last."""
         found, lasting = self._found.copy(), []
         for concern in concerns:
             name = name_of(concern)

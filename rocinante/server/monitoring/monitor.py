@@ -1,9 +1,8 @@
-"""One node's view of the health of its cluster (`rocinante.server.interfaces.MonitorPort`).
+"""A node's view of the health of its cluster. Implements `rocinante.server.interfaces.MonitorPort`.
 
-`look` runs on a thread that may take its time: once a second while anything happens or anybody asks, otherwise every
-five seconds. It measures the node, finds problems, records events of changes, and prepares the report for the peers.
-The methods of `MonitorPort` only read, from any thread.
-"""
+`run_checks` runs on a thread that is allowed to be slow: once a second while there is activity or a recent health
+query, and every five seconds otherwise. It collects the node's metrics, evaluates alerts, records events, and prepares
+the health report for the peers. The methods of `MonitorPort` only read, and may be called from any thread."""
 
 from __future__ import annotations
 
@@ -68,7 +67,7 @@ _HISTORY_FILE: Final = "history"
 
 
 class Monitor:
-    """See the module."""
+    """Collects a node's metrics, evaluates alerts, records events, and exchanges health reports with the peers."""
 
     def __init__(
         self,
@@ -78,7 +77,8 @@ class Monitor:
         around: Surroundings = REAL,
         cluster_ms: Callable[[], int] | None = None,
     ) -> None:
-        """`cluster_ms` returns the cluster's time, or 0 until this node knows it. By default it is always known."""
+        """Creates a monitor. `cluster_ms` returns the cluster time, or 0 until this node knows it. By default, the time
+        is always known."""
         self._node = node
         self._cluster_ms = cluster_ms or node.now_ms
         self._own = own
@@ -93,39 +93,39 @@ class Monitor:
         self._changes = Changes(self._traffic, around.monotonic)
         self._own_tracker, self._around_tracker = Tracker(), Tracker()
         self._notes: deque[tuple[str, Level, str]] = deque()
-        """Events from other threads, which the next look records."""
+        """Events queued by other threads, which the next check records."""
         self._told_events: dict[bool, tuple[object, Sequence[Event], Incidents]] = {}
-        """The last answer of `_all_events`, and for which events it is."""
+        """Cached result of `_get_timeline`, with a key that identifies the events it was built from."""
         self._strain = Strains()
         self._figures: tuple[float, ...] = ()
         self._decoded: dict[int, tuple[bytes, Report | None, float]] = {}
-        """The last report of each peer, and when it came."""
+        """The last report of each peer, encoded and decoded, and the time at which it arrived."""
         self._gone: dict[int, bytes] = {}
-        """The last report of each peer that is gone."""
+        """The last report of each disconnected peer."""
         self._last: NodeStatus | None = None
         self._looked_at = 0, 0.0
-        """This node's time at the last look, and that of the monotonic clock."""
+        """This node's time and the monotonic time at the last check."""
         self._signs: object = None
         self._asked_s = -math.inf
-        """When somebody last asked how the cluster is."""
+        """Time of the last health query."""
         self._serves_watched = False
-        """Whether somebody looks at the page of another node."""
+        """Whether the web UI of another node is being viewed."""
         self._unsent = 0
         self._directory: Path | None = None
         self._began_s = self._saved_at = around.monotonic()
         self._saving = threading.Lock()
         self.report = b""
-        """The report for the peers, as of the last look."""
+        """The encoded health report for the peers, as of the last check."""
 
-    # --- life
+    # --- lifecycle
 
     def keep_in(self, directory: Path) -> None:
-        """Loads what an earlier run saved in this directory, and saves there from now on. Call it before the first
-        look."""
+        """Loads the events and metrics history that a previous run saved in `directory`, and saves them there from now
+        on. Must be called before the first check."""
         try:
             directory.mkdir(mode=0o700, exist_ok=True)
         except OSError as error:
-            logger.warning("events and history are kept in memory alone: %s", error)
+            logger.warning("cannot create the monitoring directory; events and metrics history are kept in memory only: %s", error)
             return
         self._directory = self._meter.directory = directory
         self._events.keep_in(directory / _EVENTS_FILE)
@@ -135,37 +135,40 @@ class Monitor:
     def begin(self) -> None:
         name = self._node.status().name
         mine = [event for event in self._events.since(0) if event.node == self._own] + self._early.shown()
-        text = f"{name} started, version {__version__}"
+        text = f"{name} started (version {__version__})"
         if mine and mine[-1].kind != "stopped":
-            self._happened("started", Level.WARN, f"{text}; before that it ended without being stopped")
+            self._happened("started", Level.WARN, f"{text} after an unclean shutdown")
         else:
             self._happened("started", Level.INFO, text)
 
     def end(self) -> None:
-        """Records that the node stops as it was told to. Waits for the disk."""
+        """Records a clean shutdown of the node. Blocks until the files have been written."""
         self._take_notes()
         self._happened("stopped", Level.INFO, f"{self._node.status().name} stopped")
         self.save(with_history=True)
 
     def fail(self, error: str) -> None:
-        """Records that this node ends because its disk has failed. The next report tells the peers."""
+        """Records that this node is exiting because its disk has failed, and includes that in the next report to the
+        peers."""
         status = self._node.status()
-        text = f"{status.name} has ended: its disk has failed ({error})"
+        text = f"{status.name} has exited because its disk failed ({error})"
         self._happened(DISK_FAILED, Level.BAD, text)
-        self._settle(self._time_ms() or self._node.now_ms())  # there is no later
+        self._settle(self._time_ms() or self._node.now_ms())  # last chance to timestamp them
         told = {peer: report for peer, report in self._told(status).items() if report is not None}
         ended = concern("not-ready", status.name, text, level=Level.BAD)
-        self._prepare([ended], told or {self._own: Report()})  # peers that have told nothing yet know nothing
+        self._prepare([ended], told or {self._own: Report()})  # assume that peers without a report have no events
 
     def note(self, kind: str, text: str, level: Level = Level.INFO) -> None:
-        """Records an event of this node. It may be called from any thread, and costs next to nothing."""
+        """Queues an event of this node for recording. Thread-safe and very cheap."""
         self._notes.append((kind, level, text))
 
-    # --- once a second
+    # --- periodic checks
 
     def look_if_due(self, signs: object) -> None:
-        """Runs `look` if `signs` differs from the last call's, or if somebody has asked lately; otherwise only now and
-        then, so that an idle node costs next to nothing. `signs` has the node's role, leader, peers and alarms."""
+        """Runs the health checks if `fingerprint` has changed or there was a recent health query. Otherwise they run
+        only occasionally, so that an idle node uses almost no CPU.
+
+        `fingerprint` covers the node's role, leader, peers and alarms."""
         now_s = self._around.monotonic()
         is_awaited = self._is_watched or self._serves_watched or self._notes or self._early
         if signs != self._signs or is_awaited or now_s - self._looked_at[1] >= bounds.LOOK_S:
@@ -177,11 +180,12 @@ class Monitor:
         return self._around.monotonic() - self._asked_s < bounds.ASKED_S
 
     def look(self) -> None:
-        """See the module."""
+        """Collects metrics, evaluates alerts, records events, and prepares the report for the peers. Logs errors
+        instead of raising them."""
         try:
             self._look()
-        except Exception:  # the caller has other work to do, such as ending leases
-            logger.exception("the health of the cluster could not be looked at")
+        except Exception:  # the caller has other work to do, such as expiring leases
+            logger.exception("health check failed with an unexpected error")
 
     def _look(self) -> None:
         status, now_ms = self._node.status(), self._now_ms()
@@ -209,7 +213,8 @@ class Monitor:
         self._save_if_due()
 
     def _now_ms(self) -> int:
-        """The time of this node. If it was set since the last look, the concerns have lasted no longer for that."""
+        """Returns this node's time. If the clock was stepped since the last check, shifts the start times of alerts so
+        that their durations are preserved."""
         now_ms, now_s = self._node.now_ms(), self._around.monotonic()
         before_ms, before_s = self._looked_at
         jump_ms = now_ms - before_ms - int(1000 * (now_s - before_s))
@@ -220,7 +225,7 @@ class Monitor:
         return now_ms
 
     def _told(self, status: NodeStatus) -> dict[int, Report | None]:
-        """The last report of each peer that is connected."""
+        """Returns the last health report of each connected peer, or None for a peer without a usable report."""
         found, now_s = {}, self._around.monotonic()
         for peer in status.peers:
             if not peer.connected:
@@ -235,7 +240,8 @@ class Monitor:
         return found
 
     def _hear_last_words(self, status: NodeStatus) -> None:
-        """Learns the events in the last report of each peer that is gone: they may say why."""
+        """Merges the events from the final report of each disconnected peer, because they may explain why it went
+        away."""
         for peer in status.peers:
             if peer.connected:
                 self._gone.pop(peer.member.id, None)
@@ -245,7 +251,7 @@ class Monitor:
                     self._events.learn(report.told)
 
     def _keep(self, told: Mapping[int, Report | None]) -> None:
-        """Keeps the figures and events of all nodes, once the cluster's time is known."""
+        """Stores the events from the peers' reports and, once the cluster time is known, the metrics of all nodes."""
         reports = {peer: report for peer, report in told.items() if report is not None}
         for report in reports.values():
             self._events.learn(report.told)
@@ -259,13 +265,13 @@ class Monitor:
             self._settle(now_ms)
 
     def _settle(self, now_ms: int) -> None:
-        """Gives the early events their time."""
+        """Timestamps the buffered early events and moves them to the event log."""
         for event in self._early.take(now_ms, self._around.monotonic(), self._began_s):
             self._events.happened(event)
 
     def _time_ms(self) -> int:
-        """The cluster's time; 0: not known yet. After a start, a peer's report has it before the leader tells it
-        anew."""
+        """Returns the cluster time, or 0 if it is not known yet. After startup, a peer's report can supply it before
+        the leader does."""
         if now_ms := self._cluster_ms():
             return now_ms
         now_s = self._around.monotonic()
@@ -273,7 +279,8 @@ class Monitor:
         return max((said_ms + int(1000 * (now_s - came_s)) for said_ms, came_s in told if said_ms), default=0)
 
     def _lacks_own(self, reports: Iterable[Report]) -> bool:
-        """Whether a peer has events of this node's earlier runs that are not here, and may still send them."""
+        """Returns whether a peer has events of this node's previous runs that are missing locally and may still
+        arrive."""
         known_ms = self._events.known().get(self._own, 0)
         is_waiting = self._around.monotonic() - self._began_s < bounds.OWN_EVENTS_WAIT_S
         return is_waiting and any(report.known.get(self._own, 0) > known_ms for report in reports)
@@ -291,24 +298,24 @@ class Monitor:
             self._early.add(event, self._around.monotonic(), self._around.wall_ms())
 
     def _compare(self, status: NodeStatus, counts: Counts) -> None:
-        """Records what has changed since the last look."""
+        """Records an event for each change in the node's status since the last check."""
         before, self._last = self._last, status
         unsent, self._unsent = self._unsent, counts.snapshots_unsent
         if counts.snapshots_unsent > unsent:
-            self._happened("snapshot-failed", Level.WARN, "a snapshot did not get to a node that needs it")
+            self._happened("snapshot-failed", Level.WARN, "failed to send a snapshot to a node that needs it")
         if before is None:
             return
         if before.grpc_enabled != status.grpc_enabled:
-            word = "on" if status.grpc_enabled else "off"
-            self._happened("grpc", Level.INFO, f"gRPC of {status.name} was switched {word}")
+            word = "enabled" if status.grpc_enabled else "disabled"
+            self._happened("grpc", Level.INFO, f"gRPC was {word} on {status.name}")
         if status.leader != status.id:
             return
         if (before.leader, before.term) != (status.leader, status.term):
             former = before.leader_member()
-            after = f", after {former.name}" if former is not None and former.id != status.id else ""
-            self._happened("leader", Level.INFO, f"{status.name} leads in term {status.term}{after}")
+            after = f", replacing {former.name}" if former is not None and former.id != status.id else ""
+            self._happened("leader", Level.INFO, f"{status.name} became the leader in term {status.term}{after}")
         if before.rules != status.rules:
-            text = f"cluster version is now {status.rules}; older nodes are refused"
+            text = f"cluster version upgraded to {status.rules}; nodes of older versions are now rejected"
             self._happened("rules", Level.INFO, text)
         self._compare_members(before, status)
 
@@ -321,15 +328,16 @@ class Monitor:
                 kind = "a learner" if member.learner else "a voter"
                 self._happened("members", Level.INFO, f"{member.name} ({member.endpoint}) was added as {kind}")
             elif known.learner and not member.learner:
-                self._happened("members", Level.INFO, f"{member.name} has a vote now")
+                self._happened("members", Level.INFO, f"{member.name} was promoted to voter")
         for identifier, member in old.items():
             if identifier not in new:
                 self._happened("members", Level.INFO, f"{member.name} ({member.endpoint}) was removed")
 
     def _track(self, status: NodeStatus, own: Sequence[Concern], now_ms: int) -> None:
-        """Records when concerns begin and end. For links and agents only the leader records events, but each node
-        remembers since when it sees the problem. A node that has just started records nothing, because it has not found
-        its leader and its peers yet."""
+        """Records events when alerts start and when they are resolved.
+
+        Only the leader records events for links and agents, but every node tracks when it first saw each alert. A node
+        that has just started records nothing, because it has not found its leader and peers yet."""
         if status.uptime_ms < bounds.STARTING_MS:
             return
         changes = self._own_tracker.look((each for each in own if is_recordable(each, status.uptime_ms)), now_ms)
@@ -348,7 +356,8 @@ class Monitor:
         return found + [self._around_tracker.with_since(each) for each in grown_concerns(self._grown(status))]
 
     def _grown(self, status: NodeStatus) -> Sequence[Grown]:
-        """Only the leader reports backends that have grown."""
+        """Returns the backends whose flow count has surged. Empty on followers, because only the leader reports
+        surges."""
         return self._changes.grown if status.leader == status.id else ()
 
     def _concerns_around(self, status: NodeStatus, now_ms: int) -> list[Concern]:
@@ -359,8 +368,10 @@ class Monitor:
         return [*of_links, *agent_concerns(agents, heard, now_ms)]
 
     def _heard_elsewhere(self, status: NodeStatus, silent: Mapping[int, int]) -> set[int]:
-        """Finds the agents that are silent here but reach another node. An agent reports to every node. So a peer hears
-        the agent if it has run for at least as long as the agent has been silent here, and does not miss it."""
+        """Returns the agents that have stopped reporting to this node but still report to another one.
+
+        An agent reports to every node. A peer therefore counts as receiving its reports if the peer has been up for at
+        least as long as the agent has been silent here, and does not list it as silent."""
         heard = set()
         for report in self._told(status).values():
             if report is None:
@@ -374,7 +385,8 @@ class Monitor:
         return tuple(replace(each, text=cut(each.text)) for each in lasting if not may_pass(each, self._looked_at[0]))
 
     def refresh_report(self) -> None:
-        """Updates the concerns in the report, from any thread: the thread that calls `look` may have stalled."""
+        """Updates the alerts in the health report. May be called from any thread, because the thread that runs the
+        checks may have stalled."""
         concerns = self._reported(self._own_concerns(self._node.status(), self._node.now_ms()))
         self.report = encode_report(replace(decode_report(self.report) or Report(), concerns=concerns))
 
@@ -393,18 +405,19 @@ class Monitor:
         )
 
     def _save_if_due(self) -> None:
-        """Saves on a thread of its own, so that a disk that hangs holds up nothing else."""
+        """Saves new events, and the metrics history when it is due, on a separate thread so that a hung disk blocks
+        nothing else."""
         if self._directory is None:
             return
         is_due = self._around.monotonic() - self._saved_at >= bounds.HISTORY_SAVE_S
         if (is_due or self._events.has_unwritten or self._early.has_unwritten) and not self._saving.locked():
             if is_due:
                 self._saved_at = self._around.monotonic()
-            with suppress(RuntimeError):  # at the thread limit: a later save includes this data
+            with suppress(RuntimeError):  # thread limit reached; a later save will include this data
                 threading.Thread(target=self.save, args=(is_due,), name="monitor-save", daemon=True).start()
 
     def save(self, with_history: bool = False) -> None:
-        """Writes what is new into the files. Waits for the disk."""
+        """Writes new events, and optionally the metrics history, to their files. Blocks on disk I/O."""
         directory = self._directory
         if directory is None:
             return
@@ -415,7 +428,7 @@ class Monitor:
                 if with_history:
                     write_anew(directory / _HISTORY_FILE, self._history.encoded())
             except OSError as error:
-                logger.warning("events and history cannot be written now: %s", error)
+                logger.warning("failed to write events and metrics history: %s", error)
 
     def _last_busiest(self) -> str:
         event = self._events.last(BUSIEST)
@@ -453,7 +466,8 @@ class Monitor:
         return found[-limit:] if limit else found
 
     def _all_events(self, with_flows: bool) -> tuple[Sequence[Event], Incidents]:
-        """All events, single and as incidents. Pages ask again and again, and mostly nothing has happened."""
+        """Returns all events and the incidents built from them. The result is cached, because the web UI polls often
+        and the events rarely change."""
         these = self._events.known(), len(self._early)
         known = self._told_events.get(with_flows)
         if known is None or known[0] != these:

@@ -1,8 +1,7 @@
-"""The reports about their health that nodes send each other about once a second, as bytes in `NodeInfo.report`.
+"""Encoding of the health reports that nodes exchange about once a second in `NodeInfo.report`.
 
-A report of newer software may have concerns, figures or levels that are unknown here. Only the known ones are used. A
-report that cannot be read, or is too long, counts as none.
-"""
+A report from a newer release may contain unknown alerts, metrics or levels; only the known ones are used. A report that
+is malformed or too large is treated as absent."""
 
 from __future__ import annotations
 
@@ -22,26 +21,27 @@ from rocinante.server.monitoring.event_log import NOTHING, Told
 
 @dataclass(frozen=True, slots=True)
 class Report:
+    """A node's alerts, metrics and recent events, as reported to its peers."""
     concerns: tuple[Concern, ...] = ()
     figures: tuple[float, ...] = ()
-    """In the order of `formats/health.py: FIGURES`. An unknown figure is NaN."""
+    """Metric values in the order of `FIGURES` in `formats/health.py`. An unknown value is NaN."""
     told: Told = NOTHING
     known: Mapping[int, int] = field(default_factory=dict)
-    """For each node, the time of its last event that the sender has."""
+    """For each node, the timestamp of the latest event that the sender has from it."""
     silent_agents: frozenset[int] = frozenset()
     now_ms: int = 0
-    """The cluster's time when the report was made; 0: the sender does not know it."""
+    """The cluster time when the report was created, or 0 if the sender does not know it."""
     watched: bool = False
-    """Whether somebody looks at the sender's page, which shows the figures of all nodes."""
+    """Whether the sender's web UI, which shows the metrics of all nodes, is being viewed."""
 
 
 _FRAME_BYTES: Final = 4
-"""A message within another one needs at most so many bytes for its field number and its length."""
+"""Maximum number of bytes that the tag and length of an embedded message take."""
 
 
 def encode_report(report: Report) -> bytes:
-    """Encode a report, with as many concerns and then events as its size limit allows. The next report has the next
-    events."""
+    """Encodes a health report with as many alerts, and then events, as fit its size limit. The remaining events go into
+    the next report."""
     message = pb.NodeReport(
         figures=report.figures,
         before=[pb.EventsKnown(node=node, at_ms=at_ms) for node, at_ms in report.told.before.items()],
@@ -59,7 +59,7 @@ def encode_report(report: Report) -> bytes:
 
 
 def _fill(repeated: Any, parts: Iterable[Message], room: int) -> int:
-    """Add parts to a repeated field while there is room. Returns how many bytes they need."""
+    """Appends messages to a repeated field while they fit into `capacity` bytes. Returns the number of bytes used."""
     used = 0
     for part in parts:
         size = part.ByteSize() + _FRAME_BYTES
@@ -71,7 +71,7 @@ def _fill(repeated: Any, parts: Iterable[Message], room: int) -> int:
 
 
 def decode_report(encoded: bytes) -> Report | None:
-    """Returns None if there is no report, or none that can be used."""
+    """Decodes a health report. Returns None if it is empty, too large or malformed."""
     if not encoded or len(encoded) > bounds.REPORT_BYTES_MAX:
         return None
     try:
@@ -92,6 +92,6 @@ def decode_report(encoded: bytes) -> Report | None:
 
 
 def cut(text: str) -> str:
-    """The beginning of a long text, so that a report of many alarms stays within its size limit."""
+    """Truncates a long alert or event text, so that a report with many alarms stays within its size limit."""
     most = bounds.TEXT_CHARACTERS_MAX
     return text if len(text) <= most else f"{text[: most - 1]}…"

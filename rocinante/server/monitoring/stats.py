@@ -1,4 +1,4 @@
-"""Measures the figures of a node. Its peers get them too, and all nodes keep them for a day."""
+"""Collects a node's metrics. They are also sent to its peers, and every node keeps them for a day."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from rocinante.server.interfaces import NodeStatus
 
 _PAGE_BYTES: Final = resource.getpagesize()
 _SLOW_S: Final = 4.5
-"""The figures that need several system calls are measured no more often than this."""
+"""Minimum interval between measurements of the metrics that require several system calls."""
 _SAMPLES_MAX: Final = 1_000
-"""Writes whose time is kept between two looks."""
+"""Maximum number of write latency samples kept between two collections."""
 
 
 class Counts(NamedTuple):
-    """Counters of the node's parts, which only grow."""
+    """Monotonically increasing counters from the node's components."""
 
     flows_written: int = 0
     syncs: int = 0
@@ -32,17 +32,17 @@ class Counts(NamedTuple):
 
 
 class Latencies:
-    """Measures how long writes take on this node, from the request to the state machine. One write is followed at a
-    time, so the others cost nothing. From any thread."""
+    """Samples the write latency of this node, from the request until the state machine applies it. Only one write is
+    timed at once, so the others have no overhead. Thread-safe."""
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
         self._samples: list[float] = []
         self.is_free = True
-        """Whether no write is being followed, so that the next one can be."""
+        """Whether no write is currently being timed, so that the next one can be."""
 
     def follow(self, outcome: Future[Any]) -> None:
-        """Measures this write, which has just begun."""
+        """Times a write that has just started, until its future `outcome` completes."""
         self.is_free = False
         began = self._monotonic()
 
@@ -55,7 +55,8 @@ class Latencies:
         outcome.add_done_callback(done)
 
     def take(self) -> dict[str, float]:
-        """The median and the 99th percentile since the last call; nothing if no write was measured."""
+        """Returns the median and 99th percentile of the write latency since the last call, and resets the samples. The
+        result is empty if no write was timed."""
         samples, self._samples = self._samples, []
         if not samples:
             return {}
@@ -64,13 +65,13 @@ class Latencies:
 
 
 class Meter:
-    """Measures this node, about once a second. Belongs to one thread."""
+    """Collects this node's metrics, about once a second. Owned by one thread."""
 
     def __init__(self, monotonic: Callable[[], float], latencies: Latencies) -> None:
         self._monotonic = monotonic
         self._latencies = latencies
         self.directory: Path | None = None
-        """A directory on the disk whose space is measured; None for a node without one."""
+        """A directory on the disk whose free space is measured, or None if the node has none."""
         self.measures_process = True
         self._slow_at = -math.inf
         self._at = monotonic()
@@ -78,7 +79,7 @@ class Meter:
         self._slow: dict[str, float] = {}
 
     def look(self, status: NodeStatus, counts: Counts, links: Iterable[LinkView]) -> dict[str, float]:
-        """Returns the figures by name, without those that cannot be known."""
+        """Returns the current metrics by name, omitting those that cannot be determined."""
         now = self._monotonic()
         span, self._at = now - self._at, now
         processor_s = sum(os.times()[:2]) if self.measures_process else 0.0
@@ -116,17 +117,17 @@ class Meter:
             try:
                 found["memory_bytes"] = int(Path("/proc/self/statm").read_text().split()[1]) * _PAGE_BYTES
             except (OSError, ValueError, IndexError):
-                pass  # no Linux
+                pass  # not running on Linux
         if self.directory is not None:
             try:
                 disk = os.statvfs(self.directory)
             except OSError:
-                return found  # the disk's own alarm says more
+                return found  # the disk alarm reports the details
             found["disk_free_bytes"] = disk.f_bavail * disk.f_frsize
             found["disk_bytes"] = disk.f_blocks * disk.f_frsize
         return found
 
 
 def in_order(found: Mapping[str, float]) -> tuple[float, ...]:
-    """The figures in the order in which they are reported and kept. A missing one is NaN."""
+    """Returns the metric values in the order in which they are reported and stored, with NaN for missing ones."""
     return tuple(found.get(name, math.nan) for name in FIGURE_NAMES)

@@ -1,8 +1,7 @@
-"""The figures of all nodes over the last day, and the file that keeps them over a restart.
+"""One day of metrics for all nodes, and the file that preserves them across restarts.
 
-Each node keeps its own figures and those that its peers report. So the page of any node shows all of them, even a node
-that has stopped. A node that did not run has a gap for that time.
-"""
+Each node stores its own metrics and those that its peers report, so the web UI of any node can show every node, even
+one that has stopped. The series of a node has a gap for any time when it was not running."""
 
 from __future__ import annotations
 
@@ -26,14 +25,14 @@ _HEADER_BYTES_MAX: Final = 64 * 1024
 
 
 class History:
-    """See the module. From any thread."""
+    """Stores one day of metrics for each node of the cluster. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._nodes: dict[int, Rings] = {}
 
     def add(self, node: int, now_ms: int, values: Sequence[float]) -> None:
-        """Adds the figures that a node has just measured, in the order of `FIGURES`."""
+        """Records the metric values that a node has just collected, given in the order of `FIGURES`."""
         with self._lock:
             rings = self._nodes.get(node)
             if rings is None:
@@ -43,15 +42,17 @@ class History:
             rings.add(now_ms, values)
 
     def series(self, span_ms: int, now_ms: int, names: Sequence[str], points_max: int) -> Series:
-        """The last `span_ms` in at most `points_max` steps. Raises InvalidArgument for an unknown figure."""
+        """Returns the named metrics for the last `span_ms`, downsampled to at most `points_max` points. Raises
+        InvalidArgument for an unknown metric."""
         for name in names:
             if name not in FIGURE_NAMES:
-                raise InvalidArgument("figure", f"{name!r:.40} is none of {', '.join(FIGURE_NAMES)}")
+                raise InvalidArgument("figure", f"{name!r:.40} is not one of {', '.join(FIGURE_NAMES)}")
         place = 0 if span_ms <= FINE.length_ms else 1
         span = (FINE, COARSE)[place]
         steps = max(1, min(span_ms // span.step_ms, span.slots))
         times = -(-steps // points_max)
-        # The steps have the same borders at each call, so that a curve does not jump. The last step is not over yet.
+        # Align the steps to fixed boundaries so that a chart does not jitter between calls. The last step is still
+        # incomplete.
         stop = (now_ms // span.step_ms // times + 1) * times
         first = stop - -(-steps // times) * times
         values: dict[int, Mapping[str, Sequence[float]]] = {}
@@ -62,7 +63,7 @@ class History:
                     values[node] = {name: found[:, FIGURE_NAMES.index(name)].tolist() for name in names}
         return Series(first * span.step_ms, times * span.step_ms, (stop - first) // times, values)
 
-    # --- the file: a line of JSON that describes the arrays, then the arrays
+    # --- file format: one line of JSON that describes the arrays, followed by the arrays
 
     def encoded(self) -> bytes:
         with self._lock:
@@ -75,27 +76,28 @@ class History:
         return b"".join(parts)
 
     def read(self, file: Path) -> None:
-        """Loads the history that an earlier run of this node saved. A file that is damaged or has another format is
-        ignored."""
+        """Loads the metrics history that a previous run of this node saved. A file that is corrupt or has a different
+        format is ignored."""
         try:
             nodes = _decoded(file.read_bytes())
         except FileNotFoundError:
             return
         except (OSError, ValueError, KeyError, TypeError) as error:
-            logger.warning("the history of this node cannot be used, it begins anew: %s", error)
+            logger.warning("failed to load the metrics history, starting with an empty one: %s", error)
             return
         with self._lock:
             self._nodes = nodes
 
 
 def _decoded(content: bytes) -> dict[int, Rings]:
-    """Raises ValueError, KeyError, TypeError. It finds the figures by their names, because another version may have
-    others."""
+    """Decodes a metrics history file. Metrics are matched by name, because another version may store a different set.
+
+    Raises ValueError, KeyError or TypeError if the file is invalid."""
     line, _, rest = content.partition(b"\n")
     header = json.loads(line[:_HEADER_BYTES_MAX])
     figures: list[str] = header["figures"]
     if header["format"] != _FORMAT or header["spans"] != [[*ring.span] for ring in Rings().rings]:
-        raise ValueError("it has another form")
+        raise ValueError("unsupported file format")
     places = [(figures.index(name), place) for place, name in enumerate(FIGURE_NAMES) if name in figures]
     take = _taker(rest)
     nodes: dict[int, Rings] = {}
@@ -110,21 +112,20 @@ def _fill(ring: Ring, take: Callable[[int], bytes], figures: int, places: Sequen
     slots = ring.span.slots
     ring.steps[:] = np.frombuffer(take(8 * slots), "<i8")
     values: F32 = np.frombuffer(take(4 * slots * figures), "<f4").reshape(slots, figures)
-    known = np.where(np.isfinite(values), values, np.nan)  # JSON, and so the page, has no infinity
+    known = np.where(np.isfinite(values), values, np.nan)  # JSON, and therefore the web UI, cannot represent infinity
     for theirs, ours in places:
         ring.values[:, ours] = known[:, theirs]
 
 
 def _taker(content: bytes) -> Callable[[int], bytes]:
-    """Returns a function that takes the next bytes of `content`. That function raises ValueError where there are too
-    few."""
+    """Returns a function that reads the next `size` bytes of `content`, and raises ValueError if too few remain."""
     at = 0
 
     def take(size: int) -> bytes:
         nonlocal at
         part = content[at : at + size]
         if len(part) != size:
-            raise ValueError("it was cut off")
+            raise ValueError("the file is truncated")
         at += size
         return part
 
@@ -137,6 +138,7 @@ _PEAKS: Final = np.array([figure.is_peak for figure in FIGURES])
 
 
 class Span(NamedTuple):
+    """The step length and the number of steps of a metrics ring buffer."""
     step_ms: int
     slots: int
 
@@ -151,13 +153,13 @@ _FINE_IN_COARSE: Final = COARSE.step_ms // FINE.step_ms
 
 
 class Ring:
-    """Keeps one value of each figure for each step of time: its mean, or its peak for the figures that are marked
-    so."""
+    """A ring buffer that holds one value per metric and time step: the mean, or the maximum for metrics that are marked
+    `is_peak`."""
 
     def __init__(self, span: Span) -> None:
         self.span = span
         self.steps: I64 = np.full(span.slots, -1, np.int64)
-        """The number of the step that each slot holds, counted from 1970."""
+        """The number of the step that each slot holds, counted from the Unix epoch."""
         self.values: F32 = np.full((span.slots, len(FIGURES)), np.nan, np.float32)
 
     def put(self, step: int, values: F32) -> None:
@@ -165,7 +167,8 @@ class Ring:
         self.steps[slot], self.values[slot] = step, values
 
     def between(self, first: int, stop: int) -> F32:
-        """The steps from `first` to before `stop`, one in each row. Unknown values are NaN."""
+        """Returns the values of the steps from `first` up to but excluding `stop`, one step per row. Unknown values are
+        NaN."""
         steps = np.arange(first, stop)
         slots = steps % self.span.slots
         found = self.values[slots]
@@ -174,18 +177,20 @@ class Ring:
 
 
 class Rings:
-    """The figures of one node over a day, in two rings of a fixed size: the last hour in short steps, the day in long
-    ones. A step is written when the next one begins. Until then its figures wait in a list, because they arrive once a
-    second from every node."""
+    """One day of metrics for one node, in two fixed-size ring buffers: the last hour at a fine resolution and the day
+    at a coarse one.
+
+    A step is written when the next one starts. Until then its samples are buffered in a list, because they arrive once
+    a second from every node."""
 
     def __init__(self) -> None:
         self.rings = (Ring(FINE), Ring(COARSE))
         self._step = -1
         self._measured: list[Sequence[float]] = []
-        """The figures of this step."""
+        """The samples of the current step."""
 
     def add(self, now_ms: int, values: Sequence[float]) -> None:
-        """Adds figures that were measured now."""
+        """Records a sample of metric values taken at `now_ms`."""
         step = now_ms // FINE.step_ms
         if step != self._step:
             self._close(step)
@@ -208,12 +213,13 @@ class Rings:
 
     @property
     def last_ms(self) -> int:
-        """The end of the last kept step."""
+        """The end time of the latest stored step."""
         return max(int(ring.steps.max() + 1) * ring.span.step_ms for ring in self.rings)
 
 
 def thinned(values: F32, times: int) -> F32:
-    """Merges every `times` steps into one. The number of steps must be a multiple of `times`."""
+    """Downsamples metric values by merging every `factor` steps into one. The number of steps must be a multiple of
+    `factor`."""
     if times == 1:
         return values
     groups = values.reshape(-1, times, values.shape[1])

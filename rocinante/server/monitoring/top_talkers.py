@@ -1,8 +1,7 @@
-"""Finds the busiest backends and services, and their busiest clients, from a sample of the flows.
+"""Top talkers: finds the busiest backends and services, and their busiest clients, from a sample of the flow table.
 
-Up to `EXACT_FLOWS` flows are all counted. With more, the numbers are estimates, accurate to a few per mille of all
-flows. The present bytes per second come from the counters of two samples.
-"""
+Tables of up to `EXACT_FLOWS_MAX` flows are counted exactly. For larger tables the numbers are estimates, accurate to a
+few tenths of a percent of all flows. Current byte rates are computed from the counters of two samples."""
 
 from __future__ import annotations
 
@@ -27,22 +26,22 @@ from rocinante.tables.aggregation import Drawn
 EXACT_FLOWS: Final = 131_072
 SAMPLE_FLOWS: Final = 65_536
 _KEPT_S: Final = 2.0
-"""For this long, the same answer is given again."""
+"""How long a computed traffic view is cached."""
 _SPAN_S: Final = 10.0
-"""Bytes per second are a mean over at least this time, once samples reach back that far. Agents report the counters of
-a flow only every few seconds."""
+"""Minimum window over which byte rates are averaged, once samples reach back that far. Agents report the counters of a
+flow only every few seconds."""
 COMPARED_MAX: Final = 100
-"""So many backends, services and clients are compared with those of the hour before."""
+"""Maximum number of backends, of services and of clients that are compared with the previous hour."""
 _CARRIERS_MAX: Final = 100
 _CLIENTS_MAX: Final = 3
 _SEEN_LEAST: Final = 4
-"""A client with fewer flows in the sample is left out: it may be there by chance."""
+"""Clients with fewer flows in the sample are omitted, because they may have been sampled by chance."""
 _STATES: Final = max(TcpState) + 1
 _ROW_BITS: Final = 40
-"""The bits for a row in a flow's place. The bits above them number its table."""
+"""Number of low bits of a flow's position that hold its row. The higher bits identify its table."""
 _BUCKET_BITS: Final = 20
 _FEW: Final = 1 << 16
-"""So many numbers fit into 16 bits. Those are sorted much faster."""
+"""Up to this many groups can be numbered with 16 bits, which sorts much faster."""
 _MIX: Final = np.uint64(0x9E37_79B9_7F4A_7C15)
 _HAS_BACKEND: Final = int(FlowFlag.HAS_BACKEND)
 _BACKEND_V4: Final = int(FlowFlag.BACKEND_V4)
@@ -52,12 +51,12 @@ F64 = NDArray[np.float64]
 
 
 class _Sample:
-    """The columns of the drawn flows that are needed here. Backends, services and clients are numbers; one of their
-    flows gives the name."""
+    """A sample of flows in columnar form. Backends, services and clients are represented by numeric IDs, and their
+    names are read from one of their flows when needed."""
 
     def __init__(self, at_s: float, length: int, drawn: Sequence[Drawn], tables: dict[tuple[str, int], int]) -> None:
-        """`tables` numbers the tables, and gets those that are new here. So the places are in order, and two samples
-        are compared in one pass through both."""
+        """Builds the columns from sampled flows. `table_ids` assigns a number to each table and is extended with new
+        ones. This keeps positions sorted, so that two samples can be compared in a single pass."""
         self.at_s, self.length = at_s, length
         self._drawn = drawn
         self._ends = np.cumsum([len(each.rows) for each in drawn])
@@ -69,7 +68,8 @@ class _Sample:
         self.state = columns["state"].astype(np.int64)
         self.columns = columns
         self.may_name_client = np.ones(len(self.flow), bool)
-        """Of a large table: whether this flow's client may have enough flows here to be named."""
+        """For each flow, whether its client may have enough sampled flows to be listed. Only filters samples of large
+        tables."""
         if length > 1:
             bucket = (_mixed(columns["client"], np.uint64(0)) >> np.uint64(64 - _BUCKET_BITS)).astype(np.int64)
             self.may_name_client = np.bincount(bucket, minlength=1 << _BUCKET_BITS)[bucket] >= _SEEN_LEAST
@@ -115,7 +115,7 @@ def _columns(drawn: Drawn) -> dict[str, U64]:
 def _of_values(values: Any) -> dict[str, U64]:
     flags = values["flags"]
     address = _address(values, "backend")
-    if "backend_low" in values.dtype.names:  # an IPv4 backend gets the same number in an IPv6 flow
+    if "backend_low" in values.dtype.names:  # give an IPv4 backend the same ID when it appears in an IPv6 flow
         address = np.where((flags & _BACKEND_V4) != 0, values["backend"].astype(np.uint64) >> np.uint64(32), address)
     backend = _mixed(address, values["backend_port"].astype(np.uint64))
     backend[(flags & _HAS_BACKEND) == 0] = 0
@@ -124,12 +124,12 @@ def _of_values(values: Any) -> dict[str, U64]:
 
 
 def _number(name: object) -> int:
-    """A number for a name; 0 for an empty one."""
+    """Hashes a backend name to a 64-bit number. Returns 0 for an empty name."""
     return hash(name) & (1 << 64) - 1 if name else 0
 
 
 def _address(fields: Any, name: str) -> U64:
-    """Addresses as numbers: an IPv4 address as it is, an IPv6 address hashed."""
+    """Converts a column of addresses to numbers. IPv4 addresses are used as they are, and IPv6 addresses are hashed."""
     high: U64 = fields[name].astype(np.uint64)
     low = f"{name}_low"
     return _mixed(high, fields[low].astype(np.uint64)) if low in fields.dtype.names else high
@@ -141,11 +141,11 @@ def _mixed(one: U64, other: U64 | np.uint64) -> U64:
 
 
 def _passed(now: _Sample, before: _Sample | None) -> F64 | None:
-    """Bytes per second of each flow since the sample before. For a new flow, all of its bytes count. None: there is no
-    sample to compare with."""
+    """Returns the byte rate of each flow since the previous sample, or None if there is no comparable sample. All bytes
+    of a new flow count toward its rate."""
     if before is None or before.length != now.length or now.at_s <= before.at_s:
         return None
-    order = np.argsort(before.place, kind="stable")  # takes no time, because they are nearly always in order
+    order = np.argsort(before.place, kind="stable")  # fast, because the positions are almost always sorted already
     places = np.searchsorted(before.place, now.place, sorter=order)
     known = order[np.minimum(places, len(order) - 1)] if len(order) else np.zeros(len(now), np.int64)
     is_same = np.zeros(len(now), bool)
@@ -180,19 +180,19 @@ _DESCRIBE: Final[dict[str, Callable[[FlowRecord], dict[str, Any]]]] = {
 
 
 class Tally:
-    """The flows of each backend, service and client, counted in a small sample."""
+    """Estimates the number of flows per backend, service and client from a small sample."""
 
     def __init__(self, sample: _Sample, flows: int, names: dict[str, dict[int, str]]) -> None:
-        """`names` has the names of the tally before, by number, and gets those of this one. Most are the same, and to
-        read them from flows takes most of the time."""
+        """Creates a counter for `sample`. `name_cache` holds the names from the previous count by ID and is updated in
+        place. Most names stay the same, and reading them from flows is the most expensive step."""
         self._sample, self._names = sample, names
         self.scale = 1.0 if sample.length == 1 else flows / max(1, len(sample))
-        """Flows of the table for each one of the sample."""
+        """The number of flows in the table that each sampled flow represents."""
         self._numbers: dict[tuple[str, str], list[int]] = {}
-        """The numbers of each name: several backends may have the same."""
+        """The IDs for each name. Several backends may share a name."""
 
     def count(self, by: str) -> Counter[str]:
-        """About how many flows the largest of them have. `by`: "backend", "service" or "client"."""
+        """Returns the estimated flow counts of the largest groups. `by` is "backend", "service" or "client"."""
         found: Counter[str] = Counter()
         names = {}
         for name, number, flows in self._named(by, self._sample.columns[by], np.arange(len(self._sample))):
@@ -203,7 +203,7 @@ class Tally:
         return found
 
     def parts(self, by: str, name: str, of: str) -> Counter[str]:
-        """The flows of one of those that `count` has found, counted by another column."""
+        """Returns the flow counts of one group that `count` has found, broken down by another column."""
         members = self._members(by, name)
         found: Counter[str] = Counter()
         for part, _, flows in self._named(of, self._sample.columns[of][members], members):
@@ -211,7 +211,7 @@ class Tally:
         return found
 
     def unanswered(self, by: str, name: str) -> float:
-        """The share of its flows that are TCP connections without an answer to the first packet."""
+        """Returns the fraction of a group's flows that are TCP connections whose first packet has not been answered."""
         members = self._members(by, name)
         return float((self._sample.state[members] == TcpState.SYN_SENT).mean()) if len(members) else 0.0
 
@@ -219,7 +219,8 @@ class Tally:
         return np.flatnonzero(np.isin(self._sample.columns[by], np.array(self._numbers.get((by, name), []), np.uint64)))
 
     def _named(self, by: str, column: U64, places: NDArray[np.int64]) -> Iterator[tuple[str, int, int]]:
-        """Name, number and flows of the hundred largest in a column. `places`: where its flows are in the sample."""
+        """Yields the name, ID and estimated flow count of the hundred largest groups in a column. `indexes` are the
+        positions of the column's flows in the sample."""
         numbers, first, counts = np.unique(column, return_index=True, return_counts=True)
         known = self._names.get(by, {})
         for place in np.argsort(-counts, kind="stable")[:COMPARED_MAX].tolist():
@@ -232,20 +233,21 @@ class Tally:
 
 
 class Traffic:
-    """See the module. For any thread: one of them draws a sample, and the others wait for the result."""
+    """Samples the flow table to find the busiest backends, services and clients. Thread-safe: one thread takes the
+    sample while the others wait for the result."""
 
     def __init__(self, state: StateMachine, now_ms: Callable[[], int], monotonic: Callable[[], float]) -> None:
         self._state, self._now_ms, self._monotonic = state, now_ms, monotonic
         self._lock = threading.Lock()
         self._samples: list[_Sample] = []
-        """The last sample, and one or two older ones to compare it with."""
+        """The latest sample, and one or two older ones for computing rates."""
         self._views: dict[str, TrafficView] = {}
         self._tables: dict[tuple[str, int], int] = {}
         self._names: dict[str, dict[int, str]] = {}
-        """The names in the last tally."""
+        """The names from the last flow count, by column and ID."""
 
     def view(self, by: str) -> TrafficView:
-        """The busiest backends or services. `by` is "backend" or "service"."""
+        """Returns the busiest backends or services. `by` is "backend" or "service"."""
         with self._lock:
             now_s = self._monotonic()
             if not self._samples or now_s - self._samples[-1].at_s > _KEPT_S:
@@ -262,14 +264,15 @@ class Traffic:
             return self._views[by]
 
     def forget(self) -> None:
-        """Frees the memory if nobody has asked for a while."""
+        """Frees the cached samples if there has been no query for a while."""
         with self._lock:
             if self._samples and self._monotonic() - self._samples[-1].at_s > 6 * _SPAN_S:
                 self._samples.clear()
                 self._views.clear()
 
     def tally(self, most: int) -> Tally:
-        """How many flows each backend, service and client has, by a sample of at most `most` flows."""
+        """Returns a counter of the flows per backend, service and client, based on a sample of at most `size_max`
+        flows."""
         return Tally(self._draw(most), self._state.flows_count(), self._names)
 
     def _draw(self, most: int) -> _Sample:
@@ -291,7 +294,7 @@ def _summed(now: _Sample, before: _Sample | None, by: str, flows: int) -> Traffi
     starts = np.concatenate([[0], np.cumsum(counts)])
     chosen = np.argsort(-counts, kind="stable")[:_CARRIERS_MAX].tolist()
     for group in (each for each in chosen if by != "backend" or numbers[each]):
-        time.sleep(0)  # lets the driver run, which would otherwise wait 5 ms for Python's lock
+        time.sleep(0)  # yield to the driver thread, which would otherwise wait 5 ms for the GIL
         members = order[starts[group] : starts[group + 1]]
         carriers.append(
             Carrier(
@@ -312,7 +315,7 @@ def _summed(now: _Sample, before: _Sample | None, by: str, flows: int) -> Traffi
 
 
 def _clients(now: _Sample, members: NDArray[np.int64], passed: F64 | None, scale: float) -> tuple[Client, ...]:
-    """The busiest clients: those with the most bytes per second, or with the most flows where the rates are unknown."""
+    """Returns the busiest clients of a group, ranked by byte rate, or by flow count if rates are unknown."""
     members = members[now.may_name_client[members]]
     if not len(members):
         return ()
