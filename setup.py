@@ -1,5 +1,5 @@
-"""What pyproject.toml cannot say: the page (www/) becomes part of the package, so that an installed Rocinante serves
-it; and rocinante/native is compiled where that can be done."""
+"""Build steps that pyproject.toml cannot express: bundles the web UI (www/) so that an installed Rocinante can serve
+it, and compiles the C extension (rocinante/native) where possible."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ WWW = HERE / "www"
 DOCS = HERE / "docs"
 NATIVE = Path("rocinante", "native")
 WANTED = os.environ.get("ROCINANTE_COMPILED", "")
-"""`no`: without the compiled module; `yes`: not without it. Else it is left out where it cannot be compiled."""
+"""`no` skips the C extension and `yes` requires it. With any other value, it is built only if it can be compiled."""
 
 
 class BuildWithPage(build_py):
-    """Copies www/ to rocinante/www of what is built, and the manual into it, whose runbooks the page shows; a
-    development install takes both from where they are."""
+    """Copies the web UI (www/) to rocinante/www in the build, together with the docs, whose runbooks the UI displays.
+    An editable install uses both from the source tree."""
 
     def run(self) -> None:
         super().run()
@@ -46,7 +46,7 @@ class BuildWithPage(build_py):
 
 
 class BuildForAnyHost(build_ext):
-    """A Python that was built for a directory of its own links every module with the path of that (-rpath)."""
+    """Builds extensions without the -rpath flags that a Python installed under a custom prefix adds to every module."""
 
     def build_extensions(self) -> None:
         linker = self.compiler.linker_so
@@ -60,7 +60,8 @@ def can_compile() -> bool:
 
 
 def compiled() -> Extension:
-    """For every Python from 3.11 on, and the same bytes wherever it is built by the same compiler."""
+    """Returns the definition of the C extension. It supports Python 3.11 and later, and the same compiler builds it
+    reproducibly on any host."""
     version = runpy.run_path(str(HERE / NATIVE / "source_hash.py"))["version_of"](HERE / NATIVE)
     return Extension(
         "rocinante.native._compiled",
@@ -75,9 +76,9 @@ def compiled() -> Extension:
 
 
 def should_compile() -> bool:
-    if sysconfig.get_config_var("Py_GIL_DISABLED"):  # it has no stable ABI, and the module relies on the GIL
+    if sysconfig.get_config_var("Py_GIL_DISABLED"):  # free-threaded builds have no stable ABI, and the extension relies on the GIL
         if WANTED == "yes":
-            raise SystemExit("ROCINANTE_COMPILED is yes, but a free-threaded Python cannot use the compiled module")
+            raise SystemExit("ROCINANTE_COMPILED is yes, but free-threaded Python cannot use the C extension")
         return False
     return WANTED == "yes" or (WANTED != "no" and can_compile())
 

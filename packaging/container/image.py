@@ -1,11 +1,10 @@
-"""`make image`: an image of the newest wheel in dist/, made by podman, buildah or docker.
+"""`make image`: builds a container image from the newest wheel in dist/ with podman, buildah or docker.
 
-The libraries are those of requirements.lock, by their hashes, as in the Debian package. They are put together here, so
-nothing is compiled or downloaded inside of the image, and no cache stays in it.
+Dependencies are installed from requirements.lock and verified by hash, as for the Debian package. They are staged
+outside the image, so nothing is compiled or downloaded inside it and it contains no caches.
 
-`--base debootstrap` makes the base image, too, from Debian's packages: for hosts that reach no registry of images. The
-base is kept in .deps.
-"""
+`--base debootstrap` also builds the base image from Debian packages, for hosts that cannot reach an image registry. The
+base is cached in .deps."""
 
 from __future__ import annotations
 
@@ -22,7 +21,7 @@ from typing import Final
 ROOT: Final = Path(__file__).resolve().parents[2]
 HERE: Final = Path(__file__).resolve().parent
 DEB: Final = runpy.run_path(str(ROOT / "packaging" / "deb" / "build.py"))
-"""The libraries of the Debian package: which there are, and for which platform."""
+"""Globals of the Debian package's build script, which defines the dependencies to install and their target platform."""
 PYTHON: Final = "3.11"
 BASE: Final = "debian:12-slim"
 OWN_BASE: Final = "debootstrap"
@@ -32,21 +31,21 @@ LEFT_OUT: Final = (
     *("dev/*", "proc/*", "etc/resolv.conf", "usr/share/doc/*", "usr/share/info/*", "usr/share/lintian/*"),
     *("usr/share/locale/*", "usr/share/man/*", "var/cache/apt/*", "var/lib/apt/lists/*", "var/log/*"),
 )
-"""Of Debian, in the base image."""
+"""Paths of the Debian system that are excluded from the base image."""
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--base", default=BASE, help=f"the image to begin with, or {OWN_BASE} (default: {BASE})")
-    parser.add_argument("--tag", action="append", help="the image's name; may be repeated (default: rocinante:VERSION)")
+    parser.add_argument("--base", default=BASE, help=f"base image, or {OWN_BASE} to build one (default: {BASE})")
+    parser.add_argument("--tag", action="append", help="image tag; may be repeated (default: rocinante:VERSION)")
     options = parser.parse_args()
     builder = next((name for name in BUILDERS if shutil.which(name)), None)
     if builder is None:
-        print(f"an image needs one of {', '.join(BUILDERS)}: apt-get install podman", file=sys.stderr)
+        print(f"building an image requires one of {', '.join(BUILDERS)}: apt-get install podman", file=sys.stderr)
         return 1
     wheels = sorted((ROOT / "dist").glob("rocinante-*.whl"), key=lambda path: path.stat().st_mtime)
     if not wheels:
-        print("there is no wheel in dist/: run `make wheel`", file=sys.stderr)
+        print("no wheel found in dist/: run `make wheel`", file=sys.stderr)
         return 1
     base = own_base(builder) if options.base == OWN_BASE else options.base
     tags = options.tag or [f"rocinante:{wheels[-1].name.split('-')[1]}", "rocinante:latest"]
@@ -55,7 +54,7 @@ def main() -> int:
         shutil.copy(HERE / "Containerfile", context)
         fill(context / "root", wheels[-1])
         build(builder, context, tags, [f"BASE={base}"])
-    print(f"{', '.join(tags)}, of {base}")
+    print(f"built {', '.join(tags)} from {base}")
     return 0
 
 
@@ -67,14 +66,14 @@ def build(builder: str, context: Path, tags: Sequence[str], arguments: Sequence[
 
 
 def fill(root: Path, wheel: Path) -> None:
-    """Everything that the image has besides its base."""
+    """Stages all files that the image adds to its base under `root`."""
     prefix = root / "opt" / "rocinante"
     packages = prefix / "lib" / f"python{PYTHON}" / "site-packages"
     packages.mkdir(parents=True)
     with tempfile.TemporaryDirectory(prefix="rocinante-lock-") as directory:
         lock = Path(shutil.copy(ROOT / "requirements.lock", directory))
         subprocess.run(DEB["install_command"](lock, PYTHON, packages), check=True)
-    DEB["tidy"](packages)
+    DEB["prune_site_packages"](packages)
     shutil.unpack_archive(wheel, packages, "zip")
     (prefix / "bin").mkdir()
     (prefix / "bin" / "python3").symlink_to("/usr/bin/python3")
@@ -86,7 +85,7 @@ def fill(root: Path, wheel: Path) -> None:
 
 
 def own_base(builder: str) -> str:
-    """Debian 12 with Python, as an image of its own."""
+    """Builds a base image of Debian 12 with Python and returns its tag."""
     context = ROOT / ".deps" / "debian-12"
     if not context.exists():
         bootstrap(context)
@@ -95,7 +94,7 @@ def own_base(builder: str) -> str:
 
 
 def bootstrap(context: Path) -> None:
-    """Takes a minute or two, and root."""
+    """Creates the build context of the base image with debootstrap. Requires root and takes a minute or two."""
     context.parent.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="rocinante-debian-", dir=context.parent) as directory:
         tree, made = Path(directory, "tree"), Path(directory, "context")

@@ -1,20 +1,20 @@
-"""`make package`: dist/rocinante_VERSION_ARCH.deb, the same bytes from the same commit.
+"""`make package`: reproducibly builds the Debian package dist/rocinante_VERSION_ARCH.deb.
 
-One package for the Pythons of all supported distributions (`PYTHONS`). It carries its libraries under /opt/rocinante,
-laid out as a virtual environment whose interpreter is the distribution's:
+One package serves the Python versions of all supported distributions (`PYTHONS`). It bundles its dependencies under
+/opt/rocinante, laid out as a virtual environment that uses the distribution's interpreter:
 
-    bin/python3 -> /usr/bin/python3, beside pyvenv.cfg    so python3 takes its libraries from here and nowhere else
-    lib/pythonX.Y/site-packages                            what is compiled for that Python, and a path file to …
-    lib/python3                                            … what all share: pure Python, and Rocinante itself, whose
-                                                           compiled module is for every Python from 3.11 on
+    bin/python3 -> /usr/bin/python3   with pyvenv.cfg, makes python3 load libraries only from here
+    lib/pythonX.Y/site-packages       modules compiled for that version, and a .pth file for lib/python3
+    lib/python3                       shared by all versions: pure Python dependencies and Rocinante itself,
+                                      whose C extension supports Python 3.11 and later
 
-plyvel has no wheel for Python 3.13. There, site-packages links to the distribution's python3-plyvel.
+plyvel has no wheel for Python 3.13, so that version's site-packages links to the distribution's python3-plyvel.
 
-Nothing in it depends on the machine it was built on, but for the compiler that made rocinante/native: the wheels are
-those of requirements.lock, by their hashes, for glibc 2.28; times are the commit's (SOURCE_DATE_EPOCH), owners are
-root, bytecode is made when the package is installed.
-With --version the package is of that version, `rocinante version` too: for tests of upgrades.
-"""
+The same commit produces the same bytes on any build host, apart from the compiler used for rocinante/native. Wheels are
+pinned by hash in requirements.lock and target glibc 2.28, timestamps are those of the commit (SOURCE_DATE_EPOCH), files
+are owned by root, and bytecode is compiled at install time.
+
+`--version` overrides the version of the package and of `rocinante version`, for upgrade tests."""
 
 from __future__ import annotations
 
@@ -36,19 +36,21 @@ from typing import Final
 ROOT: Final = Path(__file__).resolve().parents[2]
 HERE: Final = Path(__file__).resolve().parent
 PYTHONS: Final = ("3.11", "3.12", "3.13")
-"""The Python versions of Debian 12, Ubuntu 24.04 and Debian 13. The dependency on python3 follows from them."""
+"""The Python versions of Debian 12, Ubuntu 24.04 and Debian 13. The package's python3 dependency is derived from
+them."""
 SYSTEM_PLYVEL_PYTHONS: Final = ("3.13",)
-"""The last of `PYTHONS`, for which plyvel has no wheel."""
+"""The newest versions in `PYTHONS`, for which plyvel has no wheel."""
 SYSTEM_PLYVEL: Final = "/usr/lib/python3/dist-packages/plyvel"
 MACHINES: Final = {"x86_64": "amd64"}
-"""plyvel has wheels for no other; a package for them would have to be compiled on each distribution."""
+"""Supported architectures and their Debian names. plyvel has no wheels for others, so a package for them would have to
+be compiled on each distribution."""
 PLATFORM: Final = "manylinux_2_28"
 SOURCES: Final = ("LICENSE", "MANIFEST.in", "README.md", "pyproject.toml", "setup.py", "requirements.lock")
 SOURCE_TREES: Final = ("rocinante", "www", "proto", "docs", "packaging", "systemd")
 BUILD_ONLY: Final = ("setuptools", "wheel", "packaging")
-"""Packages in requirements.lock that are needed to build, and not to run."""
+"""Packages in requirements.lock that are needed only at build time."""
 SDISTS: Final = ("sdnotify",)
-"""Packages without a wheel: they are pure Python, and are built with the setuptools of .venv."""
+"""Pure Python packages that have no wheel. They are built with the setuptools in .venv."""
 COMPLETIONS: Final = {
     "bash": "usr/share/bash-completion/completions/rocinante",
     "zsh": "usr/share/zsh/vendor-completions/_rocinante",
@@ -60,12 +62,12 @@ SHARED: Final = PREFIX / "lib" / "python3"
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--out", type=Path, default=ROOT / "dist", help="the directory for the package")
-    parser.add_argument("--version", help="make it this version, instead of the source's")
+    parser.add_argument("--out", type=Path, default=ROOT / "dist", help="output directory for the package")
+    parser.add_argument("--version", help="override the version in the source tree")
     options = parser.parse_args()
     machine = os.uname().machine
     if machine not in MACHINES:
-        print(f"there is no package for {machine}: {', '.join(MACHINES)} only; use the wheel", file=sys.stderr)
+        print(f"cannot build a package for {machine} (supported: {', '.join(MACHINES)}); use the wheel instead", file=sys.stderr)
         return 1
     with tempfile.TemporaryDirectory(prefix="rocinante-deb-") as directory:
         package = Build(Path(directory), machine, options.version).run(options.out.resolve())
@@ -74,7 +76,7 @@ def main() -> int:
 
 
 class Build:
-    """One build, in a directory of its own."""
+    """Builds one Debian package in a private working directory."""
 
     def __init__(self, work: Path, machine: str, version: str | None) -> None:
         self.machine = machine
@@ -109,13 +111,15 @@ class Build:
         self._normalise()
         out.mkdir(parents=True, exist_ok=True)
         package = out / f"rocinante_{self.version}_{MACHINES[self.machine]}.deb"
-        # zstd: xz takes a minute for a tenth less. One thread: the number of them would show in the bytes.
+        # Use zstd because xz takes a minute for 10% less size. Use one thread because the thread count affects the
+        # output bytes.
         pack = ["dpkg-deb", "--root-owner-group", "-Zzstd", "-z6", "--threads-max=1", "--build"]
         self._call(*pack, str(self.tree), str(package))
         return package
 
     def _call(self, *command: str, **more: str) -> None:
-        """`more`: for the environment."""
+        """Runs a build command in a reproducible environment and exits if it fails. `extra_env` adds environment
+        variables."""
         environment = {
             **os.environ, **more,
             "SOURCE_DATE_EPOCH": str(self.epoch), "PYTHONHASHSEED": "0", "PYTHONDONTWRITEBYTECODE": "1",
@@ -125,7 +129,7 @@ class Build:
             command, cwd=self.source, env=environment, capture_output=True, text=True, check=False, umask=0o022
         )
         if done.returncode:
-            raise SystemExit(f"failed: {' '.join(command)}\n{done.stdout}{done.stderr}")
+            raise SystemExit(f"command failed: {' '.join(command)}\n{done.stdout}{done.stderr}")
 
     def _packages(self, version: str) -> Path:
         return self.tree / PREFIX / "lib" / f"python{version}" / "site-packages"
@@ -138,7 +142,8 @@ class Build:
             (target / "plyvel").symlink_to(SYSTEM_PLYVEL)
 
     def _share(self) -> None:
-        """Pure Python that is the same for all Pythons is there once; then lists that would be wrong go."""
+        """Moves pure Python packages that all Python versions have in common to the shared directory, and removes
+        installer metadata that would be incorrect afterward."""
         shared = self.tree / SHARED
         shared.mkdir(parents=True)
         places = [self._packages(version) for version in PYTHONS]
@@ -169,13 +174,14 @@ class Build:
         remove(info / "RECORD")
 
     def _environment(self) -> None:
-        """The interpreter, and the command."""
+        """Creates the virtual environment's interpreter link and the `rocinante` launcher script."""
         prefix = self.tree / PREFIX
         (prefix / "bin").mkdir()
         (prefix / "bin" / "python3").symlink_to("/usr/bin/python3")
         (prefix / "pyvenv.cfg").write_text("home = /usr/bin\ninclude-system-site-packages = false\n")
         command = self._put("usr/bin/rocinante", mode=0o755)
-        # -I: neither the directory nor the user's environment nor their packages have a say in what is run.
+        # -I (isolated mode) keeps the working directory, environment variables and user packages from affecting what
+        # runs.
         command.write_text(f"#!/{PREFIX}/bin/python3 -I\nfrom rocinante.cli.main import main\n\nmain()\n")
 
     def _put(self, place: str, content: Path | None = None, mode: int = 0o644) -> Path:
@@ -206,7 +212,8 @@ class Build:
         page.symlink_to(f"/{SHARED}/rocinante/www")
 
     def _changelog(self) -> bytes:
-        """The changelog in Debian's format, which its tools read: this version, and where to find the changes."""
+        """Returns a changelog in Debian's format, for Debian's tools. Its only entry names this version and refers to
+        CHANGELOG.md."""
         control = (HERE / "control").read_text()
         maintainer = control.partition("Maintainer: ")[2].partition("\n")[0]
         lines = (
@@ -217,7 +224,7 @@ class Build:
         return "\n\n".join(lines).encode() + b"\n"
 
     def _install_manual(self) -> None:
-        """Manual pages and completions, from the help of the command that is in the package."""
+        """Generates and installs manual pages and shell completions from the help of the packaged command."""
         made = self.work / "manual"
         self._call(sys.executable, "-P", str(self.source / "packaging" / "deb" / "manual.py"), str(made))
         for path in sorted((made / "man").iterdir()):
@@ -256,7 +263,8 @@ class Build:
         self._put("DEBIAN/md5sums").write_text("".join(sums))
 
     def _normalise(self) -> None:
-        """Modes and times; dpkg-deb sorts, and clamps to SOURCE_DATE_EPOCH only what is later."""
+        """Normalizes file modes and timestamps. dpkg-deb sorts the files, but only clamps timestamps that are later
+        than SOURCE_DATE_EPOCH."""
         for path in [self.tree, *self.tree.rglob("*")]:
             if not path.is_symlink():
                 executable = path.is_dir() or (path.parent.name in ("DEBIAN", "bin") and path.stat().st_mode & 0o100)
@@ -265,7 +273,8 @@ class Build:
 
 
 def install_command(lock: Path, version: str, target: Path) -> list[str]:
-    """Installs the libraries of a lock file for this Python version, whichever Python runs this program."""
+    """Returns the command that installs a lock file's packages for the given Python version, regardless of which Python
+    runs this script."""
     uv = subprocess.run([ROOT / "packaging" / "uv.sh"], capture_output=True, text=True, check=True).stdout.strip()
     command = [
         uv, "pip", "install", "--quiet", "--python", sys.executable, "--python-version", version,
@@ -279,14 +288,16 @@ def install_command(lock: Path, version: str, target: Path) -> list[str]:
 
 
 def tidy(packages: Path) -> None:
-    """Removes what the installation of the libraries leaves, and their tests (8 MB)."""
+    """Removes installer leftovers and the dependencies' test suites (8 MB) from a site-packages directory."""
     for path in (packages / "bin", packages / ".lock", *packages.rglob("tests")):
         remove(path)
 
 
 def debian_version(version: str, epoch: int) -> str:
-    """The version as Debian sorts it: `~` puts a pre-release before its release. A build between two releases also gets
-    the time of its commit, since apt and Ansible replace a package only by one of another version."""
+    """Converts a Python version string to a Debian version, in which `~` sorts a pre-release before its release.
+
+    Development builds also get the commit time, because apt and Ansible replace a package only if the version
+    differs."""
     sorted_first = re.sub(r"[-.]?(?=(a|b|rc|dev)\d)", "~", version, count=1)
     if ".dev" not in version:
         return sorted_first
@@ -296,12 +307,12 @@ def debian_version(version: str, epoch: int) -> str:
 def git(*arguments: str) -> str:
     done = subprocess.run(["git", "-C", str(ROOT), *arguments], capture_output=True, text=True, check=False)
     if done.returncode:
-        raise SystemExit(f"make package needs the git repository: {done.stderr.strip()}")
+        raise SystemExit(f"`make package` must run in a git checkout: {done.stderr.strip()}")
     return done.stdout.strip()
 
 
 def copy_sources(target: Path) -> None:
-    """Copies only files that git knows or would add, so that no stray file gets into the package."""
+    """Copies the source files that git tracks or does not ignore, so that no stray files end up in the package."""
     listed = git("ls-files", "-z", "--cached", "--others", "--exclude-standard", "--", *SOURCES, *SOURCE_TREES)
     for name in sorted(filter(None, listed.split("\0"))):
         if (ROOT / name).is_file():
@@ -310,7 +321,7 @@ def copy_sources(target: Path) -> None:
 
 
 def without(lock: Path, names: Iterable[str]) -> Path:
-    """A lock file without these packages."""
+    """Writes a copy of the lock file without the named packages and returns its path."""
     kept, keep = [], True
     for line in lock.read_text().splitlines(keepends=True):
         if line[0] not in " #\n":
@@ -323,7 +334,7 @@ def without(lock: Path, names: Iterable[str]) -> Path:
 
 
 def top_level(info: Path) -> list[str]:
-    """The files and directories of site-packages that an installed distribution has for itself."""
+    """Returns the top-level files and directories in site-packages that belong to an installed distribution."""
     names = {line.partition("/")[0].partition(",")[0] for line in (info / "RECORD").read_text().splitlines()}
     return sorted(name for name in names if name not in ("..", "bin", "") and (info.parent / name).exists())
 
@@ -334,7 +345,7 @@ def following(version: str) -> str:
 
 
 def content(tree: Path) -> Iterator[Path]:
-    """The files and links of the package, sorted."""
+    """Yields the files and symlinks of the package in sorted order, excluding the control files."""
     for path in sorted(tree.rglob("*")):
         if (path.is_symlink() or path.is_file()) and path.relative_to(tree).parts[0] != "DEBIAN":
             yield path

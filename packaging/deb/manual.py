@@ -1,10 +1,9 @@
-"""Manual pages and shell completions, made from the command's own help: `python manual.py DIRECTORY`.
+"""Generates manual pages and shell completions from the CLI's help: `python manual.py DIRECTORY`.
 
-    man/rocinante.1, man/rocinante-VERB.1      what `rocinante VERB --help` says, of its subcommands too
-    bash, zsh, fish                            the completions that `rocinante` itself answers
+    man/rocinante.1, man/rocinante-COMMAND.1   the output of `rocinante COMMAND --help`, including subcommands
+    bash, zsh, fish                            the completion scripts that `rocinante` prints
 
-Nothing is written here that the help does not say, but for the frame.
-"""
+Apart from the standard sections around it, all text comes from the help."""
 
 from __future__ import annotations
 
@@ -23,14 +22,14 @@ from rocinante.cli.main import PROGRAM, VERBS, app, run
 from rocinante.version import __version__
 
 EXIT_STATUS: Final = (
-    ("0", "Done."),
-    ("1", "Failed."),
-    ("2", "Wrong use, or a wrong configuration."),
-    ("3", "Not available now: try again."),
+    ("0", "Success."),
+    ("1", "Failure."),
+    ("2", "Invalid usage or configuration."),
+    ("3", "Temporarily unavailable. Try again."),
     ("4", "The condition of a flow write was not met."),
-    ("65", "The data directory is damaged, another node's, or of a newer format (rocinante node)."),
-    ("74", "The disk failed (rocinante node)."),
-    ("75", "The data directory cannot be used now, another process has it or there is no room: try again."),
+    ("65", "The data directory is corrupt, belongs to another node, or has a newer format (rocinante node)."),
+    ("74", "Disk I/O error (rocinante node)."),
+    ("75", "The data directory is temporarily unusable: another process has locked it, or the disk is full. Try again."),
 )
 
 
@@ -41,7 +40,7 @@ def main() -> None:
     context = root.make_context(PROGRAM, [], resilient_parsing=True)
     (out / "man" / f"{PROGRAM}.1").write_text(overview(root, context))
     for name in VERBS:
-        verb = root.get_command(context, name)  # type: ignore[attr-defined]  # it is a group
+        verb = root.get_command(context, name)  # type: ignore[attr-defined]  # the root command is a group
         (out / "man" / f"{PROGRAM}-{name}.1").write_text(page(name, verb, context))
     for shell in ("bash", "zsh", "fish"):
         with (out / shell).open("w") as script, redirect_stdout(script):
@@ -54,8 +53,8 @@ def overview(root: Any, context: Any) -> str:
         *head(PROGRAM, root.help),
         ".SH SYNOPSIS",
         f".B {PROGRAM}",
-        "[\\fIoptions\\fR] \\fIverb\\fR ...",
-        ".SH VERBS",
+        "[\\fIoptions\\fR] \\fIcommand\\fR ...",
+        ".SH COMMANDS",
     ]
     for name, verb in VERBS.items():
         lines += [".TP", f".BR {PROGRAM}\\-{name} (1)", roff(verb.help)]
@@ -63,15 +62,15 @@ def overview(root: Any, context: Any) -> str:
     for number, meaning in EXIT_STATUS:
         lines += [".TP", f".B {number}", roff(meaning)]
     lines += [
-        ".SH FILES", ".TP", ".I /etc/rocinante/rocinante.yaml", "The cluster, as the units of systemd read it.",
-        ".TP", ".I /usr/share/doc/rocinante/examples/rocinante.yaml", "Every option of it, with its default and unit.",
-        ".TP", ".I /var/lib/rocinante/NAME", "The data of a node.",
+        ".SH FILES", ".TP", ".I /etc/rocinante/rocinante.yaml", "Configuration used by the systemd units.",
+        ".TP", ".I /usr/share/doc/rocinante/examples/rocinante.yaml", "All options with their defaults and units.",
+        ".TP", ".I /var/lib/rocinante/NAME", "The data directory of a node.",
     ]  # fmt: skip
     return "\n".join(lines) + "\n"
 
 
 def page(name: str, verb: Any, parent: Any) -> str:
-    """One verb, with all that is below it."""
+    """Returns the manual page of one top-level command, including all its subcommands."""
     context = type(parent)(verb, info_name=name, parent=parent)
     first = (verb.help or "").partition("\n\n")[0]
     lines = head(f"{PROGRAM}-{name}", first or VERBS[name].help)
@@ -84,7 +83,7 @@ def page(name: str, verb: Any, parent: Any) -> str:
 
 
 def subcommands(command: Any, context: Any) -> Iterator[tuple[Any, Any]]:
-    """All commands below this one, with their contexts, in depth."""
+    """Yields the context and command object of every subcommand, recursively and depth first."""
     for name in command.list_commands(context) if hasattr(command, "list_commands") else ():
         inner = command.get_command(context, name)
         below = type(context)(inner, info_name=name, parent=context)
@@ -116,7 +115,7 @@ def paragraphs(text: str | None) -> list[str]:
 
 
 def parameters(command: Any, context: Any) -> list[str]:
-    """Arguments and options, as the help lists them."""
+    """Returns the roff lines for a command's arguments and options, as its help lists them."""
     lines = []
     for names, about in chain.from_iterable(records(command, context).values()):
         lines += [".TP", f"\\fB{roff(names.strip())}\\fR", roff(" ".join(about.split())) or "\\&"]
@@ -131,7 +130,8 @@ def examples(epilog: str | None) -> list[str]:
 
 
 def roff(text: str) -> str:
-    """Text in which roff sees no commands. A hyphen of an option is one that can be copied."""
+    """Escapes text so that roff interprets no commands in it. Hyphens are escaped so that options can be copied from
+    the page."""
     text = text.replace("\\", "\\e").replace("-", "\\-").replace("'", "\\(aq").replace("…", "...").replace("·", "\\(bu")
     return f"\\&{text}" if text.startswith(".") else text
 

@@ -1,13 +1,20 @@
-"""`rocinante bench`: load generators, and the clusters and other programs that are measured.
+"""Implementation of `rocinante bench`: load generators, and wrappers for the clusters and other programs under test.
 
-options   how a benchmark declares its options       throughput, lookup, watch, mirror, keys   of one cluster
-running   a cluster under load, and its stages       failover, restart, link                   of clusters that lose
-crew      processes that make load                                                             nodes, or have links
-load      closed and open loops of calls             gateways, sticks, limit                   of the agents
-flows     the load that writes flows                 records, traffic                          the flows of all loads
-figures   percentiles, the nodes' metrics, reports   clusters                                  what is started
+Shared infrastructure:
+- options: how a benchmark declares its command-line options
+- harness: the cluster under load, and measurement stages
+- worker_pool: the processes that generate load
+- load: closed-loop and open-loop request generators
+- flows: the load that writes flows
+- payloads, traffic: the flow records that all loads use
+- stats: percentiles, node metrics and reports
+- clusters: local clusters and helper processes
 
-All load comes by gRPC, so it measures what any client would see.
-"""
+Benchmarks:
+- throughput, lookup, watch, mirror, kv: a single cluster
+- failover, restart, link: clusters that lose nodes or have datacenter links
+- gateways, sticks, ratelimit: the agents
+
+All load is sent over gRPC, so the results are what any client would see."""
 
 __all__: list[str] = []

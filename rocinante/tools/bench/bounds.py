@@ -1,4 +1,4 @@
-"""Limits and intervals of the benchmarks, each with its unit."""
+"""Limits, timeouts and polling intervals of the benchmarks."""
 
 from __future__ import annotations
 
@@ -11,63 +11,65 @@ BENCH_CLIENTS_MAX: Final = 10_000
 BENCH_PROCESSES_MAX: Final = 64
 BENCH_KEYS_MAX: Final = 1_000_000
 BENCH_CALLS_MAX: Final = 5_000_000
-"""Calls of one stage. The latency of each is kept (8 bytes), so that percentiles are exact."""
+"""Maximum number of calls in one stage. The latency of every call is stored (8 bytes) so that percentiles are exact."""
 BENCH_SECONDS_MAX: Final = 3_600.0
 BENCH_ERROR_PAUSE_S: Final = 0.05
-"""Pause of a client after a failed call, so that it does not flood a cluster that is away."""
+"""Delay after a failed call, so that a client does not flood an unavailable cluster."""
 BENCH_START_TIMEOUT_S: Final = 120.0
-"""How long the load processes may take to connect and to make their requests."""
+"""Time allowed for the load processes to connect and prepare their requests."""
 BENCH_FLOWS_MAX: Final = 1 << 30
-"""Different flows that the load can make."""
+"""Number of distinct flows that the load generator can produce."""
 BENCH_TABLE_MAX: Final = 32_000_000
-"""Flows that are put before a measurement."""
+"""Maximum number of flows that are preloaded before a measurement."""
 BENCH_IN_FLIGHT_MAX: Final = 1_024
-"""Batches of one writer in flight."""
+"""Maximum number of in-flight batches per writer."""
 BENCH_OPEN_IN_FLIGHT_MAX: Final = 64
-"""The same in an open loop. Beyond it a batch is sent late, but its latency still counts from when it was due."""
+"""Maximum number of in-flight batches per writer in an open loop. Further batches are sent late, but their latency
+still counts from their scheduled time."""
 BENCH_STAGES_MAX: Final = 64
 BENCH_PREPARED_BYTES_MAX: Final = 384 * MIB
-"""Requests that a load process prepares before it is measured …"""
+"""Maximum total size of the requests that a load process prepares before the measurement."""
 BENCH_PREPARED_BATCHES_MAX: Final = 16_384
-"""… and their number, since small requests cost little to send."""
+"""Maximum number of prepared requests per load process. Small requests are cheap to send, so their number needs its own
+limit."""
 BENCH_PREPARED_RECORDS_PER_S: Final = 1_500_000
 BENCH_PREPARED_BATCHES_PER_S: Final = 2_000
-"""Batches per second for which a closed loop prepares requests, at most."""
+"""Highest batch rate for which a closed loop prepares requests."""
 BENCH_FILL_RECORDS: Final = 8_192
-"""Records of a batch while a table is filled (fewer if they are large) …"""
+"""Records per batch when preloading a table (fewer if the records are large)."""
 BENCH_FILL_IN_FLIGHT: Final = 4
-"""… and batches in flight then."""
+"""Number of in-flight batches when preloading a table."""
 BENCH_FILL_TIMEOUT_S: Final = 600.0
 BENCH_SETTLE_SHARE: Final = 0.15
-"""After a table was filled, the measurement waits until no node uses more than this share of a processor, because nodes
-write snapshots then, …"""
+"""CPU usage, as a fraction of one core, up to which a node counts as idle. Nodes write snapshots after a table is
+preloaded, so the measurement waits until all of them are idle."""
 BENCH_SETTLE_POLL_S: Final = 0.5
 BENCH_SETTLE_MAX_S: Final = 60.0
-"""… but no longer than this: a given cluster may have other work."""
+"""Maximum time to wait for the nodes to become idle. An existing cluster may have other work."""
 BENCH_ZONE: Final = 65_000
-"""The zone of the benchmarks' flows, by which they are deleted again."""
+"""Zone of all benchmark flows. Cleanup deletes the flows by this zone."""
 BENCH_FLOW_LIFE_MS: Final = 3_600_000
-"""Flows that a benchmark could not delete end by themselves after this time."""
+"""Lifetime of benchmark flows, so that they expire if cleanup fails."""
 BENCH_READY_TIMEOUT_S: Final = 120.0
-"""How long a node may take to be ready."""
+"""Time allowed for a node to become ready."""
 BENCH_STOP_TIMEOUT_S: Final = 60.0
 BENCH_POLL_S: Final = 0.02
 BENCH_WRITE_TIMEOUT_S: Final = 60.0
-"""Timeout of a write of `bench failover` with all its attempts."""
+"""Timeout of one `bench failover` write, including all retries."""
 BENCH_WATCH_END_S: Final = 30.0
-"""How long the watcher of `bench failover` may take to see the last write."""
+"""Time allowed for the watcher of `bench failover` to receive the last write."""
 BENCH_ROUNDS_MAX: Final = 1_000
 BENCH_COLUMN_KEYS: Final = 8_192
-"""Flows that a mirror looks up at a time."""
+"""Number of keys in one columnar mirror lookup."""
 BENCH_TURN_CALLS: Final = 20
-"""Single look-ups between two readings of the clock."""
+"""Number of single-key lookups that are timed together as one sample."""
 BENCH_COPIED_FLOWS: Final = 50_000
-"""Size of the table that many processes mirror."""
+"""Size of the table in the benchmark in which many processes mirror it."""
 BENCH_COPY_WAIT_S: Final = 0.2
-"""How often a process that waits for a mirror checks whether it must stop."""
+"""Interval at which a process that waits for a mirror update checks whether it must stop."""
 
 
 def within(option: str, value: float, least: float, most: float) -> None:
-    """Raises InvalidArgument, which names the option."""
+    """Raises `InvalidArgument` for `option` if `value` is outside the inclusive range."""
     if not least <= value <= most:
-        raise InvalidArgument(option, f"{value:g} is not between {least:g} and {most:g}")
+        raise InvalidArgument(option, f"must be between {least:g} and {most:g}, got {value:g}")

@@ -1,14 +1,15 @@
-"""Starts clusters for benchmarks on this machine: for runs without a given cluster, and for those that kill nodes.
-Several such clusters can be each other's datacenters.
+"""Local clusters and helper processes for benchmarks.
 
-    with OwnCluster(directory) as own:
-        with Client(own.endpoints) as client: …
-        own.kill("node2")
+A local cluster is used if the user specifies no cluster, and by benchmarks that kill nodes. Several local clusters can
+be linked as datacenters.
 
-Each node is a process that dies with this one, as in `rocinante dev`. Ports are free ones below the ephemeral range.
-Leaving the `with` block kills the nodes. They have the configuration's defaults, except for a flow table that is large
-enough for every benchmark.
-"""
+    with LocalCluster(directory) as cluster:
+        with Client(cluster.endpoints) as client: …
+        cluster.kill("node2")
+
+Each node is a child process that dies with this process, as in `rocinante dev`, and uses free ports below the ephemeral
+range. Leaving the `with` block kills the nodes. They use the default configuration, except that the flow table is large
+enough for every benchmark."""
 
 from __future__ import annotations
 
@@ -46,17 +47,19 @@ _FLOW_BYTES_MAX: Final = 16 * 1024 * MIB
 _REDIS: Final = "redis-server"
 _LOOK_S: Final = 0.005
 _given: Final[set[int]] = set()
-"""The ports that `free_port` has given out."""
+"""Ports that `allocate_port` has already returned."""
 
 
 def free_port() -> int:
-    """Another free port at each call, from a random one on, so that two benchmarks that start together use different
-    ones."""
+    """Returns a free port that no earlier call has returned. The search starts at a random port, so that concurrent
+    benchmarks do not collide."""
     return next_free(random.Random().choice(_PORTS), _given)
 
 
 class OwnCluster(Began):
-    """See the module. Raises Unavailable, with the last line of its log, when a node does not start."""
+    """A cluster of child processes on this host, used as a context manager.
+
+    Starting it raises `Unavailable`, with the last line of the node's log, if a node fails to start."""
 
     def __init__(self, directory: Path, nodes: int = 3, *, datacenter: str = "dc1") -> None:
         self.datacenter = datacenter
@@ -70,14 +73,15 @@ class OwnCluster(Began):
         self.client = Client(self.endpoints, timeout_s=BENCH_STOP_TIMEOUT_S)
 
     def know(self, others: Iterable[OwnCluster]) -> None:
-        """Links this cluster to other datacenters. Call it before the start."""
+        """Writes the cluster configuration with links to the `others` datacenters. Must be called before the nodes
+        start."""
         places = list(self.nodes.values())
         linked = {other.datacenter: [node.port for node in other.nodes.values()] for other in others}
         flows = {"max": BENCH_TABLE_MAX, "maxBytes": _FLOW_BYTES_MAX}
         write_config(places[0].directory, places, others=linked, flows=flows)
 
     def launch(self) -> None:
-        """Starts the nodes without waiting for them; `begin` waits."""
+        """Starts the node processes without waiting for them to become ready."""
         for child in self._children.values():
             if not child.alive:
                 child.start()
@@ -96,29 +100,29 @@ class OwnCluster(Began):
         return tuple(node.endpoint for node in self.nodes.values())
 
     def kill(self, name: str) -> None:
-        """Sends SIGKILL."""
+        """Kills the named node with SIGKILL."""
         self._children[name].kill()
 
     def stop(self, name: str) -> float:
-        """Stops a node as an operator would. Returns the seconds that it took."""
+        """Stops the named node gracefully and returns the shutdown time in seconds."""
         child, began_s = self._children[name], time.monotonic()
         child.terminate()
         if not child.wait(BENCH_STOP_TIMEOUT_S):
-            raise Unavailable(f"{name} did not end within {BENCH_STOP_TIMEOUT_S:g} s: {child.last_line()}")
+            raise Unavailable(f"{name} did not exit within {BENCH_STOP_TIMEOUT_S:g} s: {child.last_line()}")
         return time.monotonic() - began_s
 
     def start(self, name: str) -> None:
         self._children[name].start()
 
     def wait_ready(self, name: str) -> None:
-        """Waits for `/readyz`: the node has its data and knows a leader."""
+        """Waits until the node's `/readyz` succeeds, which means that it has loaded its data and knows a leader."""
         self._wait(name, lambda: self._rest.get(self.nodes[name].rest_endpoint, "/readyz") is not None, "ready")
 
     def wait_applied(self, name: str, index: int) -> None:
-        self._wait(name, lambda: self.applied(name) >= index, f"at entry {index}")
+        self._wait(name, lambda: self.applied(name) >= index, f"at log index {index}")
 
     def _wait(self, name: str, reached: Callable[[], bool], what: str) -> None:
-        """Polls. Raises Unavailable as soon as the node has died."""
+        """Polls until `condition` is true. Raises `Unavailable` immediately if the named node exits."""
 
         def there() -> bool:
             check_alive(self._children[name])
@@ -127,27 +131,27 @@ class OwnCluster(Began):
         until(there, f"{name} is {what}")
 
     def status(self, name: str) -> dict[str, Any]:
-        """`/v1/status`; empty while the node does not answer."""
+        """Returns the node's `/v1/status` response, or an empty dict if the node does not respond."""
         found: dict[str, Any] = json.loads(self._rest.get(self.nodes[name].rest_endpoint, "/v1/status") or "{}")
         return found
 
     def applied(self, name: str) -> int:
-        """The log index that the node has applied; -1 while it does not answer."""
+        """Returns the node's applied log index, or -1 if the node does not respond."""
         return int(self.status(name).get("applied", -1))
 
     def wait_leader(self) -> str:
-        """The name of the node that reports to be the leader."""
+        """Waits until a node reports that it is the leader, and returns its name."""
         found: list[str] = []
 
         def there() -> bool:
             found[:] = [name for name in self.nodes if self.status(name).get("role") == "leader"]
             return bool(found)
 
-        until(there, "there is a leader")
+        until(there, "a leader is elected")
         return found[0]
 
     def wait_linked(self, datacenter: str) -> None:
-        """Waits until the link to that datacenter is live."""
+        """Waits until this cluster's link to `datacenter` is live."""
         seen: list[LinkView] = []
 
         def live() -> bool:
@@ -159,8 +163,9 @@ class OwnCluster(Began):
 
 
 class Program(Began):
-    """A process that takes a moment until it is ready: until something listens on its port, if nothing else is said.
-    `command` has the arguments of `program`, or else of this interpreter."""
+    """A child process that is ready some time after it starts: by default, when its port accepts connections.
+
+    `command` holds the arguments for `program`, which defaults to the current Python interpreter."""
 
     def __init__(
         self, directory: Path, name: str, command: Sequence[str], port: int = 0, program: str = sys.executable
@@ -173,7 +178,7 @@ class Program(Began):
             return probe.connect_ex((ADDRESS, self.port)) == 0
 
     def begin(self) -> None:
-        """Starts it, and returns when it is ready. Raises Unavailable."""
+        """Starts the process and waits until it is ready. Raises `Unavailable` if it exits or times out."""
         self.child.start()
 
         def there() -> bool:
@@ -187,7 +192,7 @@ class Program(Began):
 
 
 class AgentProcess(Program):
-    """`rocinante agent KIND` beside a cluster. `options`: further ones of its command."""
+    """A `rocinante agent KIND` process connected to a local cluster. `options` are additional command-line options."""
 
     def __init__(self, directory: Path, kind: str, name: str, cluster: OwnCluster, *options: str) -> None:
         self._control = directory / f"{name}.control"
@@ -199,7 +204,7 @@ class AgentProcess(Program):
         return self._ask("/ready")[0] == HTTPStatus.OK
 
     def figure(self, name: str) -> float:
-        """One of the figures that it reports; 0 while it does not run."""
+        """Returns the named value from the agent's `/status` response, or 0 if the agent is not running."""
         status, figures = self._ask("/status")
         return float(figures[name]) if status == HTTPStatus.OK else 0.0
 
@@ -211,7 +216,7 @@ class AgentProcess(Program):
 
 
 class Redis(Program):
-    """A Redis server that keeps nothing on disk."""
+    """A Redis server process with persistence disabled."""
 
     def __init__(self, directory: Path) -> None:
         port = free_port()
@@ -220,12 +225,12 @@ class Redis(Program):
 
     @staticmethod
     def can_be_measured() -> bool:
-        """Whether the server and its Python client are installed."""
+        """Returns whether both redis-server and the Python Redis client are installed."""
         return shutil.which(_REDIS) is not None and find_spec("redis") is not None
 
 
 def own_datacenters(directory: Path, names: Sequence[str], *, nodes: int = 3) -> list[OwnCluster]:
-    """One cluster for each name, linked with each other and not started yet."""
+    """Creates one local cluster per datacenter name and links them to each other, without starting them."""
     made = []
     for name in names:
         (directory / name).mkdir()
@@ -236,13 +241,13 @@ def own_datacenters(directory: Path, names: Sequence[str], *, nodes: int = 3) ->
 
 
 def end(*children: Child) -> None:
-    """Kills the processes that run."""
+    """Kills those of the child processes that are still running."""
     for child in children:
         if child.alive:
             child.kill()
 
 
 def check_alive(child: Child) -> None:
-    """Raises Unavailable, with the last line of its log, when a process has ended."""
+    """Raises `Unavailable`, with the last line of its log, if the child process has exited."""
     if child.poll() or not child.alive:
-        raise Unavailable(f"{child.name} ended ({child.describe_end()}): {child.last_line()}")
+        raise Unavailable(f"{child.name} exited ({child.describe_end()}): {child.last_line()}")

@@ -1,14 +1,14 @@
-"""`rocinante bench failover`: kills the leader with SIGKILL again and again, while a writer goes on at a fixed rate.
+"""`rocinante bench failover`: repeatedly kills the leader with SIGKILL while a client writes at a fixed rate.
 
-Contract. The writer is `client.flows.writer()`, as in applications. It updates the flows 0 to `table` in turns, and
-each record has a stamp: the number of writes of its flow. A watcher reads every change from before the first write
-until after the last one. **lost** counts flows of which any node, asked at the end, has an older stamp than the last
-acknowledged one. **twice** counts changes that a watcher got again, or after a later change of the same flow. If the
-watcher missed parts of the log, their number is reported, because `twice` cannot cover them.
+The client uses `client.flows.writer()`, as applications do. It updates flows 0 to `table` round-robin and stamps each
+record with the number of times that its flow has been written. A watcher reads every change from before the first write
+until after the last one. The report has two correctness counters:
+- `lost`: flows for which any node, queried at the end, has an older stamp than the last acknowledged one.
+- `twice`: changes that the watcher received again, or after a later change of the same flow. Log ranges that the
+  watcher missed are counted separately, because `twice` cannot cover them.
 
-A round's gap is the longest time without an acknowledgement between the kill and the restart of the killed node. The
-gap while that node comes back is reported separately.
-"""
+The gap of a round is the longest time without an acknowledgment between the kill and the restart of the killed node.
+The gap while that node rejoins is reported separately."""
 
 from __future__ import annotations
 
@@ -40,25 +40,26 @@ from rocinante.tools.bench.worker_pool import Control, Crew, until
 
 _READ_KEYS: Final = 8_192
 _REFUSED_S: Final = 5.0
-"""If no watch can begin at a position of the log for this long, the position is lost to the watcher."""
+"""If a watch from a log index is rejected for this long, the watcher treats that index as no longer available."""
 _SETTLE_S: Final = 1.0
-"""Time between the end of a round and the next kill."""
+"""Delay between the end of a round and the next kill."""
 
 
 @dataclass(slots=True)
 class Written:
+    """The writes that were acknowledged or failed during the failover benchmark."""
     acknowledged: NDArray[np.int64]
-    """For each flow the highest acknowledged stamp; 0: none."""
+    """Highest acknowledged stamp of each flow, or 0 if there is none."""
     due_s: list[float] = field(default_factory=list)
     ended_s: list[float] = field(default_factory=list)
-    """The time at which each acknowledged put ended."""
+    """Completion time of each acknowledged put."""
     errors: list[str] = field(default_factory=list)
     last_index: int = 0
     retries: int = 0
 
 
 def write(endpoints: tuple[str, ...], plan: FlowPlan, control: Control) -> Written:
-    """A job: `client.flows.writer()` at a fixed rate, in an open loop."""
+    """Writes flows with `client.flows.writer()` at a fixed rate (open loop). Runs as a worker job."""
     supply, written, lock = plan.supply(request=False), Written(np.zeros(plan.table, np.int64)), threading.Lock()
     supply.prepare(itertools.count())
 
@@ -77,7 +78,7 @@ def write(endpoints: tuple[str, ...], plan: FlowPlan, control: Control) -> Writt
     assert plan.rate is not None
     with Client(endpoints, timeout_s=BENCH_WRITE_TIMEOUT_S) as client:
         client.cluster.members()
-        # The writer packs its batches, whatever the plan's encoding is.
+        # The client's writer always packs its batches, regardless of the plan's encoding.
         with client.flows.writer(timeout_s=BENCH_WRITE_TIMEOUT_S, when_unavailable="fail") as writer:
             control.ready()
             due_s = time.monotonic()
@@ -98,20 +99,20 @@ def write(endpoints: tuple[str, ...], plan: FlowPlan, control: Control) -> Writt
 
 @dataclass(slots=True)
 class Checked:
-    """The watcher's result."""
+    """Counts of the received, duplicate and missed changes that the failover benchmark's watcher observed."""
 
     changes: int = 0
     twice: int = 0
     unseen: int = 0
-    """Parts of the log that it missed."""
+    """Number of log ranges that the watcher missed."""
     reached: int = 0
     refused: int = 0
-    """How often a watch on another node was refused at first and accepted a moment later, without a loss."""
+    """Number of times that a watch on another node was rejected temporarily, without any loss of changes."""
 
 
 def check(endpoints: tuple[str, ...], plan: FlowPlan, control: Control) -> Checked:
-    """A job: reads every change, and counts those that came twice. It ends at the log index that is the parent's last
-    message."""
+    """Watches all flow changes and counts duplicates. Runs as a worker job until it reaches the log index in the
+    parent's stop message."""
     seen, pattern, last = Checked(), plan.pattern(), np.zeros(plan.table, np.int64)
     refused_at, refused_s = -1, 0.0
     with Client(endpoints, timeout_s=BENCH_WRITE_TIMEOUT_S) as client:
@@ -123,8 +124,8 @@ def check(endpoints: tuple[str, ...], plan: FlowPlan, control: Control) -> Check
                 try:
                     read(changes, pattern, last, seen)
                 except OutOfRange:
-                    # A node that has not yet applied what was read elsewhere refuses the position, too. Only a position
-                    # that is refused for long is really gone.
+                    # A node that has not yet applied what was read from another node also rejects the index. The index
+                    # is really unavailable only if it is rejected for a long time.
                     if changes.index != refused_at:
                         refused_at, refused_s = changes.index, time.monotonic()
                     seen.reached = changes.index
@@ -140,7 +141,8 @@ def check(endpoints: tuple[str, ...], plan: FlowPlan, control: Control) -> Check
 
 
 def read(changes: Iterable[FlowChange], pattern: Pattern, last: NDArray[np.int64], seen: Checked) -> None:
-    """`last`: the latest stamp of each flow."""
+    """Adds the changes and duplicates in a watch stream to `result`. `last_stamps` holds the latest stamp of each flow
+    and is updated in place."""
     for change in changes:
         if change.kind is EventKind.PUT and change.batch:
             numbers, stamps = pattern.read(change.batch)
@@ -151,13 +153,14 @@ def read(changes: Iterable[FlowChange], pattern: Pattern, last: NDArray[np.int64
 
 @dataclass(frozen=True, slots=True)
 class _Kill:
+    """The killed node and the timestamps of one kill-and-rejoin round."""
     name: str
     at_s: float
     started_s: float
     back_s: float
 
     def document(self, ended_s: list[float]) -> dict[str, Any]:
-        """`ended_s`: when writes were acknowledged."""
+        """Returns the JSON results of this round. `ack_times_s` holds the times at which writes were acknowledged."""
         return {
             "killed": self.name,
             "gap_s": round(longest_gap_s(ended_s, self.at_s, self.started_s), 4),
@@ -168,23 +171,22 @@ class _Kill:
 
 def failover(
     run: Run,
-    rounds: Annotated[int, Option("How often the leader is killed.", 1, bounds.BENCH_ROUNDS_MAX)] = 10,
+    rounds: Annotated[int, Option("Number of times to kill the leader.", 1, bounds.BENCH_ROUNDS_MAX)] = 10,
     rate: Annotated[
-        float, Option("Updates per second. They are sent at this rate however slow the answers are.", 1, 1e9)
+        float, Option("Updates per second. The rate is maintained even if responses are slow.", 1, 1e9)
     ] = 100_000,
-    batch: Annotated[int, Option("Records in each put.")] = 1_000,
-    table: Annotated[int, Option("How many different flows are used.")] = 100_000,
-    down: Annotated[float, lasting("How long the killed node stays down.", 0.1, BENCH_READY_TIMEOUT_S)] = 2.0,
+    batch: Annotated[int, Option("Number of records per put.")] = 1_000,
+    table: Annotated[int, Option("Number of distinct flows to update.")] = 100_000,
+    down: Annotated[float, lasting("Time to wait before restarting the killed node.", 0.1, BENCH_READY_TIMEOUT_S)] = 2.0,
     kind: options.Kind = FlowKind.IPV4,
 ) -> Report:
-    """Kill the leader (SIGKILL) under load, several times.
+    """Repeatedly kill the leader (SIGKILL) under load.
 
-    Shows for how long no write was acknowledged. The exit status is 1 if an acknowledged write is gone, or was applied
-    twice.
+    Reports how long no write was acknowledged. Exits with status 1 if an acknowledged write was lost or applied twice.
 
     Examples:
-      rocinante bench failover
-      rocinante bench failover --rounds 20 --rate 200000 -o json
+        rocinante bench failover
+        rocinante bench failover --rounds 20 --rate 200000 -o json
     """
     table = table // batch * batch or table
     plan = fresh(FlowPlan(kind=kind, batch=batch, rate=rate, updates=True, table=table))
@@ -196,7 +198,7 @@ def failover(
         checker.go()
         load.go()
         began_s = time.monotonic()
-        until(lambda: load.done() >= 2 * batch, "the load has begun")
+        until(lambda: load.done() >= 2 * batch, "the load has started")
         kills = []
         for number in range(rounds):
             run.progress(f"round {number + 1} of {rounds}", number, rounds)
@@ -205,7 +207,7 @@ def failover(
         ended_s = time.monotonic()
         written: Written = load.results(timeout_s=BENCH_WRITE_TIMEOUT_S + BENCH_READY_TIMEOUT_S)[0]
         checker.stop(written.last_index)
-        run.progress("reading what was written", rounds, rounds)
+        run.progress("verifying the writes", rounds, rounds)
         checked: Checked = checker.results(timeout_s=2 * BENCH_WATCH_END_S)[0]
         lost = _lost(own, bench.client, plan.pattern(), written)
     found = [kill.document(written.ended_s) for kill in kills]
@@ -213,7 +215,7 @@ def failover(
 
 
 def _kill(own: OwnCluster, load: Crew, down_s: float) -> _Kill:
-    """Kills the leader, starts it again after a while, and waits until it has caught up."""
+    """Kills the leader, restarts it after `down_s` seconds, and waits until it has caught up."""
     name = own.wait_leader()
     at_s = time.monotonic()
     own.kill(name)
@@ -229,7 +231,7 @@ def _kill(own: OwnCluster, load: Crew, down_s: float) -> _Kill:
 
 
 def _lost(own: OwnCluster, client: Client, pattern: Pattern, written: Written) -> int:
-    """The number of flows of which a node has an older stamp than the acknowledged one."""
+    """Returns the number of flows for which any node has an older stamp than the last acknowledged one."""
     lost = np.zeros(len(written.acknowledged), bool)
     index = max(own.applied(name) for name in own.nodes)
     for name, node in own.nodes.items():
@@ -267,21 +269,20 @@ def _report(
         "latency": latency_of(np.array(written.ended_s) - np.array(written.due_s)),
         "rounds": rounds,
     }
-    wrong = f"lost {lost}, twice {checked.twice}, stretches not seen {unseen}"
+    wrong = f"lost {lost}, duplicated {checked.twice}, missed log ranges {unseen}"
     passed = bool(written.ended_s) and not (lost or checked.twice or unseen or written.errors)
     return Report(
         figures,
         {
             "killed": "{killed}",
-            "gap s": "{gap_s:.3f}",
-            "gap while it came back s": "{rejoin_gap_s:.3f}",
-            "back after s": "{rejoin_s:.1f}",
+            "write gap s": "{gap_s:.3f}",
+            "gap during rejoin s": "{rejoin_gap_s:.3f}",
+            "rejoin time s": "{rejoin_s:.1f}",
         },
         rounds,
         words=("killed",),
         notes=(
-            f"gap: median {figures['gap_median_s']:.3f} s, longest {max(gaps):.3f} s;"
-            f" {per_second:,.0f} updates/s over all; {wrong}",
+            f"write gap: median {figures['gap_median_s']:.3f} s, max {max(gaps):.3f} s; {per_second:,.0f} updates/s overall; {wrong}",
         ),
         failed="" if passed else f"{wrong}, failed puts {len(written.errors)}: {'; '.join(written.errors[:3]) or '-'}",
     )

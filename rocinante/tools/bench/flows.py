@@ -1,10 +1,9 @@
-"""The load of all benchmarks that write flows: encoded batches, by rocinante.v1.Flow/Put.
+"""The load generator for all benchmarks that write flows. It sends encoded batches to rocinante.v1.Flow/Put.
 
-Contract. Each writer has its own connection. It is a closed loop with `in_flight` batches in flight or, with a rate, an
-open loop (load.py). A failed batch is not repeated, except while a table is filled. A batch that timed out, or was due
-and could not be sent before the end, counts in the latency with the time that it had waited. The stamp of a record is
-the time when its batch was due (`records.moment`). Requests are made before the load begins.
-"""
+Each writer has its own connection. It runs a closed loop with `in_flight` outstanding batches or, if a rate is set, an
+open loop (see load.py). Failed batches are retried only when preloading a table. A batch that timed out, or that was
+due but not sent before the end, contributes its waiting time to the latency. Each record is stamped with the scheduled
+time of its batch (`payloads.time_to_stamp`). Requests are prepared before the load starts."""
 
 from __future__ import annotations
 
@@ -30,36 +29,37 @@ from rocinante.tools.bench.worker_pool import Control, Crew
 
 PUT: Final = "/rocinante.v1.Flow/Put"
 TURNS: Final = 4
-"""Rounds of updates with different records. After them the same records are used again, with new stamps."""
+"""Number of update rounds with distinct records. Later rounds reuse the same records with new stamps."""
 
 
 @dataclass(frozen=True, slots=True)
 class FlowPlan:
-    """One stage. Raises InvalidArgument, which names the option."""
+    """The parameters of one stage of flow writes. Construction raises `InvalidArgument` for an invalid option."""
 
     endpoints: tuple[str, ...] = ()
-    """IP:PORT of the nodes; writers are spread over them. Set when the cluster is known."""
+    """IP:PORT of the nodes over which the writers are distributed. Set once the cluster is known."""
     kind: FlowKind = FlowKind.IPV4
     batch: int = 4_096
-    """Records of a batch."""
+    """Number of records per batch."""
     writers: int = 1
     in_flight: int = 8
-    """Batches of one writer in flight, in a closed loop."""
+    """Number of in-flight batches per writer in a closed loop."""
     rate: float | None = None
-    """Records per second of all writers together: makes it an open loop."""
+    """Total records per second over all writers. If set, the load is an open loop."""
     updates: bool = False
-    """Update the flows 0 to `table` again and again, instead of writing new ones."""
+    """Whether to update flows 0 to `table` repeatedly instead of writing new flows."""
     table: int = 0
-    """Flows in the table before the stage."""
+    """Number of flows in the table before the stage starts."""
     first: int = 0
-    """The number of the first new flow."""
+    """Sequence number of the first new flow."""
     records: int | None = None
-    """End after this many records (whole batches), all of which must succeed: for filling a table."""
+    """If set, stop after this many records (in complete batches), all of which must succeed. Used to preload a
+    table."""
     processes: int = 1
     encoding: Encoding = Encoding.PACKED
-    """Packed, as the client's writer sends batches, or plain."""
+    """Batch encoding: packed (as sent by the client's writer) or plain."""
     prepare: int = 0
-    """Records to prepare before the load begins."""
+    """Number of records to prepare before the load starts."""
     timeout: float = limits.REQUEST_TIMEOUT_S
     deadline_ms: int = 0
     updated_ms: int = 0
@@ -74,7 +74,7 @@ class FlowPlan:
         within("processes", self.processes, 1, min(self.writers, bounds.BENCH_PROCESSES_MAX))
         within("timeout", self.timeout, 0.001, limits.REQUEST_TIMEOUT_S_MAX)
         if self.updates and self.table < self.batch:
-            raise InvalidArgument("table", f"{self.table} flows to update are fewer than a batch of {self.batch}")
+            raise InvalidArgument("table", f"must have at least one batch of flows to update ({self.batch}), got {self.table}")
         self.pattern()
 
     def pattern(self) -> Pattern:
@@ -86,8 +86,10 @@ class FlowPlan:
         return -(-self.table // self.batch)
 
     def supply(self, *, request: bool = True) -> Supply:
-        """The batches by number. For updates, the last batch of a round also has the first flows, and the batches are
-        repeated after TURNS rounds."""
+        """Returns a `BatchSupply` that produces this plan's batches by sequence number.
+
+        For updates, the last batch of a round wraps around to the first flows, and the batches repeat after
+        `UPDATE_ROUNDS` rounds."""
         pattern = self.pattern()
         period = TURNS * self.batches_of_table if self.updates else None
 
@@ -100,7 +102,8 @@ class FlowPlan:
         return Supply(make, period)
 
     def load(self, seconds: float = 0.0) -> Crew:
-        """The processes that carry the plan out. They prepare the requests of so many seconds."""
+        """Returns a worker pool that executes this plan. Its processes prepare enough requests for `seconds` of
+        load."""
         rate = self.rate or min(bounds.BENCH_PREPARED_RECORDS_PER_S, bounds.BENCH_PREPARED_BATCHES_PER_S * self.batch)
         plan = replace(fresh(self), prepare=self.prepare or int(rate * seconds))
         return Crew("load process", [partial(send, plan, number) for number in range(self.processes)])
@@ -111,23 +114,23 @@ class FlowPlan:
 
 
 def fresh(plan: FlowPlan) -> FlowPlan:
-    """The plan with records that are written now and end in an hour."""
+    """Returns a copy of the plan whose records have the current time as their update time and expire in one hour."""
     now_ms = time.time_ns() // 1_000_000
     return replace(plan, updated_ms=now_ms, deadline_ms=now_ms + bounds.BENCH_FLOW_LIFE_MS)
 
 
 @dataclass(slots=True)
 class FlowCalls(Calls):
-    """The batches of a load."""
+    """Call statistics of a flow write load, in which each call is one batch."""
 
     indexes: array[int] = field(default_factory=lambda: array("Q"))
-    """The log index of each successful batch."""
+    """Log index of each successful batch."""
     begun: int = 0
-    """Batches that the load has begun. The next stage numbers its new flows after them."""
+    """Number of batches that were started. The next stage numbers its new flows after these."""
     sent_bytes: int = 0
-    """Bytes of the requests, without gRPC's own."""
+    """Total size of the requests, excluding gRPC overhead."""
     made_late: int = 0
-    """Batches that were not prepared in advance."""
+    """Number of batches that had to be built during the measurement."""
 
     @property
     def last_index(self) -> int:
@@ -135,7 +138,7 @@ class FlowCalls(Calls):
 
 
 async def send(plan: FlowPlan, number: int, control: Control) -> FlowCalls:
-    """One process's share of a plan. All processes together send every batch once."""
+    """Sends one worker process's share of the plan's batches. Together, the processes send every batch once."""
     calls, supply = FlowCalls(), plan.supply()
     writers = range(number, plan.writers, plan.processes)
     channels = await open_channels([plan.endpoints[writer % len(plan.endpoints)] for writer in writers], plan.timeout)
@@ -176,14 +179,16 @@ async def send(plan: FlowPlan, number: int, control: Control) -> FlowCalls:
 
 @dataclass(frozen=True, slots=True)
 class Stage:
-    """A load that ran for some time. Batches that were answered in the measured interval count for the throughput,
-    batches that were due in it for the latency."""
+    """The result of one timed stage of flow writes.
+
+    Throughput counts the batches that were acknowledged in the measured interval. Latency counts the batches that were
+    scheduled in it."""
 
     plan: FlowPlan
     written: FlowCalls
     stretch: Stretch
     leader: str
-    """The name of the leader at the end."""
+    """Name of the leader at the end of the stage."""
 
     @property
     def batches(self) -> int:
@@ -200,7 +205,7 @@ class Stage:
         return latency_of(np.concatenate([(ended - due)[self.stretch.has(due)], given_up]))
 
     def _answered(self, since_s: float, until_s: float) -> int:
-        """Records that were acknowledged between two times."""
+        """Returns the number of records that were acknowledged between the two times."""
         return int(Stretch(since_s, until_s, []).has(self.written.ended_s).sum()) * self.plan.batch
 
     def document(self) -> dict[str, Any]:

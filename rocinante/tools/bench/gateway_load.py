@@ -1,12 +1,16 @@
-"""Makes and watches connections in a gateway's kernel, by netlink. Run in the gateway's network namespace:
+"""Creates and observes conntrack entries in a gateway's kernel over netlink. Must run in the gateway's network
+namespace:
 
-    python -m rocinante.tools.bench.gateway_load flood COUNT        COUNT connections as fast as the kernel accepts them
-    python -m rocinante.tools.bench.gateway_load pulse COUNT PAUSE  one each PAUSE seconds; prints its number and the time
-    python -m rocinante.tools.bench.gateway_load watch COUNT        prints the same for each connection that appears here
+    python -m rocinante.tools.bench.gateway_load flood COUNT
+    python -m rocinante.tools.bench.gateway_load pulse COUNT PAUSE
+    python -m rocinante.tools.bench.gateway_load watch COUNT
 
-A connection has the three events of a TCP handshake. `flood` prepares its messages, prints `ready`, and begins after a
-line on standard input.
-"""
+- `flood` creates COUNT connections as fast as the kernel accepts them. It prepares its messages, prints `ready`, and
+  starts after reading a line from standard input.
+- `pulse` creates one connection every PAUSE seconds and prints its sequence number and a timestamp.
+- `watch` prints the sequence number and a timestamp of each connection that appears in this kernel.
+
+Each connection produces the three conntrack events of a TCP handshake."""
 
 from __future__ import annotations
 
@@ -27,17 +31,17 @@ _OUTSIDE: Final = bytes((10, 2, 0, 1))
 _PORTS: Final = 32_768
 _FIRST_PORT: Final = 1_024
 PATIENCE_S: Final = 10.0
-"""If no further connection has arrived for so long, the missing ones are lost."""
+"""If no new connection arrives for this long, the remaining ones are considered lost."""
 _HANDSHAKE: Final = (
     (TcpState.SYN_SENT, 0, 120),
     (TcpState.SYN_RECV, 2, 60),
     (TcpState.ESTABLISHED, 6, 432_000),
 )
-"""State, status, and the kernel's own timeout in s."""
+"""TCP state, conntrack status and kernel timeout in seconds for each step of the handshake."""
 
 
 def connection(number: int) -> Entry:
-    """A user's connection with address translation."""
+    """Returns the conntrack entry of the NATed test connection with the given sequence number."""
     user, port = bytes((10, 1, 1, 2 + number // _PORTS)), _FIRST_PORT + number % _PORTS
     server_port = 443 + number // _PORTS
     ends = (user, _SERVER, port, server_port, _SERVER, _OUTSIDE, server_port, port)
@@ -45,7 +49,7 @@ def connection(number: int) -> Entry:
 
 
 def handshake(number: int) -> Iterator[bytes]:
-    """The netlink messages of a connection's TCP handshake."""
+    """Yields the netlink messages for the TCP handshake of the connection with the given sequence number."""
     entry = connection(number)
     for state, status, timeout_s in _HANDSHAKE:
         seen = entry._replace(tcp_state=int(state), status=status, timeout_s=timeout_s)
@@ -86,9 +90,9 @@ def watch(count: int) -> None:
             came_s = time.monotonic()
             print(number, time.monotonic_ns(), flush=True)
 
-    waiting = select.poll()  # the kernel wakes this process: checks in between would slow the agents down
+    waiting = select.poll()  # Block until the kernel has events: busy polling would slow down the agents.
     waiting.register(events, select.POLLIN)
-    while len(seen) < count and (left_s := came_s + PATIENCE_S - time.monotonic()) > 0:  # other events do not count
+    while len(seen) < count and (left_s := came_s + PATIENCE_S - time.monotonic()) > 0:  # unrelated events do not extend the timeout
         waiting.poll(1000 * left_s)
         events.read(note, lambda _entry, _by: None)
 

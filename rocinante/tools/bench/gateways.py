@@ -1,9 +1,10 @@
-"""`rocinante bench conntrack`: measures how quickly one of two Linux gateways gets the connections of the other: with
-the conntrack agent, and with conntrackd in FTFW mode. Both run in network namespaces.
+"""`rocinante bench conntrack`: measures how quickly connections replicate between two Linux gateways in network
+namespaces, with the conntrack agent and with conntrackd in FTFW mode.
 
-For each system it measures the time of a single entry from one kernel to the other, a flood of new connections until
-the other side has all of them, with the publisher's processor time, and the take-over, which installs them in the other
-kernel.
+For each system it measures:
+- the latency of a single entry from one kernel to the other
+- the publisher's CPU time for a burst of new connections, until the other gateway has all of them
+- the duration of the takeover, which installs these connections in the other kernel
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ _LOAD: Final = "rocinante.tools.bench.gateway_load"
 _PAUSE_S: Final = 0.02
 _DATACENTER: Final = "dc1"
 _ROOM: Final = 2_000
-"""Further entries that a kernel may have."""
+"""Conntrack table capacity reserved for entries that are not part of the benchmark."""
 _CONFIG: Final = """
 Sync {{
  Mode FTFW {{
@@ -73,32 +74,33 @@ General {{
 
 
 class Agents:
-    """The conntrack agent beside each gateway."""
+    """Runs and controls a pair of gateways that replicate connections with Rocinante's conntrack agent."""
 
     def __init__(self, stage: Stage) -> None:
         self._stage = stage
 
     def start(self, *, direct: bool) -> list[Gateway]:
-        """Starts two new gateways. `direct`: connections of one are installed in the other's kernel at once; otherwise
-        they wait beside it."""
+        """Starts two new gateways. If `direct` is true, each installs the other's connections in its kernel
+        immediately. Otherwise they are cached until a takeover."""
         options = ("--quiet", "--install", "always" if direct else "on-takeover")
         return self._stage.add_gateways(_DATACENTER, _DATACENTER, moves=False, options=options)
 
     def publisher(self, gateway: Gateway) -> int:
-        """The pid of the process that publishes the connections."""
+        """Returns the PID of the process that publishes the gateway's connections."""
         return gateway.agent_pid
 
     def known(self, gateway: Gateway) -> int:
-        """Connections of the other gateway that wait here."""
+        """Returns how many of the other gateway's connections are cached on `gateway`."""
         return int(ask(gateway.control, "GET", "/status", BENCH_FILL_TIMEOUT_S)[1]["others"])
 
     def take_over(self, gateway: Gateway) -> None:
-        """Installs the connections of the other gateway in this one's kernel."""
+        """Installs the other gateway's connections in the kernel of `gateway`."""
         ask(gateway.control, "POST", "/takeover", BENCH_FILL_TIMEOUT_S)
 
 
 class Conntrackd:
-    """Debian's conntrackd beside each gateway, with the methods of `Agents`."""
+    """Runs and controls a pair of gateways that replicate connections with Debian's conntrackd. Has the same interface
+    as `AgentReplication`."""
 
     def __init__(self, stage: Stage) -> None:
         self._stage = stage
@@ -116,7 +118,7 @@ class Conntrackd:
             command = ["conntrackd", "-C", str(self._config(gateway))]
             log = gateway.directory / "output.log"
             self._pids[gateway.name] = gateway.host.start(*command, log=log).pid
-        self._stage.wait("conntrackd runs", lambda: all((each.directory / "control").exists() for each in made))
+        self._stage.wait("conntrackd is running", lambda: all((each.directory / "control").exists() for each in made))
         return made
 
     def publisher(self, gateway: Gateway) -> int:
@@ -138,21 +140,21 @@ class Conntrackd:
 def conntrack(
     run: Run,
     flows: Annotated[
-        int, Option("How many new connections are made, which the other gateway then takes over.")
+        int, Option("Number of new connections to create for the other gateway to take over.")
     ] = 200_000,
     pulses: Annotated[
-        int, Option("How many connections are made one at a time, to measure the delay.", 10, 10_000)
+        int, Option("Number of connections to create one at a time to measure the latency.", 10, 10_000)
     ] = 250,
 ) -> Report:
-    """Start two Linux gateways in network namespaces, and measure how soon one knows the connections of the other.
+    """Measure connection replication between two Linux gateways in network namespaces.
 
-    conntrackd (FTFW) is measured beside the agent if it is installed. Needs root.
+    If conntrackd is installed, it is also measured (in FTFW mode) for comparison with the agent. Requires root.
 
     Examples:
-      rocinante bench conntrack
-      rocinante bench conntrack --flows 100000 -o json
+        rocinante bench conntrack
+        rocinante bench conntrack --flows 100000 -o json
     """
-    run.refuse_cluster("starts a cluster of its own")
+    run.refuse_cluster("starts its own cluster")
     within("flows", flows, 100, int(Path("/proc/sys/net/netfilter/nf_conntrack_max").read_text()) - _ROOM)
     found = {}
     with Stage(run.directory) as stage:
@@ -161,17 +163,17 @@ def conntrack(
         if shutil.which("conntrackd"):
             systems["conntrackd"] = Conntrackd(stage)
         for name, system in systems.items():
-            run.progress(f"{name}: one connection at a time")
+            run.progress(f"{name}: latency of single connections")
             delays = _delays(system.start(direct=True), pulses)
             stage.remove_gateways()
-            run.progress(f"{name}: {flows:,} connections at once")
+            run.progress(f"{name}: burst of {flows:,} connections")
             cpu_s, takeover_s = _flood(system, flows)
             found[name] = {"delays": delays, "publisher_cpu_s": cpu_s, "takeover_s": takeover_s}
             stage.remove_gateways()
     lines: Columns = {
-        "from one kernel to the other, p50 and p99": "{delays[p50_ms]:.1f} ms, {delays[p99_ms]:.1f} ms",
-        "new connections/s published, on one core": lambda one: f"{flows / max(one['publisher_cpu_s'], 0.01):,.0f}",
-        f"take-over of {flows:,} flows": "{takeover_s:.1f} s",
+        "kernel-to-kernel latency (p50, p99)": "{delays[p50_ms]:.1f} ms, {delays[p99_ms]:.1f} ms",
+        "new connections published/s per core": lambda one: f"{flows / max(one['publisher_cpu_s'], 0.01):,.0f}",
+        f"takeover of {flows:,} flows": "{takeover_s:.1f} s",
     }
     return Report.compared({"flows": flows}, found, lines)
 
@@ -193,7 +195,8 @@ def _times_of(text: bytes) -> dict[int, int]:
 
 
 def _flood(system: Agents | Conntrackd, flows: int) -> tuple[float, float]:
-    """The publisher's processor time for so many new connections, and how long the other gateway takes them over."""
+    """Creates a burst of `flows` connections. Returns the publisher's CPU time and the duration of the other gateway's
+    takeover, in seconds."""
     here, there = system.start(direct=False)
     load = _load(here, "flood", flows)
     assert load.stdout is not None
@@ -204,7 +207,7 @@ def _flood(system: Agents | Conntrackd, flows: int) -> tuple[float, float]:
     load.stdin.write(b"go\n")
     load.stdin.flush()
     known, came_s = 0, time.monotonic()
-    while known < flows and time.monotonic() < came_s + PATIENCE_S:  # conntrackd may lose some
+    while known < flows and time.monotonic() < came_s + PATIENCE_S:  # conntrackd may drop connections
         time.sleep(BENCH_POLL_S)
         if (now := system.known(there)) != known:
             known, came_s = now, time.monotonic()

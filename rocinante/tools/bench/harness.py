@@ -1,12 +1,11 @@
-"""The harness of all benchmarks.
+"""The harness that all benchmarks share.
 
-`Run` is one call of a benchmark's command: it gives the cluster that is measured. `Bench` is that cluster: a table that
-is filled before and deleted afterwards, and stages. A stage runs load for some time, and reads the nodes' metrics
-before and after it.
+`BenchContext` represents one invocation of a benchmark command and provides the cluster under test. `MeasuredCluster`
+wraps that cluster: it preloads the flow table, cleans it up afterward, and runs stages. A stage applies load for a
+fixed time and reads the nodes' metrics before and after.
 
-A benchmark is a load (jobs of a `Crew`) and a report. `measure` lets a load warm up and returns the measured interval;
-what the load did in it counts.
-"""
+A benchmark consists of a load (the jobs of a `WorkerPool`) and a report. `MeasuredCluster.measure` lets the load warm
+up and returns the measured interval. Only work done in that interval counts."""
 
 from __future__ import annotations
 
@@ -31,69 +30,71 @@ from rocinante.tools.bench.worker_pool import Crew, until
 
 class Progress(Protocol):
     def __call__(self, what: str, done: float = 0, total: float = 0, rate: str = "") -> None:
-        """Shows the activity, its progress, its end (0: not known), and its rate."""
+        """Displays the current activity, the amount done, the total (0 if unknown) and the rate."""
 
 
 @dataclass(slots=True)
 class Run:
-    """One call of a benchmark's command."""
+    """The global options and output callbacks of one invocation of a benchmark command."""
 
     endpoints: Callable[[], tuple[str, ...]]
-    """The nodes that are asked if no others are started. May raise InvalidArgument, ConfigError."""
+    """Returns the endpoints to use if no local cluster is started. May raise `InvalidArgument` or `ConfigError`."""
     named_by: str
-    """The option that names a cluster; "": there is none."""
+    """The command-line option that selected a cluster, or "" if there is none."""
     is_named: bool
-    """Whether an option or the environment names a cluster."""
+    """Whether an option or an environment variable selects a cluster."""
     timeout_s: float | None
-    """That of requests, if it was given."""
+    """Request timeout, if the user set one."""
     directory: Path
-    """For data; it is removed afterwards."""
+    """Temporary data directory, removed after the benchmark."""
     progress: Progress
     say: Callable[[str], None]
     measured: dict[str, Any] = field(default_factory=dict)
-    """Members of the JSON document that name the cluster."""
+    """Fields of the JSON output that identify the measured cluster."""
 
     @contextmanager
     def cluster(self, *, own: bool, keep: bool) -> Iterator[Bench]:
-        """The named cluster, or three new nodes if there is none. Without `keep` the flows are removed from it at the
-        end."""
+        """Yields the cluster that the user selected, or a new three-node local cluster if there is none. The
+        benchmark's flows are deleted from a selected cluster on exit unless `keep` is true."""
         if own and self.named_by:
-            raise InvalidArgument("--own-cluster", "is given together with a cluster: one of them is measured")
+            raise InvalidArgument("--own-cluster", "cannot be combined with an option that selects an existing cluster")
         if own or not self.is_named:
             with OwnCluster(self.directory) as started, self.bench(started.endpoints, started) as bench:
                 yield bench
             return
-        left = f"flows of zone {bounds.BENCH_ZONE} may be left for an hour"
+        left = f"cleanup failed, flows in zone {bounds.BENCH_ZONE} may remain for up to an hour"
         with self.bench(self.endpoints()) as bench, self.clearing(bench.clear, left, keep=keep):
             yield bench
 
     @contextmanager
-    def own_nodes(self, why: str = "stops nodes, so it starts three of its own") -> Iterator[tuple[Bench, OwnCluster]]:
-        """Three new nodes, for benchmarks that never run on a cluster that is in use."""
+    def own_nodes(self, why: str = "stops nodes, so it starts its own three-node cluster") -> Iterator[tuple[Bench, OwnCluster]]:
+        """Yields a new three-node local cluster, for benchmarks that must never run on a cluster that is in use."""
         self.refuse_cluster(why)
         with OwnCluster(self.directory) as own, self.bench(own.endpoints, own) as bench:
             yield bench, own
 
     def refuse_cluster(self, why: str) -> None:
-        """Raises InvalidArgument where the options name a cluster, although the benchmark starts its own."""
+        """Raises `InvalidArgument` if an option selects an existing cluster. For benchmarks that start their own."""
         if self.named_by:
-            raise InvalidArgument(self.named_by, f"is not taken: this benchmark {why}")
+            raise InvalidArgument(self.named_by, f"is not supported: this benchmark {why}")
 
     @contextmanager
     def bench(self, endpoints: tuple[str, ...], own: OwnCluster | None = None) -> Iterator[Bench]:
-        """The cluster with these nodes. `own`: it was started for this."""
+        """Connects to `endpoints` and yields a `MeasuredCluster`. `local_cluster` is set if the benchmark started the
+        cluster itself."""
         self.measured = {"own_cluster": own is not None, "endpoints": list(endpoints)}
         with Client(endpoints, timeout_s=self.timeout_s or limits.REQUEST_TIMEOUT_S_MAX) as client:
             yield Bench(client, endpoints, self.progress)
 
     @contextmanager
     def clearing(self, clear: Callable[[], object], left: str, *, keep: bool) -> Iterator[None]:
-        """Removes what was written at the end. A failure is only reported, as `left`, so that the measured figures are
-        still printed."""
+        """Calls `clear` on exit to delete the benchmark's data, unless `keep` is true.
+
+        A cleanup failure only prints `warning`, so that the results are still printed."""
         try:
             yield
         except Unavailable:
-            keep = True  # no node can be asked to delete anything
+            keep = True  # the cluster is unreachable, so cleanup would fail too
             raise
         finally:
             if not keep:
@@ -104,33 +105,34 @@ class Run:
 
 
 class Bench:
-    """A cluster that is measured."""
+    """The cluster under test. Preloads its flow table, runs load stages and collects node metrics."""
 
     def __init__(self, client: Client, endpoints: tuple[str, ...], progress: Progress = lambda *_: None) -> None:
         self.client, self.endpoints, self.progress = client, endpoints, progress
         self.nodes = Nodes(client)
         self.filled: dict[FlowKind, int] = {}
-        """The number of flows of each kind in the table, numbered from 0."""
+        """Number of flows of each kind in the table. Flows are numbered from 0."""
 
     def clear(self) -> None:
-        self.progress("removing the flows")
+        self.progress("deleting the benchmark flows")
         self.client.flows.delete_where(FlowSelection(zone=bounds.BENCH_ZONE))
         self.filled.clear()
 
     @property
     def leader(self) -> str:
-        """The leader's IP:PORT. Raises Unavailable when there is none."""
+        """The leader's IP:PORT. Raises `Unavailable` if the cluster has no leader."""
         leader = self.client.cluster.leader()
         if leader is None:
             raise Unavailable("the cluster has no leader")
         return leader.endpoint
 
     def members(self) -> tuple[str, ...]:
-        """IP:PORT of all members."""
+        """Returns the IP:PORT of every cluster member."""
         return tuple(member.endpoint for member in self.client.cluster.members().members)
 
     def fill(self, kind: FlowKind, flows: int) -> None:
-        """Adds flows until there are `flows`, as fast as possible. Waits until all nodes have them and are idle."""
+        """Writes flows at full speed until the table has `flows` of this kind, then waits until all nodes have applied
+        them and are idle."""
         there = self.filled.get(kind, 0)
         if there >= flows:
             return
@@ -146,24 +148,26 @@ class Bench:
         self.settle(what)
 
     def _has_applied(self, endpoint: str, index: int) -> bool:
-        """Also true for a member that does not answer."""
+        """Returns whether the member at `endpoint` has applied the log up to `index`. An unreachable member counts as
+        caught up."""
         try:
             return self.client.cluster.status(endpoint).applied >= index
         except RocinanteError:
             return True
 
     def write(self, plan: FlowPlan, what: str) -> FlowCalls:
-        """Sends all records of a plan to the leader, as fast as possible."""
+        """Sends all records of a plan to the leader at full speed."""
         with replace(plan, endpoints=(self.leader,), timeout=limits.REQUEST_TIMEOUT_S_MAX).load() as crew:
             crew.go()
             found: FlowCalls = crew.total(pace(self.progress, what, count=plan.records), bounds.BENCH_FILL_TIMEOUT_S)
         return found
 
     def settle(self, what: str) -> None:
-        """Waits until all nodes are idle, so that the work after filling a table, mostly snapshots, is not measured."""
+        """Waits until all nodes are idle, so that background work after preloading (mostly snapshots) is not
+        measured."""
         began_s, before = time.monotonic(), self.nodes.figures()
         while (passed_s := time.monotonic() - began_s) < bounds.BENCH_SETTLE_MAX_S:
-            self.progress(f"{what}, until the nodes rest", passed_s, bounds.BENCH_SETTLE_MAX_S)
+            self.progress(f"{what}: waiting for the nodes to become idle", passed_s, bounds.BENCH_SETTLE_MAX_S)
             time.sleep(bounds.BENCH_SETTLE_POLL_S)
             after = self.nodes.figures()
             if all(node.cpu_share <= bounds.BENCH_SETTLE_SHARE for node in differences(before, after)):
@@ -171,7 +175,7 @@ class Bench:
             before = after
 
     def stage(self, plan: FlowPlan, seconds: float, warm_up: float) -> Stage:
-        """Runs load for so long. Raises Unavailable."""
+        """Runs the plan's load for `seconds` after the warm-up and returns the results. May raise `Unavailable`."""
         plan = replace(plan, first=max(plan.first, self.filled.get(plan.kind, 0)))
         stretch, written = self.run(plan.load(warm_up + seconds), str(plan), seconds, warm_up, plan.timeout)
         if not plan.updates:
@@ -180,7 +184,8 @@ class Bench:
         return Stage(plan, written, stretch, leader.name if leader is not None else "")
 
     def run(self, crew: Crew, what: str, seconds: float, warm_up: float, timeout_s: float) -> tuple[Stretch, Any]:
-        """Runs a load whose calls have this timeout. Returns the measured interval, and what all of it has done."""
+        """Runs the pool's load and returns the measured interval and the merged results of its workers. `timeout_s` is
+        the timeout of the load's calls."""
         with crew:
             crew.go()
             return self.measure(crew, what, seconds, warm_up), crew.finish(timeout_s)
@@ -188,8 +193,9 @@ class Bench:
     def beside(
         self, crew: Crew, plan: FlowPlan, what: str, seconds: float, warm_up: float
     ) -> tuple[Stretch, FlowCalls, list[Any]]:
-        """Runs load while other processes read what it writes, until they have the last write. Returns the measured
-        interval, the result of the load and those of the other processes."""
+        """Runs the plan's write load while the workers of `pool` read the changes, until they have seen the last write.
+
+        Returns the measured interval, the statistics of the write load and the results of the readers."""
         load = replace(plan, endpoints=(self.leader,)).load(warm_up + seconds)
         with crew:
             crew.go()
@@ -198,7 +204,7 @@ class Bench:
             return stretch, written, crew.results(timeout_s=2 * bounds.BENCH_WATCH_END_S)
 
     def measure(self, crew: Crew, what: str, seconds: float, warm_up: float) -> Stretch:
-        """Lets a started crew warm up, then measures the nodes for the given seconds."""
+        """Lets a running worker pool warm up, then collects node metrics over `seconds` and returns that interval."""
         told = pace(self.progress, what, warm_up + seconds)
         crew.watch_for(warm_up, told)
         before, began_s = self.nodes.figures(), time.monotonic()
@@ -208,7 +214,8 @@ class Bench:
 
 
 def pace(progress: Progress, what: str, seconds: float = 0, count: int | None = None) -> Callable[[int], None]:
-    """Shows the progress of a load that lasts so long, or does so much, with its rate since now."""
+    """Returns a callback that displays a load's progress toward `seconds` or `count`, and its average rate from now
+    on."""
     began_s = time.monotonic()
 
     def told(done: int) -> None:
@@ -223,6 +230,6 @@ def pace(progress: Progress, what: str, seconds: float = 0, count: int | None = 
 
 
 def needs(program: str | None, problem: str) -> None:
-    """Raises FailedPrecondition where a program that is measured is not installed."""
+    """Raises `FailedPrecondition` with `message` if a required program was not found (`program` is None)."""
     if program is None:
         raise FailedPrecondition(problem)

@@ -1,5 +1,6 @@
-"""`rocinante bench kv`: puts and gets of keys, in a closed loop. Times are in seconds unless the name says ms, sizes in
-bytes."""
+"""`rocinante bench kv`: measures key-value puts and gets in a closed loop.
+
+Times are in seconds unless a name ends in `_ms`. Sizes are in bytes."""
 
 from __future__ import annotations
 
@@ -25,7 +26,7 @@ from rocinante.tools.bench.worker_pool import Control, Crew, share
 PUT: Final = "/etcdserverpb.KV/Put"
 RANGE: Final = "/etcdserverpb.KV/Range"
 VALUES: Final = 16
-"""Random values that are prepared, because making one for each call would be measured, too."""
+"""Number of random values to generate in advance, so that generating them is not part of the measurement."""
 
 
 class Operation(StrEnum):
@@ -36,55 +37,57 @@ class Operation(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """One stage: `clients`, each with one call in flight. It ends after a time or after a number of calls, whichever is
-    given. Raises InvalidArgument, which names the option."""
+    """The parameters of one key-value stage, in which each of `clients` has one call in flight.
 
-    operation: Annotated[Operation, Option("What the clients do: put, get or mixed.")] = Operation.PUT
+    The stage ends after `seconds` or after `count` calls, whichever is set. Construction raises `InvalidArgument` for
+    an invalid option."""
+
+    operation: Annotated[Operation, Option("Operation to measure: put, get or mixed.")] = Operation.PUT
     seconds: Annotated[
-        float | None, lasting(f"How long each stage lasts (default {SECONDS:g}s, unless --count is given).")
+        float | None, lasting(f"Duration of each stage (default {SECONDS:g}s, unless --count is given).")
     ] = None
     count: Annotated[
-        int | None, Option("End each stage after this many calls instead of a time.", 1, bounds.BENCH_CALLS_MAX)
+        int | None, Option("End each stage after this many calls instead of after a fixed time.", 1, bounds.BENCH_CALLS_MAX)
     ] = None
-    key_bytes: Annotated[int, Option("Size of a key in bytes.", names="--key-size")] = 32
+    key_bytes: Annotated[int, Option("Key size in bytes.", names="--key-size")] = 32
     value_bytes: Annotated[
-        int, Option("Size of a value in bytes.", 0, limits.VALUE_BYTES_MAX, names="--value-size")
+        int, Option("Value size in bytes.", 0, limits.VALUE_BYTES_MAX, names="--value-size")
     ] = 100
-    keys: Annotated[int, Option("How many different keys are used.", 1, bounds.BENCH_KEYS_MAX)] = 1_000
+    keys: Annotated[int, Option("Number of distinct keys.", 1, bounds.BENCH_KEYS_MAX)] = 1_000
     get_percent: Annotated[int, Option("Percentage of gets in a mixed load.", 0, 100)] = 50
     serializable: Annotated[
         bool,
         Option(
-            "Get from the node that is asked, without a question to the leader. The value may be old.",
+            "Read from the contacted node without consulting the leader. The value may be stale.",
             names="--stale --serializable",
         ),
     ] = False
-    warm_up: Annotated[float, lasting("How long the load runs before each stage is measured.", 0)] = 1.0
-    processes: Annotated[int, Option("How many processes make the load.", 1, bounds.BENCH_PROCESSES_MAX)] = 1
+    warm_up: Annotated[float, lasting("Warm-up time before each stage is measured.", 0)] = 1.0
+    processes: Annotated[int, Option("Number of load generator processes.", 1, bounds.BENCH_PROCESSES_MAX)] = 1
     clients: int = 1
     endpoints: tuple[str, ...] = ()
-    """IP:PORT. Clients are spread over them."""
+    """IP:PORT of the nodes over which the clients are distributed."""
     timeout: float = limits.REQUEST_TIMEOUT_S
     prefix: bytes = b"bench/"
 
     def __post_init__(self) -> None:
         if self.seconds is not None and self.count is not None:
-            raise InvalidArgument("seconds", "give either a duration or a number of calls")
+            raise InvalidArgument("seconds", "cannot be combined with --count: specify either a duration or a number of calls")
         within("clients", self.clients, 1, bounds.BENCH_CLIENTS_MAX)
         within("key-size", self.key_bytes, len(self.prefix) + len(str(self.keys)), limits.KEY_BYTES_MAX)
 
     @property
     def lasts_s(self) -> float:
-        """The time after which it ends in any case."""
+        """The maximum duration of the stage."""
         return self.seconds or (SECONDS if self.count is None else bounds.BENCH_SECONDS_MAX)
 
     def key(self, number: int) -> bytes:
-        """The key with this number, padded to `key_bytes`."""
+        """Returns the key with the given sequence number, padded to `key_bytes`."""
         return self.prefix + str(number).zfill(self.key_bytes - len(self.prefix)).encode()
 
 
 async def load(plan: Plan, number: int, control: Control) -> Calls:
-    """One process's share of a plan."""
+    """Runs one worker process's share of the plan's calls and returns their statistics."""
     calls, clients = Calls(), share(plan.clients, number, plan.processes)
     drawing = random.Random(number)
     draw, values = drawing.randrange, [os.urandom(plan.value_bytes) for _ in range(VALUES)]
@@ -118,20 +121,20 @@ def kv(
     run: Run,
     *,
     clients: Annotated[
-        Ints, Option("How many clients call at the same time. Several numbers, as in 1,10,100, make a stage each.")
+        Ints, Option("Number of concurrent clients. A list such as 1,10,100 runs one stage per value.")
     ] = (1, 10, 100),
     plan: Plan,
     target_leader: Annotated[bool, Option("Send all calls to the leader.")] = False,
-    keep: Annotated[bool, Option("Do not delete the keys afterwards.")] = False,
+    keep: Annotated[bool, Option("Do not delete the keys after the benchmark.")] = False,
 ) -> Report:
-    """Put and get keys, and show the rate, the latency (median, 99th percentile, maximum) and the errors.
+    """Measure key-value puts and gets: throughput, latency (median, p99, maximum) and errors.
 
-    Each client sends its next call as soon as it has the answer to the last one.
+    Each client sends its next request as soon as it receives the previous response.
 
     Examples:
-      rocinante bench kv
-      rocinante bench kv --clients 1,100 --operation get --count 5000 -o json
-      rocinante bench kv --operation mixed --get-percent 90 --target-leader
+        rocinante bench kv
+        rocinante bench kv --clients 1,100 --operation get --count 5000 -o json
+        rocinante bench kv --operation mixed --get-percent 90 --target-leader
     """
     prefix, timeout = f"bench/{os.urandom(4).hex()}/".encode(), run.timeout_s or limits.REQUEST_TIMEOUT_S
     plans = [
@@ -143,7 +146,7 @@ def kv(
         plans = [replace(each, endpoints=endpoints) for each in plans]
         if plan.operation is not Operation.PUT:
             _fill(bench.client, plans[0])
-        left = f"keys below {prefix.decode()} may be left"
+        left = f"cleanup failed, keys with the prefix {prefix.decode()} may remain"
         with run.clearing(lambda: bench.client.kv.delete(prefix, prefix=True), left, keep=keep):
             stages = [_stage(plan, _measured(plan, run.progress)) for plan in plans]
     return Report(
@@ -160,12 +163,13 @@ def kv(
         },
         stages,
         words=("operation",),
-        failed="" if all(stage["calls"] for stage in stages) else "a stage got no answer",
+        failed="" if all(stage["calls"] for stage in stages) else "at least one stage had no successful request",
     )
 
 
 def _measured(plan: Plan, progress: Progress) -> Calls:
-    """Runs one stage. Raises Unavailable when the cluster cannot be reached or a load process dies."""
+    """Runs one stage and returns its call statistics. Raises `Unavailable` if the cluster is unreachable or a load
+    process dies."""
     what = f"{plan.operation}, {plan.clients} client(s)"
     with Crew("load process", [partial(load, plan, number) for number in range(plan.processes)]) as crew:
         crew.go()
@@ -174,7 +178,7 @@ def _measured(plan: Plan, progress: Progress) -> Calls:
 
 
 def _fill(client: Client, plan: Plan) -> None:
-    """Puts every key once, so that every get finds one. Raises the errors of `rocinante.client`."""
+    """Puts every key once so that no get misses. Propagates errors from `rocinante.client`."""
     value = os.urandom(plan.value_bytes)
     fitting = limits.REQUEST_BYTES_MAX // 2 // (plan.key_bytes + plan.value_bytes)
     at_once = min(limits.TXN_OPERATIONS_MAX, max(1, fitting))

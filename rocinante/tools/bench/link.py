@@ -1,10 +1,9 @@
-"""`rocinante bench link`: measures the link between two datacenters of three nodes each on this machine.
+"""`rocinante bench link`: measures replication between two local datacenters of three nodes each.
 
-Contract. All records are written in `dc1` and count as soon as `dc2` has them: a last record with `until="applied:dc2"`
-tells when. So the link's rate includes the writing. The lag is the time from when a batch was due in dc1 until a
-watcher in dc2 has read it. To catch up, dc2 pauses the link while records are written. A full sync
-transfers the whole table again.
-"""
+All records are written in `dc1` and count once `dc2` has them, which a final write with `until="applied:dc2"` detects.
+The link throughput therefore includes the time to write. Lag is the time from a batch's scheduled send time in dc1
+until a watcher in dc2 has read it. To measure catch-up, dc2 pauses the link while records are written. A full sync
+transfers the entire table again."""
 
 from __future__ import annotations
 
@@ -30,20 +29,20 @@ from rocinante.tools.bench.worker_pool import Crew, until
 HOME: Final = "dc1"
 THERE: Final = "dc2"
 RATE_BATCH: Final = 8_192
-"""Records of a batch, for the highest rate."""
+"""Records per batch in the throughput measurement."""
 RATE_IN_FLIGHT: Final = 6
 RATE_RECORDS_MAX: Final = 2_000_000
-"""Records for the rate."""
+"""Maximum number of records written in the throughput measurement."""
 LAG_BATCH: Final = 1_000
 LAG_TABLE_MAX: Final = 100_000
 WAITS: Final = 100
-"""Single writes that wait for the other datacenter …"""
+"""Number of single writes whose latency is measured, including the wait for the remote datacenter."""
 WAITS_WARM_UP: Final = 10
-"""… after this many that are not counted."""
+"""Number of unmeasured warm-up writes that precede the latency samples."""
 WARM_UP_S: Final = 1.0
 
 Sync = dict[str, float]
-"""How long the other datacenter took to get so many flows."""
+"""JSON result of a transfer to the remote datacenter: number of flows, duration and rate."""
 
 
 def _sync(flows: int, seconds: float) -> Sync:
@@ -51,14 +50,15 @@ def _sync(flows: int, seconds: float) -> Sync:
 
 
 class _Link:
-    """The two clusters, and the steps of the measurement. `bench` belongs to the cluster at home."""
+    """The measurement steps of the link benchmark on a pair of linked clusters. `bench` wraps the source cluster."""
 
     def __init__(self, bench: Bench, home: OwnCluster, there: OwnCluster) -> None:
         self._bench, self._home, self._there = bench, home, there
         self._last = 0
 
     def arrived(self) -> int:
-        """Waits until the other datacenter has all records so far. Returns an index of its log that includes them."""
+        """Waits until the remote datacenter has all records written so far. Returns an index of its log that includes
+        them."""
         problem = [""]
 
         def there() -> bool:
@@ -69,25 +69,26 @@ class _Link:
                 return False
             return True
 
-        until(there, lambda: f"{THERE} has everything ({problem[0]})", timeout_s=bounds.BENCH_FILL_TIMEOUT_S)
+        until(there, lambda: f"{THERE} has applied all records ({problem[0]})", timeout_s=bounds.BENCH_FILL_TIMEOUT_S)
         return self._there.applied(self._there.wait_leader())
 
     def check_same(self) -> None:
-        """Checks that no record was lost. Raises Unavailable."""
+        """Raises `Unavailable` if the two datacenters have different flow counts, which means that records were
+        lost."""
         here, there = (int(own.status(own.wait_leader())["flows"]) for own in (self._home, self._there))
         if here != there:
-            raise Unavailable(f"{THERE} reports to have everything, but has {there} flows of {here}")
+            raise Unavailable(f"{THERE} reports that it has caught up, but has {there} of {here} flows")
 
     def _single(self) -> FlowRecord:
-        """One of a few flows outside the benchmarks' zone, whose records have no stamp."""
+        """Returns an unstamped record for one of a small set of marker flows outside the benchmark zone."""
         self._last += 1
         flow = FlowTuple.from_text("udp", f"198.51.100.{self._last % 250}:1", "192.0.2.1:53")
         now_ms = time.time_ns() // 1_000_000
         return FlowRecord(flow, updated_ms=now_ms, deadline_ms=now_ms + bounds.BENCH_FLOW_LIFE_MS)
 
     def write(self, plan: FlowPlan) -> Sync:
-        """Writes all records of a plan as fast as possible, and waits until the other datacenter has them."""
-        written = self._bench.write(replace(plan, prepare=plan.records or 0), "records over the link")
+        """Writes all records of a plan at full speed and measures the time until the remote datacenter has them."""
+        written = self._bench.write(replace(plan, prepare=plan.records or 0), "link throughput")
         self.arrived()
         took_s, records = time.monotonic() - min(written.due_s), written.begun * plan.batch
         self.check_same()
@@ -95,7 +96,7 @@ class _Link:
         return _sync(records, took_s)
 
     def waits(self, until: str) -> Latency:
-        """Latency of single writes, one after the other."""
+        """Measures the latency of sequential single-record writes with the given `until` condition."""
         times = []
         for number in range(WAITS_WARM_UP + WAITS):
             self._bench.progress(f'until="{until}"', number, WAITS_WARM_UP + WAITS)
@@ -105,8 +106,8 @@ class _Link:
         return latency_of(times[WAITS_WARM_UP:])
 
     def lag(self, plan: FlowPlan, seconds: float) -> tuple[float, Latency]:
-        """Writes to dc1 while a watcher reads in dc2. Returns the records written per second, and how late dc2 had each
-        batch."""
+        """Writes to dc1 while a watcher reads in dc2. Returns the write rate in records per second and the replication
+        lag of the batches."""
         reader = partial(follow, self._there.nodes[self._there.wait_leader()].endpoint)
         with Crew("watcher", [reader]) as watcher:
             watcher.go()
@@ -118,15 +119,15 @@ class _Link:
         return stage.per_second, latency_of(np.array(seen.lag_s)[during.has(seen.read_s)])
 
     def catch_up(self, plan: FlowPlan) -> Sync:
-        """Changes flows while the other datacenter is away, then measures how long it takes to catch up."""
-        what = f"flows that change while {THERE} is away"
+        """Updates flows while the link is paused, then measures how long the remote datacenter takes to catch up."""
+        what = f"updating flows while the link to {THERE} is paused"
         self._there.client.control_link(HOME, "pause")
         self._bench.write(plan, what)
         self._bench.settle(what)
-        return _sync(plan.table, self.until_arrived("resume", f"{THERE} catches up"))
+        return _sync(plan.table, self.until_arrived("resume", f"{THERE} is catching up"))
 
     def until_arrived(self, action: str, what: str) -> float:
-        """Acts on the link. Returns how long it takes until the other datacenter has everything."""
+        """Applies `action` to the link and returns the seconds until the remote datacenter has all records."""
         began_s = time.monotonic()
         self._there.client.control_link(HOME, action)
         self._bench.progress(what)
@@ -136,22 +137,22 @@ class _Link:
 
 def link(
     run: Run,
-    flows: Annotated[int, Option("How many flows the table has.", 1_000, bounds.BENCH_TABLE_MAX)] = 1_000_000,
-    rate: Annotated[float, Option("Updates per second while the lag is measured.", 1, 1e9)] = 100_000,
-    seconds: Annotated[float, lasting("How long each lag is measured.")] = SECONDS,
+    flows: Annotated[int, Option("Number of flows in the table.", 1_000, bounds.BENCH_TABLE_MAX)] = 1_000_000,
+    rate: Annotated[float, Option("Updates per second during the lag measurement.", 1, 1e9)] = 100_000,
+    seconds: Annotated[float, lasting("Duration of each lag measurement.")] = SECONDS,
 ) -> Report:
-    """Start two datacenters of three nodes on this machine, and measure the link between them.
+    """Measure replication between two local datacenters of three nodes each.
 
-    Shows records per second, the lag, and the time to catch up and of a full copy.
+    Reports throughput, replication lag, catch-up time and the duration of a full sync.
 
     Examples:
-      rocinante bench link
-      rocinante bench link --flows 10000000 --seconds 30 -o json
+        rocinante bench link
+        rocinante bench link --flows 10000000 --seconds 30 -o json
     """
-    run.refuse_cluster("starts two clusters of its own")
+    run.refuse_cluster("starts its own two clusters")
     with ExitStack() as stack:
         home, there = own_datacenters(run.directory, (HOME, THERE))
-        for own in (home, there):  # so that all nodes start at the same time
+        for own in (home, there):  # start all nodes concurrently
             stack.callback(own.close)
             own.launch()
         for own in (home, there):
@@ -162,11 +163,11 @@ def link(
 
 
 def _measure(bench: Bench, link: _Link, flows: int, rate: float, seconds: float) -> Report:
-    """Measures all figures. Raises Unavailable."""
+    """Runs all link measurements and returns the report. May raise `Unavailable`."""
     batch = min(RATE_BATCH, flows)
     filling = FlowPlan(batch=batch, in_flight=RATE_IN_FLIGHT, records=min(flows, RATE_RECORDS_MAX))
     over = link.write(filling)
-    bench.settle("records over the link")
+    bench.settle("link throughput")
     bench.fill(filling.kind, flows)
     link.arrived()
     waits, commits = link.waits(f"applied:{THERE}"), link.waits("committed")
@@ -175,7 +176,7 @@ def _measure(bench: Bench, link: _Link, flows: int, rate: float, seconds: float)
     per_second, lag = link.lag(paced, seconds)
     catch_up = link.catch_up(replace(filling, records=flows, updates=True, table=flows))
     link.check_same()
-    full_sync = _sync(flows, link.until_arrived("resync", f"a full sync of {flows:,} flows"))
+    full_sync = _sync(flows, link.until_arrived("resync", f"full sync of {flows:,} flows"))
     link.check_same()
     figures = {
         "flows": flows,
@@ -189,11 +190,11 @@ def _measure(bench: Bench, link: _Link, flows: int, rate: float, seconds: float)
         "full_sync": full_sync,
     }
     lines = {
-        "records/s over the link": f"{over['per_second']:,.0f}",
-        f"lag at {rate:,.0f}/s, p50 and p99": f"{lag['p50_ms']:.0f} ms, {lag['p99_ms']:.0f} ms",
-        "  records/s written meanwhile": f"{per_second:,.0f}",
-        f"catching up with {flows:,} changed flows": f"{catch_up['seconds']:.1f} s",
+        "link throughput (records/s)": f"{over['per_second']:,.0f}",
+        f"lag at {rate:,.0f}/s (p50, p99)": f"{lag['p50_ms']:.0f} ms, {lag['p99_ms']:.0f} ms",
+        "  actual write rate (records/s)": f"{per_second:,.0f}",
+        f"catch-up after {flows:,} changed flows": f"{catch_up['seconds']:.1f} s",
         f"full sync of {flows:,} flows": f"{full_sync['seconds']:.1f} s",
-        f'until="applied:{THERE}", p50': f"{waits['p50_ms']:.1f} ms (committed: {commits['p50_ms']:.1f} ms)",
+        f'write latency with until="applied:{THERE}" (p50)': f"{waits['p50_ms']:.1f} ms (committed: {commits['p50_ms']:.1f} ms)",
     }
     return Report.of(figures, lines)

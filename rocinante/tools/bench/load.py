@@ -1,13 +1,12 @@
-"""The load of all benchmarks: how a process sends its calls, and what comes of them.
+"""Closed-loop and open-loop request generators for the benchmarks, and the statistics that they collect.
 
-In a closed loop a client sends its next call when the last one is answered. An open loop sends each call when it is
-due, however many are in flight (up to a limit), and its latency counts from that moment. So a stall counts for every
-call that it delays (no coordinated omission).
+In a closed loop, a client sends its next call when the previous one completes. An open loop sends each call at its
+scheduled time, regardless of how many are in flight (up to a limit), and measures latency from that time. A stall
+therefore counts for every call that it delays (no coordinated omission).
 
-Calls are not repeated: a failed one is counted by its status, and its client pauses shortly. The latency of a call ends
-when its answer has been parsed and checked. Channels use `wire` instead of gRPC's library, because the load shares the
-processors with the nodes that it measures.
-"""
+Calls are not retried: a failure is counted by status, and its client pauses briefly. The latency of a call includes
+parsing and checking the response. Channels use `rocinante.net` instead of the gRPC library because the load shares the
+CPUs with the nodes under test."""
 
 from __future__ import annotations
 
@@ -24,7 +23,7 @@ from typing import Any, Final, Self, TypeVar
 import numpy as np
 
 from rocinante.errors import Unavailable
-from rocinante.net.client import CallFailed as CallFailed  # the callers of a channel catch it
+from rocinante.net.client import CallFailed as CallFailed  # re-exported for callers of a channel
 from rocinante.net.client import ClientCarrier
 from rocinante.net.codes import Status
 from rocinante.net.dial import dial
@@ -35,11 +34,11 @@ from rocinante.tools.bench.stats import Latency, Stretch, latency_of
 
 Answer = TypeVar("Answer")
 _AT_ONCE: Final = frozenset({"seconds", "begun"})
-"""Figures of processes that ran at the same time: the greatest counts, not the sum."""
+"""Fields that are merged across concurrent processes by taking the maximum instead of the sum."""
 
 
 class LoadChannel:
-    """A connection to a node, with the access token of the environment. Each call may raise CallFailed."""
+    """A gRPC connection to a node that uses the access token from the environment. Calls may raise `CallFailed`."""
 
     def __init__(self, carrier: ClientCarrier) -> None:
         self._carrier = carrier
@@ -53,22 +52,23 @@ class LoadChannel:
 
 
 async def open_channels(endpoints: Sequence[str], timeout_s: float) -> list[LoadChannel]:
-    """One connection to each endpoint, with TLS if the environment names an authority. Raises Unavailable, ConfigError,
-    InvalidArgument."""
+    """Opens one connection to each endpoint, with TLS if the environment specifies a CA.
+
+    Raises `Unavailable`, `ConfigError` or `InvalidArgument`."""
     files = own_files()
     tls = Tls(files) if files else None
     try:
         async with asyncio.timeout(timeout_s):
             channels = await asyncio.gather(*(dial(endpoint, tls=tls) for endpoint in endpoints))
-    except OSError:  # TimeoutError too
+    except OSError:  # includes TimeoutError
         raise Unavailable(f"cannot connect to {', '.join(dict.fromkeys(endpoints))}") from None
     return [LoadChannel(channel) for channel in channels if isinstance(channel, ClientCarrier)]
 
 
 Channel = TypeVar("Channel")
 Ask = Callable[[Channel, int, float], Coroutine[Any, Any, bool]]
-"""Sends the call with this number, which was due at this time, and returns whether the answer is right. May raise
-CallFailed."""
+"""A coroutine function that sends one call, given its channel, sequence number and scheduled time, and returns whether
+the response is correct. May raise `CallFailed`."""
 
 
 def _times() -> array[float]:
@@ -77,27 +77,27 @@ def _times() -> array[float]:
 
 @dataclass(slots=True)
 class Calls:
-    """The figures of one process, or of several that ran at the same time."""
+    """Timing and error statistics for the calls of one load process, or of several concurrent ones."""
 
     due_s: array[float] = field(default_factory=_times)
-    """For each successful call when it was due (in a closed loop: sent) …"""
+    """Scheduled time of each successful call (in a closed loop, its send time)."""
     ended_s: array[float] = field(default_factory=_times)
-    """… and when it was answered."""
+    """Completion time of each successful call."""
     given_up_s: array[float] = field(default_factory=_times)
-    """For calls that were not answered in time, or were due and never sent: when they were due …"""
+    """Scheduled time of each call that timed out, or that was due but never sent."""
     waited_s: array[float] = field(default_factory=_times)
-    """… and how long they had waited."""
+    """Time that each call in `given_up_s` had waited when it was abandoned."""
     errors: Counter[str] = field(default_factory=Counter)
-    """Failed calls by gRPC status."""
+    """Number of failed calls by gRPC status."""
     late: int = 0
-    """Calls of an open loop that were sent late because too many were in flight."""
+    """Number of open-loop calls that were sent late because too many calls were in flight."""
     seconds: float = 0.0
-    """The time until the last call ended, also a failed one."""
+    """Time until the last call completed or failed."""
     cpu_s: float = 0.0
-    """The processor time of the load."""
+    """CPU time that the load generator used."""
 
     def add(self, other: Self) -> None:
-        """Adds the figures of another process."""
+        """Merges the statistics of another process into this object."""
         for name in (each.name for each in fields(self)):
             mine, theirs = getattr(self, name), getattr(other, name)
             if isinstance(mine, array):
@@ -108,14 +108,14 @@ class Calls:
                 setattr(self, name, max(mine, theirs) if name in _AT_ONCE else mine + theirs)
 
     def answered_in(self, stretch: Stretch) -> Calls:
-        """The successful calls that were answered in this interval."""
+        """Returns the statistics of the successful calls that completed in `interval`."""
         inside = stretch.has(self.ended_s)
         due_s, ended_s = (array("d", np.array(times)[inside].tobytes()) for times in (self.due_s, self.ended_s))
         return Calls(due_s, ended_s, seconds=stretch.seconds)
 
     @property
     def latency(self) -> Latency:
-        """Of the successful calls."""
+        """Latency percentiles of the successful calls."""
         return latency_of(np.array(self.ended_s) - np.array(self.due_s))
 
     @property
@@ -124,7 +124,7 @@ class Calls:
 
 
 def numbers_for(seconds: float, most: int = BENCH_CALLS_MAX) -> Iterator[int]:
-    """The numbers of the calls that begin within this time, from now on."""
+    """Returns an iterator of call sequence numbers that ends after `seconds` from now, or after `max_calls`."""
     until_s = time.monotonic() + seconds
     return takewhile(lambda _: time.monotonic() < until_s, range(most))
 
@@ -137,8 +137,10 @@ async def closed_loop(
     clients: int,
     note: Callable[[int], None] = lambda _: None,
 ) -> None:
-    """Sends a call for each of the numbers, with one call of each client in flight. The clients are spread over the
-    channels. `note` is called with the number of successful calls."""
+    """Sends one call per sequence number, with one call in flight per client.
+
+    The clients are distributed over the channels. `on_progress` is called with the number of successful calls so
+    far."""
 
     async def client(channel: Channel) -> None:
         for number in numbers:
@@ -160,8 +162,8 @@ async def open_loop(
     note: Callable[[int], None] = lambda _: None,
     first_after_s: float = 0.0,
 ) -> None:
-    """Sends a call for each of the numbers, one each `interval_s`, over the channels in turns. The first one is due
-    after `first_after_s`."""
+    """Sends one call per sequence number every `interval_s`, using the channels round-robin. The first call is due
+    after `initial_delay_s`."""
     due_s, under_way = time.monotonic() + first_after_s, set[asyncio.Task[bool]]()
     with _timed(calls):
         for turn, number in enumerate(numbers):

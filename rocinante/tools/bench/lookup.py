@@ -1,8 +1,7 @@
-"""`rocinante bench lookup`: packed look-ups by rocinante.v1.Flow/Get, in a closed loop.
+"""`rocinante bench lookup`: measures batched flow lookups (rocinante.v1.Flow/Get with packed keys) in a closed loop.
 
-Each process prepares random keys of the table, with a share of keys that do not exist. It checks that each answer has
-the right number of flows.
-"""
+Each process prepares requests with random keys from the table and a configurable fraction of missing keys. It checks
+that every response has the expected number of flows."""
 
 from __future__ import annotations
 
@@ -27,11 +26,11 @@ from rocinante.tools.bench.worker_pool import Control, Crew
 
 GET: Final = "/rocinante.v1.Flow/Get"
 _ASKED: Final = 64
-"""Different look-ups that a process prepares."""
+"""Number of distinct lookup requests that each process prepares."""
 
 
 class Whom(StrEnum):
-    """The nodes that answer."""
+    """Selects which nodes receive the lookups."""
 
     FOLLOWER = "follower"
     LEADER = "leader"
@@ -40,26 +39,25 @@ class Whom(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class LookupPlan:
-    """Which flows are looked up, and how."""
+    """The parameters of the lookup benchmark: table size, batch size, concurrency and consistency."""
 
-    batch: Annotated[int, Option("Keys in each look-up.", 1, limits.FLOW_LOOKUP_KEYS_MAX)] = 1_000
+    batch: Annotated[int, Option("Number of keys per lookup.", 1, limits.FLOW_LOOKUP_KEYS_MAX)] = 1_000
     clients: Annotated[
         int,
         Option(
-            "How many look-ups of a load process wait for their answer at the same time.", 1, bounds.BENCH_IN_FLIGHT_MAX
+            "Number of concurrent lookups per load process.", 1, bounds.BENCH_IN_FLIGHT_MAX
         ),
     ] = 4
-    processes: Annotated[int, Option("How many processes make the load.", 1, bounds.BENCH_PROCESSES_MAX)] = 1
+    processes: Annotated[int, Option("Number of load generator processes.", 1, bounds.BENCH_PROCESSES_MAX)] = 1
     kind: options.Kind = FlowKind.IPV4
-    table: Annotated[int, Option("How many flows are put before the measurement.", 1, bounds.BENCH_TABLE_MAX)] = (
+    table: Annotated[int, Option("Number of flows to preload before the measurement.", 1, bounds.BENCH_TABLE_MAX)] = (
         1_000_000
     )
-    misses: Annotated[int, Option("Percentage of keys that the table does not have.", 0, 100)] = 0
+    misses: Annotated[int, Option("Percentage of keys that are not in the table.", 0, 100)] = 0
     linearizable: Annotated[
         bool,
         Option(
-            "Make linearizable look-ups, for which the node asks the leader. The default reads the node's own"
-            " table as it is."
+            "Use linearizable lookups, for which the node consults the leader. By default the node reads its local table, which may be stale."
         ),
     ] = False
     endpoints: tuple[str, ...] = ()
@@ -71,7 +69,7 @@ class LookupPlan:
 
 
 async def look_up(plan: LookupPlan, number: int, control: Control) -> Calls:
-    """A job: one process's look-ups, until the parent needs no more."""
+    """Sends lookups until the parent process stops the load. Runs as a worker job."""
     calls, asked = Calls(), _requests(plan, number)
     channels = await open_channels([plan.endpoints[number % len(plan.endpoints)]], plan.timeout)
 
@@ -89,7 +87,7 @@ async def look_up(plan: LookupPlan, number: int, control: Control) -> Calls:
 
 
 def _requests(plan: LookupPlan, seed: int) -> list[tuple[bytes, int]]:
-    """(encoded request, number of its keys that exist)."""
+    """Returns random lookup requests as pairs of the encoded request and the number of its keys that exist."""
     rng, pattern, made = np.random.default_rng(seed), Pattern(plan.kind, 1), []
     consistency = flow_pb2.LINEARIZABLE if plan.linearizable else flow_pb2.STALE
     for _ in range(_ASKED):
@@ -105,18 +103,18 @@ def lookup(
     run: Run,
     plan: LookupPlan,
     whom: Annotated[
-        Whom, Option("Which node is asked: a follower, the leader, or all in turns.", names="--ask")
+        Whom, Option("Node to query: a follower, the leader, or all nodes round-robin.", names="--ask")
     ] = Whom.FOLLOWER,
     seconds: options.Seconds = SECONDS,
     warm_up: options.WarmUp = 1.0,
     keep: options.Keep = False,
     own_cluster: options.Own = False,
 ) -> Report:
-    """Look flows up in batches, and show the flows per second and the latency of a look-up. Every answer is checked.
+    """Measure batched flow lookups: flows per second and latency. Every response is verified.
 
     Examples:
-      rocinante bench lookup
-      rocinante bench lookup --linearizable --misses 10 --processes 2
+        rocinante bench lookup
+        rocinante bench lookup --linearizable --misses 10 --processes 2
     """
     timeout, batch = run.timeout_s or limits.REQUEST_TIMEOUT_S, plan.batch
     with run.cluster(own=own_cluster, keep=keep) as bench:
@@ -127,7 +125,7 @@ def lookup(
             raise Unavailable(f"the cluster has no {whom.value}")
         plan = replace(plan, endpoints=tuple(asked if whom is Whom.ALL else asked[:1]), timeout=timeout)
         crew = Crew("load process", [partial(look_up, plan, number) for number in range(plan.processes)])
-        stretch, calls = bench.run(crew, f"looking up {batch:,} at a time", seconds, warm_up, timeout)
+        stretch, calls = bench.run(crew, f"lookups of {batch:,} keys each", seconds, warm_up, timeout)
     found = calls.answered_in(stretch)
     latency, sought, per_second = found.latency, len(calls.ended_s) * batch, found.per_second * batch
     figures = {
@@ -142,7 +140,7 @@ def lookup(
         "nodes": stretch.shares(),
         "asked": whom.value,
     }
-    failed = "look-ups found a wrong number of flows" if calls.errors["WRONG_ANSWER"] else "no answer"
+    failed = "some lookups returned the wrong number of flows" if calls.errors["WRONG_ANSWER"] else "no lookup succeeded"
     return Report(
         figures,
         {

@@ -1,9 +1,9 @@
-"""`rocinante bench mirror`: copies of the flow table in applications, and a look-up in Redis.
+"""`rocinante bench mirror`: measures in-process mirrors of the flow table and compares their lookups with Redis.
 
-One process looks up flows in its copy of the table. Many processes that have a copy each, or share one, note when it
-has a write. A delay is the time from the writer's answer until the copy has the batch, as an application feels it that
-writes to one process and asks another; 0 where the copy was first.
-"""
+One process measures lookups in its mirror. Many processes, with either a private mirror each or one shared mirror,
+record when each write reaches them. The delay is the time from the writer's acknowledgment until the mirror has the
+batch, or 0 if the mirror had it first. This is the delay that an application sees if it writes in one process and reads
+in another."""
 
 from __future__ import annotations
 
@@ -36,11 +36,12 @@ from rocinante.tools.dev.layout import ADDRESS
 T = TypeVar("T")
 _FLOWS: Final = FlowSelection(zone=bounds.BENCH_ZONE)
 _BATCH: Final = 1_000
-"""Records that are sent to Redis together."""
+"""Number of records per Redis write."""
 
 
 def look_up(endpoints: tuple[str, ...], table: int, seconds: float, control: Control) -> dict[str, float]:
-    """A job: loads the table, then looks up random flows, first without updates and again during the load."""
+    """Loads a mirror and times random lookups in it, first without updates and then under write load. Runs as a worker
+    job."""
     keys, flows = drawn(table)
     process, found = psutil.Process(), dict[str, float]()
 
@@ -48,7 +49,7 @@ def look_up(endpoints: tuple[str, ...], table: int, seconds: float, control: Con
         return round(1e6 * each_s(get, flows, seconds, make=unpack_key), 3)
 
     with Client(endpoints, timeout_s=bounds.BENCH_START_TIMEOUT_S) as client:
-        # keeps the time of the imports out of the figures
+        # Open a throwaway mirror first to exclude import time from the results.
         client.flows.mirror(FlowSelection(zone=0, port=1)).close()
         before, began_s = process.memory_info().rss, time.monotonic()
         with client.flows.mirror(_FLOWS, bytes_max=1 << 40) as mirror:
@@ -67,7 +68,8 @@ def look_up(endpoints: tuple[str, ...], table: int, seconds: float, control: Con
 
 
 def drawn(flows: int) -> tuple[list[bytes], list[bytes]]:
-    """Random keys of a table with so many flows, for look-ups in columns and for single ones."""
+    """Returns random keys from a table of `flows` flows, both as packed batches for columnar lookups and as single
+    keys."""
     pattern = Pattern(FlowKind.IPV4, 1)
     rng, width = np.random.default_rng(1), pattern.key_bytes
     keys = [pattern.keys(rng.integers(0, flows, bounds.BENCH_COLUMN_KEYS)) for _ in range(20)]
@@ -81,8 +83,10 @@ def each_s(
     calls: int = bounds.BENCH_TURN_CALLS,
     make: Callable[[T], Any] | None = None,
 ) -> float:
-    """The time for each call, as the median of short intervals, since another process may use the processor in some of
-    them. `make` prepares the argument just before the call, as an application that has just read a packet would."""
+    """Returns the time per call of `function` in seconds, as the median over many short samples. The median discards
+    samples in which another process had the CPU.
+
+    `prepare` builds the arguments just before they are used, as an application that has just read a packet would."""
     stretches: list[float] = []
     at, until_s = 0, time.perf_counter() + seconds
     while not stretches or time.perf_counter() < until_s:
@@ -99,17 +103,17 @@ def each_s(
 
 @dataclass(slots=True)
 class Copied:
-    """The times at which one copy had more writes."""
+    """The times at which one mirror advanced, and the log indexes that it reached."""
 
     seen_s: array[float] = field(default_factory=lambda: array("d"))
     indexes: array[int] = field(default_factory=lambda: array("q"))
-    """The log index that the copy had reached then."""
+    """Log index that the mirror had reached at each time in `seen_s`."""
     cpu_s: float = 0.0
 
 
 def copy(endpoints: tuple[str, ...], shared: bool, control: Control) -> Copied:
-    """A job: a process with a copy of the flows, or with `shared` one that shares a copy with the others. It ends at
-    the log index that is the parent's last message."""
+    """Maintains a flow mirror, private or `shared` with other processes, and records when it advances. Runs as a worker
+    job until it reaches the log index in the parent's stop message."""
     found = Copied()
     with (
         Client(endpoints, timeout_s=bounds.BENCH_START_TIMEOUT_S) as client,
@@ -121,7 +125,7 @@ def copy(endpoints: tuple[str, ...], shared: bool, control: Control) -> Copied:
             try:
                 index = mirror.wait(index + 1, timeout_s=bounds.BENCH_COPY_WAIT_S)
             except Unavailable:
-                continue  # no write has come
+                continue  # no write arrived before the timeout
             found.seen_s.append(time.monotonic())
             found.indexes.append(index)
         found.cpu_s = time.process_time() - busy_s
@@ -129,7 +133,8 @@ def copy(endpoints: tuple[str, ...], shared: bool, control: Control) -> Copied:
 
 
 def delays_s(written: FlowCalls, copies: Sequence[Copied], stretch: Stretch) -> list[float]:
-    """The delay of each batch that was answered in the interval, for each copy that has it."""
+    """Returns the propagation delay in seconds of each batch acknowledged in `interval`, for each mirror that received
+    it."""
     inside = stretch.has(written.ended_s)
     ended_s, indexes = np.array(written.ended_s)[inside], np.array(written.indexes, np.int64)[inside]
     delays: list[float] = []
@@ -141,10 +146,10 @@ def delays_s(written: FlowCalls, copies: Sequence[Copied], stretch: Stretch) -> 
 
 
 def _copies(bench: Bench, plan: FlowPlan, processes: int, seconds: float, *, shared: bool) -> dict[str, Any]:
-    """Measures processes that have a copy each, or share one."""
+    """Measures how quickly writes reach many processes that have a private mirror each or share one."""
     bench.fill(plan.kind, plan.table)
-    crew = Crew(f"process with a {'shared ' * shared}copy", [partial(copy, bench.members(), shared)] * processes)
-    what = f"{processes} copies at {plan.rate:,.0f}/s"
+    crew = Crew(f"{'shared ' * shared}mirror process", [partial(copy, bench.members(), shared)] * processes)
+    what = f"{processes} mirrors at {plan.rate:,.0f}/s"
     stretch, written, copies = bench.beside(crew, plan, what, seconds, warm_up=1)
     delays = delays_s(written, copies, stretch)
     batches = int(stretch.has(written.ended_s).sum())
@@ -163,7 +168,7 @@ def _lookups(bench: Bench, plan: FlowPlan, seconds: float) -> dict[str, float]:
     bench.fill(plan.kind, plan.table)
     load = replace(plan, endpoints=(bench.leader,)).load(2 * seconds)
     job = partial(look_up, bench.endpoints, plan.table, seconds)
-    with Crew("process that looks flows up", [job]) as crew, load:
+    with Crew("lookup process", [job]) as crew, load:
         load.go()
         crew.go()
         found: dict[str, float] = crew.results()[0]
@@ -173,23 +178,23 @@ def _lookups(bench: Bench, plan: FlowPlan, seconds: float) -> dict[str, float]:
 
 def mirror(
     run: Run,
-    flows: Annotated[int, Option("How many flows the table has.", 1_000, bounds.BENCH_TABLE_MAX)] = 1_000_000,
-    processes: Annotated[int, Option("How many processes have a copy each.", 1, bounds.BENCH_PROCESSES_MAX)] = 50,
+    flows: Annotated[int, Option("Number of flows in the table.", 1_000, bounds.BENCH_TABLE_MAX)] = 1_000_000,
+    processes: Annotated[int, Option("Number of processes that mirror the table.", 1, bounds.BENCH_PROCESSES_MAX)] = 50,
     rate: options.Rate = 50_000,
     batch: options.Batch = 1_000,
-    seconds: Annotated[float, lasting("How long each figure is measured.")] = 5.0,
+    seconds: Annotated[float, lasting("Duration of each measurement.")] = 5.0,
     keep: options.Keep = False,
     own_cluster: options.Own = False,
 ) -> Report:
-    """Look flows up in a local copy of the table (`client.flows.mirror`).
+    """Measure lookups in a local mirror of the flow table (`client.flows.mirror`).
 
-    Shows the time of a look-up, the time and memory that the copy takes, and how soon after a write all processes have
-    it. Redis is measured beside it if redis-server and its Python client are installed. The exit status is 1 if a
+    Reports the lookup time, the mirror's load time and memory usage, and how quickly a write reaches all processes.
+    Redis is measured for comparison if redis-server and its Python client are installed. Exits with status 1 if a
     process misses a write.
 
     Examples:
-      rocinante bench mirror
-      rocinante bench mirror --flows 100000 --processes 4 -o json
+        rocinante bench mirror
+        rocinante bench mirror --flows 100000 --processes 4 -o json
     """
     timeout = run.timeout_s or REQUEST_TIMEOUT_S_MAX
     plan = FlowPlan(batch=batch, rate=rate, updates=True, table=min(flows, bounds.BENCH_COPIED_FLOWS), timeout=timeout)
@@ -207,18 +212,18 @@ def mirror(
         "redis_get_us": redis_us,
     }
     lines = {
-        "a look-up": f"{lookups['get_us']:.2f} µs",
-        "the same with its backend": f"{lookups['backend_us']:.2f} µs",
-        f"a look-up at {rate:,.0f} updates/s": f"{lookups['get_while_updated_us']:.2f} µs",
-        "look-ups/s in columns": f"{lookups['columns_per_second']:,.0f}",
-        f"loading {flows:,} flows": f"{lookups['load_s']:.2f} s",
-        "memory a flow": f"{lookups['flow_bytes']:.0f} bytes",
-        "a look-up in a shared copy": f"{lookups['shared_get_us']:.2f} µs",
-        f"from a write's answer to {processes} processes that share a copy, p99": _delay(shared),
-        "the same with a copy each": _delay(copies),
-        "Redis: a GET": "not installed" if redis_us is None else f"{redis_us:.1f} µs",
+        "lookup": f"{lookups['get_us']:.2f} µs",
+        "lookup with backend": f"{lookups['backend_us']:.2f} µs",
+        f"lookup at {rate:,.0f} updates/s": f"{lookups['get_while_updated_us']:.2f} µs",
+        "columnar lookups/s": f"{lookups['columns_per_second']:,.0f}",
+        f"load time for {flows:,} flows": f"{lookups['load_s']:.2f} s",
+        "memory per flow": f"{lookups['flow_bytes']:.0f} bytes",
+        "lookup in a shared mirror": f"{lookups['shared_get_us']:.2f} µs",
+        f"write propagation to {processes} processes, shared mirror (p99)": _delay(shared),
+        "write propagation, private mirrors (p99)": _delay(copies),
+        "Redis GET": "not installed" if redis_us is None else f"{redis_us:.1f} µs",
     }
-    return Report.of(figures, lines, failed=f"the copies missed {missed} batches" if missed else "")
+    return Report.of(figures, lines, failed=f"the mirrors missed {missed} batches" if missed else "")
 
 
 def _delay(copies: dict[str, Any]) -> str:
@@ -226,7 +231,8 @@ def _delay(copies: dict[str, Any]) -> str:
 
 
 def _redis_get_us(directory: Path, flows: int, seconds: float) -> float:
-    """The time of a GET in a Redis server with so many flows, which are encoded as a node stores them."""
+    """Returns the latency in microseconds of a GET on a Redis server that holds `flows` flows, encoded as a node stores
+    them."""
     import redis
 
     pattern = Pattern(FlowKind.IPV4, _BATCH, deadline_ms=1 << 42, updated_ms=1 << 41)

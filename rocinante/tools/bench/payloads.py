@@ -1,10 +1,8 @@
-"""The flows of the benchmarks as encoded batches and keys. The flows come from traffic.py, with a number and a stamp
-each.
+"""Encodes the benchmark flows from traffic.py as batches and keys.
 
-A flow with number n and a certain kind always has the same key. The stamp is the `mark` of all records of a batch, so a
-reader knows which write it sees. A batch is encoded as the client's writer does it: packed if it has enough records
-(client/writer/sender.py), otherwise plain.
-"""
+Each flow has a sequence number, and a given number and kind always produce the same key. Each batch has a stamp, stored
+in the `mark` field of all its records, by which a reader identifies the write. Batches are encoded like those of the
+client's writer: packed if they have enough records (client/writer/sender.py), otherwise plain."""
 
 from __future__ import annotations
 
@@ -19,7 +17,7 @@ from numpy.typing import NDArray
 
 from rocinante.errors import InvalidArgument
 from rocinante.flows import packed
-from rocinante.flows.batch import HEADER_BYTES as HEADER_BYTES  # callers cut batches
+from rocinante.flows.batch import HEADER_BYTES as HEADER_BYTES  # re-exported for callers that split batches
 from rocinante.flows.columnar import base_at, is_packed
 from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX, WRITER_PACK_RECORDS_MIN
@@ -33,12 +31,12 @@ from rocinante.tools.bench.bounds import (
 from rocinante.tools.bench.traffic import AGE_MS_MAX, FRAME_BYTES, Traffic
 
 _MARK_AT: Final = 16
-"""The offset in a value (docs/internals/flow-format.md)."""
+"""Offset of the `mark` field in a record's value (docs/internals/flow-format.md)."""
 _MARK_BYTES: Final = 4
 _MOMENTS_PER_S: Final = 100_000
 _MOMENTS_MASK: Final = 0xFFFF_FFFF
 _KEY_BYTES: Final = {1: KEY_V4_BYTES, 2: KEY_V6_BYTES}
-"""The size of the keys in each fixed kind of batch."""
+"""Key size for each fixed-size batch kind."""
 
 Bytes = NDArray[np.uint8]
 
@@ -50,7 +48,7 @@ class FlowKind(StrEnum):
 
 
 class Encoding(StrEnum):
-    """The encoding of a batch in a request."""
+    """The wire encoding of a flow batch in a request."""
 
     PACKED = "packed"
     PLAIN = "plain"
@@ -58,13 +56,13 @@ class Encoding(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Made:
-    """A prepared request or batch. Only its stamp is filled in when it is sent."""
+    """A pre-encoded request or batch. Only the stamp remains to be filled in when it is sent."""
 
     content: bytearray
     at: int
-    """The offset of the stamp …"""
+    """Offset of the first stamp in `content`."""
     every: int
-    """… and the distance between its copies; 0 if there is only one."""
+    """Distance in bytes between stamps, or 0 if there is only one."""
 
     def __len__(self) -> int:
         return len(self.content)
@@ -79,24 +77,24 @@ class Made:
 
 
 def _marks(content: bytearray, at: int, every: int) -> Bytes:
-    """The marks of all records, one row each."""
+    """Returns a writable view of the `mark` fields in `content`, one row per record."""
     count = 1 + (len(content) - at - _MARK_BYTES) // every
     found: Bytes = np.ndarray((count, _MARK_BYTES), np.uint8, content, at, (every, 1))
     return found
 
 
 class Pattern:
-    """Makes batches of `records` flows. `updated_ms`: the latest update time; `deadline_ms`: the earliest deadline.
+    """Generates encoded batches of `records` benchmark flows.
 
-    Raises InvalidArgument when a batch would be larger than a node accepts.
-    """
+    `updated_ms` is the latest update time and `deadline_ms` the earliest deadline of the records. Raises
+    `InvalidArgument` if a batch would be larger than a node accepts."""
 
     def __init__(
         self, kind: FlowKind, records: int, *, zone: int = BENCH_ZONE, deadline_ms: int = 0, updated_ms: int = 0,
         encoding: Encoding = Encoding.PLAIN,
     ) -> None:  # fmt: skip
         if not 1 <= records <= FLOW_BATCH_RECORDS_MAX:
-            raise InvalidArgument("batch", f"{records} is not in 1 to {FLOW_BATCH_RECORDS_MAX} records")
+            raise InvalidArgument("batch", f"must be between 1 and {FLOW_BATCH_RECORDS_MAX} records, got {records}")
         self.kind, self.records, self.encoding, self._zone = kind, records, encoding, zone
         self.key_bytes = KEY_V6_BYTES if kind is FlowKind.IPV6 else KEY_V4_BYTES
         self._deadline_ms, self._updated_ms = deadline_ms, updated_ms
@@ -104,21 +102,24 @@ class Pattern:
         self.record_bytes = self._traffic.records.itemsize
         size = HEADER_BYTES + records * self.record_bytes
         if size > FLOW_BATCH_BYTES_MAX:
-            text = f"{records} records of kind {kind} are {size} bytes"
-            raise InvalidArgument("batch", f"{text}, a batch may have {FLOW_BATCH_BYTES_MAX}")
+            text = f"{records} records of kind {kind} take {size} bytes"
+            raise InvalidArgument("batch", f"{text}, which exceeds the batch limit of {FLOW_BATCH_BYTES_MAX}")
         number = list(FlowKind).index(kind) + 1
         self._head = b"RFB1" + bytes((1, number, 0, 0)) + records.to_bytes(4, "big")
 
     def batch(self, first: int, stamp: int, most: int = BENCH_FLOWS_MAX) -> bytes:
-        """A plain batch with the flows from number `first` on; after number `most` it continues with 0."""
+        """Returns a plain batch of consecutive flows that starts at number `first`. Flow numbers wrap around to 0 at
+        `wrap_at`."""
         return self._plain(first, most).stamped(stamp)
 
     def request(self, first: int, stamp: int, most: int = BENCH_FLOWS_MAX) -> bytes:
-        """An encoded PutFlowsRequest with that batch."""
+        """Returns an encoded PutFlowsRequest with a stamped batch of consecutive flows that starts at number
+        `first`."""
         return self.made(first, most).stamped(stamp)
 
     def made(self, first: int, most: int = BENCH_FLOWS_MAX, *, request: bool = True) -> Made:
-        """The same without a stamp; with `request` false only the batch."""
+        """Returns an unstamped template of the request for the flows from number `first`, or of only its batch if
+        `request` is false."""
         made = self._plain(first, most)
         if self.encoding is Encoding.PACKED and self.records >= WRITER_PACK_RECORDS_MIN:
             found = packed(memoryview(made.content))
@@ -126,16 +127,16 @@ class Pattern:
                 made = Made(bytearray(found), base_at(found, "mark"), 0)
         if not request:
             return made
-        # Without its content, so that the batch is not copied once more.
+        # Serialize only the request's prefix, to avoid another copy of the batch.
         head = flow_pb2.PutFlowsRequest(batch=bytes(len(made))).SerializeToString()[: -len(made)]
         return Made(bytearray(head) + made.content, len(head) + made.at, made.every)
 
     def keys(self, numbers: Sequence[int] | NDArray[Any]) -> bytes:
-        """The packed keys of these flows, joined."""
+        """Returns the concatenated packed keys of the flows with the given numbers."""
         return self._traffic.keys_of(np.asarray(numbers, np.int64), self._zone).tobytes()
 
     def read(self, batch: bytes) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-        """(numbers of the flows, their stamps) of a plain batch from `batch`."""
+        """Returns the flow numbers and the stamps of the records in a plain batch that this generator built."""
         records = np.frombuffer(batch, self._traffic.records.dtype, offset=HEADER_BYTES)
         return self._traffic.numbers_of(records["key"]), records["mark"].astype(np.int64)
 
@@ -152,13 +153,12 @@ class Pattern:
 
 
 class Supply:
-    """The requests of one load process. They are prepared before the measurement, as far as memory allows, so that
-    making them is not measured.
+    """Supplies the requests of one load process. They are built before the measurement, as far as memory allows, so
+    that building them is not measured.
 
-    `make` makes the batch with a number. For updates the numbers begin anew after `period` batches, and the batches are
-    kept. A batch of new flows is returned once and dropped. A batch that was not prepared is made on request, and
-    counted in `made_late`.
-    """
+    `build` returns the batch with a given sequence number. For updates, the numbers repeat after `period` batches and
+    the batches are reused. A batch of new flows is returned once and then dropped. A batch that was not prepared is
+    built on demand and counted in `unprepared_batches`."""
 
     def __init__(self, make: Callable[[int], Made], period: int | None = None) -> None:
         self._make, self._period = make, period
@@ -167,7 +167,7 @@ class Supply:
         self.made_late = 0
 
     def prepare(self, numbers: Iterable[int]) -> None:
-        """Prepares these batches, until one exists already or the memory is used up."""
+        """Builds the given batches in advance. Stops at the first one that already exists or at the memory limit."""
         for number in numbers:
             place = number if self._period is None else number % self._period
             if place in self._made or len(self._made) >= BENCH_PREPARED_BATCHES_MAX:
@@ -192,8 +192,8 @@ def _traffic(kind: FlowKind) -> Traffic:
 
 
 def stamp_of(batch: bytes, zone: int = BENCH_ZONE) -> tuple[int, int] | None:
-    """(stamp of the first record, number of records) of a batch of any kind; None if its zone shows that it is not from
-    this benchmark."""
+    """Returns the stamp of the first record and the record count of a batch of any kind, or None if the batch is not in
+    the benchmark zone."""
     at = HEADER_BYTES
     key_bytes = _KEY_BYTES.get(batch[5], 0)
     if not key_bytes:
@@ -206,10 +206,10 @@ def stamp_of(batch: bytes, zone: int = BENCH_ZONE) -> tuple[int, int] | None:
 
 
 def moment(at_s: float) -> int:
-    """A time of `time.monotonic` as a stamp: in hundredths of a millisecond, which begin anew after half a day."""
+    """Converts a `time.monotonic` value to a stamp in units of 10 µs. Stamps wrap around after about 12 hours."""
     return int(at_s * _MOMENTS_PER_S) & _MOMENTS_MASK
 
 
 def passed_s(stamp: int, now_s: float) -> float:
-    """The time since that stamp."""
+    """Returns the seconds from `stamp` until `now_s`."""
     return ((moment(now_s) - stamp) & _MOMENTS_MASK) / _MOMENTS_PER_S

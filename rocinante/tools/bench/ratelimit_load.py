@@ -1,5 +1,5 @@
-"""The load of `rocinante bench limit`: requests to an Envoy at a fixed rate, and questions to an agent as fast as it
-answers."""
+"""Load generators for `rocinante bench limit`: HTTP requests to Envoy at a fixed rate, and rate limit requests to an
+agent in a closed loop."""
 
 from __future__ import annotations
 
@@ -23,8 +23,9 @@ _CONNECTIONS: Final = 8
 
 
 def visit(port: int, user: str, rate: float, seconds: float, control: Control) -> Calls:
-    """A job: requests of one user to one port, at a fixed rate, over several connections. Errors are the requests that
-    were not let through, by their HTTP status; "failed": the connection broke."""
+    """Sends HTTP requests for one user to one port at a fixed rate, over several connections. Runs as a worker job.
+
+    Requests that were not allowed are counted as errors by HTTP status, or as "failed" if the connection broke."""
     control.ready()
     began_s, step_s = time.monotonic(), _CONNECTIONS / rate
     with ThreadPoolExecutor(_CONNECTIONS) as pool:
@@ -34,7 +35,7 @@ def visit(port: int, user: str, rate: float, seconds: float, control: Control) -
 
 
 def _visit(port: int, user: str, step_s: float, seconds: float, due_s: float) -> Calls:
-    """Sends a request each `step_s`; the first one is due at `due_s`."""
+    """Sends a request every `step_s` over one connection. The first request is due at `due_s`."""
     found, ends_s, place = Calls(), due_s + seconds, (ADDRESS, port)
     request = f"GET / HTTP/1.1\r\nHost: shop\r\nx-user: {user}\r\n\r\n".encode()
     connection = socket.create_connection(place, _ANSWER_S)
@@ -56,8 +57,10 @@ def _visit(port: int, user: str, step_s: float, seconds: float, due_s: float) ->
 
 
 def _ask(connection: socket.socket, request: bytes) -> str:
-    """Returns the status of the answer. Raises OSError when the connection breaks. Python's own client would take
-    several times the processor time, which the measured services need: the load runs on their machine."""
+    """Sends an HTTP request and returns the response status. Raises `OSError` if the connection breaks.
+
+    Python's HTTP client would use several times as much CPU time, which the services under test need because they share
+    the host with the load."""
     connection.sendall(request)
     received = b""
     while data := connection.recv(KIB):
@@ -66,11 +69,12 @@ def _ask(connection: socket.socket, request: bytes) -> str:
         length = head.lower().partition(b"\r\ncontent-length: ")[2].partition(b"\r\n")[0]
         if end and len(body) >= int(length or 0):
             return head[9:12].decode()
-    raise ConnectionError("the connection broke")
+    raise ConnectionError("connection closed before the response was complete")
 
 
 async def question(port: int, seconds: float, control: Control) -> Calls:
-    """A job: as many questions for decisions as a rate limit service answers. None of them reaches its limit."""
+    """Requests decisions from a rate limit service as fast as it responds, without reaching any limit. Runs as a worker
+    job."""
     calls, requests = Calls(), []
     for number in range(_USERS):
         asked = pb.RateLimitRequest(domain=b"shop")

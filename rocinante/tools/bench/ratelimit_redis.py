@@ -1,9 +1,8 @@
-"""The agent for rate limits with its counts in Redis, for comparison:
+"""A variant of the rate limit agent that stores its counters in Redis, as a baseline for comparison:
 
     python -m rocinante.tools.bench.ratelimit_redis PORT REDIS_PORT LIMITS
 
-It does INCRBY and EXPIRE for each request, as people do it.
-"""
+It issues INCRBY and EXPIRE for each request, which is the usual way to implement rate limits on Redis."""
 
 from __future__ import annotations
 
@@ -25,7 +24,7 @@ from rocinante.tools.dev.layout import ADDRESS
 
 
 class RedisLimits:
-    """Has the methods of `client.limits` that the agent uses. Each of them waits for Redis."""
+    """A Redis-backed substitute for the methods of `client.limits` that the agent uses. Its calls block on Redis."""
 
     def __init__(self, port: int) -> None:
         from redis import Redis
@@ -47,7 +46,7 @@ class RedisLimits:
         return units, self.decide(window, digest, 0, -units)[1]
 
     def refused(self, *_: object) -> None:
-        """Nobody sees it."""
+        """Does nothing, because the benchmark does not report rejected requests."""
 
 
 async def _serve(port: int, redis: int, limits: Path) -> None:

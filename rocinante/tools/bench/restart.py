@@ -1,13 +1,13 @@
-"""`rocinante bench restart` and `bench snapshot`: the cost of a large table when a node starts, and while it is saved.
+"""`rocinante bench restart` and `bench snapshot`: measure the cost of a large flow table at node startup and during
+snapshots.
 
-Restart: the table is filled, and a follower is stopped gracefully (or killed) and started again. The time until
-`/readyz` succeeds covers its process, its snapshot and its log. The memory per flow is that of its process then, less
-that of the same node just after a start without flows.
+Restart: the table is preloaded, then a follower is stopped gracefully (or killed) and restarted. The time until
+`/readyz` succeeds covers process startup, snapshot loading and log replay. Memory per flow is based on the process's
+memory at that point minus that of the same node just after starting with no flows.
 
-Snapshot: the leader gets small batches at a fixed rate and takes a snapshot. The result is the longest time without an
-acknowledgement during the snapshot, and in an interval of the same length before it, which shows the machine's own
-pauses.
-"""
+Snapshot: the leader takes a snapshot while it receives small batches at a fixed rate. The result is the longest time
+without an acknowledgment during the snapshot. An equally long interval before the snapshot is the baseline for the
+host's own pauses."""
 
 from __future__ import annotations
 
@@ -29,25 +29,25 @@ from rocinante.tools.bench.payloads import Encoding, FlowKind
 from rocinante.tools.bench.stats import Columns, Report, Stretch, fields_of, latency_of, longest_gap_s
 
 _BEFORE_S: Final = 5.0
-"""Load before a snapshot …"""
+"""Duration of the load before each snapshot."""
 _AFTER_S: Final = 1.0
-"""… and after it."""
+"""Duration of the load after each snapshot."""
 
 
 def restart(
     run: Run,
     flows: options.Flows = 1_000_000,
-    rounds: Annotated[int, Option("How often a follower is started again.", 1, bounds.BENCH_ROUNDS_MAX)] = 3,
-    kill: Annotated[bool, Option("End the follower by SIGKILL instead of a graceful stop.")] = False,
+    rounds: Annotated[int, Option("Number of times to restart a follower.", 1, bounds.BENCH_ROUNDS_MAX)] = 3,
+    kill: Annotated[bool, Option("Kill the follower with SIGKILL instead of stopping it gracefully.")] = False,
     kind: options.Kind = FlowKind.IPV4,
 ) -> Report:
-    """Fill the table, stop a follower and start it again.
+    """Measure the restart of a follower with a preloaded flow table.
 
-    Shows the time until it is ready and has caught up, and its memory for each flow.
+    Reports the time until the follower is ready and has caught up, and its memory usage per flow.
 
     Examples:
-      rocinante bench restart
-      rocinante bench restart --flows 5000000 --kill
+        rocinante bench restart
+        rocinante bench restart --flows 5000000 --kill
     """
     found = []
     with run.own_nodes() as (bench, own):
@@ -69,11 +69,11 @@ def restart(
     columns: Columns = {
         "node": "{node}",
         "flows": "{flows:,}",
-        "stopped in s": "{stop_s:.2f}",
+        "shutdown s": "{stop_s:.2f}",
         "ready after s": "{ready_s:.2f}",
         "caught up after s": "{caught_up_s:.2f}",
         "memory MB": _megabytes("memory_bytes"),
-        "bytes a flow": "{memory_bytes_per_flow:.0f}",
+        "bytes/flow": "{memory_bytes_per_flow:.0f}",
     }
     return Report(figures, columns, found, words=("node",))
 
@@ -83,8 +83,10 @@ def _megabytes(name: str) -> Callable[[dict[str, Any]], str]:
 
 
 def _restarted(bench: Bench, own: OwnCluster, flows: int, empty: dict[str, int], *, kill: bool) -> dict[str, Any]:
-    """The times of one restart. `stop_s` is 0 where the node was killed; `caught_up_s` is the time until it had
-    everything that was committed at its start."""
+    """Restarts one follower and returns the timings and memory usage.
+
+    `stop_s` is 0 if the node was killed. `caught_up_s` is the time until it has applied everything that was committed
+    when it started."""
     leader = own.wait_leader()
     name = next(name for name in own.nodes if name != leader)
     stop_s = 0.0
@@ -100,7 +102,7 @@ def _restarted(bench: Bench, own: OwnCluster, flows: int, empty: dict[str, int],
     caught_up_s = time.monotonic() - began_s
     there, memory = int(own.status(name)["flows"]), _memory(bench, own, name)
     if there < flows:
-        raise Unavailable(f"{name} has {there} flows after its start, of {flows}")
+        raise Unavailable(f"{name} has only {there} of {flows} flows after its restart")
     return {
         "node": name,
         "flows": there,
@@ -113,29 +115,30 @@ def _restarted(bench: Bench, own: OwnCluster, flows: int, empty: dict[str, int],
 
 
 def _memory(bench: Bench, own: OwnCluster, name: str) -> int:
-    """The memory of the node's process, from its own metrics."""
+    """Returns the resident memory of the node's process in bytes, as reported by its metrics."""
     figures = bench.nodes.of(name, own.nodes[name].rest_endpoint)
     if figures is None or "memory_bytes" not in figures.values:
-        raise Unavailable(f"{name} does not report its memory")
+        raise Unavailable(f"{name} does not report its memory usage in /metrics")
     return int(figures.values["memory_bytes"])
 
 
 def snapshot(
     run: Run,
     flows: options.Flows = 1_000_000,
-    rounds: Annotated[int, Option("How many snapshots are taken.", 1, bounds.BENCH_ROUNDS_MAX)] = 3,
-    rate: Annotated[float, Option("Updates per second while a snapshot is taken.", 1, 1e9)] = 20_000,
-    batch: Annotated[int, Option("Records in each batch. Small batches show short stalls.")] = 100,
+    rounds: Annotated[int, Option("Number of snapshots to take.", 1, bounds.BENCH_ROUNDS_MAX)] = 3,
+    rate: Annotated[float, Option("Updates per second during the snapshots.", 1, 1e9)] = 20_000,
+    batch: Annotated[int, Option("Number of records per batch. Small batches reveal short stalls.")] = 100,
     kind: options.Kind = FlowKind.IPV4,
     encoding: options.Format = Encoding.PACKED,
 ) -> Report:
-    """Have the leader take snapshots of a table under a small load.
+    """Measure write stalls while the leader takes snapshots under light load.
 
-    Shows the longest time without an acknowledged write, during a snapshot and in a stretch of the same length before.
+    Reports the longest time without an acknowledged write, both during a snapshot and in an equally long interval
+    before it.
 
     Examples:
-      rocinante bench snapshot
-      rocinante bench snapshot --flows 5000000 --rounds 1
+        rocinante bench snapshot
+        rocinante bench snapshot --flows 5000000 --rounds 1
     """
     plan = FlowPlan(kind=kind, batch=batch, rate=rate, updates=True, table=flows, encoding=encoding)
     found = []
@@ -167,9 +170,9 @@ def snapshot(
         "node": "{node}",
         "flows": "{flows:,}",
         "MB": _megabytes("bytes"),
-        "took s": "{snapshot_s:.2f}",
-        "longest gap ms": lambda one: f"{1000 * one['gap_s']:.1f}",
-        "gap before ms": lambda one: f"{1000 * one['gap_before_s']:.1f}",
+        "duration s": "{snapshot_s:.2f}",
+        "max gap ms": lambda one: f"{1000 * one['gap_s']:.1f}",
+        "max gap before ms": lambda one: f"{1000 * one['gap_before_s']:.1f}",
         "p99 ms": "{during[p99_ms]:.1f}",
         "p99 before ms": "{before[p99_ms]:.1f}",
     }
@@ -177,7 +180,7 @@ def snapshot(
 
 
 def _waits(during: Stretch, written: FlowCalls) -> dict[str, Any]:
-    """The longest times without an acknowledgement, and the latencies: during a snapshot, and in an equally long
+    """Returns the longest acknowledgment gap and the write latency, both during a snapshot and in an equally long
     interval before it."""
     due, ended = np.array(written.due_s), np.array(written.ended_s)
     earlier_s = max(float(due.min()) if len(due) else during.began_s, during.began_s - during.seconds)

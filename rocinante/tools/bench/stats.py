@@ -1,9 +1,7 @@
-"""The figures of a benchmark: exact percentiles of latencies, the nodes' own metrics before and after, and the report
-that a command prints.
+"""Benchmark statistics: exact latency percentiles, node metrics before and after a measurement, and the printed report.
 
-Percentiles are by nearest rank over all values. A node's figures come from its `/metrics`. A metric that it does not
-have (on a platform without /proc) is missing, not zero.
-"""
+Percentiles use the nearest-rank method over all values. Node metrics are scraped from `/metrics`. A metric that a node
+does not export (on a platform without /proc) is omitted rather than reported as zero."""
 
 from __future__ import annotations
 
@@ -39,25 +37,27 @@ _COUNTERS: Final = {
     "rocinante_raft_elections_total": "elections",
     "rocinante_storage_snapshots_taken_total": "snapshots",
 }
-"""The figure for each metric; those of several peers are added up."""
+"""Maps Prometheus counter names to result names. Samples with different labels, such as peers, are summed."""
 _GAUGES: Final = {"process_resident_memory_bytes": "memory_bytes", "rocinante_flow_records": "flows"}
 _PER_MILLION: Final = ("cpu_s", "disk_bytes", "log_bytes", "sent_bytes")
 
 
 Latency = dict[str, float]
-"""Percentiles and the mean of latencies or delays, in ms, by their names in JSON."""
+"""Percentiles and mean of a set of latencies in milliseconds, keyed by their JSON names."""
 
 
 def latency_of(seconds: Sequence[float] | NDArray[np.float64]) -> Latency:
-    """All are 0 without values."""
+    """Returns the percentiles and mean in milliseconds of latencies given in seconds. All values are 0 for empty
+    input."""
     values = np.asarray(seconds if len(seconds) else [0.0], np.float64)
     found = dict(zip(QUANTILES, np.quantile(values, [*QUANTILES.values()], method="inverted_cdf"), strict=True))
     return {name: round(1000 * float(value), 3) for name, value in {**found, "mean_ms": values.mean()}.items()}
 
 
 def longest_gap_s(times_s: Iterable[float], begin_s: float, end_s: float) -> float:
-    """The longest interval without an event that begins in [begin, end). If it lasts beyond the end it counts
-    completely, up to the last of `times_s`, or to the end if there is none."""
+    """Returns the longest gap between events that starts in [`begin_s`, `end_s`).
+
+    A gap that extends past `end_s` counts in full, up to the next event, or up to `end_s` if there is none."""
     after = sorted(time for time in times_s if time > begin_s)
     edges = np.array([begin_s, *after]) if after and after[-1] >= end_s else np.array([begin_s, *after, end_s])
     return float(np.diff(edges)[edges[:-1] < end_s].max())
@@ -65,14 +65,14 @@ def longest_gap_s(times_s: Iterable[float], begin_s: float, end_s: float) -> flo
 
 @dataclass(slots=True)
 class NodeFigures:
-    """One node's figures at one moment, or the difference between two."""
+    """The metrics of one node at one point in time, or the difference between two such samples."""
 
     name: str
     values: dict[str, float] = field(default_factory=dict)
     at_s: float = 0.0
-    """`time.monotonic()` of the answer."""
+    """`time.monotonic()` at which the sample was taken."""
     since_s: float = 0.0
-    """Counters count from here on; 0: since the node's start."""
+    """Time from which the counters count, or 0 for the start of the node."""
 
     def since(self, before: NodeFigures) -> NodeFigures:
         counters = set(_COUNTERS.values())
@@ -85,18 +85,18 @@ class NodeFigures:
 
     @property
     def cpu_share(self) -> float:
-        """How much of a processor the node used."""
+        """The node's CPU usage as a fraction of one core."""
         return self.values.get("cpu_s", 0.0) / (self.at_s - self.since_s)
 
     def per_million(self, records: int) -> dict[str, float]:
-        """This node's cost for a million records."""
+        """Returns the node's CPU, disk and network usage per million records."""
         if not records:
             return {}
         return {name: round(1e6 * self.values[name] / records, 3) for name in _PER_MILLION if name in self.values}
 
 
 class Rest:
-    """Reads from the REST interfaces of nodes, with the access token and the TLS files of the environment."""
+    """An HTTP client for the REST API of nodes that uses the access token and TLS files from the environment."""
 
     def __init__(self) -> None:
         files = own_files()
@@ -106,7 +106,9 @@ class Rest:
         self._opener.addheaders = [*bearer(own_token(None)).items()]
 
     def get(self, endpoint: str, path: str, *, plain: bool = False) -> str | None:
-        """None: nobody answers at IP:PORT, or with an error. `plain`: never by TLS. Raises PermissionDenied."""
+        """Returns the response body of a GET, or None if `endpoint` (IP:PORT) is unreachable or returns an error.
+
+        `plain` disables TLS. Raises `PermissionDenied` if the token lacks the required permission."""
         url = f"{'http' if plain else self._scheme}://{endpoint}{path}"
         try:
             with self._opener.open(url, timeout=_REST_TIMEOUT_S) as answer:
@@ -116,7 +118,7 @@ class Rest:
             error.close()
             if error.code == HTTP_STATUS[Code.PERMISSION_DENIED]:
                 raise PermissionDenied(
-                    "the nodes' figures are read, too: the token needs the right `metrics`"
+                    "the benchmark also reads node metrics: the token needs the `metrics` permission"
                 ) from None
         except (OSError, HTTPException):
             pass
@@ -124,23 +126,24 @@ class Rest:
 
 
 class Nodes:
-    """Reads the figures of all members of a cluster."""
+    """Scrapes the metrics of all members of a cluster."""
 
     def __init__(self, client: Client) -> None:
         self._client, self._rest = client, Rest()
 
     def figures(self) -> dict[str, NodeFigures]:
-        """The figures by node name, without nodes that do not answer. Raises Unavailable when none does."""
+        """Returns the metrics of every responding node by name. Raises `Unavailable` if no node responds."""
         found: dict[str, NodeFigures] = {}
         for member in self._client.cluster.members().members:
             if (figures := self.of(member.name, endpoint(member.address, member.rest))) is not None:
                 found[member.name] = figures
         if not found:
-            raise Unavailable("no node's REST interface answers: its metrics are needed")
+            raise Unavailable("cannot read node metrics: no node's REST API responds")
         return found
 
     def of(self, name: str, rest: str) -> NodeFigures | None:
-        """The figures of the node whose REST interface is at IP:PORT. Raises PermissionDenied."""
+        """Returns the metrics of the node whose REST API is at `rest_endpoint`, or None if it does not respond. May
+        raise `PermissionDenied`."""
         asked_s, text = time.monotonic(), self._rest.get(rest, "/metrics")
         return None if text is None else NodeFigures(name, _parse(text), (asked_s + time.monotonic()) / 2)
 
@@ -156,38 +159,40 @@ def _parse(text: str) -> dict[str, float]:
 
 
 def differences(before: Mapping[str, NodeFigures], after: Mapping[str, NodeFigures]) -> list[NodeFigures]:
-    """The differences for nodes that answered both times."""
+    """Returns the change in metrics for each node that is in both samples."""
     return [figures.since(before[name]) for name, figures in after.items() if name in before]
 
 
 @dataclass(frozen=True, slots=True)
 class Stretch:
-    """The measured interval: the time between two readings of the nodes' figures."""
+    """The time span of a measurement, between two scrapes of the node metrics."""
 
     began_s: float
     ended_s: float
     nodes: list[NodeFigures]
-    """The differences between the readings."""
+    """Change in each node's metrics between the two scrapes."""
 
     @property
     def seconds(self) -> float:
         return self.ended_s - self.began_s
 
     def has(self, times_s: Sequence[float] | NDArray[np.float64]) -> NDArray[np.bool_]:
-        """Which of these times are in the interval."""
+        """Returns a mask of the times that fall within the interval."""
         times = np.asarray(times_s, np.float64)
         inside: NDArray[np.bool_] = (times >= self.began_s) & (times < self.ended_s)
         return inside
 
     def shares(self) -> list[dict[str, Any]]:
-        """How much of a processor each node used, for JSON."""
+        """Returns each node's CPU usage as a fraction of one core, for the JSON output."""
         return [
             {"name": node.name, "cpu_share": round(node.cpu_share, 3)} for node in self.nodes if "cpu_s" in node.values
         ]
 
     def costs(self, records: Callable[[float, float], int]) -> list[dict[str, Any]]:
-        """The cost of a million records and the present state for each node, for JSON. `records` returns the number of
-        records between two times, because the nodes are not all read at the same moment."""
+        """Returns each node's resource usage per million records and its current gauges, for the JSON output.
+
+        `count_records` returns the number of records between two times, because the nodes are not all scraped at the
+        same moment."""
         return [
             {
                 "name": node.name,
@@ -200,44 +205,47 @@ class Stretch:
 
 
 def machine() -> dict[str, Any]:
-    """Members of a benchmark's JSON. The path tells a distribution's interpreter from others: one that was compiled
-    without optimisation is a tenth to a fifth slower."""
+    """Returns the description of this host for a benchmark's JSON output.
+
+    The interpreter path distinguishes a distribution's Python from other builds. A build without optimizations is 10 to
+    20% slower."""
     python = f"{platform.python_implementation()} {platform.python_version()}, {os.path.realpath(sys.executable)}"
     return {"python": python, "processors": os.cpu_count(), "load_average": round(os.getloadavg()[0], 2)}
 
 
 Columns = Mapping[str, str | Callable[[Any], str]]
-"""Title → how a cell is made of a row: by a format (`{seconds:.2f}`), or by a function."""
+"""Maps each column title to a format string (such as `{seconds:.2f}`) or a function that renders the cell from a
+row."""
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What a benchmark has found."""
+    """The results of a benchmark, as JSON fields and as a human-readable table."""
 
     figures: dict[str, Any]
-    """The members of its JSON document, after those that all benchmarks have."""
+    """Benchmark-specific fields of the JSON output. They follow the fields that all benchmarks share."""
     columns: Columns
-    """The table for people …"""
+    """Columns of the human-readable table."""
     found: Sequence[Mapping[str, Any]]
-    """… and its rows."""
+    """Data for the table, one mapping per row."""
     words: Sequence[str] = ()
-    """Columns of text, which are aligned to the left."""
+    """Titles of the text columns, which are left-aligned."""
     spare: Sequence[str] = ()
-    """Columns that a narrow terminal leaves out, the first one first."""
+    """Titles of the columns to omit on a narrow terminal, in the order in which they are dropped."""
     notes: Sequence[str] = ()
-    """Lines after the table."""
+    """Lines to print after the table."""
     failed: str = ""
-    """Why the exit status is 1; empty: it is not."""
+    """Reason for exiting with status 1, or "" if the benchmark passed."""
 
     @classmethod
     def of(cls, figures: dict[str, Any], lines: Mapping[str, str], failed: str = "") -> Self:
-        """A report with a line for each measure."""
-        return cls._lines(figures, [{"measure": name, "figure": figure} for name, figure in lines.items()], failed)
+        """Creates a report with one row per measurement."""
+        return cls._lines(figures, [{"measurement": name, "result": figure} for name, figure in lines.items()], failed)
 
     @classmethod
     def compared(cls, figures: dict[str, Any], systems: dict[str, Any], lines: Columns) -> Self:
-        """A report with the figures of several systems: a line for each measure, and a column for each system."""
-        rows = [{"measure": name} | {one: cell(how, systems[one]) for one in systems} for name, how in lines.items()]
+        """Creates a report that compares several systems, with one row per measurement and one column per system."""
+        rows = [{"measurement": name} | {one: cell(how, systems[one]) for one in systems} for name, how in lines.items()]
         return cls._lines(figures | systems, rows)
 
     @classmethod
@@ -254,7 +262,7 @@ def cell(how: str | Callable[[Any], str], row: Mapping[str, Any]) -> str:
 
 
 def fields_of(of: object, *names: str) -> dict[str, Any]:
-    """These attributes of a plan or a result, as members of a JSON document."""
+    """Returns the named attributes of a plan or result as a dict for the JSON output."""
     return {name: getattr(of, name) for name in names}
 
 

@@ -1,9 +1,8 @@
-"""`rocinante bench stick`: measures how quickly one stock HAProxy gets the stick table of another, through the agent
-and a cluster, and through HAProxy's own peers protocol.
+"""`rocinante bench stick`: measures stick table replication between two unmodified HAProxy instances, both through the
+agent and a cluster and through HAProxy's native peers protocol.
 
-For each system it measures the time for a single entry, for a large table that the other HAProxy does not have, and for
-the table after a restart, which forgets everything.
-"""
+For each system it measures the latency of a single entry, the time to transfer a large table that the other HAProxy
+does not have, and the time to recover the table after a restart, which loses all entries."""
 
 from __future__ import annotations
 
@@ -24,16 +23,17 @@ from rocinante.tools.dev.layout import ADDRESS
 
 TABLE: Final = "bench"
 _TOGETHER: Final = 200
-"""Commands in one request; HAProxy accepts 16 KiB."""
+"""Number of commands per admin socket request. HAProxy accepts at most 16 KiB."""
 _POLL_S: Final = 0.000_2
 _LOOK_S: Final = 0.01
 _SETTLED_S: Final = 1.0
-"""After they have connected, HAProxys request each other's whole tables for this long, and agents those of theirs."""
+"""Time after connecting during which HAProxy instances request full tables from each other, and agents from their
+HAProxy."""
 _PULSE_S: Final = 0.05
-"""Pause between two single entries, so that the machine is idle most of the time."""
+"""Delay between single entries, so that the host is idle most of the time."""
 _QUIET_SHARE: Final = 0.75
-"""The benchmark begins to look for an entry after this share of the shortest time so far. Each look takes a processor
-from the measured processes."""
+"""Polling for an entry starts after this fraction of the lowest latency so far, because every poll takes CPU time from
+the processes under test."""
 _CONFIG: Final = """
 global
   localpeer {name}
@@ -50,8 +50,9 @@ backend {table}
 
 
 class Balancer(Program):
-    """A stock HAProxy, whose stick table is written and read through its admin socket. `peers`: the names and addresses
-    of all HAProxys in its section, including itself."""
+    """An unmodified HAProxy process whose stick table is read and written through its admin socket.
+
+    `peers` maps the name of every peer in its peers section, including itself, to its address."""
 
     def __init__(self, directory: Path, name: str, peers: dict[str, str]) -> None:
         self.name = name
@@ -78,7 +79,7 @@ class Balancer(Program):
 
     @property
     def is_connected(self) -> bool:
-        """Whether it is connected to all others of its section."""
+        """Whether this HAProxy is connected to all other peers in its peers section."""
         others = re.findall(r"id=(\S+)\([^)]*\) addr=\S+ .*?last_status=(\w+)", self.ask("show peers"), re.DOTALL)
         return all(status == "ESTA" for name, status in others if name != self.name)
 
@@ -88,7 +89,7 @@ class Balancer(Program):
         return int(found[1]) if found else 0
 
     def write(self, first: int, count: int) -> None:
-        """Writes entries with these numbers."""
+        """Writes `count` stick table entries, numbered from `first`."""
         for start in range(first, first + count, _TOGETHER):
             some = range(start, min(start + _TOGETHER, first + count))
             self.ask(";".join(f"set table {TABLE} key {_address(number)} data.gpc0 1" for number in some))
@@ -102,8 +103,10 @@ def _address(number: int) -> str:
 
 
 class System(Began):
-    """Two HAProxys, `one` and `two`. With a `cluster` each has its own agent, as on two hosts; without one they are
-    connected by HAProxy's own peers protocol."""
+    """Two HAProxy processes, `source` and `target`, that replicate a stick table.
+
+    With a `cluster`, each has its own agent, as on separate hosts. Without one, they use HAProxy's native peers
+    protocol."""
 
     def __init__(self, directory: Path, cluster: OwnCluster | None) -> None:
         directory.mkdir()
@@ -127,62 +130,62 @@ class System(Began):
             each.close()
 
     def settle(self) -> None:
-        """Waits until they are connected, and the agents have nothing more to do. A restarted agent requests the table
-        of its HAProxy."""
-        until(lambda: self.one.is_connected and self.two.is_connected, "the HAProxys are connected", _LOOK_S)
+        """Waits until both HAProxy processes are connected and the agents are idle. A restarted agent first requests
+        the table from its HAProxy."""
+        until(lambda: self.one.is_connected and self.two.is_connected, "both HAProxy processes are connected", _LOOK_S)
         before = -1.0
         while (now := sum(agent.figure("updates") for agent in self.agents)) != before:
             before = now
             time.sleep(_SETTLED_S)
 
     def part(self) -> None:
-        """Cuts the connection, and stops `two`."""
+        """Interrupts replication by stopping the target HAProxy and the agents."""
         for each in (self.two, *self.agents):
             each.close()
 
     def join(self) -> float:
-        """Connects them again. Returns when the first entry was sent."""
+        """Restarts the stopped processes and returns the time at which the first entry was transferred."""
         if not self.agents:
             self.two.begin()
-            return until(lambda: self.two.entries > 0, "the first entry has come", _POLL_S)
+            return until(lambda: self.two.entries > 0, "the first entry has arrived", _POLL_S)
         writer, reader = self.agents
         reader.begin()
         self.two.begin()
-        writer.begin()  # last, because its HAProxy sends at once
-        return until(lambda: writer.figure("updates") > 0, "the first update has come", _POLL_S)
+        writer.begin()  # last, because its HAProxy starts sending immediately
+        return until(lambda: writer.figure("updates") > 0, "the first update has arrived", _POLL_S)
 
 
 def stick(
     run: Run,
-    entries: Annotated[int, Option("How many entries the other HAProxy has to learn.", 1_000, 1_000_000)] = 200_000,
+    entries: Annotated[int, Option("Number of entries to replicate to the second HAProxy.", 1_000, 1_000_000)] = 200_000,
     pulses: Annotated[
-        int, Option("How many entries are written one at a time, to measure the delay.", 10, 10_000)
+        int, Option("Number of entries to write one at a time to measure the latency.", 10, 10_000)
     ] = 250,
-    nodes: Annotated[int, Option("Number of nodes of the cluster.", 1, 5)] = 3,
+    nodes: Annotated[int, Option("Number of nodes in the cluster.", 1, 5)] = 3,
 ) -> Report:
-    """Start two HAProxys, and measure how soon one has the stick table of the other.
+    """Measure stick table replication between two local HAProxy instances.
 
-    Through the agent, and by HAProxy's own peers. Needs haproxy.
+    Compares the agent with HAProxy's native peers protocol. Requires haproxy.
 
     Examples:
-      rocinante bench stick
-      rocinante bench stick --entries 1000000 --nodes 1 -o json
+        rocinante bench stick
+        rocinante bench stick --entries 1000000 --nodes 1 -o json
     """
-    run.refuse_cluster("starts a cluster of its own")
+    run.refuse_cluster("starts its own cluster")
     needs(shutil.which("haproxy"), "haproxy is not installed (apt-get install haproxy)")
     found = {}
     with OwnCluster(run.directory, nodes) as cluster:
         for name, own in (("agent", cluster), ("peers", None)):
             with System(run.directory / name, own) as system:
-                run.progress(f"{name}: one entry at a time")
+                run.progress(f"{name}: latency of single entries")
                 delays = _delays(system, pulses)
-                run.progress(f"{name}: {entries:,} entries at once")
+                run.progress(f"{name}: bulk transfer of {entries:,} entries")
                 flood_s, restart_s = _flood(system, pulses, entries)
                 found[name] = {"delays": delays, "flood_s": flood_s, "restart_s": restart_s}
     lines: Columns = {
-        "from one table to the other, p50 and p99": "{delays[p50_ms]:.1f} ms, {delays[p99_ms]:.1f} ms",
+        "table-to-table latency (p50, p99)": "{delays[p50_ms]:.1f} ms, {delays[p99_ms]:.1f} ms",
         "updates/s": lambda one: f"{entries / one['flood_s']:,.0f}",
-        f"restarted, has {entries:,} entries again": "{restart_s:.1f} s",
+        f"resync of {entries:,} entries after a restart": "{restart_s:.1f} s",
     }
     return Report.compared({"entries": entries, "nodes": nodes}, found, lines)
 
@@ -193,23 +196,23 @@ def _delays(system: System, pulses: int) -> Latency:
         began_s = time.monotonic()
         system.one.write(number, 1)
         time.sleep(max(began_s + _QUIET_SHARE * min(delays_s, default=0.0) - time.monotonic(), 0.0))
-        delays_s.append(until(lambda at=number: system.two.has(at), "an entry has come", _POLL_S) - began_s)  # type: ignore[misc]
+        delays_s.append(until(lambda at=number: system.two.has(at), "the entry has arrived", _POLL_S) - began_s)  # type: ignore[misc]
         time.sleep(_PULSE_S)
     return latency_of(delays_s)
 
 
 def _flood(system: System, first: int, entries: int) -> tuple[float, float]:
-    """Writes further entries after the present ones. Returns how long the other HAProxy takes to have all, and how long
-    after it was restarted."""
+    """Writes `entries` additional entries. Returns the seconds until the target HAProxy has all of them, and the
+    seconds until it has them again after a restart."""
 
     def whole_at(what: str) -> float:
         return until(lambda: system.two.entries >= first + entries, what, _LOOK_S, BENCH_FILL_TIMEOUT_S)
 
     system.part()
     system.one.write(first, entries)
-    flood_s = -system.join() + whole_at("all have come")
+    flood_s = -system.join() + whole_at("all entries have arrived")
     system.settle()
     system.two.close()
     began_s = time.monotonic()
     system.two.begin()
-    return flood_s, whole_at("all are there again") - began_s
+    return flood_s, whole_at("all entries are restored after the restart") - began_s

@@ -1,4 +1,5 @@
-"""`rocinante bench flows`: the rate at which a cluster takes batches of flows, and what they cost its nodes."""
+"""`rocinante bench flows`: measures a cluster's flow write throughput and the resources that the writes use on each
+node."""
 
 from __future__ import annotations
 
@@ -20,41 +21,40 @@ from rocinante.tools.bench.stats import Report, errors_text
 
 def flows(
     run: Run,
-    batch: Annotated[Ints, Option("Records in each batch. Several numbers, as in 100,4096, make a stage each.")] = (
+    batch: Annotated[Ints, Option("Number of records per batch. A list such as 100,4096 runs one stage per value.")] = (
         4_096,
     ),
-    writers: Annotated[Ints, Option("How many writers there are, each with a connection of its own.")] = (1,),
-    in_flight: Annotated[Ints, Option("How many batches of a writer wait for their answer at the same time.")] = (8,),
+    writers: Annotated[Ints, Option("Number of writers, each with its own connection.")] = (1,),
+    in_flight: Annotated[Ints, Option("Number of in-flight batches per writer.")] = (8,),
     rate: Annotated[
         Floats,
         Option(
-            "Records per second of all writers together. They are sent at this rate however slow the answers "
-            "are, and the latency counts from the time at which a batch was due."
+            "Total records per second over all writers. The rate is maintained even if responses are slow, and latency is measured from the scheduled send time of each batch."
         ),
     ] = (),
     kind: options.Kind = FlowKind.IPV4,
     encoding: options.Format = Encoding.PACKED,
-    table: Annotated[Ints, Option("How many flows are put before the measurement.")] = (0,),
-    updates: Annotated[bool, Option("Update the flows of --table instead of writing new ones.")] = False,
-    seconds: Annotated[float, lasting("How long each stage is measured.")] = SECONDS,
+    table: Annotated[Ints, Option("Number of flows to preload before the measurement.")] = (0,),
+    updates: Annotated[bool, Option("Update the flows preloaded by --table instead of writing new ones.")] = False,
+    seconds: Annotated[float, lasting("Duration of each stage.")] = SECONDS,
     warm_up: options.WarmUp = 2.0,
-    processes: Annotated[int, Option("How many processes the writers are spread over.")] = 1,
+    processes: Annotated[int, Option("Number of processes over which the writers are distributed.")] = 1,
     spread: Annotated[
-        bool, Option("Spread the writers over all nodes instead of sending everything to the leader.")
+        bool, Option("Distribute the writers over all nodes instead of sending everything to the leader.")
     ] = False,
-    plot: Annotated[Path | None, Option("Draw throughput against latency into this .svg or .png file.")] = None,
+    plot: Annotated[Path | None, Option("Plot latency against throughput in this .svg or .png file.")] = None,
     keep: options.Keep = False,
     own_cluster: options.Own = False,
 ) -> Report:
-    """Put batches of flows, and show the records per second and the latency of a batch.
+    """Measure flow writes: records per second and batch latency.
 
-    Also shows what a million records cost each node: processor time, bytes written to disk and sent to other nodes.
+    Also reports each node's cost per million records: CPU time, bytes written to disk and bytes sent to other nodes.
 
     Examples:
-      rocinante bench flows
-      rocinante bench flows --batch 1000,4096,16384 --in-flight 4,8 --plot flows.svg
-      rocinante bench flows --cluster 10.0.0.1:35001 --batch 1000 --rate 50000,100000,200000 -o json
-      rocinante bench flows --table 1000000 --updates --kind ipv6
+        rocinante bench flows
+        rocinante bench flows --batch 1000,4096,16384 --in-flight 4,8 --plot flows.svg
+        rocinante bench flows --cluster 10.0.0.1:35001 --batch 1000 --rate 50000,100000,200000 -o json
+        rocinante bench flows --table 1000000 --updates --kind ipv6
     """
     if plot is not None:
         check_plot(plot)
@@ -101,7 +101,7 @@ def _report(stages: Sequence[dict[str, Any]]) -> Report:
         stages,
         words=("kind",),
         spare=("kind", "MB", "elections", "wire MB/M", "B/record"),
-        failed="" if all(stage["batches"] for stage in stages) else "a stage got no answer",
+        failed="" if all(stage["batches"] for stage in stages) else "at least one stage had no successful request",
     )
 
 
@@ -110,12 +110,12 @@ def _load(stage: dict[str, Any]) -> str:
 
 
 def _nodes(stage: dict[str, Any]) -> list[dict[str, Any]]:
-    """The nodes, the leader first."""
+    """Returns the per-node results of a stage, with the leader first."""
     return sorted(stage["nodes"], key=lambda node: bool(node["name"] != stage["leader"]))
 
 
 def _costs(name: str, unit: float = 1e6, digits: int = 0) -> Callable[[dict[str, Any]], str]:
-    """The costs of each node."""
+    """Returns a column formatter that lists each node's cost per million records for the metric `name`."""
 
     def shown(stage: dict[str, Any]) -> str:
         values = [node["per_million"].get(name) for node in _nodes(stage)]
@@ -125,21 +125,22 @@ def _costs(name: str, unit: float = 1e6, digits: int = 0) -> Callable[[dict[str,
 
 
 def check_plot(path: Path) -> None:
-    """Checks before the measurement whether the file can be drawn. Raises InvalidArgument, FailedPrecondition."""
+    """Checks, before the measurement starts, that a plot can be written to `path`. Raises `InvalidArgument` or
+    `FailedPrecondition`."""
     if path.suffix.lower() not in (".svg", ".png"):
-        raise InvalidArgument("--plot", f"{path.name}: the name must end in .svg or .png")
+        raise InvalidArgument("--plot", f"{path.name}: the file name must end in .svg or .png")
     if not path.absolute().parent.is_dir():
-        raise InvalidArgument("--plot", f"there is no directory {path.absolute().parent}")
+        raise InvalidArgument("--plot", f"the directory {path.absolute().parent} does not exist")
     try:
-        import matplotlib.figure  # noqa: F401 - only whether it is there
+        import matplotlib.figure  # noqa: F401 - availability check only
     except ModuleNotFoundError:
         raise FailedPrecondition(
-            "--plot needs matplotlib, which is not installed: pip install 'rocinante[bench]' (or matplotlib itself)"
+            "--plot requires matplotlib, which is not installed: pip install 'rocinante[bench]' (or matplotlib itself)"
         ) from None
 
 
 def draw(path: Path, stages: Sequence[dict[str, Any]]) -> None:
-    """Draws throughput against latency, one point for each stage. Raises OSError."""
+    """Plots latency against throughput, with one point per stage, and saves the plot to `path`. May raise `OSError`."""
     from matplotlib.figure import Figure
 
     shown = sorted((stage for stage in stages if stage["batches"]), key=lambda stage: stage["per_second"])
@@ -155,8 +156,8 @@ def draw(path: Path, stages: Sequence[dict[str, Any]]) -> None:
     axes.set_yscale("log")
     axes.set_xlim(left=0)
     axes.xaxis.set_major_formatter(lambda value, _: f"{value:,.0f}")
-    axes.set_xlabel("flows a second, acknowledged")
-    axes.set_ylabel("latency of a batch, ms")
+    axes.set_xlabel("acknowledged flows per second")
+    axes.set_ylabel("batch latency (ms)")
     axes.set_title("rocinante bench flows: throughput and latency")
     axes.grid(visible=True, alpha=0.3)
     axes.legend()

@@ -1,8 +1,7 @@
-"""`rocinante bench watch`: watchers of the whole flow table, one process each, and their lag.
+"""`rocinante bench watch`: measures the lag of watchers of the entire flow table, each in its own process.
 
-A change's lag is the time from when its batch was due (the stamp of its records) until the watcher has read it. It
-includes the commit, as it does for an application that waits for a change.
-"""
+The lag of a change is the time from its batch's scheduled send time (the stamp in its records) until the watcher has
+read it. It includes the commit latency, as it does for an application that waits for a change."""
 
 from __future__ import annotations
 
@@ -30,21 +29,22 @@ from rocinante.tools.bench.worker_pool import Control, Crew
 
 @dataclass(slots=True)
 class Watched:
+    """The batches that one watcher process received, and their lag."""
     endpoint: str
     read_s: array[float]
-    """The time at which each batch was read …"""
+    """Time at which each batch was read."""
     lag_s: array[float]
-    """… how long after it was due …"""
+    """Lag of each batch, measured from its scheduled send time."""
     records: array[int]
-    """… and its number of records."""
+    """Number of records in each batch."""
     fell_behind: int = 0
-    """How often the node reported that the watcher was too slow, and sent the whole table again."""
+    """Number of times that the node found the watcher too slow and resent the entire table."""
     cpu_s: float = 0.0
     reached: int = 0
-    """The log index up to which it has read."""
+    """Log index up to which the watcher has read."""
 
     def document(self, stretch: Stretch, last_index: int) -> dict[str, Any]:
-        """`last_index`: that of the last write."""
+        """Returns this watcher's JSON results for `interval`. `last_index` is the log index of the last write."""
         inside = stretch.has(self.read_s)
         return {
             "endpoint": self.endpoint,
@@ -57,8 +57,8 @@ class Watched:
 
 
 def follow(endpoint: str, control: Control) -> Watched:
-    """A job: watches all flows, beginning with the whole table, up to the log index that is the parent's last
-    message."""
+    """Watches all flows, starting with a snapshot of the table, and records the lag of each batch. Runs as a worker job
+    until it reaches the log index in the parent's stop message."""
     seen, in_table, begun = Watched(endpoint, array("d"), array("d"), array("q")), True, False
     busy_s = time.process_time()
     with Client(endpoint, discover=False) as client, client.flows.watch(snapshot=True, batches=True) as changes:
@@ -84,11 +84,11 @@ def follow(endpoint: str, control: Control) -> Watched:
 
 
 def close_at(control: Control, changes: FlowWatch) -> None:
-    """Starts a thread that ends the watch when it has reached the index of the parent's last message, or after
-    BENCH_WATCH_END_S."""
+    """Starts a thread that closes the watch once it reaches the log index in the parent's stop message, or
+    `BENCH_WATCH_DRAIN_TIMEOUT_S` after that message."""
 
     def end() -> None:
-        """Runs in the thread `bench-watch-end`."""
+        """Waits for the stop message, lets the watch catch up, and closes it. Runs in the `bench-watch-end` thread."""
         control.stopping.wait()
         deadline_s = time.monotonic() + BENCH_WATCH_END_S
         while changes.index < (control.last_word or 0) and time.monotonic() < deadline_s:
@@ -102,26 +102,26 @@ def watch(
     run: Run,
     watchers: Annotated[
         int,
-        Option("How many processes watch all flows. They are spread over the nodes.", 1, bounds.BENCH_PROCESSES_MAX),
+        Option("Number of watcher processes, distributed over the nodes. Each watches all flows.", 1, bounds.BENCH_PROCESSES_MAX),
     ] = 4,
     rate: options.Rate = 100_000,
     batch: options.Batch = 4_096,
     kind: options.Kind = FlowKind.IPV4,
     encoding: options.Format = Encoding.PACKED,
-    table: Annotated[int, Option("How many flows the table has. They are updated.")] = 100_000,
+    table: Annotated[int, Option("Number of flows in the table, all of which are updated.")] = 100_000,
     seconds: options.Seconds = SECONDS,
     warm_up: options.WarmUp = 2.0,
     keep: options.Keep = False,
     own_cluster: options.Own = False,
 ) -> Report:
-    """Watch all flows while they are updated, and show how late the watchers get the updates.
+    """Measure how quickly flow updates reach watchers of the entire table.
 
-    The lag counts from the time at which a batch was due to be written. The exit status is 1 if a watcher fell behind,
-    or did not get to the end.
+    Lag is measured from the scheduled send time of each batch. Exits with status 1 if a watcher fell behind or did not
+    receive the last write.
 
     Examples:
-      rocinante bench watch
-      rocinante bench watch --watchers 8 --rate 300000 --seconds 30
+        rocinante bench watch
+        rocinante bench watch --watchers 8 --rate 300000 --seconds 30
     """
     timeout = run.timeout_s or REQUEST_TIMEOUT_S_MAX
     plan = FlowPlan(kind=kind, batch=batch, rate=rate, updates=True, table=table, encoding=encoding, timeout=timeout)
@@ -143,16 +143,16 @@ def watch(
             "watchers": found,
         },
         {
-            "watcher of": "{endpoint}",
+            "watched node": "{endpoint}",
             "records/s": "{per_second:,.0f}",
             "lag p50 ms": "{lag[p50_ms]:.1f}",
             "p99 ms": "{lag[p99_ms]:.1f}",
             "max ms": "{lag[max_ms]:.1f}",
             "fell behind": "{fell_behind}",
-            "to the end": lambda seen: "yes" if seen["to_the_end"] else "no",
+            "caught up": lambda seen: "yes" if seen["to_the_end"] else "no",
         },
         found,
-        words=("watcher of",),
-        notes=(f"{per_second:,.0f} updates/s were written ({rate:,.0f} asked for)",),
+        words=("watched node",),
+        notes=(f"wrote {per_second:,.0f} updates/s (target: {rate:,.0f})",),
         failed=f"{behind} of {watchers} watchers fell behind" if behind else "",
     )

@@ -1,12 +1,13 @@
-"""The processes of a benchmark: its load, and what it measures.
+"""Runs benchmark jobs, such as load generators and watchers, in worker processes.
 
-`Crew` runs the load in processes of its own, so that neither the load, the progress bar nor the measured cluster waits
-for the others. A job is a function with its arguments, as a `partial`; its last argument is the `Control`. It may be
-asynchronous. It connects, calls `control.ready()`, which returns when all others are ready, works until it is done or
-`control.stopping` is set, and returns its figures. Times are `time.monotonic()`, which all processes of a machine
-share, so the parent can select the measured interval afterwards. Processes are spawned, because gRPC must not be forked
-after its first use. Where there are many, they are forked from one that has only imported the modules.
-"""
+`WorkerPool` uses separate processes so that the load, the progress bar and the cluster under test do not block each
+other. A job is a `partial` of a function, optionally async, whose last argument is a `JobControl`. It connects, calls
+`control.wait_for_start()`, which returns when all jobs are ready, works until it is finished or `control.stopping` is
+set, and returns its statistics.
+
+Times come from `time.monotonic()`, which all processes on a host share, so the parent can select the measured interval
+afterward. Workers are spawned because gRPC must not be forked after its first use. Large pools are forked from a fork
+server that has only imported the modules."""
 
 from __future__ import annotations
 
@@ -34,8 +35,9 @@ _MANY: Final = 16
 
 
 class Began(ABC):
-    """Starts processes in `begin`. `close` must end all that have started so far; it is called in any case, also when
-    the start fails half-way."""
+    """Base class for context managers that start child processes on entry and stop them on exit.
+
+    `close` must stop all processes that have started so far. It is always called, even if startup fails partway."""
 
     @abstractmethod
     def begin(self) -> None: ...
@@ -61,35 +63,37 @@ def until(
     pause_s: float = bounds.BENCH_POLL_S,
     timeout_s: float = bounds.BENCH_READY_TIMEOUT_S,
 ) -> float:
-    """Polls, and returns the time when the condition held. Raises Unavailable after the timeout; `what` describes the
-    condition then."""
+    """Polls until `condition` is true and returns the monotonic time at that point.
+
+    Raises `Unavailable` after `timeout_s`. `description` is the text of the condition for that error."""
     deadline_s = time.monotonic() + timeout_s
     while not reached():
         if time.monotonic() > deadline_s:
-            raise Unavailable(f"not within {timeout_s:g} s: {what if isinstance(what, str) else what()}")
+            raise Unavailable(f"timed out after {timeout_s:g} s waiting until {what if isinstance(what, str) else what()}")
         time.sleep(pause_s)
     return time.monotonic()
 
 
 class Gone(Exception):
-    """Raised in a load process: the parent has ended, or needs no more load."""
+    """Raised in a worker process if the parent has exited or no longer needs the load."""
 
 
 class Control:
-    """A job's connection to its parent."""
+    """A worker job's channel to the parent process, for the start signal, progress reports and the stop message."""
 
     def __init__(self, pipe: Connection) -> None:
         self._pipe = pipe
         self._told_s = 0.0
         self.stopping = threading.Event()
-        """Set when the parent needs no more load."""
+        """Set when the parent asks the job to stop."""
         self.last_word: Any = None
-        """The parent's message at that moment."""
+        """The value that the parent sent with its stop request."""
         self.began_s = 0.0
-        """When all jobs began."""
+        """Time at which the jobs were started."""
 
     def ready(self) -> None:
-        """Reports that this job is ready, and waits for all others. Raises Gone."""
+        """Reports that this job is ready and blocks until the parent starts all jobs. Raises `ParentExited` if the
+        parent closes the pipe."""
         self._pipe.send(("ready", None))
         try:
             self._pipe.recv()
@@ -99,18 +103,19 @@ class Control:
         threading.Thread(target=self._listen, name="bench-control", daemon=True).start()
 
     def while_needed(self, numbers: Iterable[int]) -> Iterator[int]:
-        """These numbers, until the parent needs no more load."""
+        """Returns an iterator over `numbers` that ends when the parent asks the job to stop."""
         return itertools.takewhile(lambda _: not self.stopping.is_set(), numbers)
 
     def note(self, done: int, each: int = 1) -> None:
-        """Reports to the parent how much is done, at most ten times a second; reports in between are dropped."""
+        """Reports the amount of completed work to the parent, at most ten times per second. More frequent reports are
+        dropped."""
         now_s = time.monotonic()
         if now_s - self._told_s >= PROGRESS_S:
             self._told_s = now_s
             self._pipe.send(("note", done * each))
 
     def _listen(self) -> None:
-        """Runs in the thread `bench-control`. Any message, and the parent's end, means: stop."""
+        """Sets `stopping` when the parent sends any message or exits. Runs in the `bench-control` thread."""
         try:
             self.last_word = self._pipe.recv()
         except (EOFError, OSError):
@@ -119,9 +124,9 @@ class Control:
 
 
 Job = partial[Any]
-"""The work of one process: a function that takes a `Control` as its last argument."""
+"""The work of one worker process: a function that takes a `JobControl` as its last argument."""
 Told = Callable[[int], None]
-"""Gets how much is done, several times a second."""
+"""A callback that receives the amount of completed work several times per second."""
 
 
 @dataclass(slots=True)
@@ -135,10 +140,11 @@ class _Worker:
 
 
 class Crew(Began):
-    """`with Crew("watcher", jobs) as crew:` starts the processes and returns when all are ready; leaving ends them.
+    """Runs benchmark jobs in one process each. Entering the context starts the processes and waits until all are ready.
+    Leaving it terminates them.
 
-    Every method raises Unavailable when a process could not connect or has died. `name`: what the message calls it.
-    """
+    Every method raises `Unavailable` if a process failed to connect or has died. `name` identifies the processes in
+    these errors."""
 
     def __init__(self, name: str, jobs: Sequence[Job]) -> None:
         self._name, self._jobs = name, jobs
@@ -159,7 +165,7 @@ class Crew(Began):
         deadline_s = time.monotonic() + bounds.BENCH_START_TIMEOUT_S
         while not all(worker.ready for worker in self._workers):
             if time.monotonic() > deadline_s:
-                raise Unavailable("a load process did not connect in time")
+                raise Unavailable("timed out waiting for a load process to connect")
             self._receive()
 
     def close(self) -> None:
@@ -175,40 +181,40 @@ class Crew(Began):
             worker.pipe.send("go")
 
     def done(self) -> int:
-        """How much the processes have done together. Returns after at most a tenth of a second."""
+        """Returns the total amount of work that the workers have reported. Blocks for at most 0.1 s."""
         self._receive()
         return sum(worker.note for worker in self._workers)
 
     def watch_for(self, seconds: float, told: Told = lambda _: None) -> None:
-        """Lets the processes work for so long."""
+        """Lets the workers run for `seconds` and passes their progress to `on_progress`."""
         until_s = time.monotonic() + seconds
         while time.monotonic() < until_s:
             told(self.done())
 
     def stop(self, last_word: Any = None) -> None:
-        """Tells the processes to finish; `results` waits for them."""
+        """Asks the workers to finish, without waiting for them. Use `results` to wait."""
         for worker in self._workers:
             if not worker.done:
                 try:
                     worker.pipe.send(last_word)
                 except OSError:
-                    pass  # `results` reports how the process ended
+                    pass  # `results` reports how the process exited
 
     def results(self, told: Told = lambda _: None, timeout_s: float | None = None) -> list[Any]:
-        """The results of the jobs."""
+        """Waits for all jobs to finish and returns their results."""
         deadline_s = None if timeout_s is None else time.monotonic() + timeout_s
         while not all(worker.done for worker in self._workers):
             told(self.done())
             if deadline_s is not None and time.monotonic() > deadline_s:
-                raise Unavailable(f"a load process did not end within {timeout_s:g} s")
+                raise Unavailable(f"a load process did not finish within {timeout_s:g} s")
         return [worker.result for worker in self._workers]
 
     def total(self, told: Told = lambda _: None, timeout_s: float | None = None) -> Any:
-        """The results of all jobs as one."""
+        """Waits for all jobs to finish and returns their merged result."""
         return together(self.results(told, timeout_s))
 
     def finish(self, timeout_s: float) -> Any:
-        """Ends a load whose calls have this timeout, and returns its `total`."""
+        """Stops the workers and returns their merged result. `timeout_s` is the timeout of the load's calls."""
         self.stop()
         return self.total(timeout_s=timeout_s + bounds.BENCH_START_TIMEOUT_S)
 
@@ -223,7 +229,7 @@ class Crew(Began):
                 kind, value = pipe.recv()
             except (EOFError, ConnectionResetError):
                 worker.process.join()
-                raise Unavailable(f"{worker.process.name} ended with {worker.process.exitcode}") from None
+                raise Unavailable(f"{worker.process.name} exited with status {worker.process.exitcode}") from None
             if kind == "failed":
                 raise Unavailable(f"{worker.process.name}: {value}")
             worker.ready = True
@@ -234,7 +240,8 @@ class Crew(Began):
 
 
 def _work(pipe: Connection, job: Job) -> None:
-    """Runs a load process. Ctrl-C goes to the parent, which then ends this process."""
+    """Runs a job in a worker process and sends its result to the parent. Ignores Ctrl-C, which the parent handles by
+    terminating the worker."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
         found = job(Control(pipe))
@@ -244,11 +251,11 @@ def _work(pipe: Connection, job: Job) -> None:
     except RocinanteError as error:
         pipe.send(("failed", error.message))
     except TimeoutError:
-        pipe.send(("failed", "cannot connect in time"))
+        pipe.send(("failed", "timed out connecting to the cluster"))
 
 
 def together(results: Sequence[Any]) -> Any:
-    """Results as one. They have a method `add`."""
+    """Merges results into the first one with its `add` method, and returns it."""
     first, *others = results
     for other in others:
         first.add(other)
@@ -256,5 +263,5 @@ def together(results: Sequence[Any]) -> Any:
 
 
 def share(total: int, number: int, parts: int) -> int:
-    """The share of `total` for one of `parts` processes."""
+    """Returns the share of `total` for process `number` when it is split evenly among `parts` processes."""
     return total // parts + (number < total % parts)

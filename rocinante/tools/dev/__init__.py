@@ -1,3 +1,3 @@
-"""`rocinante dev`: a whole cluster on this machine, one process a node, in one terminal."""
+"""`rocinante dev`: runs a complete local cluster in one terminal, with one process per node."""
 
 __all__: list[str] = []

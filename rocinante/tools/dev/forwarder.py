@@ -1,12 +1,11 @@
-"""Forwards connections between the datacenters of a development cluster, and cuts them on request.
+"""A TCP proxy between the datacenters of a development cluster that can simulate partitions.
 
-In a datacenter's YAML, another one's node has a port of this forwarder as its address. The forwarder carries
-connections to the node. While a datacenter is cut off it closes new connections at once, and it has broken the existing
-ones with all data in flight. It keeps the port, so that no other program gets it.
+Each datacenter's YAML lists ports of this forwarder as the addresses of the other datacenters' nodes, and the forwarder
+relays connections to those nodes. Partitioning a datacenter aborts its existing connections, discarding in-flight data,
+and new connections are closed immediately. The ports stay bound so that no other program can take them.
 
-All connections run on one event loop in the thread `forwarder`. If one end does not read, data waits in the kernel and,
-up to a few times `WAITING_BYTES`, here; then the forwarder stops reading at the other end.
-"""
+All connections run on one event loop in the `forwarder` thread. If one end stops reading, data queues in the kernel and
+in this process, up to a small multiple of `BUFFER_BYTES`. The forwarder then stops reading from the other end."""
 
 from __future__ import annotations
 
@@ -22,25 +21,27 @@ from typing import Final
 ADDRESS: Final = "127.0.0.1"
 WAITING_BYTES: Final = 256 * 1024
 CONNECTIONS_MAX: Final = 256
-"""The most connections on all ports together. Further ones are closed at once."""
+"""Maximum number of connections over all ports. Further connections are closed immediately."""
 _ACT_TIMEOUT_S: Final = 5.0
 
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """A forwarded port: from one datacenter to one node of another."""
+    """A port that forwards connections from one datacenter to one node of another datacenter."""
 
     asking: str
-    """The datacenter whose YAML has the port."""
+    """The datacenter whose YAML lists the forwarded port."""
     asked: str
     port: int
-    """The port in that YAML."""
+    """The port on which the forwarder listens."""
     target: int
-    """The node's own port."""
+    """The gRPC port of the target node."""
 
 
 class Forwarder:
-    """One thread calls `start`, `cut_off` and `close`."""
+    """Relays TCP connections between development datacenters, and partitions them on request.
+
+    `start`, `set_partitioned` and `close` must be called from the same thread."""
 
     def __init__(self, routes: Sequence[Route]) -> None:
         self._routes = routes
@@ -49,10 +50,10 @@ class Forwarder:
         self._thread = threading.Thread(target=self._loop.run_forever, name="forwarder", daemon=True)
         self._servers: list[asyncio.Server] = []
         self._open: dict[asyncio.Task[None], Route] = {}
-        """The task of each connection."""
+        """The relay task of each open connection, and its route."""
 
     def start(self) -> None:
-        """Opens the forwarded ports. Raises OSError when one is taken."""
+        """Binds the forwarded ports and starts relaying. Raises `OSError` if a port is in use."""
         with ExitStack() as undo:
             undo.callback(self._loop.close)
             sockets = [undo.enter_context(socket.create_server((ADDRESS, route.port))) for route in self._routes]
@@ -61,7 +62,7 @@ class Forwarder:
         self._do(self._listen(sockets))
 
     def cut_off(self, datacenters: Iterable[str]) -> None:
-        """Cuts these datacenters off from all others, and reconnects all that are not named."""
+        """Partitions the given datacenters from all others, and reconnects every datacenter that is not listed."""
         self._do(self._cut_off(frozenset(datacenters)))
 
     def close(self) -> None:
@@ -74,7 +75,7 @@ class Forwarder:
     def _do(self, act: Coroutine[object, object, None]) -> None:
         asyncio.run_coroutine_threadsafe(act, self._loop).result(_ACT_TIMEOUT_S)
 
-    # The following methods run on the loop.
+    # The methods below run on the event loop.
 
     async def _listen(self, sockets: Sequence[socket.socket]) -> None:
         for route, each in zip(self._routes, sockets, strict=True):
@@ -94,8 +95,8 @@ class Forwarder:
         return route.asking in self._cut or route.asked in self._cut
 
     async def _carry(self, route: Route, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Carries a connection until both ends have sent everything. If one breaks, or this task is cancelled, both
-        break, with all data in flight."""
+        """Relays a connection until both sides have sent EOF. If either side fails or this task is canceled, both sides
+        are aborted and in-flight data is discarded."""
         task, ends = asyncio.current_task(), [writer]
         assert task is not None
         self._open[task] = route
@@ -117,7 +118,7 @@ class Forwarder:
 
 
 async def _pass(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Passes data on, and then its end."""
+    """Copies data from `reader` to `writer`, then forwards the EOF."""
     while data := await reader.read(WAITING_BYTES):
         writer.write(data)
         await writer.drain()

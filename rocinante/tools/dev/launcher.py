@@ -1,8 +1,8 @@
-"""The launcher: starts the nodes, shows their state, carries out commands, and leaves no process behind.
+"""The main loop of `rocinante dev`: starts the nodes, displays their state, executes commands, and stops all processes
+on exit.
 
-Everything runs in the main thread, because children die with the thread that started them (`pdeathsig.py`). Only the status
-requests (`status_poller.py`) and a transfer of leadership, which waits for the cluster, have threads of their own.
-"""
+Everything runs in the main thread, because child processes die with the thread that started them (`pdeathsig.py`). Only
+status polling (`status_poller.py`) and leadership transfers, which wait for the cluster, use separate threads."""
 
 from __future__ import annotations
 
@@ -34,15 +34,15 @@ from rocinante.tools.dev.view import EXPLAINED, EXPLAINED_LINKED, HELP, HELP_LIN
 
 REFRESH_INTERVAL_S: Final = 0.25
 STOP_TIMEOUT_S: Final = 10.0
-"""How long nodes may take to end before they are killed."""
+"""Time allowed for the nodes to exit before they are killed."""
 STOP_PATIENCE_S: Final = 2.0
 SNIFFER_STOP_TIMEOUT_S: Final = 3.0
 LOG_BYTES_MAX: Final = 16 << 20
-"""A longer log is moved aside when its node starts; one old log is kept."""
+"""A log that exceeds this size is rotated when its node starts. One old log is kept."""
 TRANSFER_TIMEOUT_S: Final = 5.0
 _END_POLL_S: Final = 0.05
 _LEADER: Final = "leader"
-"""In commands, it stands for a node's number."""
+"""Keyword that selects the current leader in commands, in place of a node number."""
 _CUT: Final = "x"
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
@@ -56,7 +56,7 @@ class Options:
     sniff: bool = False
     fresh: bool = False
     datacenters: int = 1
-    """Each of them has a cluster of `nodes`."""
+    """Number of datacenters. Each is a cluster of `nodes` nodes."""
 
     @property
     def help(self) -> str:
@@ -71,7 +71,7 @@ class _Node:
 
 
 class Launcher:
-    """One run of the development cluster. `run` returns the exit status."""
+    """Starts, supervises and stops the processes of a development cluster, and executes the user's commands."""
 
     def __init__(self, options: Options, view: View) -> None:
         self._options = options
@@ -95,8 +95,10 @@ class Launcher:
         }
 
     def run(self, *, interactive: bool) -> int:
-        """`interactive`: standard input is a terminal, and its keys are read one by one. Raises DevError when the
-        cluster cannot start."""
+        """Runs the cluster until the user quits, and returns the exit status. Raises `DevError` if the cluster cannot
+        start.
+
+        `interactive` means that standard input is a terminal, which is read key by key."""
         with layout.locked(self._options.directory):
             if self._options.fresh:
                 layout.wipe(self._options.directory)
@@ -108,7 +110,8 @@ class Launcher:
                     with CommandInput(sys.stdin.fileno(), self._wake_reader, interactive=interactive) as commands:
                         self._loop(commands)
                 except OSError as error:
-                    # Without a terminal (EIO, EPIPE) nothing can be printed, but all processes must still be ended.
+                    # If the terminal was closed (EIO, EPIPE), nothing can be printed, but all processes must still be
+                    # stopped.
                     if not _is_terminal_gone(error):
                         raise
                 finally:
@@ -132,16 +135,16 @@ class Launcher:
             self._nodes.append(_Node(place, child, StatusPoller(place.name, place.url, linked=bool(place.datacenter))))
         self._view.say(f"data, logs and cluster.yaml are in {self._options.directory}")
         if taken := layout.passed_over(places, self._options.base_port):
-            self._view.say(f"taken by others, and so passed over: port {', '.join(map(str, taken))}")
+            self._view.say(f"skipped ports that are already in use: {', '.join(map(str, taken))}")
         for place in places:
-            self._view.say(f"{place.name}: gRPC {place.endpoint}, page {place.url}")
+            self._view.say(f"{place.name}: gRPC {place.endpoint}, web UI {place.url}")
         for datacenter in self._datacenters:
             own = [place for place in places if place.datacenter == datacenter]
             others = [place for place in places if place.datacenter != datacenter]
             if not layout.is_usual(own, others):
                 endpoints = ",".join(place.endpoint for place in own)
                 whose = f"{datacenter}, " if datacenter else ""
-                self._view.say(f"{whose}for the commands of other terminals: export ROCINANTE_CLUSTER={endpoints}")
+                self._view.say(f"{whose}to use this cluster from another terminal: export ROCINANTE_CLUSTER={endpoints}")
         if self._options.sniff:
             self._begin_sniffer([place for place in places if place.datacenter == self._datacenters[0]])
 
@@ -150,7 +153,7 @@ class Launcher:
         endpoints = ",".join(place.endpoint for place in places)
         if not may_capture():
             shown = " ".join(f"-i {name}" for name in names)
-            self._view.say("not root, so no sniffer: for this machine's connections, run in another terminal:")
+            self._view.say("the sniffer requires root and was not started. To capture this host's connections, run in another terminal:")
             self._view.say(f"sudo {_own_command()} -c {places[0].endpoint} agent sniff {shown}")
             return
         command = ["-m", "rocinante.cli.main", "-c", endpoints, "agent", "sniff"]
@@ -160,7 +163,7 @@ class Launcher:
         _bound(log)
         self._sniffer = Child("sniffer", command, log)
         self._sniffer.start()
-        self._view.say(f"the sniffer watches {' and '.join(names)}")
+        self._view.say(f"the sniffer is capturing on {' and '.join(names)}")
 
     def _loop(self, commands: CommandInput) -> None:
         while not self._quitting:
@@ -189,7 +192,8 @@ class Launcher:
         return rows
 
     def _links(self) -> list[LinkRow]:
-        """The links as each datacenter's leader reports them, or another node if the leader does not answer."""
+        """Returns a table row for each link, as reported by its datacenter's leader, or by another node if the leader
+        does not respond."""
         rows = []
         for datacenter in self._datacenters:
             leader, all_of_it = self._leader(datacenter), self._of(datacenter)
@@ -210,7 +214,7 @@ class Launcher:
         elif verb == _CUT and self._forwarder is not None and len(arguments) == 1:
             self._cut_or_mend(self._forwarder, arguments[0])
         elif verb not in self._commands or not 1 <= len(arguments) <= self._words_max(arguments):
-            self._view.say(f"{line!r} is not a command: {self._options.help}")
+            self._view.say(f"unknown command {line!r}: {self._options.help}")
         else:
             try:
                 nodes = self._meant(*arguments)
@@ -221,7 +225,8 @@ class Launcher:
                     self._act(verb, node)
 
     def _words_max(self, arguments: Sequence[str]) -> int:
-        """How many words name a node: with several datacenters each has its own leader."""
+        """Returns the maximum number of arguments that select a node. With several datacenters, `leader` also takes a
+        datacenter name."""
         return 2 if self._forwarder is not None and arguments[:1] == [_LEADER] else 1
 
     def _act(self, verb: str, node: _Node) -> None:
@@ -235,7 +240,7 @@ class Launcher:
 
     def _cut_or_mend(self, forwarder: Forwarder, datacenter: str) -> None:
         if datacenter not in self._datacenters:
-            self._view.say(f"'x {datacenter}': there are the datacenters {self._listed()}")
+            self._view.say(f"'x {datacenter}': unknown datacenter; the datacenters are {self._listed()}")
             return
         mended = datacenter in self._cut
         if mended:
@@ -243,22 +248,22 @@ class Launcher:
         else:
             self._cut.append(datacenter)
         forwarder.cut_off(self._cut)
-        self._view.say(f"{datacenter} is {'linked again' if mended else 'cut off from the others'}")
+        self._view.say(f"{datacenter} is {'reconnected' if mended else 'partitioned from the others'}")
 
     def _meant(self, what: str, where: str = "") -> list[_Node]:
-        """The nodes that a command names. Raises ValueError where there are none."""
+        """Returns the nodes that a command's arguments select. Raises `ValueError` if they select none."""
         if what == _LEADER:
             if where not in self._datacenters:
-                raise ValueError(f"of which datacenter? There are {self._listed()}")
+                raise ValueError(f"specify the leader's datacenter; the datacenters are {self._listed()}")
             if (leader := self._leader(where)) is None:
-                raise ValueError("there is no leader now")
+                raise ValueError("there is currently no leader")
             return [leader]
         if self._forwarder is not None and what in self._datacenters:
             return self._of(what)
         if (node := self._named(what)) is not None:
             return [node]
-        others = "" if self._forwarder is None else f", and the datacenters {self._listed()}"
-        raise ValueError(f"there are the nodes 1 to {len(self._nodes)}, and {_LEADER!r}{others}")
+        others = "" if self._forwarder is None else f", or one of the datacenters {self._listed()}"
+        raise ValueError(f"expected a node number from 1 to {len(self._nodes)} or {_LEADER!r}{others}")
 
     def _listed(self) -> str:
         return " and ".join(self._datacenters)
@@ -267,7 +272,8 @@ class Launcher:
         return [node for node in self._nodes if node.place.datacenter == datacenter]
 
     def _leader(self, datacenter: str) -> _Node | None:
-        """The node that last reported to be the leader; of several, the one with the latest term."""
+        """Returns the running node of `datacenter` that last reported the leader role. If there are several, the
+        highest term wins."""
         found = [
             (health.term, node)
             for node in self._of(datacenter)
@@ -290,7 +296,7 @@ class Launcher:
     def _start(self, node: _Node) -> None:
         if not node.child.alive:
             _bound(node.place.log)
-            node.poller.forget()  # its last report is outdated, however it ended
+            node.poller.forget()  # the last status is stale, regardless of how the node exited
         node.child.start()
         self._view.say(f"{node.place.name} started, pid {node.child.pid}")
 
@@ -301,7 +307,7 @@ class Launcher:
 
     def _make_leader(self, node: _Node) -> None:
         if self._transfer is not None and self._transfer.is_alive():
-            raise ValueError("another transfer is under way")
+            raise ValueError("another leadership transfer is in progress")
         endpoints = [other.place.endpoint for other in self._of(node.place.datacenter) if other.child.alive]
         target = server_id(layout.ADDRESS, node.place.port)
 
@@ -310,9 +316,9 @@ class Launcher:
                 with Client(endpoints) as client:
                     client.cluster.transfer(target, timeout_s=TRANSFER_TIMEOUT_S)
             except RocinanteError as error:
-                self._messages.put(f"{node.place.name} was not made leader: {error.message}")
+                self._messages.put(f"leadership transfer to {node.place.name} failed: {error.message}")
             else:
-                self._messages.put(f"{node.place.name} leads")
+                self._messages.put(f"{node.place.name} is now the leader")
 
         self._transfer = threading.Thread(target=transfer, name="transfer", daemon=True)
         self._transfer.start()
@@ -322,7 +328,8 @@ class Launcher:
         return nodes if self._sniffer is None else [*nodes, self._sniffer]
 
     def _end(self) -> None:
-        """Stops the sniffer, then the nodes, gracefully and in bounded time. A second signal kills at once."""
+        """Stops the sniffer and then the nodes, gracefully and within a time limit. A second signal kills them
+        immediately."""
         for node in self._nodes:
             node.poller.close()
         self._say_safely(f"stopping {len([child for child in self._children() if child.alive])} processes")
@@ -341,8 +348,10 @@ class Launcher:
         os.close(self._wake_writer)
 
     def _end_all(self, children: Sequence[Child], timeout_s: float) -> None:
-        """Sends SIGTERM to all, and a second one after a while, which a node understands as "at once": the last nodes
-        have none to hand leadership to. Sends SIGKILL when the time is up or the user insists."""
+        """Stops child processes with SIGTERM, escalating to SIGKILL after `timeout_s` or if the user interrupts again.
+
+        A second SIGTERM after `SECOND_SIGTERM_DELAY_S` makes a node exit immediately. The last nodes need it because
+        they have no peer to transfer leadership to."""
         began, insisted = time.monotonic(), self._quitting
         asked_again = False
         for child in children:
@@ -355,14 +364,14 @@ class Launcher:
                     child.terminate()
             if waited_s >= timeout_s or self._quitting > max(insisted, 1):
                 for child in left:
-                    self._say_safely(f"{child.name} did not end in time: killed")
+                    self._say_safely(f"{child.name} did not exit in time and was killed")
                     child.kill()
             left[0].wait(_END_POLL_S)
 
     def _say_safely(self, message: str) -> None:
         try:
             self._view.say(message)
-        except OSError:  # the terminal is gone
+        except OSError:  # the terminal was closed
             pass
 
     @contextmanager
@@ -381,22 +390,22 @@ class Launcher:
 
 
 def _open(routes: Sequence[Route]) -> Forwarder:
-    """Starts the forwarder. Raises DevError when a port is taken."""
+    """Starts a forwarder for `routes` and returns it. Raises `DevError` if a port is in use."""
     opened = Forwarder(routes)
     try:
         opened.start()
     except OSError as error:
-        raise DevError(f"a link: {error.strerror}: end what uses it, or use --fresh or another --dir") from error
+        raise DevError(f"cannot open a port for a datacenter link: {error.strerror}: stop the process that uses it, or use --fresh or another --dir") from error
     return opened
 
 
 def _note(child: Child) -> str:
-    """Why it does not run, unless the user caused that."""
+    """Returns the exit status and last log line of a process that died unexpectedly, or "" for any other process."""
     return f"{child.describe_end()}: {child.last_line()}" if child.condition is Condition.DIED else ""
 
 
 def _own_command() -> str:
-    """The shortest way to call the `rocinante` command from a shell in this directory."""
+    """Returns the shortest shell command that runs `rocinante` from the current directory."""
     script = Path(sys.executable).with_name("rocinante")
     if not script.exists():
         return f"{sys.executable} -m rocinante.cli.main"
@@ -408,8 +417,8 @@ def _is_terminal_gone(error: OSError) -> bool:
 
 
 def _let_go_of_a_terminal_that_is_gone() -> None:
-    """Drops output that could not be written. Otherwise the interpreter would try it again at its end and exit with
-    status 120."""
+    """Discards buffered output if the terminal was closed. Otherwise the interpreter would retry the write at exit and
+    fail with status 120."""
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
@@ -420,17 +429,18 @@ def _let_go_of_a_terminal_that_is_gone() -> None:
 
 
 def _bound(log: Path) -> None:
-    """Keeps one older log beside a new one."""
+    """Rotates the log file if it exceeds `LOG_BYTES_MAX`, keeping one old log."""
     if log.exists() and log.stat().st_size > LOG_BYTES_MAX:
         log.replace(log.with_suffix(".log.1"))
 
 
 CAP_NET_RAW: Final = 13
-"""linux/capability.h"""
+"""Capability number from linux/capability.h."""
 
 
 def may_capture(status: str | None = None) -> bool:
-    """Whether this process has CAP_NET_RAW in effect (`status`: the text of /proc/self/status)."""
+    """Returns whether this process has the effective capability CAP_NET_RAW. `status` overrides the contents of
+    /proc/self/status."""
     text = Path("/proc/self/status").read_text() if status is None else status
     for line in text.splitlines():
         if line.startswith("CapEff:"):
@@ -439,6 +449,6 @@ def may_capture(status: str | None = None) -> bool:
 
 
 def interfaces() -> list[str]:
-    """Loopback, and where the default route goes."""
+    """Returns the interfaces to capture on: loopback and the interface of the default route."""
     found = default_interface()
     return ["lo", found] if found and found != "lo" else ["lo"]

@@ -1,18 +1,18 @@
-"""Lays out a cluster on this machine, or several datacenters, each of which is a cluster with its own directory.
+"""Assigns directories and ports to a local development cluster, or to several datacenters with one cluster and
+directory each.
 
-    cluster.yaml   as any cluster has it
+    cluster.yaml   an ordinary cluster configuration
     node1/ …       each node's data
-    node1.log …    each node's log, appended to
-    lock           held by the launcher that runs
-    dc1/ …         the same, but for the lock, of each of several datacenters
+    node1.log …    each node's log, opened in append mode
+    lock           held by the running launcher
+    dc1/ …         with several datacenters: the same files for each, except the lock
 
-A node's identity is its address and port, and its data belongs to that. So a directory with data keeps its ports: they
-are read from its YAML, and a run with other options is refused.
+A node's identity is its address and port, and its data is tied to that identity. A directory that has data therefore
+keeps its ports: they are read from its YAML, and a run with conflicting options is rejected.
 
-Datacenters reach each other through the ports of `forwarder.py`. The ports are written into the YAML of the datacenter
-that uses them and stay the same as long as its data; the nodes behind them are looked up at each start. So one
-datacenter can begin anew beside the others: delete its directory.
-"""
+Datacenters reach each other through the ports of `forwarder.py`. These ports are written to the YAML of the datacenter
+that connects to them and stay fixed as long as its data exists. Their target nodes are resolved at every start, so a
+single datacenter can be reset by deleting its directory."""
 
 from __future__ import annotations
 
@@ -40,16 +40,16 @@ REST_PORT: Final = 8_001
 _PORT_MAX: Final = 65_535
 _ASKED: Final = 3
 _DATA: Final = "identity.json"
-"""The file in each data directory, whatever its node is called."""
+"""File that identifies a data directory, regardless of the node's name."""
 _CLUSTER: Final = "dev"
 _OF_DATACENTERS: Final = re.compile(r"dc\d+")
 _OF_NODES: Final = re.compile(rf"({_CLUSTER}-)?node\d+([.-].*)?")
-"""Data, also directories that were moved aside, and logs. The longer names are of nodes that `rocinante node` or a
-restore made."""
+"""Matches node data directories (including those moved aside) and logs. The prefixed names are created by `rocinante
+node` or by a restore."""
 
 
 class DevError(Exception):
-    """The cluster cannot start; the message is one line with the remedy."""
+    """The development cluster cannot start. The message is a single line that includes the remedy."""
 
     def __init__(self, message: str, status: int = EXIT_FAILED) -> None:
         super().__init__(message)
@@ -58,14 +58,15 @@ class DevError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class NodePlace:
+    """The name, ports and file paths of one node of a local cluster."""
     number: int
     port: int
     rest: int
     directory: Path
     called: str = ""
-    """The name in the YAML, if it was changed."""
+    """The node's name in the YAML, if it differs from the default."""
     datacenter: str = ""
-    """Empty if there is only one."""
+    """The node's datacenter, or "" if there is only one."""
 
     @property
     def name(self) -> str:
@@ -92,7 +93,7 @@ class NodePlace:
         return self.directory / f"{self.name}.log"
 
     def child(self) -> Child:
-        """The node's process, which is not started yet."""
+        """Creates the node's child process without starting it."""
         command = [
             "-m",
             "rocinante.cli.main",
@@ -111,8 +112,8 @@ def config_path(directory: Path) -> Path:
 
 @contextmanager
 def locked(directory: Path) -> Iterator[None]:
-    """Holds the directory's lock. Raises DevError when the directory cannot be made or written, or when another
-    launcher has it."""
+    """Holds an exclusive lock on the directory. Raises `DevError` if the directory cannot be created or written, or if
+    another launcher holds the lock."""
     try:
         directory.mkdir(parents=True, exist_ok=True)
         file = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
@@ -124,7 +125,7 @@ def locked(directory: Path) -> Iterator[None]:
         except BlockingIOError:
             holder = os.read(file, 32).decode(errors="replace").strip()
             raise DevError(
-                f"--dir {directory}: another `rocinante dev` (pid {holder}) runs there: quit it or use another --dir"
+                f"--dir {directory}: in use by another `rocinante dev` (pid {holder}): quit it or use another --dir"
             ) from None
         os.ftruncate(file, 0)
         os.write(file, str(os.getpid()).encode())
@@ -134,7 +135,7 @@ def locked(directory: Path) -> Iterator[None]:
 
 
 def wipe(directory: Path) -> None:
-    """Removes data, logs and YAML of earlier runs, and no other file."""
+    """Deletes the data, logs and YAML of earlier runs. Other files are left untouched."""
     for path in list(directory.iterdir()):
         if _OF_DATACENTERS.fullmatch(path.name) and config_path(path).is_file() and not path.is_symlink():
             wipe(path)
@@ -154,22 +155,23 @@ def _of_nodes(directory: Path) -> list[Path]:
 
 
 def is_usual(places: Sequence[NodePlace], others: Sequence[NodePlace] = ()) -> bool:
-    """Whether the `rocinante` command finds this cluster without options, and none of the `others`. It asks the first
-    three default ports."""
+    """Returns whether the `rocinante` command, which tries the first three default ports, reaches this cluster and none
+    of the nodes in `others` without options."""
     asked = range(GRPC_PORT, GRPC_PORT + _ASKED)
     first = [place.port for place in places[:_ASKED]]
     return first == list(asked[: len(first)]) and not any(place.port in asked for place in others)
 
 
 def passed_over(places: Sequence[NodePlace], base_port: int | None) -> list[int]:
-    """The ports from `base_port` on that these nodes would have, were they free."""
+    """Returns the ports from `base_port` upward that were skipped for these nodes because they are in use."""
     used = {port for place in places for port in (place.port, place.rest)}
     asked = range(max(used) if base_port is None else base_port, max(used))
     return [port for port in asked if port not in used and not is_free(port)]
 
 
 def is_free(port: int) -> bool:
-    """Whether no process listens on the port. Old connections do not matter (SO_REUSEADDR, as servers set it)."""
+    """Returns whether no process listens on the port. Lingering connections are ignored because the probe sets
+    SO_REUSEADDR, as servers do."""
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -181,23 +183,23 @@ def is_free(port: int) -> bool:
 
 
 def next_free(first: int, taken: set[int]) -> int:
-    """The first free port from there on, which is then added to `taken`."""
+    """Returns the first free port at or above `first` that is not in `taken`, and adds it to `taken`."""
     for port in range(first, _PORT_MAX + 1):
         if port not in taken and is_free(port):
             taken.add(port)
             return port
-    raise DevError(f"no free port from {first} on")
+    raise DevError(f"no free port at or above {first}")
 
 
 def kept_nodes(directory: Path, datacenter: str = "", first: int = 1) -> list[NodePlace]:
-    """The nodes of an earlier run that still have data, numbered from `first` on."""
+    """Returns the nodes of an earlier run if their data still exists, numbered from `first`."""
     path = config_path(directory)
     if not path.exists() or not any(child.is_dir() for child in _of_nodes(directory)):
         return []
     try:
         config, _ = load_config(path)
     except ConfigError as error:
-        raise DevError(f"{path}: {error.problems[0]}; mend it or use --fresh", EXIT_USAGE) from error
+        raise DevError(f"{path}: {error.problems[0]}; fix it or use --fresh", EXIT_USAGE) from error
     return [
         NodePlace(number, controller.port, controller.rest, directory, _other_name(number, controller.name), datacenter)
         for number, controller in enumerate(config.controllers, first)
@@ -211,7 +213,7 @@ def _other_name(number: int, name: str) -> str:
 def check_kept(
     directory: Path, kept: list[NodePlace], nodes: int, storage: StorageEngine, base_port: int | None
 ) -> None:
-    """Checks that the kept nodes fit the options, and can have their ports. Raises DevError."""
+    """Raises `DevError` unless the existing nodes match the requested options and their ports are free."""
     engine = load_config(config_path(directory))[0].storage.engine
     differs = ""
     if len(kept) != nodes:
@@ -219,15 +221,14 @@ def check_kept(
     elif engine is not storage:
         differs = f"storage {engine}, not {storage}"
     elif base_port is not None and kept[0].port < base_port:
-        differs = f"ports from {kept[0].port} on, not from {base_port}"
+        differs = f"ports starting at {kept[0].port}, not {base_port}"
     if differs:
-        raise DevError(f"{directory} has data of a cluster with {differs}: use --fresh or another --dir", EXIT_USAGE)
+        raise DevError(f"{directory} contains data of a cluster with {differs}: use --fresh or another --dir", EXIT_USAGE)
     for node in kept:
         for port, what in ((node.port, "gRPC"), (node.rest, "REST")):
             if not is_free(port):
                 raise DevError(
-                    f"port {port} ({what} of {node.name}, whose data is in {node.data}) is taken: "
-                    "end what uses it, or use --fresh or another --dir"
+                    f"port {port} ({what} of {node.name}, whose data is in {node.data}) is in use: stop the process that uses it, or use --fresh or another --dir"
                 )
 
 
@@ -238,8 +239,8 @@ def write_config(
     others: Mapping[str, Sequence[int]] | None = None,
     **options: Any,
 ) -> None:
-    """Writes the cluster YAML. `others`: the other datacenters, and the ports that lead to their nodes. `options`:
-    further sections."""
+    """Writes the cluster YAML. `others` maps each other datacenter to the ports that reach its nodes. `options` are
+    additional sections."""
     linked = [
         {"name": name, "controllers": [{"address": ADDRESS, "port": port} for port in ports]}
         for name, ports in (others or {}).items()
@@ -267,14 +268,17 @@ def write_config(
 
 
 _Ports = dict[str, list[int]]
-"""The forwarded ports of each other datacenter's nodes."""
+"""Maps each other datacenter to the forwarded ports of its nodes."""
 
 
 def lay_out(
     directory: Path, datacenters: int, nodes: int, storage: StorageEngine, base_port: int | None
 ) -> tuple[list[NodePlace], list[Route]]:
-    """The nodes of all datacenters, numbered throughout, and the forwarded ports between them. Writes their YAML. A
-    single cluster has no name, and lies in `directory` itself. Raises DevError."""
+    """Assigns ports and directories to the nodes of all datacenters and writes their YAML. Returns the nodes, numbered
+    consecutively, and the forwarded ports between the datacenters.
+
+    A single cluster has no datacenter name and uses `directory` itself. Raises `DevError` if the layout is not
+    possible."""
     names = [f"dc{number}" for number in range(1, datacenters + 1)] if datacenters > 1 else [""]
     places: dict[str, list[NodePlace]] = {}
     routes: dict[str, _Ports] = {}
@@ -305,14 +309,13 @@ def lay_out(
 
 
 def _kept_routes(home: Path, others: list[str], nodes: int) -> _Ports:
-    """The forwarded ports in the YAML beside the data. Raises DevError where it has other datacenters or nodes than
-    these."""
+    """Returns the forwarded ports from a datacenter's existing YAML. Raises `DevError` if its linked datacenters or
+    node counts differ from the requested ones."""
     config, _ = load_config(config_path(home))
     found = {each.name: [int(place.rpartition(":")[2]) for place in each.endpoints] for each in config.datacenters}
     if sorted(found) != sorted(others) or any(len(ports) != nodes for ports in found.values()):
         raise DevError(
-            f"{home} has data of a datacenter that is linked to {_listed(found)}, not to {nodes} nodes each of "
-            f"{_listed(others)}: use --fresh or another --dir",
+            f"{home} contains data of a datacenter that is linked to {_listed(found)}, but the options require {_listed(others)} with {nodes} nodes each: use --fresh or another --dir",
             EXIT_USAGE,
         )
     return found

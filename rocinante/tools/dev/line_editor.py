@@ -1,5 +1,7 @@
-"""Reads commands from standard input, one a line. On a terminal it has its own echo and line editor, because the live
-table is redrawn around the line."""
+"""Reads `rocinante dev` commands from standard input, one per line.
+
+On a terminal, this module does its own echo and line editing, because the live table is redrawn around the input
+line."""
 
 from __future__ import annotations
 
@@ -18,8 +20,10 @@ QUIT: Final = "q"
 
 
 class CommandInput:
-    """A context manager. On a terminal it takes over keys and echo, and restores them at the end. A byte at the
-    descriptor `wake` ends the wait of `read`."""
+    """A context manager that reads commands from a terminal, pipe or file.
+
+    On a terminal, it disables line buffering and echo, and restores them on exit. Data on the file descriptor
+    `wakeup_fd` interrupts `read`."""
 
     def __init__(self, descriptor: int, wake: int, *, interactive: bool) -> None:
         self._descriptor: int | None = descriptor
@@ -28,24 +32,25 @@ class CommandInput:
         self._saved: list[Any] | None = None
         self._pending = b""
         self.typed = ""
-        """The unfinished command."""
+        """The command typed so far, before Enter."""
 
     def __enter__(self) -> CommandInput:
         if self._interactive and self._descriptor is not None:
             self._saved = termios.tcgetattr(self._descriptor)
-            tty.setcbreak(self._descriptor, termios.TCSANOW)  # signals (Ctrl-C) stay on
+            tty.setcbreak(self._descriptor, termios.TCSANOW)  # cbreak mode keeps signals such as Ctrl-C enabled
         return self
 
     def __exit__(self, *_: object) -> None:
         if self._saved is not None and self._descriptor is not None:
             try:
                 termios.tcsetattr(self._descriptor, termios.TCSANOW, self._saved)
-            except termios.error:  # the terminal is gone
+            except termios.error:  # the terminal was closed
                 pass
 
     def read(self, timeout_s: float) -> list[str]:
-        """The commands that were completed within the time. The end of a terminal is a command to quit; the end of a
-        pipe or file only ends the commands."""
+        """Waits up to `timeout_s` for input and returns the completed commands.
+
+        EOF on a terminal is returned as the quit command. EOF on a pipe or file only ends the input."""
         watched = [self._wake] if self._descriptor is None else [self._wake, self._descriptor]
         ready, _, _ = select.select(watched, [], [], timeout_s)
         if self._wake in ready:
@@ -68,7 +73,7 @@ class CommandInput:
 
     def _take_keys(self, keys: str) -> list[str]:
         commands = []
-        if keys.startswith(_ESCAPE):  # an arrow or another special key, for which the editor has no use
+        if keys.startswith(_ESCAPE):  # ignore arrow keys and other escape sequences
             return []
         for key in keys:
             if key in "\r\n":

@@ -1,9 +1,10 @@
-"""Starts a program that dies with its parent: `python pdeathsig.py PARENT-PID DESCRIPTOR PROGRAM ARGUMENT…`.
+"""Executes a program that is killed when its parent dies: `python pdeathsig.py PARENT-PID DESCRIPTOR PROGRAM
+ARGUMENT…`.
 
-The kernel sends it SIGKILL when the thread that started it ends (PR_SET_PDEATHSIG, prctl(2)), even after a `kill -9`.
-It is SIGKILL because a stopped process (SIGSTOP) acts on no other signal, and a node is made to survive it. The setting
-outlives the `execve` below. This file runs as a script with `-I -S`, so it imports nothing of ours and takes 10 ms.
-"""
+The kernel sends the program SIGKILL when the thread that started it exits (PR_SET_PDEATHSIG, prctl(2)), even after
+`kill -9`. SIGKILL is used because a stopped process (SIGSTOP) acts on no other signal, and nodes are designed to
+recover from it. The setting is preserved across `execve`. This file runs as a script with `-I -S`, so it imports
+nothing from Rocinante and starts in 10 ms."""
 
 import ctypes
 import os
@@ -19,8 +20,8 @@ def main() -> None:
         raise SystemExit(f"prctl: {os.strerror(ctypes.get_errno())}")
     # The parent may have died before the setting took effect.
     if os.getppid() != int(parent):
-        raise SystemExit("the parent is gone")
-    os.set_inheritable(int(descriptor), False)  # the parent sees it closed, and knows that the setting is in effect
+        raise SystemExit("the parent process has already exited")
+    os.set_inheritable(int(descriptor), False)  # closing it on exec tells the parent that the setting is in effect
     os.execv(command[0], command)
 
 

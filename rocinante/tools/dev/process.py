@@ -1,9 +1,8 @@
-"""One child process of the launcher: a node or the sniffer, with its log file and its state.
+"""Manages a child process of the launcher (a node or the sniffer), including its log file and state.
 
-A child has a session of its own, so that Ctrl-C and a closing terminal reach only the launcher, which then ends the
-children in order. It dies with the launcher in any case (`pdeathsig.py`). Children must be started by the launcher's main
-thread.
-"""
+Each child runs in its own session, so Ctrl-C and a closing terminal reach only the launcher, which then stops the
+children in order. A child is always killed when the launcher dies (`pdeathsig.py`). Children must be started from the
+launcher's main thread."""
 
 from __future__ import annotations
 
@@ -30,13 +29,15 @@ class Condition(StrEnum):
     KILLED = "killed"
     """Killed by the user."""
     ENDED = "ended"
-    """Ended on request, with status 0."""
+    """Exited on request, with status 0."""
     DIED = "died"
-    """Ended without a request."""
+    """Exited unexpectedly."""
 
 
 class Child:
-    """A child process. `command` has the arguments of `program`: the path of one, or else this interpreter."""
+    """A restartable child process whose output goes to a log file.
+
+    `command` holds the arguments for `program`, which is a path and defaults to the current Python interpreter."""
 
     def __init__(self, name: str, command: Sequence[str], log: Path, program: str = sys.executable) -> None:
         self.name = name
@@ -45,7 +46,7 @@ class Child:
         self._process: subprocess.Popen[bytes] | None = None
         self.condition = Condition.NEW
         self.status: int | None = None
-        """The last exit status, or minus the signal's number."""
+        """The last exit status, or the negated number of the signal that killed the process."""
 
     @property
     def alive(self) -> bool:
@@ -53,20 +54,20 @@ class Child:
 
     @property
     def pid(self) -> int:
-        """The process's id; 0 when it does not run."""
+        """The process ID, or 0 if the process is not running."""
         return self._process.pid if self._process is not None and self.alive else 0
 
     @property
     def cpu_s(self) -> float:
-        """The processor time that the process has taken. It must run."""
+        """The CPU time that the process has used, in seconds. The process must be running."""
         return time.clock_gettime(
             (~self._running().pid << 3) | 2
-        )  # the kernel's clock of a process (clock_getcpuclockid)
+        )  # the kernel's CPU clock ID for the process (clock_getcpuclockid)
 
     def start(self) -> None:
         """Starts the process. Its output is appended to its log."""
         if self.alive:
-            raise ValueError(f"{self.name} runs already")
+            raise ValueError(f"{self.name} is already running")
         reading, writing = os.pipe()
         command = [sys.executable, "-I", "-S", str(_SHIM), str(os.getpid()), str(writing), *self._command]
         with self.log.open("ab") as log:
@@ -79,7 +80,7 @@ class Child:
                 pass_fds=(writing,),
                 env={**os.environ, "PYTHONUNBUFFERED": "1"},
             )
-        # The child signals that it dies with this process from now on. No command may stop it before.
+        # Wait until the child has set its parent-death signal. It must not be paused before then.
         os.close(writing)
         select.select([reading], [], [], _EXEC_WAIT_S)
         os.close(reading)
@@ -87,7 +88,7 @@ class Child:
         self.status = None
 
     def poll(self) -> bool:
-        """Whether it has ended since the last call."""
+        """Returns whether the process has exited since the last call, and marks it as dead if so."""
         if self._process is None or not self.alive or (status := self._process.poll()) is None:
             return False
         self.status = status
@@ -95,7 +96,7 @@ class Child:
         return True
 
     def kill(self) -> None:
-        """Sends SIGKILL, also to a paused process."""
+        """Kills the process with SIGKILL, even if it is paused, and waits for it to exit."""
         process = self._running()
         process.kill()
         self.status = process.wait()
@@ -110,14 +111,14 @@ class Child:
         self.condition = Condition.RUNNING
 
     def terminate(self) -> None:
-        """Asks it to end; `poll` and `wait` notice when it has."""
+        """Sends SIGTERM without waiting. `poll` and `wait` detect when the process has exited."""
         if self.alive:
             process = self._running()
             process.terminate()
             process.send_signal(signal.SIGCONT)
 
     def wait(self, timeout_s: float) -> bool:
-        """Waits. Returns whether it has ended."""
+        """Waits up to `timeout_s` for the process to exit, and returns whether it has."""
         if self._process is None or not self.alive:
             return True
         try:
@@ -138,7 +139,7 @@ class Child:
         return next((line.strip() for line in reversed(lines) if line.strip()), "")
 
     def describe_end(self) -> str:
-        """`exit status 74` or `signal SIGKILL`."""
+        """Describes how the process exited, for example `exit status 74` or `signal SIGKILL`."""
         if self.status is None:
             return ""
         if self.status >= 0:
@@ -150,5 +151,5 @@ class Child:
 
     def _running(self) -> subprocess.Popen[bytes]:
         if self._process is None or not self.alive:
-            raise ValueError(f"{self.name} does not run")
+            raise ValueError(f"{self.name} is not running")
         return self._process

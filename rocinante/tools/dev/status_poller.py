@@ -1,5 +1,5 @@
-"""Polls the nodes' status: one thread for each node (`status-node1`, …) asks GET /v1/status, so that one that hangs
-delays no other."""
+"""Polls GET /v1/status on the nodes of a development cluster. Each node has its own thread (`status-node1`, …), so a
+hung node does not delay the others."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _JOIN_S: Final = 2.0
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """A node's last status, in numbers for the table."""
+    """The fields of a node's latest status that the `rocinante dev` table displays."""
 
     role: str
     term: int
@@ -30,12 +30,12 @@ class Health:
     flows: int
     keys: int
     reason: str
-    """Why it is not ready, else ""."""
+    """Reason why the node is not ready, or "" if it is ready."""
     links: tuple[LinkView, ...] = ()
 
 
 class StatusPoller:
-    """Keeps one node's status up to date until `close`, with that of its links to other datacenters."""
+    """Polls the status of one node and of its datacenter links in a background thread until `close` is called."""
 
     def __init__(self, name: str, url: str, *, linked: bool = False) -> None:
         self._url = f"{url}v1/status"
@@ -49,11 +49,11 @@ class StatusPoller:
 
     @property
     def latest(self) -> Health | None:
-        """The last status; None: the node does not answer."""
+        """The most recent status, or None if the node does not respond."""
         return self._latest
 
     def forget(self) -> None:
-        """The node has ended: drops its last status, and one that is still arriving."""
+        """Discards the latest status and any response still in flight. Call this when the node has exited."""
         self._life += 1
         self._latest = None
 
@@ -64,8 +64,8 @@ class StatusPoller:
         self._thread.join(_JOIN_S)
 
     def _run(self) -> None:
-        # If the node does not listen yet, the kernel may connect the poller's socket to itself, on the node's own port.
-        # With SO_REUSEADDR the node can bind the port all the same.
+        # If the node is not listening yet, the kernel may connect this socket to itself on the node's port.
+        # SO_REUSEADDR lets the node bind the port anyway.
         transport = httpx.HTTPTransport(socket_options=[(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)], trust_env=False)
         with httpx.Client(timeout=STATUS_TIMEOUT_S, trust_env=False, transport=transport) as client:
             while not self._stop.is_set():
@@ -80,12 +80,12 @@ class StatusPoller:
             answer.raise_for_status()
             return self._health(answer.json(), self._ask_links(client) if self._links_url else ())
         except (httpx.HTTPError, ValueError, KeyError, TypeError):
-            # The node does not run or is not ready to answer, or another program listens on its port.
+            # The node is not running or not ready to respond, or another program is listening on its port.
             self._before = None
             return None
 
     def _ask_links(self, client: httpx.Client) -> tuple[LinkView, ...]:
-        """The node's links to other datacenters; none where it cannot answer."""
+        """Returns the node's links to other datacenters, or an empty tuple if it responds with an error."""
         answer = client.get(self._links_url)
         if not answer.is_success:
             return ()

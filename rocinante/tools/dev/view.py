@@ -1,5 +1,6 @@
-"""The rows of nodes and links that `rocinante dev` displays. `rocinante/cli/dev.py` has the views: a live table on a
-terminal, plain lines elsewhere."""
+"""The table rows and help texts that `rocinante dev` displays.
+
+The views themselves are in `rocinante/cli/dev.py`: a live table on a terminal, and plain lines otherwise."""
 
 from __future__ import annotations
 
@@ -11,24 +12,24 @@ from rocinante.formats.links import LinkView
 from rocinante.tools.dev.process import Condition
 from rocinante.tools.dev.status_poller import Health
 
-HELP = "k N kill -9   s N start   t N make it leader   p N pause   c N continue   q quit   ? help   (N: or leader)"
+HELP = "k N kill -9   s N start   t N make leader   p N pause   c N continue   q quit   ? help   (N: number or leader)"
 HELP_LINKED = (
-    "k N kill -9   s N start   t N leads   p N pause   c N continue   x DC cut, mend   q quit   ? help   (N: or DC)"
+    "k N kill  s N start  t N make leader  p N pause  c N continue  x DC cut/restore  q quit  ? help  (N: node or DC)"
 )
-"""Shown with several datacenters."""
+"""The one-line command summary for a cluster with several datacenters."""
 EXPLAINED = (
-    "k 2, k leader: kill node 2, or the leader, as a crash does (SIGKILL).   s 2: start it again",
-    "p 2: pause it, as if it hung.   c 2: let it continue.   t 2: make it the leader",
-    "q or Ctrl-C: end the cluster. Its data is kept for the next run, unless that has --fresh",
+    "k 2, k leader: kill node 2 or the leader with SIGKILL to simulate a crash.   s 2: restart it",
+    "p 2: pause node 2 to simulate a hang.   c 2: resume it.   t 2: transfer leadership to it",
+    "q or Ctrl-C: stop the cluster. The next run reuses its data unless you pass --fresh",
     "in another terminal: `rocinante status`, `rocinante flow list`, `rocinante help`",
 )
-"""The answer to `?`."""
-EXPLAINED_LINKED = (*EXPLAINED, "x dc1: cut the links of dc1, or restore them.   k dc1: kill all of its nodes")
+"""The help lines that the `?` command prints."""
+EXPLAINED_LINKED = (*EXPLAINED, "x dc1: cut or restore the links of dc1.   k dc1: kill all of its nodes")
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One node, or the sniffer, which has no URL and no health."""
+    """A table row for one node, or for the sniffer, which has no URL or status."""
 
     name: str
     pid: int
@@ -37,11 +38,11 @@ class Row:
     url: str
     note: str = ""
     datacenter: str = ""
-    """Empty if there is only one."""
+    """The node's datacenter, or "" if there is only one."""
 
     @property
     def state(self) -> str:
-        """Its role while it runs and answers, otherwise how it ended."""
+        """The node's Raft role if it is running and responding, otherwise the state of its process."""
         if self.condition is not Condition.RUNNING:
             return str(self.condition)
         if not self.url:
@@ -66,12 +67,12 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class LinkRow:
-    """One link, by which a datacenter copies the flows of another one."""
+    """A table row for one link, over which a datacenter replicates the flows of another."""
 
     into: str
     health: LinkView
     cut: str = ""
-    """The datacenter that the user has cut off, if any."""
+    """The datacenter that the user has partitioned, if any."""
 
     @property
     def name(self) -> str:
@@ -79,7 +80,7 @@ class LinkRow:
 
     def cells(self) -> tuple[str, ...]:
         health = self.health
-        note = f"cut off: x {self.cut} mends it" if self.cut else health.problem
+        note = f"partitioned: x {self.cut} restores the link" if self.cut else health.problem
         return (self.name, health.state, f"{health.lag_ms:,} ms", f"{health.lag_records:,}", f"{health.flows:,}", note)
 
 
@@ -91,9 +92,9 @@ class View(Protocol):
     def start(self) -> None: ...
 
     def say(self, message: str) -> None:
-        """Shows a message."""
+        """Displays a one-line event message."""
 
     def show(self, rows: Sequence[Row], typed: str, links: Sequence[LinkRow] = ()) -> None:
-        """Shows the present state. `typed` is the unfinished command."""
+        """Displays the current state of the nodes and links. `typed` is the partially entered command."""
 
     def stop(self) -> None: ...

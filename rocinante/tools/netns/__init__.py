@@ -1,5 +1,6 @@
-"""Linux gateways in network namespaces of this machine: `network.py` has the hosts and cables, `gateway.py` a stock
-gateway with keepalived and the agent, `topology.py` the stage with all of them.
-"""
+"""A lab of Linux gateways in local network namespaces.
+
+`network.py` provides the hosts and their links, `gateway.py` a standard gateway with keepalived and the agent, and
+`topology.py` the complete lab."""
 
 __all__: list[str] = []

@@ -1,14 +1,13 @@
-"""A stock Linux gateway: nftables translates and lets through what is established, keepalived passes the virtual
-addresses on, and the agent beside them is all that Rocinante adds.
+"""A standard Linux gateway in a network namespace. nftables performs NAT and accepts established connections, and
+keepalived fails over the virtual addresses. Rocinante adds only the conntrack agent.
 
                      10.1.0.1                     10.2.0.1
     user 10.1.0.2 ---- lan --- gateway ---- wan ---- server 10.2.0.9
                                   |
                             admin 10.9.0.0/24 --- Rocinante's nodes
 
-The server has no way back to the user but through the gateway that translated the connection. IPv6 is the same with
-fd00:1::, fd00:2::. The gateway also takes port 8080 of its own address on the lan to the server's port 80.
-"""
+The server can reach the user only through the gateway that translated the connection. IPv6 uses the same layout with
+fd00:1:: and fd00:2::. The gateway also forwards port 8080 of its LAN address to port 80 of the server."""
 
 from __future__ import annotations
 
@@ -21,7 +20,8 @@ SERVER: Final = "10.2.0.9"
 SERVER_V6: Final = "fd00:2::9"
 FORWARDED_PORT: Final = 8080
 VIRTUAL: Final = ("10.1.0.1", "10.2.0.1", "fd00:1::1", "fd00:2::1")
-"""On the lan and on the wan: the users' gateway, and the source address of translated connections."""
+"""The virtual addresses: the users' default gateway on the LAN, and the source address of NATed connections on the
+WAN."""
 _PID_FILES: Final = ("pid", "vrrp_pid", "checkers_pid")
 ADVERT_S: Final = 0.1
 _RULES: Final = """
@@ -91,7 +91,7 @@ vrrp_script has_the_flows {{
 
 
 def user(network: Network) -> Host:
-    """The host whose connections are to survive."""
+    """Adds the client host on the LAN, whose connections must survive a failover."""
     made = network.host("user", eth0=("lan", "10.1.0.2/24", "fd00:1::2/64"))
     _believe_at_once(made)
     made.ip("route add default via 10.1.0.1", "route add ::/0 via fd00:1::1")
@@ -99,20 +99,24 @@ def user(network: Network) -> Host:
 
 
 def server(network: Network) -> Host:
-    """A server that has no route to the lan."""
+    """Adds the server host on the WAN. It has no route to the LAN."""
     made = network.host("server", eth0=("wan", f"{SERVER}/24", f"{SERVER_V6}/64"))
     _believe_at_once(made)
     return made
 
 
 def _believe_at_once(host: Host) -> None:
-    """Makes a host accept a new owner of an address at once. A host that has sent an ARP request within the last second
-    ignores the announcement of another gateway, and in this demonstration each host has just done so."""
+    """Makes a host accept a new owner of an IP address immediately.
+
+    By default, a host that has sent an ARP request within the last second ignores another gateway's announcement, and
+    in this lab every host has just sent one."""
     host.run("sysctl", "-qw", "net.ipv4.neigh.eth0.locktime=0")
 
 
 class Gateway:
-    """`number` is 1 to 9; the gateway with the lower number has the virtual addresses while it lives."""
+    """A NAT gateway in a network namespace that can run keepalived and the conntrack agent.
+
+    `number` is 1 to 9. The running gateway with the lowest number holds the virtual addresses."""
 
     def __init__(self, network: Network, number: int, directory: Path) -> None:
         self.name = f"gateway{number}"
@@ -121,7 +125,7 @@ class Gateway:
         self.directory.mkdir(exist_ok=True)
         self.control = self.directory / "control"
         self.admin = f"10.9.0.{10 + number}"
-        """Its address in the network of the cluster's nodes."""
+        """The gateway's address on the admin network, which it shares with the cluster's nodes."""
         self.agent_pid = 0
         self.alive = True
         self.host = network.host(
@@ -135,24 +139,25 @@ class Gateway:
 
     @property
     def active(self) -> bool:
-        """Whether it has the virtual address."""
+        """Whether this gateway holds the virtual address."""
         return f" {VIRTUAL[0]}/" in self.host.run("ip", "-4", "address", "show", "dev", "lan0")
 
     def start_keepalived(self, *, asks: bool = False) -> None:
-        """Starts keepalived. `asks`: it prefers a gateway whose agent holds the flows of the others."""
+        """Starts keepalived. With `track_agent`, it prefers a gateway whose agent has the flows of the other
+        gateways."""
         config, priority = self.directory / "keepalived.conf", 150 - 20 * self.number
         check = _CHECK.format(control=self.control) if asks else ""
         track = " track_script {\n  has_the_flows\n }" if asks else ""
         text = _KEEPALIVED.format(name=self.name, priority=priority, advert_s=ADVERT_S, check=check, track=track)
         config.write_text(text)
         files = [f"--{name}={self.directory / name}" for name in _PID_FILES]
-        for name in _PID_FILES:  # a host that boots has none
+        for name in _PID_FILES:  # a freshly booted host has no PID files
             (self.directory / name).unlink(missing_ok=True)
         command = ["keepalived", "--dont-fork", "--log-console", "--vrrp", "--use-file", str(config), *files]
         self.host.start(*command, log=self.directory / "keepalived.log")
 
     def start_agent(self, cluster: str, *options: str) -> None:
-        """Starts the agent. `cluster`: HOST:PORT of a node."""
+        """Starts the conntrack agent. `cluster` is the HOST:PORT of a node."""
         command = ["-m", "rocinante.cli.main", "-c", cluster, "agent", "conntrack", "--control", str(self.control)]
         command += [part for address in VIRTUAL for part in ("--virtual-address", address)]
         self.agent_pid = self.host.python(*command, *options, log=self.directory / "agent.log").pid
@@ -162,7 +167,8 @@ class Gateway:
         return path.read_text() if path.exists() else ""
 
     def die(self) -> None:
-        """Ends processes, cables and memory at once. May be repeated."""
+        """Simulates a power failure: removes the gateway's processes, links and kernel state immediately.
+        Idempotent."""
         if self.alive:
             self.alive = False
             self._network.remove(self.host)

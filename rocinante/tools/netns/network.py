@@ -1,8 +1,7 @@
-"""Hosts on this machine: network namespaces, connected by one switch.
+"""Simulated hosts on the local machine: network namespaces connected by one virtual switch.
 
-All names begin with the pid of their creator, so that runs do not touch each other's, and the next run finds and
-removes the remains of a killed one. Processes die with the process that started them.
-"""
+Every namespace name includes the PID of its creator, so concurrent runs do not interfere and a later run can remove the
+leftovers of a killed one. Processes die with the process that started them."""
 
 from __future__ import annotations
 
@@ -25,7 +24,8 @@ _COMMAND_S: Final = 20.0
 
 
 class DemoError(Exception):
-    """The hosts cannot be made, or a command in them failed. The message is one line with the remedy."""
+    """The network namespaces could not be created, or a command in one of them failed. The message is a single line
+    that includes the remedy."""
 
     def __init__(self, message: str, status: int = 1) -> None:
         super().__init__(message)
@@ -33,7 +33,7 @@ class DemoError(Exception):
 
 
 def run(*command: str, text: str = "") -> str:
-    """Runs a command and returns its output. Raises DemoError with the command's error."""
+    """Runs a command and returns its output. Raises `NetnsError` with the command's error output if it fails."""
     done = subprocess.run(command, input=text, capture_output=True, text=True, timeout=_COMMAND_S, check=False)
     if done.returncode:
         raise DemoError(f"{' '.join(command)}: {done.stderr.strip() or done.returncode}")
@@ -41,16 +41,17 @@ def run(*command: str, text: str = "") -> str:
 
 
 class Host:
-    """A namespace, and the processes that were started in it."""
+    """A simulated host: a network namespace and the processes started in it."""
 
     def __init__(self, name: str, namespace: str) -> None:
         self.name, self.namespace = name, namespace
         self.ports: list[str] = []
-        """The ends of its cables at the switch."""
+        """The switch-side interfaces of this host's veth pairs."""
         self._started: list[subprocess.Popen[bytes]] = []
 
     def command(self, *command: str) -> list[str]:
-        """The command line that runs a command in this host. It dies with the thread that starts it."""
+        """Returns the command line that runs `command` in this namespace. The process dies with the thread that starts
+        it."""
         return [
             "setpriv", "--pdeathsig", "KILL", "--", "nsenter", f"--net={NETNS / self.namespace}", "--", *command
         ]  # fmt: skip
@@ -59,11 +60,12 @@ class Host:
         return run(*self.command(*command), text=text)
 
     def ip(self, *lines: str) -> None:
-        """Runs several commands of `ip` at once."""
+        """Runs several `ip` commands in this namespace as one batch."""
         run("ip", "-netns", self.namespace, "-batch", "-", text="\n".join(lines))
 
     def start(self, *command: str, log: Path, pipe: bool = False) -> subprocess.Popen[bytes]:
-        """Starts a program that runs until it ends or until `kill`. Its output goes to the log, or through pipes."""
+        """Starts a background process that runs until it exits or `kill` is called. Its output goes to `log`, unless
+        `pipe` connects stdin and stdout to pipes."""
         with log.open("ab") as file:
             process = subprocess.Popen(
                 self.command(*command),
@@ -79,7 +81,7 @@ class Host:
         return self.start(sys.executable, *command, log=log, pipe=pipe)
 
     def kill(self) -> None:
-        """Kills all processes of this host, without any warning to its peers."""
+        """Kills all processes in this namespace without notifying their network peers."""
         for pid in _processes_of(self.namespace):
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
@@ -92,7 +94,8 @@ class Host:
 
 
 class Network:
-    """Hosts, connected to the networks of one switch. As a context manager it removes everything at the end."""
+    """A set of namespace hosts attached to the bridges of one virtual switch. As a context manager, it removes all of
+    them on exit."""
 
     def __init__(self) -> None:
         self._prefix = f"{PREFIX}{os.getpid()}-{id(self) & 0xFFFF:x}-"
@@ -117,7 +120,8 @@ class Network:
             self._switch.ip(f"link add {name} type bridge mcast_snooping 0", f"link set {name} up")
 
     def host(self, name: str, **cables: Sequence[str]) -> Host:
-        """Adds a host with its interfaces: `lan0=("lan", "10.1.0.2/24", …)` names the network and the addresses."""
+        """Adds a host. Each keyword argument defines an interface by its network and addresses, as in `lan0=("lan",
+        "10.1.0.2/24", …)`."""
         made = Host(name, self._prefix + name)
         self._hosts.append(made)
         run("ip", "netns", "add", made.namespace)
@@ -137,8 +141,10 @@ class Network:
         return made
 
     def remove(self, host: Host) -> None:
-        """Removes a host with its cables, processes and memory. The cables go first: a kernel that is taken apart
-        forgets its connections before its interfaces, and would answer their packets with resets."""
+        """Removes a host with its links, processes and kernel state.
+
+        The links go down first. During namespace teardown, the kernel drops its connections before its interfaces and
+        would respond to their packets with resets."""
         if host.ports:
             self._switch.ip(*(f"link set {port} down" for port in host.ports))
         host.kill()
@@ -152,15 +158,15 @@ class Network:
 
 
 def check() -> None:
-    """Checks whether this machine can have such hosts. Raises DemoError."""
+    """Raises `NetnsError` unless this process runs as root and the required programs are installed."""
     if os.geteuid() != 0:
-        raise DemoError("needs root, for network namespaces: run it with sudo", EXIT_USAGE)
+        raise DemoError("network namespaces require root: run the command with sudo", EXIT_USAGE)
     if missing := sorted({package for name, package in _NEEDS.items() if shutil.which(name) is None}):
-        raise DemoError(f"please install what Debian calls: {' '.join(missing)}", EXIT_USAGE)
+        raise DemoError(f"required programs are missing: install the Debian packages {' '.join(missing)} or their equivalents", EXIT_USAGE)
 
 
 def remove_leftovers() -> None:
-    """Removes the hosts of runs that were killed."""
+    """Removes the namespaces and processes that killed runs left behind."""
     for path in sorted(NETNS.iterdir()) if NETNS.is_dir() else []:
         pid = path.name.removeprefix(PREFIX).partition("-")[0]
         if (

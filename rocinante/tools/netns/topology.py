@@ -1,7 +1,7 @@
-"""A stage: a user, a server, and Linux gateways between them, each with the conntrack agent, in network namespaces.
+"""The gateway lab: a client, a server and Linux gateways between them, each with the conntrack agent, in network
+namespaces.
 
-`rocinante bench conntrack` measures on it. `make demo` plays its acts there (tests/e2e/demo), as tests do.
-"""
+Used by `rocinante bench conntrack`, by `make demo` (tests/e2e/demo) and by tests."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from rocinante.tools.netns.gateway import Gateway, server, user
 from rocinante.tools.netns.network import DemoError, Host, Network
 
 _START_S: Final = 60.0
-"""How long a node or an agent may take to be ready, on a busy machine."""
+"""Time allowed for a node or agent to become ready, even on a busy machine."""
 _ASK_S: Final = 2.0
 POLL_S: Final = 0.02
 _NODES: Final = "10.9.0.{}"
@@ -26,7 +26,8 @@ PORT: Final = 35_001
 
 
 class Stage:
-    """See the module; a context manager. `directory` gets logs and configurations."""
+    """A context manager that builds a network of a client, a server, gateways and cluster nodes in network namespaces.
+    Logs and configuration files are written to `directory`."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -48,7 +49,7 @@ class Stage:
         self._network.close()
 
     def add_datacenters(self, *names: str) -> None:
-        """Starts a cluster of one node for each datacenter, linked with the others."""
+        """Starts a single-node cluster for each datacenter and links the clusters to each other."""
         places = {name: _NODES.format(number) for number, name in enumerate(names, 1)}
         for name, address in places.items():
             others = [
@@ -76,8 +77,11 @@ class Stage:
         asks: bool = False,
         options: Sequence[str] = (),
     ) -> list[Gateway]:
-        """Starts a gateway for each datacenter, and returns when they forward. The first one gets the virtual
-        addresses. `moves` false: without keepalived. `asks`: keepalived asks the agent whether it is ready."""
+        """Starts one gateway per datacenter argument and waits until they forward traffic. The first gateway gets the
+        virtual addresses.
+
+        If `keepalived` is false, keepalived is not started. With `track_agent`, keepalived checks whether the agent is
+        ready."""
         numbers = range(len(self.gateways) + 1, len(self.gateways) + len(datacenters) + 1)
         made = [Gateway(self._network, number, self.directory) for number in numbers]
         self.gateways += made
@@ -90,7 +94,7 @@ class Stage:
         for gateway in made:
             gateway.start_keepalived(asks=asks)
         first, *others = made
-        self.wait(f"only {first.name} has the address", lambda: first.active and not any(one.active for one in others))
+        self.wait(f"only {first.name} has the virtual address", lambda: first.active and not any(one.active for one in others))
         return made
 
     def endpoint(self, datacenter: str) -> str:
@@ -101,11 +105,11 @@ class Stage:
             self.gateways.pop().die()
 
     def wait(self, what: str, holds: Callable[[], bool]) -> None:
-        """Waits until `holds` is true. Raises DemoError when the time is up."""
+        """Polls until `condition` is true. Raises `NetnsError` on timeout."""
         until = time.monotonic() + _START_S
         while not holds():
             if time.monotonic() > until:
-                raise DemoError(f"not within {_START_S:.0f} s: {what}; logs are in {self.directory}")
+                raise DemoError(f"timed out after {_START_S:.0f} s waiting until {what}; logs are in {self.directory}")
             time.sleep(POLL_S)
 
 
