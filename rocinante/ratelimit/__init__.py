@@ -1,13 +1,13 @@
-"""Rate limits that all processes of all front ends share: the counts, the time, and the stick tables for them. PURE.
+"""Distributed rate limiting: the counters, the shared clock, and the stick tables through which all front-end processes
+exchange their counts. Performs no I/O.
 
-Each process counts its own requests, and publishes the counts as entries of a stick table (`entries.py`). All other
-processes read them, and keep the sums in memory (`counters.py`). So a decision needs no network: it adds this process's
-own count to the latest counts of all others. A window has the same number everywhere, because all processes use the
-cluster's time (`clock.py`). Rejected requests are published in a second table, with texts for people (`rejections.py`)
-that contain no credentials (`redaction.py`).
+Each process counts its own requests and publishes the counts as stick table entries (`entries.py`). All other processes
+read them and keep the sums in memory (`counters.py`). A decision therefore needs no network round trip: it adds the
+local count to the latest counts of all other processes. Window numbers are the same everywhere, because all processes
+use the cluster's time (`clock.py`). Rejected requests are published in a second table with human-readable labels
+(`rejections.py`), from which credentials are removed (`redaction.py`).
 
-`client.limits` (client/limits.py) adds the threads and the cluster.
-"""
+`client.limits` (client/limits.py) adds the threads and the communication with the cluster."""
 
 from __future__ import annotations
 

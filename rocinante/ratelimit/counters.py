@@ -1,22 +1,23 @@
-"""The counts of one process: its own, and the latest counts of all other processes. A decision adds the two.
+"""Rate limit counters of one process: its own counts and the latest counts of all other processes. A decision uses
+their sum.
 
-Contract. `take` and `give_back` change the process's own counts, and note which ones changed. The caller publishes
-those (`changed`, `encoded`), and passes all published entries to `OtherCounts.heard`. That returns this process's own
-entries as the cluster has them. `check` compares them, and publishes a count again if the cluster has another number.
-So each count reaches the cluster, also after a failed write or an outage.
+`take` and `refund` update the local counts and mark them dirty. The caller publishes the dirty counts (`begin_publish`,
+`encode_batches`), and passes all published entries to `RemoteCounts.apply_entries`, which returns this process's own
+entries as stored in the cluster. `reconcile` compares those with the local counts and marks any that differ dirty
+again. Every count therefore reaches the cluster eventually, even after a failed write or an outage.
 
-A count is *urgent* if its unpublished units are a large part of the units that the limit still allows.
+A count is *urgent* if its unpublished units are a large fraction of the remaining quota.
 
-Each entry has the number of clears of its key at the time of counting. Entries from before the last clear count as 0,
-whenever they arrive. So no process can restore a cleared count, not even after an outage.
+Each entry carries its key's clear count: the number of times that the key had been cleared when the units were counted.
+Entries from before the last clear count as 0 whenever they arrive, so no process can restore a cleared count, even
+after an outage.
 
-Threads: one thread calls `OtherCounts.heard`. Any number of threads may call `take`, `give_back`, `changed`, `check`
-and `clear`, while they hold the caller's lock.
+Threading: one thread calls `RemoteCounts.apply_entries`. Any thread may call `take`, `refund`, `begin_publish`,
+`reconcile` and `clear` while holding the caller's lock.
 
-A window is one number: its length in seconds, and the number of such windows since 1970, with 32 bits each. Its keys
-are divided over many small dicts, because a dict with a million keys would delay decisions whenever it grows or is
-freed.
-"""
+A window is identified by one integer: its length in seconds and the number of such windows since 1970, in 32 bits each.
+Its keys are sharded over many small dicts, because resizing or freeing a dict with a million keys would delay
+decisions."""
 
 from __future__ import annotations
 
@@ -34,14 +35,14 @@ T = TypeVar("T", bound=Sized)
 _SHARDS: Final = 64
 _MASK: Final = _SHARDS - 1
 _FREED_KEYS: Final = 10_000
-"""Keys that are freed at a time. It takes about a millisecond."""
+"""Number of keys freed in one step, which takes about a millisecond."""
 
 Changed = dict[int, dict[bytes, int]]
-"""Window → digest of a key whose count has changed → the previous count."""
+"""Maps a window to the digests of its changed keys, and each digest to its previous count."""
 
 
 class Echo(NamedTuple):
-    """An entry of this process, as the cluster has it."""
+    """One of this process's own counts, as stored in the cluster."""
 
     window: int
     digest: bytes
@@ -49,7 +50,7 @@ class Echo(NamedTuple):
 
 
 class EncodedCounts(NamedTuple):
-    """A batch of counts to publish: keys, data and remaining lives of the entries."""
+    """A batch of counter entries to publish: their keys, data and TTLs."""
 
     keys: list[bytes]
     data: list[bytes]
@@ -58,36 +59,37 @@ class EncodedCounts(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class _Shard:
-    """The counts of other processes for some keys of a window."""
+    """The counts of other processes for one shard of a window's keys."""
 
     sums: dict[bytes, int] = field(default_factory=dict)
-    """Digest → the sum over all other processes."""
+    """Maps a key digest to the sum of its counts in all other processes."""
     counts: dict[bytes, dict[bytes, int]] = field(default_factory=dict)
-    """Identity of a process → its last count for each digest."""
+    """Maps a process identity to its latest count for each key digest."""
     clears: dict[bytes, int] = field(default_factory=dict)
-    """Digest → the number of clears, for cleared keys."""
+    """Maps the digest of each cleared key to the number of times it was cleared."""
 
     def __len__(self) -> int:
         return len(self.sums)
 
 
 class OtherCounts:
-    """The latest counts of all other processes. One thread changes it; any thread may read `sums`."""
+    """The latest rate limit counts of all other processes. One thread modifies them, and any thread may read the
+    sums."""
 
     def __init__(self, identity: bytes, room: int | None = None) -> None:
         self._identity = identity
         self.windows: dict[int, list[_Shard]] = {}
         self.is_full = False
-        """Whether counts of new keys are ignored, because there is no room."""
+        """Whether counts for new keys are ignored because the key limit has been reached."""
         self.room = room
-        """The number of keys that may be added while all entries are read. None: no bound, because `LimitCounts.tidy`
-        checks it."""
+        """Maximum number of keys to accept during a full load. None afterward, when `LimitCounts.expire_windows`
+        enforces the limit."""
         self.cleared: list[tuple[int, bytes, int]] = []
-        """(window, digest, number of clears) of received clears, for `LimitCounts.check`."""
+        """Received clears as (window, digest, clear count), to be processed by `LimitCounts.reconcile`."""
 
     def heard(self, keys: Sequence[bytes], data: Sequence[bytes], now_ms: int) -> list[Echo]:
-        """Adopts published entries. Returns this process's own entries, and one entry for each cleared key. Invalid
-        entries are ignored."""
+        """Applies published counter entries, ignoring invalid ones. Returns this process's own entries, plus one entry
+        for each cleared key."""
         if self.room is not None:
             self.is_full = self.keys >= self.room
         echoes: list[Echo] = []
@@ -110,8 +112,8 @@ class OtherCounts:
         return echoes
 
     def heard_early(self, keys: Sequence[bytes], data: Sequence[bytes], now_ms: int) -> None:
-        """Adopts entries that are not committed yet. They can only raise a count. Units that were given back are
-        subtracted when the entry is committed."""
+        """Applies counter entries that are not committed yet. They can only increase a count; refunds take effect when
+        the entry is committed."""
         for _, shard, digest, identity, count, clears in self._counts_in(keys, data, now_ms):
             known = shard.counts.get(identity, {}).get(digest, 0)
             if identity != self._identity and clears == shard.clears.get(digest, 0) and count > known:
@@ -120,7 +122,7 @@ class OtherCounts:
     def _counts_in(
         self, keys: Sequence[bytes], data: Sequence[bytes], now_ms: int
     ) -> Iterator[tuple[int, _Shard, bytes, bytes, int, int]]:
-        """Yields (window, shard, digest, identity, count, clears) for each valid entry of a window that has not
+        """Yields (window, shard, digest, identity, count, clear count) for each valid entry whose window has not
         ended."""
         known, shards = -1, None
         for key, each in zip(keys, data, strict=True):
@@ -136,7 +138,7 @@ class OtherCounts:
             yield window, shards[digest[0] & _MASK], digest, identity, count, clears
 
     def _shards(self, window: int, now_ms: int) -> list[_Shard] | None:
-        """Returns the shards of a window, or None if the window has ended."""
+        """Returns the shards of a window, creating them if necessary, or None if the window has ended."""
         if not window >> 32 or ends_ms(window) + bounds.KEPT_MS <= now_ms:
             return None
         found = self.windows.get(window)
@@ -158,29 +160,29 @@ class OtherCounts:
             shard.sums[digest] = shard.sums.get(digest, 0) + count - before
 
     def inherit(self, identity: bytes, window: int, digest: bytes, count: int) -> None:
-        """Adds a count that this process published under its previous identity."""
+        """Adds a count that the parent process made under its own identity before a fork."""
         shards = self._shards(window, 0)
         if shards is not None:
             self._put(shards[digest[0] & _MASK], digest, identity, count)
 
     def clear(self, keys: Iterable[bytes]) -> None:
-        """Removes cleared entries of other processes."""
+        """Resets the counts of other processes for the given cleared entry keys."""
         for window, digest, identity in map(split_key, keys):
             if (shards := self.windows.get(window)) is not None and identity != self._identity:
                 self._put(shards[digest[0] & _MASK], digest, identity, 0)
 
     def sum_of(self, window: int, digest: bytes) -> int:
-        """Returns the sum of the counts of all other processes."""
+        """Returns the sum of a key's counts in all other processes."""
         shards = self.windows.get(window)
         return 0 if shards is None else shards[digest[0] & _MASK].sums.get(digest, 0)
 
     def clears_of(self, window: int, digest: bytes) -> int:
-        """Returns the number of clears of a key."""
+        """Returns the number of times that a key has been cleared in a window."""
         shards = self.windows.get(window)
         return 0 if shards is None else shards[digest[0] & _MASK].clears.get(digest, 0)
 
     def places(self, digests: Collection[bytes], now_ms: int) -> list[tuple[int, bytes]]:
-        """Returns (window, digest) for each present window in which other processes count these keys."""
+        """Returns (window, digest) for each current window in which other processes have counts for these keys."""
         windows = [window for window in list(self.windows) if ends_ms(window) > now_ms]
         return [(window, digest) for digest in digests for window in windows if self.sum_of(window, digest)]
 
@@ -190,8 +192,8 @@ class OtherCounts:
 
 
 def _replace_shards(shards: list[T], make: Callable[[], T]) -> Iterator[int]:
-    """Replaces each shard by an empty one, while other threads may read them. Yields the number of keys of each
-    replaced shard."""
+    """Replaces the shards with empty ones, one per step, while other threads may be reading them. Yields the key count
+    of each replaced shard."""
     for number in range(len(shards)):
         size = len(shards[number])
         shards[number] = make()
@@ -200,18 +202,19 @@ def _replace_shards(shards: list[T], make: Callable[[], T]) -> Iterator[int]:
 
 @dataclass(slots=True, eq=False)
 class _Window:
-    """This process's own counts in one window."""
+    """This process's own counts in one rate limit window."""
 
     counts: list[dict[bytes, int]] = field(default_factory=lambda: [{} for _ in range(_SHARDS)])
     clears: dict[bytes, int] = field(default_factory=dict)
-    """Digest → the number of clears of the key when its units were counted."""
+    """Maps a key digest to the key's clear count at the time its units were counted."""
     changed: dict[bytes, int] = field(default_factory=dict)
     new: dict[bytes, int] = field(default_factory=dict)
-    """Changed counts for which the cluster has no entry yet. They are written separately, because a full cluster
-    rejects them."""
+    """Dirty counts that have no entry in the cluster yet. They are written separately, because a cluster that is full
+    rejects new entries."""
 
     def note(self, digest: bytes, own: int | None) -> int:
-        """Notes that a count changes. `own` is the present count. Returns the last published one."""
+        """Marks a key's count as dirty and returns its last published value. `own_count` is the count before the
+        change."""
         return (self.new if own is None or digest in self.new else self.changed).setdefault(digest, own or 0)
 
     def forget(self, digest: bytes) -> None:
@@ -220,14 +223,14 @@ class _Window:
 
 
 def _split(noted: dict[bytes, int], wanted: Iterable[bytes] | None) -> tuple[dict[bytes, int], dict[bytes, int]]:
-    """Splits the changed keys into the wanted ones (`wanted` None: all) and the others."""
+    """Splits dirty counts into those in `selected` (all of them if it is None) and the rest."""
     if wanted is None:
         return noted, {}
     return {digest: noted.pop(digest) for digest in wanted if digest in noted}, noted
 
 
 def _merged(older: dict[bytes, int], newer: dict[bytes, int]) -> dict[bytes, int]:
-    """Merges two sets of changed keys. If both have a key, the older count is kept, because it is the last published
+    """Merges two sets of dirty counts. For a key in both, keeps the older count, because that is the last published
     one."""
     for digest, count in newer.items():
         older.setdefault(digest, count)
@@ -235,7 +238,8 @@ def _merged(older: dict[bytes, int], newer: dict[bytes, int]) -> dict[bytes, int
 
 
 class LimitCounts:
-    """The counts of one process (see the module). `identity` is a random number, drawn at each start of a process."""
+    """Rate limit counters of one process, which combine its own counts with those of all other processes. `identity` is
+    a random ID generated at each process start."""
 
     def __init__(self, identity: bytes, keys_max: int = bounds.KEYS_MAX) -> None:
         self.identity, self._keys_max = identity, keys_max
@@ -243,21 +247,23 @@ class LimitCounts:
         self._windows: dict[int, _Window] = {}
         self._flying: Changed = {}
         self._flying_new: Changed = {}
-        """New keys whose counts are being written to the cluster."""
+        """Counts of new keys that are being written to the cluster."""
         self.urgent: dict[int, dict[bytes, None]] = {}
-        """Window → digests of the keys whose counts are urgent."""
+        """Maps a window to the digests of the keys whose counts must be published immediately."""
         self._parts = bounds.UNTOLD_PARTS_MIN
-        """A count is urgent if its unpublished units exceed one of so many parts of the remaining units."""
+        """A count is urgent if its unpublished units exceed the remaining quota divided by this value."""
         self._over: deque[Iterator[int]] = deque()
-        """Ended windows. Each step of an iterator frees a part of one."""
+        """Iterators that free ended windows incrementally, one shard per step."""
         self.uncounted = 0
-        """Units that passed without being counted, because there were too many keys."""
+        """Number of units that were allowed without being counted because the key limit was reached."""
 
     # --- decisions
 
     def take(self, window: int, digest: bytes, limit: int, units: int, already_used: bool = False) -> tuple[bool, int]:
-        """Counts units if all of them are within the limit, or else none. `already_used`: counts them in any case.
-        Returns whether they are within the limit, and the new count of all processes."""
+        """Consumes `units` from a key's quota if all of them fit within the limit, and otherwise none. Returns whether
+        they fit, and the new total count across all processes.
+
+        If `already_used` is set, the units are counted even if they exceed the limit."""
         mine = self._windows.get(window)
         if mine is None:
             mine = self._windows[window] = _Window()
@@ -274,7 +280,7 @@ class LimitCounts:
         if not is_within:
             if not already_used or used > bounds.LIMIT_MAX:
                 return False, used
-            units = min(units, bounds.LIMIT_MAX)  # an entry has 63 bits
+            units = min(units, bounds.LIMIT_MAX)  # an entry stores a 63-bit count
         if units:
             if own is None and self.others.is_full and not used:
                 self.uncounted += units
@@ -284,13 +290,13 @@ class LimitCounts:
             untold = count - mine.note(digest, own)
             if (
                 -untold <= limit - used < untold * self._parts
-            ):  # when the other processes know that the limit is exceeded, further units are not urgent
+            ):  # no longer urgent once other processes know that the limit is exceeded
                 self.urgent.setdefault(window, {})[digest] = None
         return is_within, used
 
     def give_back(self, window: int, digest: bytes, units: int) -> tuple[int, int]:
-        """Subtracts units, but never more than are counted in all processes. Returns the number of subtracted units,
-        and the new count of all processes."""
+        """Refunds units to a key's quota, but never more than its total count across all processes. Returns the number
+        of refunded units and the new total count."""
         mine, own = self._windows.get(window), self._own(window, digest)
         used = max(0, (own or 0) + self.others.sum_of(window, digest))
         units = min(units, used)
@@ -303,22 +309,24 @@ class LimitCounts:
         return units, used - units
 
     def places(self, digests: Collection[bytes], now_ms: int) -> list[tuple[int, bytes]]:
-        """Returns (window, digest) for each present window in which any process counts these keys."""
+        """Returns (window, digest) for each current window in which any process has counts for these keys."""
         windows = [window for window in list(self._windows) if ends_ms(window) > now_ms]
         own = [(window, digest) for digest in digests for window in windows if self._own(window, digest)]
         return list(dict.fromkeys(own + self.others.places(digests, now_ms)))
 
     def _own(self, window: int, digest: bytes) -> int | None:
-        """Returns this process's count, or None if it has none."""
+        """Returns this process's count for a key, or None if it has none."""
         mine = self._windows.get(window)
         return None if mine is None else mine.counts[digest[0] & _MASK].get(digest)
 
     # --- publishing
 
     def changed(self, *, with_new: bool = True, only_urgent: bool = False) -> tuple[Changed, Changed]:
-        """Returns the keys whose counts have changed since the last call: first those with an entry in the cluster,
-        then new ones. The caller writes them, and then calls `published`. Without `with_new`, new keys are left for a
-        later call. With `only_urgent`, all keys that are not urgent are."""
+        """Returns the counts that have changed since the last call, as two sets: keys that already have an entry in the
+        cluster, and new keys.
+
+        The caller writes them and then calls `finish_publish`. New keys are deferred to a later call unless `with_new`
+        is set, and non-urgent keys are deferred if `only_urgent` is set."""
         urgent, self.urgent = self.urgent, {}
         self._flying, self._flying_new = {}, {}
         for window, mine in self._windows.items():
@@ -332,8 +340,8 @@ class LimitCounts:
         return self._flying, self._flying_new
 
     def encoded(self, changed: Changed, now_ms: int, most: int) -> Iterator[EncodedCounts]:
-        """Yields the present counts of these keys, in batches of at most `most`. It needs no lock, because a count that
-        changes during the call is noted again."""
+        """Yields the current counts of these keys as encoded batches of at most `entries_max` entries. Needs no lock,
+        because a count that changes during the call is marked dirty again."""
         made = EncodedCounts([], [], [])
         for window, digests in changed.items():
             mine, left_ms = self._windows.get(window), ends_ms(window) + bounds.KEPT_MS - now_ms
@@ -342,7 +350,7 @@ class LimitCounts:
             left_ms, waiting = min(left_ms, bounds.LIFE_MS_MAX), iter(digests)
             while some := list(islice(waiting, most - len(made.keys))):
                 for digest in some:
-                    clears = mine.clears.get(digest, 0)  # read first: `check` changes it last
+                    clears = mine.clears.get(digest, 0)  # read before the count, because `reconcile` updates it last
                     made.keys.append(entry_key(window, digest, self.identity))
                     made.data.append(encode_count(mine.counts[digest[0] & _MASK].get(digest, 0), clears))
                 made.left_ms.extend([left_ms] * len(some))
@@ -353,11 +361,11 @@ class LimitCounts:
             yield made
 
     def published(self, *, is_written: bool, are_new_written: bool) -> None:
-        """Reports that the writes of `changed` have ended. The keys of a write that failed, or may have failed, count
-        as changed again."""
+        """Completes the publication started by `begin_publish`. Keys whose write failed, or may have failed, are marked
+        dirty again."""
         flying, self._flying = self._flying, {}
         new, self._flying_new = self._flying_new, {}
-        for window, mine in self._windows.items():  # not the digests: there may be a million
+        for window, mine in self._windows.items():  # iterate over windows, not digests: there may be a million
             if not is_written and (digests := flying.get(window)):
                 mine.changed = _merged(digests, mine.changed)
             if not are_new_written and (digests := new.get(window)):
@@ -366,9 +374,10 @@ class LimitCounts:
                     del mine.changed[digest]
 
     def check(self, echoes: Iterable[Echo]) -> bool:
-        """Sets cleared counts of this process to zero. Compares its other counts with the cluster's entries, and notes
-        those that differ, so that they are published again. Returns whether there are any. A count also differs if it
-        was cleared while it was being written."""
+        """Reconciles this process's counts with the cluster's entries, and returns whether any must be published again.
+
+        Resets cleared counts to zero, and marks counts that differ from the cluster's as dirty. A count also differs if
+        it was cleared while it was being written."""
         found = False
         cleared, self.others.cleared = self.others.cleared, []
         for window, digest, clears in cleared:
@@ -392,8 +401,8 @@ class LimitCounts:
         return found
 
     def missing(self, known: Mapping[tuple[int, bytes], int]) -> list[Echo]:
-        """Returns this process's counts that are missing or different in the cluster, as input for `check`. `known` has
-        the cluster's entries. It needs no lock."""
+        """Returns this process's counts that are missing or different in `cluster_counts`, as input for `reconcile`.
+        Needs no lock."""
         found = [
             Echo(window, digest, known.get((window, digest), 0))
             for window, mine in list(self._windows.items())
@@ -404,11 +413,11 @@ class LimitCounts:
         for (window, digest), count in known.items():
             mine = self._windows.get(window)
             if count and (mine is None or digest not in mine.counts[digest[0] & _MASK]):
-                found.append(Echo(window, digest, count))  # it was cleared
+                found.append(Echo(window, digest, count))  # the count was cleared locally
         return found
 
     def others_anew(self) -> OtherCounts:
-        """Returns an empty `OtherCounts` for a new read of all entries. Pass it to `use` when it is complete."""
+        """Returns an empty `RemoteCounts` for a full reload. Pass it to `replace_remote_counts` once it is loaded."""
         return OtherCounts(self.identity, self._keys_max - self._own_keys)
 
     def use(self, others: OtherCounts) -> None:
@@ -416,10 +425,10 @@ class LimitCounts:
         before, self.others = self.others, others
         self._over.extend(_replace_shards(shards, _Shard) for shards in before.windows.values())
 
-    # --- keeping it small
+    # --- cleanup
 
     def clear(self, keys: Iterable[bytes] | None) -> None:
-        """Removes cleared entries of the stick table (None: all entries), so that their keys count from zero."""
+        """Resets the local counts of the given cleared entry keys, or all counts if `keys` is None."""
         if keys is None:
             self._over.extend(_replace_shards(mine.counts, dict) for mine in self._windows.values())
             self._windows, self._flying, self._flying_new = {}, {}, {}
@@ -429,7 +438,8 @@ class LimitCounts:
                 mine.forget(digest)
 
     def tidy(self, now_ms: int) -> None:
-        """Removes ended windows, and counts the processes. Call it about once a second. `free` releases the memory."""
+        """Removes ended windows and updates the number of known processes. Call it about once per second.
+        `free_expired_shards` then releases the memory."""
         for window in [each for each in list(self._windows) if ends_ms(each) + bounds.KEPT_MS <= now_ms]:
             self._over.append(_replace_shards(self._windows.pop(window).counts, dict))
         windows = self.others.windows
@@ -440,8 +450,10 @@ class LimitCounts:
         self._parts = max(bounds.UNTOLD_PARTS_MIN, 2 * processes)
 
     def free(self) -> bool:
-        """Frees a small part of the ended windows, without the lock. Returns whether more may be left. Freeing a
-        million keys at once would delay all other work. Only one thread may call it."""
+        """Frees a small chunk of the ended windows, and returns whether more may remain.
+
+        Freeing a million keys at once would stall all other work. Needs no lock, but must be called from only one
+        thread."""
         freed = 0
         while self._over:
             size = next(self._over[0], None)
@@ -455,7 +467,7 @@ class LimitCounts:
 
     @property
     def keys(self) -> int:
-        """The number of counted keys of all processes."""
+        """The number of keys that are counted by this and all other processes."""
         return self._own_keys + self.others.keys
 
     @property
@@ -464,13 +476,12 @@ class LimitCounts:
 
     @property
     def waiting(self) -> int:
-        """The number of keys whose counts are not published yet."""
+        """The number of keys whose counts have not been published yet."""
         flying = [*self._flying.values(), *self._flying_new.values()]
         return sum(len(mine.changed) + len(mine.new) for mine in list(self._windows.values())) + sum(map(len, flying))
 
     def reborn(self, identity: bytes) -> LimitCounts:
-        """Returns the counts for a forked child process, which treats its parent's counts as those of another
-        process."""
+        """Returns new counters for a forked child, which treats its parent's counts as those of another process."""
         child = LimitCounts(identity, self._keys_max)
         child.others.windows = self.others.windows
         for window, mine in self._windows.items():

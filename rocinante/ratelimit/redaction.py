@@ -1,11 +1,11 @@
-"""Keeps credentials out of the texts that describe a limit's key.
+"""Redacts credentials from the displayed names and keys of rate limits.
 
-Counts are stored under a digest, so only the texts for people can reveal a key: those of rejected keys, and the labels
-of metrics. In them a secret is replaced by a *placeholder*, `hidden:` and the digest of its count. All front ends thus
-show the same text for a key, and `limit clear` accepts that text.
+Counts are stored under a digest, so a key can leak only through human-readable text: the list of rejected keys, and
+metric labels. There, a secret is replaced with a *placeholder*: `hidden:` followed by the digest of its counter. All
+front ends therefore display the same text for a key, and `limit clear` accepts that text.
 
-A value is a secret by its name (`authorization`, `api_key`), or if it looks like a credential. Writers redact
-before they publish. Readers redact again, because processes up to version 0.4.0 publish keys in clear."""
+A value is a secret if its name indicates one (`authorization`, `api_key`) or if it looks like a credential. Writers
+redact before publishing. Readers redact again, because processes up to version 0.4.0 publish keys in plaintext."""
 
 from __future__ import annotations
 
@@ -27,14 +27,15 @@ _SECRET_WORDS: Final = (
 )
 _SECRET_NAME: Final = re.compile(_SECRET_WORDS + rb"$|^cookie", re.IGNORECASE)
 _CREDENTIAL: Final = re.compile(rb"^(?i:bearer|basic|digest|negotiate|token|apikey) +\S|\beyJ[\w-]{8}")
-"""An authentication scheme of HTTP, or a JWT."""
+"""Matches an HTTP authentication scheme or a JWT."""
 _SECRET_PARAMETER: Final = re.compile(_SECRET_WORDS + rb"=.", re.IGNORECASE)
-"""A secret among cookies or in a query string."""
+"""Matches a secret in a cookie header or a query string."""
 _UUID: Final = re.compile(rb"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 _LONG_WORD: Final = re.compile(rb"[\w+/-]{20,}")
 _CLASS_CHANGE: Final = re.compile(rb"[a-z](?=[A-Z0-9])|[A-Z](?=[0-9])|[0-9](?=[A-Za-z])")
 _RANDOM_CHANGES_MIN: Final = 5
-"""A long word with this many changes between digits, lower case and upper case is taken for a random token."""
+"""A long word with at least this many transitions between digits, lowercase and uppercase letters is treated as a
+random token."""
 
 
 @lru_cache(1_024)
@@ -48,13 +49,14 @@ def is_secret_name(name: bytes) -> bool:
 
 
 def is_secret(name: bytes, value: bytes) -> bool:
-    """Returns whether a value must not be displayed. UUIDs usually identify users, so only their name hides them."""
+    """Returns whether a value must be redacted. A UUID usually identifies a user, so it is redacted only if its name
+    indicates a secret."""
     value = value[: bounds.SCANNED_BYTES_MAX]
     if is_secret_name(name):
         return bool(value) and not _is_address(value)
     if _CREDENTIAL.search(value) or (b"=" in value and _SECRET_PARAMETER.search(value)):
         return True
-    if value.startswith(b"/"):  # a path, in which a slash separates words; in base64 it does not
+    if value.startswith(b"/"):  # slashes separate words in a path, but not in base64
         value = value.replace(b"/", b" ")
     return any(map(_is_random, _LONG_WORD.findall(_UUID.sub(b" ", value))))
 
@@ -72,20 +74,20 @@ def _is_address(value: bytes) -> bool:
 
 
 def placeholder(digest: bytes) -> str:
-    """Returns the text that is displayed instead of a secret."""
+    """Returns the placeholder that is displayed instead of a secret."""
     return f"{_HIDDEN}:{digest.hex()}" if digest else _HIDDEN
 
 
 def placeholder_digests(key: str) -> set[bytes]:
-    """Returns the digests of the placeholders in a key's text."""
+    """Returns the digests of the placeholders in a displayed key."""
     return {bytes.fromhex(found) for found in _PLACEHOLDER.findall(key)}
 
 
 def redact_entries(
     entries: Sequence[tuple[bytes, bytes]], digest: bytes, secret_keys: Container[bytes] = ()
 ) -> list[tuple[bytes, bytes]]:
-    """Replaces the secret values of a descriptor that is counted under `digest`. `secret_keys`: keys whose values are
-    known to be secret."""
+    """Replaces the secret values of a descriptor that is counted under `digest` with placeholders. `secret_keys` lists
+    descriptor keys whose values are known to be secret."""
     return [
         (key, placeholder(digest).encode() if key in secret_keys or is_secret(key, value) else value)
         for key, value in entries
@@ -93,20 +95,22 @@ def redact_entries(
 
 
 def redact(name: str, key: str, digest: bytes = b"") -> tuple[str, str]:
-    """Returns the texts of a limit's name and key without secrets. A value may contain commas, so everything after the
-    start of a secret is dropped. Without `digest` the result only serves messages."""
+    """Returns a limit's name and key with secrets redacted.
+
+    Everything after the start of a secret is dropped, because a value may contain commas. Without `digest`, the result
+    is suitable only for messages."""
     hidden = placeholder(digest)
     if _is_redacted(key, digest):
         return name, key
     parts = key.split(", ")
-    if "=" not in parts[0] or f".{parts[0].partition('=')[0]}" not in name:  # a key of `client.limits.take`
+    if "=" not in parts[0] or f".{parts[0].partition('=')[0]}" not in name:  # a `client.limits.take` key
         return name, hidden if is_secret(_encoded(name), _encoded(key)) else key
     for index, part in enumerate(parts):
         entry_key, _, value = part.partition("=")
         if is_secret(b"", _encoded(entry_key)):
             return name, ", ".join([*parts[:index], hidden])
         if is_secret(_encoded(entry_key), _encoded(value)):
-            # With `detailed_metric` the name of the limit contains the value, too.
+            # With Envoy's `detailed_metric`, the limit name also contains the value.
             before, found, _ = name.partition(f".{entry_key}_{value[:8]}")
             shown = f"{before}.{entry_key}_{_HIDDEN}" if found else name
             return shown, ", ".join([*parts[:index], f"{entry_key}={hidden}"])
@@ -114,7 +118,8 @@ def redact(name: str, key: str, digest: bytes = b"") -> tuple[str, str]:
 
 
 def _is_redacted(key: str, digest: bytes) -> bool:
-    """Whether the key contains its own placeholder. A client cannot forge it: the digest depends on the key."""
+    """Returns whether a key already contains its own placeholder. A client cannot forge the placeholder, because the
+    digest depends on the key."""
     if not digest:
         return _PLACEHOLDER.search(key) is not None
     return placeholder(digest) in key

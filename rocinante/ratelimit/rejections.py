@@ -1,5 +1,5 @@
-"""Recently rejected keys, with the limit and the front end that rejected them. Processes publish them for people, in a
-stick table of their own."""
+"""Tracks recently rejected keys, with the limit and the front end that rejected them. Processes publish them in a
+separate stick table for display to operators."""
 
 from __future__ import annotations
 
@@ -15,11 +15,12 @@ from rocinante.sticks import StickError, decode_data, encode_data
 
 _MILLE: Final = 1_000
 _KEPT: Final = 4 * (bounds.TEXT_CHARACTERS_MAX + 1)
-"""Bytes or characters of a key that are kept. A client chooses its length. This is more than is shown."""
+"""Number of bytes or characters retained from a key, whose length the client controls. This is more than is
+displayed."""
 
 
 class Limited(NamedTuple):
-    """A key that was rejected within the last seconds."""
+    """A key that had requests rejected by a rate limit in the last few seconds."""
 
     name: str
     """The limit's name."""
@@ -27,15 +28,15 @@ class Limited(NamedTuple):
     limit: int
     window_s: int
     ends_ms: int
-    """When the window ends, in unix ms of the cluster."""
+    """End of the window, as Unix time in milliseconds on the cluster's clock."""
     resets_ms: int
-    """The time until the window ends."""
+    """Time remaining until the window ends."""
     refused: int
-    """Units that were rejected in this window."""
+    """Number of units rejected in this window."""
     per_second: float
-    """Units that are rejected per second."""
+    """Number of units rejected per second."""
     front_ends: Mapping[str, int]
-    """Front end → units that it rejected."""
+    """Maps each front end to the number of units that it rejected."""
 
 
 @dataclass(slots=True)
@@ -46,29 +47,31 @@ class _Refused:
     window: int
     units: int = 0
     before: int = 0
-    """The number of units at the last call of `entries`."""
+    """The value of `units` at the last call of `collect_entries`."""
     is_lost: bool = False
-    """Whether the last publication failed, so that it must be repeated."""
+    """Whether the last publication failed and must be retried."""
     was_repeated: bool = False
     texts: tuple[str, str] | None = None
-    """The name and the key as they are published."""
+    """The redacted limit name and key, as published."""
 
 
 class Refusals:
-    """The rejections of one process, by window. `front_end` is the name of the process for people. Any thread may call
-    `note`. Only one thread may call `entries`."""
+    """Tracks the requests that one process has rejected, by window and key. `front_end` is the display name of the
+    process.
+
+    Any thread may call `record_rejection`. Only one thread may call `collect_entries`."""
 
     def __init__(self, identity: bytes, front_end: str) -> None:
         self._identity, self.front_end = identity, front_end
         self._refused: dict[tuple[int, bytes], _Refused] = {}
         self._told: list[_Refused] = []
-        """The rejections that the last call of `entries` returned."""
+        """The rejections returned by the last call of `collect_entries`."""
 
     def __len__(self) -> int:
         return len(self._refused)
 
     def note(self, window: int, digest: bytes, name: str | bytes, key: str | bytes, limit: int, units: int) -> bool:
-        """Counts the units of a rejected request. Returns whether it is the key's first rejection in this window."""
+        """Records the units of a rejected request. Returns whether this is the key's first rejection in the window."""
         found = self._refused.get((window, digest))
         if found is None:
             if len(self._refused) >= bounds.REFUSED_KEYS_MAX:
@@ -78,8 +81,8 @@ class Refusals:
         return found.units == units
 
     def entries(self, now_ms: int, passed_s: float) -> tuple[list[bytes], list[bytes]]:
-        """Returns keys and data for the stick table: the keys that were rejected since the last call, `passed_s` ago.
-        If there are too many keys, those without new rejections are removed."""
+        """Returns the stick table keys and data for the keys that were rejected since the last call, `elapsed_s`
+        seconds ago. If the tracker is full, drops the keys without new rejections."""
         is_full = len(self._refused) >= bounds.REFUSED_KEYS_MAX
         news: list[tuple[int, bytes, _Refused]] = []
         for (window, digest), refused in list(self._refused.items()):
@@ -99,8 +102,8 @@ class Refusals:
         return [digest + self._identity for _, digest, _ in news], rows
 
     def lost(self) -> None:
-        """Reports that the last `entries` may not have reached the cluster. The next call returns them once more. They
-        are not repeated again, because readers treat them as new rejections."""
+        """Records that the result of the last `collect_entries` call may not have reached the cluster, so that the next
+        call returns it again. Entries are retried only once, because readers treat them as new rejections."""
         for refused in self._told:
             refused.is_lost = not refused.was_repeated
 
@@ -116,8 +119,9 @@ class Refusals:
 
 
 def limited_of(data: bytes, now_ms: int, entry_key: bytes = b"") -> Limited | None:
-    """Decodes an entry's data. `now_ms` is the cluster's time. With the entry's key, secrets that an older process has
-    published are redacted. Returns None for data of an unknown format."""
+    """Decodes the data of a rejection entry, or returns None if its format is unknown.
+
+    `now_ms` is the cluster's time. If `entry_key` is given, secrets published by older releases are redacted."""
     try:
         values: Mapping[str, Any] = decode_data(REFUSALS, data)
         name, key, front_end = json.loads(values["server_key"])
@@ -133,8 +137,8 @@ def limited_of(data: bytes, now_ms: int, entry_key: bytes = b"") -> Limited | No
 
 
 def refused_digests(entries: Iterable[tuple[bytes, bytes]], name: str, key: str) -> set[bytes]:
-    """Returns the digests of the rejected keys that are shown with this name and key. `entries` are the table's keys
-    and data."""
+    """Returns the digests of the rejected keys that are displayed with this limit name and key. `entries` holds the
+    keys and data of the rejection table."""
     found = set()
     for digest, data in entries:
         refused = limited_of(data, 0)
@@ -152,15 +156,14 @@ class _Sum:
 
 
 def merged(found: Iterable[Limited]) -> list[Limited]:
-    """Adds up the rejections of the same key at several front ends. The keys with the most rejections per second are
-    first."""
+    """Sums the rejections of each key across front ends. The result is sorted by rejection rate, highest first."""
     sums: dict[tuple[str, str, int], _Sum] = {}
     for each in found:
         known = sums.get((each.name, each.key, each.window_s))
         if known is None or each.ends_ms > known.one.ends_ms:
             known = sums[each.name, each.key, each.window_s] = _Sum(each)
         elif each.ends_ms < known.one.ends_ms:
-            continue  # it was rejected in the previous window
+            continue  # rejected in an earlier window
         known.refused += each.refused
         known.per_second += each.per_second
         for name, refused in each.front_ends.items():
@@ -173,7 +176,7 @@ def merged(found: Iterable[Limited]) -> list[Limited]:
 
 
 def limited_json(each: Limited) -> dict[str, Any]:
-    """Returns the key as a JSON object of the REST API."""
+    """Converts a rate-limited key to its JSON representation in the REST API."""
     front_ends = [{"name": name, "refused": refused} for name, refused in sorted(each.front_ends.items())]
     shown = {name: getattr(each, name) for name in ("name", "key", "limit", "window_s", "resets_ms", "refused")}
     return shown | {"per_second": round(each.per_second, 1), "front_ends": front_ends}

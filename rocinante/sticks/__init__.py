@@ -1,11 +1,11 @@
-"""Stick tables, in which HAProxy counts and remembers its clients: tables, keys and values. PURE, like `flows`.
+"""Data model of HAProxy stick tables, which hold per-client counters and server affinity: table definitions, keys and
+values. Performs no I/O.
 
-A *table* (`table.py`) is identified by its definition, as HAProxy announces it. Its name alone is not enough, because
-two load balancers may use one name for different tables. An entry has a key, a time to live, and *data* (`values.py`):
-the table's columns, one after the other, in the encoding of the peers protocol. So nothing is decoded on the way from
-one HAProxy to another. Only `server_key` differs: it is stored as text, because the numbers that the protocol gives to
-texts are valid for one connection only.
-"""
+A *table* (`table.py`) is identified by its full definition, as HAProxy announces it. The name alone is not enough,
+because two load balancers may use the same name for different tables. An entry has a key, a TTL, and *data*
+(`values.py`): the table's columns, concatenated in the encoding of the peers protocol. Entries therefore pass from one
+HAProxy to another without being decoded. The exception is `server_key`, which is stored as a string because the
+protocol's dictionary IDs are valid for only one connection."""
 
 from __future__ import annotations
 

@@ -1,11 +1,10 @@
-"""Many entries of one table as one piece of bytes, in columns. This is how they are sent, logged, and given to
-watchers.
+"""Columnar binary format for a batch of entries of one stick table. Used in requests, in the Raft log, and in watch
+events.
 
-    batch = u8 form | u32 count | [u64 stamp]… | u32 time left… | u16 key length… | u16 data length… | keys | data
+    batch = u8 format | u32 count | [u64 stamp]… | u32 TTL… | u16 key length… | u16 data length… | keys | data
 
-Big endian. Form 1 has no stamps; the cluster adds them. Form 2 has one for each entry. It may also have cleared
-entries: their data length is GONE, and they have no data.
-"""
+All integers are big-endian. Format 1 has no stamps; the cluster adds them. Format 2 has one stamp per entry, and may
+also contain cleared entries, which have the data length `DELETED_LENGTH` and no data."""
 
 from __future__ import annotations
 
@@ -26,27 +25,30 @@ _START: Final = struct.Struct(">BI")
 _PLAIN: Final = 1
 _STAMPED: Final = 2
 GONE: Final = 0xFFFF
-"""The data length of a cleared entry."""
+"""Sentinel data length that marks a cleared entry."""
 AS_TABLE: Final = 0xFFFF_FFFF
-"""As the time left: the table's own time to live."""
+"""Sentinel TTL that selects the table's own TTL."""
 
 
 class StickEntry(NamedTuple):
+    """One entry of a stick table: its key, encoded columns, TTL and write stamp."""
     key: bytes
-    """The key in HAProxy's encoding (`StickTable.key` makes it from text)."""
+    """The key in HAProxy's binary encoding. `StickTable.key` converts a string to it."""
     data: bytes
-    """The columns, as `encode_data` makes them; empty for a cleared entry."""
+    """The column values, encoded by `encode_data`. Empty for a cleared entry."""
     left_ms: int | None = None
-    """How long the entry lives from now on, at most the table's time to live; None: exactly that."""
+    """Remaining TTL of the entry, at most the table's TTL. None means the table's full TTL."""
     stamp: int = 0
-    """The approximate time of the write in microseconds since 1970. It is always greater than the stamp of the entry's
-    write before. The cluster sets it."""
+    """Approximate write time in microseconds since 1970, set by the cluster. Always greater than the stamp of the
+    entry's previous write."""
     is_gone: bool = False
-    """The entry was cleared."""
+    """Whether the entry was cleared."""
 
     def written_ms(self, table: StickTable, now_ms: int) -> int:
-        """Unix time of the entry's last write. After a clear, the stamps of new writes are some minutes ahead; then the
-        time comes from the remaining life. `now_ms`: the cluster's time; 0 where it is unknown."""
+        """Returns the Unix time of the entry's last write. `now_ms` is the cluster's time, or 0 if unknown.
+
+        After a clear, the stamps of new writes are several minutes in the future, so the time is derived from the
+        remaining TTL instead."""
         stamped_ms = self.stamp // 1000
         if not 0 < now_ms < stamped_ms:
             return stamped_ms
@@ -54,13 +56,14 @@ class StickEntry(NamedTuple):
 
 
 class Columns(NamedTuple):
-    """Entries in columns. Keys and data are joined; the lengths tell where each one begins."""
+    """A batch of stick table entries in columnar form. Keys and data are concatenated, and the length arrays delimit
+    them."""
 
     stamps: NDArray[np.uint64] | None
     left_ms: NDArray[np.uint32]
     key_bytes: NDArray[np.uint16]
     data_bytes: NDArray[np.uint16]
-    """GONE for a cleared entry."""
+    """Data length of each entry, or `DELETED_LENGTH` for a cleared entry."""
     keys: Buffer
     data: Buffer
 
@@ -70,14 +73,14 @@ class Columns(NamedTuple):
         return len(self.left_ms)
 
     def lengths(self) -> NDArray[np.int64]:
-        """Lengths of the data; 0 for cleared entries."""
+        """Returns the data length of each entry, with 0 for cleared entries."""
         lengths = self.data_bytes.astype(np.int64)
         if self.stamps is not None:
             lengths[lengths == GONE] = 0
         return lengths
 
     def pairs(self) -> tuple[list[bytes], list[bytes]]:
-        """Keys and data, for callers with many; cleared entries have no data."""
+        """Returns the keys and the data as two lists, for bulk processing. Cleared entries have empty data."""
         return _cut(bytes(self.keys), self.key_bytes), _cut(bytes(self.data), self.lengths())
 
     def entries(self) -> Iterator[StickEntry]:
@@ -99,7 +102,7 @@ def _cut(flat: bytes, lengths: NDArray[Any]) -> list[bytes]:
 
 
 def encode_entries(entries: Iterable[StickEntry]) -> bytes:
-    """A batch without stamps. Raises StickError."""
+    """Validates entries and encodes them as a batch without stamps. Raises StickError."""
     some = list(entries)
     if not 0 < len(some) <= bounds.BATCH_ENTRIES_MAX:
         raise StickError("entries", f"{len(some)} in a batch, 1 to {bounds.BATCH_ENTRIES_MAX} are expected")
@@ -113,8 +116,8 @@ def encode_entries(entries: Iterable[StickEntry]) -> bytes:
 
 
 def encode_pairs(keys: Sequence[bytes], data: Sequence[bytes], left_ms: Sequence[int | None] | None = None) -> bytes:
-    """A batch without stamps, for callers with many entries. Keys and data must fit the table. `left_ms` has the life
-    of each entry (None: the table's own)."""
+    """Encodes lists of keys and data as a batch without stamps, for bulk writers. They must already be valid for the
+    table. `ttl_ms` holds each entry's TTL, where None selects the table's TTL."""
     count = len(keys)
     if left_ms is None:
         left = np.full(count, AS_TABLE, np.uint32)
@@ -147,7 +150,7 @@ def write_columns(columns: Columns) -> bytes:
 
 
 def read_columns(batch: Buffer) -> Columns:
-    """Reads a batch. Checks that it is complete, but not its keys and data. Raises StickError."""
+    """Decodes a batch into columns. Validates its structure and length, but not the keys or data. Raises StickError."""
     if len(batch) < _START.size:
         raise StickError("batch", "is cut off")
     form, count = _START.unpack_from(batch)
@@ -182,6 +185,6 @@ def read_columns(batch: Buffer) -> Columns:
 
 
 def batch_count(batch: Buffer) -> int:
-    """The number of entries in a valid batch."""
+    """Returns the number of entries in a valid batch."""
     count: int = _START.unpack_from(batch)[1]
     return count

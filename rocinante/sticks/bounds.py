@@ -1,4 +1,4 @@
-"""Limits of a stick table, each with its unit as the last word of its name."""
+"""Size limits for stick tables. Each name includes its unit."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from typing import Final
 NAME_BYTES_MAX: Final = 255
 KEY_BYTES_MAX: Final = 1024
 ARRAY_ITEMS_MAX: Final = 100
-"""HAProxy's own limit."""
+"""Maximum number of items in an array column, which is HAProxy's own limit."""
 DATA_BYTES_MAX: Final = 8 * 1024
-"""The longest data of an entry. HAProxy sends an entry in one buffer of 16 KiB."""
+"""Maximum size of an entry's data. HAProxy must fit each entry in one 16 KiB buffer."""
 BATCH_ENTRIES_MAX: Final = 65_536
 BATCH_BYTES_MAX: Final = 8 * 1024 * 1024
 SOURCE_BYTES_MAX: Final = 255
-"""The longest name of a source or a writer."""
+"""Maximum length of a source or writer name."""

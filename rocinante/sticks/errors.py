@@ -1,4 +1,4 @@
-"""The error for an invalid stick table or entry."""
+"""The exception raised for an invalid stick table definition or entry."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from rocinante.errors import InvalidArgument
 
 
 class StickError(InvalidArgument, ValueError):
-    """A stick table or an entry is not valid. `field` names the wrong part."""
+    """A stick table definition or entry is invalid. `field` names the invalid part."""
 
     def __init__(self, field: str, problem: str) -> None:
         super().__init__(field, problem)

@@ -1,9 +1,9 @@
-"""The keys of a stick table as bytes and as text.
+"""Converts stick table keys between their binary and text forms.
 
-A text key may hold any bytes but zero. Bytes that are not UTF-8, and characters that cannot be printed, are shown as
-escapes, by Rocinante's programs and by HAProxy (`show table`). `read_keys` reads all these forms. A key may also
-contain text that looks like an escape. Then `read_keys` returns every key that is shown in this way.
-"""
+A string key may contain any byte except zero. Both Rocinante and HAProxy (`show table`) display invalid UTF-8 and
+unprintable characters as escape sequences, and `parse_key_candidates` accepts all of these forms. A key may also
+contain text that looks like an escape sequence, so `parse_key_candidates` returns every key that would be displayed as
+the given text."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from typing import Final
 
 
 class KeyType(IntEnum):
-    """The types of keys, with their numbers in the peers protocol."""
+    """Stick table key types, with their numeric codes in the HAProxy peers protocol."""
 
     INT = 2
     IPV4 = 4
@@ -31,29 +31,30 @@ EXPECTED: Final = {
     KeyType.STRING: "a text",
     KeyType.BINARY: "hex digits",
 }
-"""The right form of each type, for error messages."""
+"""Description of the expected format of each key type, for error messages."""
 _MAPPED: Final = bytes(10) + b"\xff\xff"
-"""The beginning of an IPv4 client's address in a table of IPv6 addresses."""
+"""Prefix of an IPv4-mapped address in a table with IPv6 keys."""
 _ESCAPE: Final = re.compile(r"\\(?:x([0-9a-f]{2})|u([0-9a-f]{4})|U([0-9a-f]{8})|([tnr]))")
-"""Python's escapes in text. Any other backslash stands for itself."""
+"""Matches Python-style escape sequences. Any other backslash is literal."""
 _HAPROXYS: Final = re.compile(r"\\(?:x([0-9A-F]{2})|()()([tnre\\ =]))")
 _LETTERS: Final = {"t": "\t", "n": "\n", "r": "\r", "e": "\x1b"}
 
 
 def show_key(kind: KeyType, key: bytes) -> str:
-    """The key as text, for people and JSON."""
+    """Formats a binary stick table key as a string for display and JSON."""
     if kind is KeyType.INT:
         return str(int.from_bytes(key))
     if kind is KeyType.IPV4:
         return str(IPv4Address(key))
     if kind is KeyType.IPV6:
-        # Python shows such an address in this form by itself since 3.13.
+        # Python formats IPv4-mapped addresses this way only from version 3.13.
         return f"::ffff:{IPv4Address(key[12:])}" if key.startswith(_MAPPED) else str(IPv6Address(key))
     return key.hex() if kind is KeyType.BINARY else key.decode(errors="backslashreplace")
 
 
 def read_keys(kind: KeyType, text: str) -> list[bytes]:
-    """The keys that this text may stand for. The first one is the text taken literally. Raises ValueError."""
+    """Returns all binary keys that a string may represent, starting with its literal interpretation. Raises
+    ValueError."""
     if kind is KeyType.STRING:
         forms = [text]
         if "\\" in text:
@@ -65,8 +66,8 @@ def read_keys(kind: KeyType, text: str) -> list[bytes]:
 
 
 def typed(text: str) -> str:
-    """Text from a command line, in the form in which it would be shown. Python passes bytes that are not UTF-8 as
-    surrogates; they become escapes."""
+    """Converts a command-line argument to the form in which keys are displayed. Python passes invalid UTF-8 bytes as
+    surrogates, which are turned into escape sequences."""
     return text.encode(errors="surrogateescape").decode(errors="backslashreplace")
 
 
@@ -81,13 +82,14 @@ def _address(kind: KeyType, text: str) -> bytes:
 
 
 def _byte(escape: re.Match[str]) -> str:
-    """`\\xe9` as the byte, which is not UTF-8 by itself."""
+    r"""Decodes an escape sequence such as `\xe9` as a raw byte, which is not valid UTF-8 on its own."""
     code = int(escape[1] or "0", 16)
     return chr(0xDC00 + code) if code >= 0x80 else _character(escape)
 
 
 def _character(escape: re.Match[str]) -> str:
-    """`\\xa0` as the character of this number. One that can be printed is never escaped, and no key has a zero."""
+    r"""Decodes an escape sequence such as `\xa0` as a Unicode code point. Leaves it unchanged if it denotes a printable
+    character or zero, because the former is never escaped and the latter never occurs in a key."""
     if letter := escape[4]:
         return _LETTERS.get(letter, letter)
     code = int(escape[1] or escape[2] or escape[3], 16)

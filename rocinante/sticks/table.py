@@ -1,4 +1,5 @@
-"""The definition of a stick table: the type of its keys, its columns, and how long an entry lives."""
+"""Stick table definitions: the key type, the columns and the entry TTL, and their encoding in the HAProxy peers
+protocol."""
 
 from __future__ import annotations
 
@@ -12,21 +13,23 @@ from rocinante.sticks.keys import EXPECTED, KeyType, read_keys, show_key
 from rocinante.sticks.varint import read_varint, varint
 
 KEY_BYTES: Final = {KeyType.INT: 4, KeyType.IPV4: 4, KeyType.IPV6: 16}
-"""Key lengths of the types whose keys all have one length."""
+"""Key length in bytes for each fixed-length key type."""
 
 
 class Shape(Enum):
-    """The form of a value."""
+    """The kind of value that a stick table column holds."""
 
     NUMBER = "number"
     RATE = "rate"
-    """The time since the present period began in ms, the count of this period, and the count of the previous one."""
+    """A frequency counter: milliseconds since the current period started, the current period's count, and the previous
+    period's count."""
     TEXT = "text"
 
 
 class DataType(NamedTuple):
+    """An HAProxy stick table data type, such as `gpc0` or `http_req_rate`."""
     number: int
-    """The column's bit in a definition. It also determines the column's place in an entry's data."""
+    """The data type's bit in a table definition. It also determines the column's position in an entry's data."""
     name: str
     shape: Shape = Shape.NUMBER
     is_array: bool = False
@@ -66,48 +69,49 @@ TYPES: Final = {
 }
 
 SERVERS: Final = frozenset(("server_id", "server_key"))
-"""Columns with the server that a client sticks to."""
+"""Names of the columns that identify the server that a client sticks to."""
 MARKS: Final = frozenset(("gpt0", "gpt"))
-"""Columns that are tags, not counters."""
+"""Names of the columns that hold tags rather than counters."""
 
 
 class Column(NamedTuple):
+    """A stick table column: a data type with its array length and rate period."""
     type: DataType
     items: int = 1
-    """The number of values in an array."""
+    """Number of items if the column is an array."""
     period_ms: int = 0
-    """The period that a rate counts over."""
+    """Measurement period if the column is a rate."""
 
     @property
     def numbers(self) -> int:
-        """How many numbers an entry's data has for this column."""
+        """Number of integers that this column occupies in an entry's data."""
         return self.items * (3 if self.type.shape is Shape.RATE else 1)
 
 
 class StickTable(NamedTuple):
-    """The definition of a table. Two tables are the same if all fields are equal."""
+    """The definition of a stick table. Two definitions refer to the same table only if all fields are equal."""
 
     name: str
     key_type: KeyType
     key_bytes: int
-    """The longest key. For text it is one more than that, as HAProxy counts."""
+    """Maximum key length. For string keys it is one more than the longest key, following HAProxy's convention."""
     expire_ms: int
-    """How long an entry lives after its last write; 0: HAProxy's configuration sets no time."""
+    """TTL of an entry after its last write, or 0 if the HAProxy configuration sets no expiry."""
     columns: tuple[Column, ...]
-    """The columns, sorted by their numbers."""
+    """The table's columns, sorted by data type number."""
 
     @property
     def longest_key(self) -> int:
-        """The length of the longest key in bytes."""
+        """Maximum length of a valid key, in bytes."""
         return self.key_bytes - (self.key_type is KeyType.STRING)
 
     def key(self, text: str) -> bytes:
-        """The bytes of a key that is given as text. Raises StickError."""
+        """Parses a key from its string form into bytes. Raises StickError."""
         return self.keys(text)[0]
 
     def keys(self, text: str) -> list[bytes]:
-        """All keys that `key_text`, a terminal or HAProxy may show as this text. The first one is the text taken
-        literally, and mostly the only one. Raises StickError."""
+        """Returns all keys that `key_text`, a terminal or HAProxy could display as this string. The first, and usually
+        the only one, is the literal interpretation. Raises StickError."""
         try:
             found = read_keys(self.key_type, text)
         except (OverflowError, ValueError):
@@ -118,11 +122,11 @@ class StickTable(NamedTuple):
         return found
 
     def key_text(self, key: bytes) -> str:
-        """The key as text: the inverse of `key`."""
+        """Formats a binary key as a string. This is the inverse of `key`."""
         return show_key(self.key_type, key)
 
     def has(self, key: bytes) -> bool:
-        """Whether this is a valid key of the table."""
+        """Returns whether a key is valid for this table."""
         try:
             self.check_key(key)
         except StickError:
@@ -130,7 +134,7 @@ class StickTable(NamedTuple):
         return True
 
     def check_key(self, key: bytes) -> None:
-        """Raises StickError unless this is a valid key of the table."""
+        """Raises StickError if a key is not valid for this table."""
         if self.key_type is KeyType.STRING:
             if len(key) >= self.key_bytes:
                 raise StickError("key", f"has {len(key)} bytes, more than {self.key_bytes - 1}")
@@ -141,8 +145,8 @@ class StickTable(NamedTuple):
 
 
 def table_bytes(table: StickTable) -> bytes:
-    """Encodes the definition as in the peers protocol, where it follows the number that a connection gives to a
-    table."""
+    """Encodes a table definition as in the HAProxy peers protocol, without the per-connection table ID that precedes
+    it."""
     name = table.name.encode()
     bits = sum([1 << column.type.number for column in table.columns])
     made = [varint(len(name)), name]
@@ -158,8 +162,10 @@ def table_bytes(table: StickTable) -> bytes:
 
 
 def read_table(data: bytes | memoryview, at: int = 0) -> tuple[StickTable, tuple[int, ...]]:
-    """Reads a definition from `table_bytes` or HAProxy. Returns it with the numbers of unknown types. The data of these
-    comes after that of all known types, so the rest of the table can be used without them. Raises StickError."""
+    """Decodes a table definition produced by `table_bytes` or HAProxy, and returns it with the numbers of any unknown
+    data types. Raises StickError.
+
+    The data of unknown types follows that of all known types, so the table is usable without them."""
     length, at = read_varint(data, at)
     if not 0 < length <= bounds.NAME_BYTES_MAX:
         raise StickError("name", f"has {length} bytes, 1 to {bounds.NAME_BYTES_MAX} are expected")

@@ -1,9 +1,7 @@
-"""Decodes an entry's data into values, and encodes them. Selects entries by their values: those that stick to a server,
-and those above a rate.
+"""Encodes and decodes the column values of stick table entries, and filters entries by server or by threshold.
 
-Several load balancers may have entries for one key, and each counts only its own traffic. `add_up` adds these. The
-agents write such sums into their HAProxys, and the cluster shows them.
-"""
+Several load balancers may have an entry for the same key, each counting only its own traffic. `aggregate_entries` sums
+them. The agents write these sums to their HAProxy instances, and the cluster displays them."""
 
 from __future__ import annotations
 
@@ -22,21 +20,21 @@ _U64: Final = 1 << 64
 
 
 class Rate(NamedTuple):
-    """How often something happened, in HAProxy's two periods."""
+    """An HAProxy frequency counter, which holds the event counts of the current and the previous period."""
 
     age_ms: int
-    """The time since the present period began."""
+    """Time since the current period started."""
     current: int
     previous: int
 
     def passed_ms(self, later_ms: int = 0) -> int:
-        """The time since the period began, `later_ms` after HAProxy wrote this. HAProxy counts in 32 bits, and a new
-        period may begin a millisecond in the future."""
+        """Returns the time since the current period started, as of `later_ms` after HAProxy wrote this value. Handles
+        HAProxy's 32-bit wraparound, where a new period may start a millisecond in the future."""
         ahead = _U32 if self.age_ms > _U32 // 2 else 0
         return max(self.age_ms - ahead + later_ms, 0)
 
     def per_period(self, period_ms: int, later_ms: int = 0) -> int:
-        """The rate that HAProxy would show `later_ms` after it wrote this."""
+        """Returns the rate per period that HAProxy would report `later_ms` after it wrote this value."""
         age = self.passed_ms(later_ms)
         current, previous = self.current, self.previous
         if age >= period_ms:
@@ -52,7 +50,7 @@ _NOTHING: Final[dict[Shape, Item]] = {Shape.NUMBER: 0, Shape.RATE: Rate(0, 0, 0)
 
 
 def decode_data(table: StickTable, data: bytes | memoryview) -> dict[str, Value]:
-    """The data as column → value. Raises StickError."""
+    """Decodes an entry's data into a dict of values by column name. Raises StickError."""
     values: dict[str, Value] = {}
     at = 0
     for column in table.columns:
@@ -83,7 +81,8 @@ def _read(column: Column, data: bytes | memoryview, at: int) -> tuple[Item, int]
 
 
 def encode_data(table: StickTable, values: Mapping[str, Value]) -> bytes:
-    """Encodes the values by column. Missing columns are 0 or empty. Raises StickError."""
+    """Encodes values, given by column name, as an entry's data. Missing columns default to zero or empty. Raises
+    StickError."""
     unknown = set(values) - {column.type.name for column in table.columns}
     if unknown:
         raise StickError(min(unknown), f"is no column of {table.name}")
@@ -125,15 +124,15 @@ _DIGITS_MAX: Final = 20
 
 
 class Server(NamedTuple):
-    """A server as a user names it."""
+    """Matches stick table entries against a server that the user specified by name or ID."""
 
     names: tuple[bytes, ...]
-    """All names that are shown as this text (`sticks/keys.py`)."""
+    """All server names that would be displayed as the given text (`sticks/keys.py`)."""
     number: int | None
-    """From `#2`: the number of the server, for entries without a server's name."""
+    """The server ID from the `#2` syntax, used for entries that have no server name."""
 
     def has(self, values: Mapping[str, Value]) -> bool:
-        """Whether an entry with these values sticks to the server."""
+        """Returns whether an entry with these values sticks to this server."""
         name = values.get("server_key")
         if name or self.number is None:
             return isinstance(name, str) and name.encode(errors="surrogateescape") in self.names
@@ -142,7 +141,7 @@ class Server(NamedTuple):
 
 @lru_cache(maxsize=64)
 def read_server(text: str) -> Server:
-    """Parses the name of a server, or `#` and its number. Raises StickError."""
+    """Parses a server name, or `#` followed by a server ID. Raises StickError."""
     try:
         names = read_keys(KeyType.STRING, text)
     except ValueError:
@@ -153,16 +152,16 @@ def read_server(text: str) -> Server:
 
 
 class Selection(NamedTuple):
-    """Conditions on an entry, all of which must hold."""
+    """A filter on stick table entries. An entry matches if it meets all conditions."""
 
     server: str | None = None
     above: Mapping[str, int] = {}
-    """Column → a number that its value must exceed. For a rate this is the number of events in a period, for an array
-    its greatest item."""
+    """Maps a column name to a threshold that its value must exceed. A rate is compared by its events per period, and an
+    array by its largest item."""
 
     def means(self, table: StickTable, data: bytes, age_ms: int) -> bool:
-        """Whether an entry matches that was written `age_ms` ago. Data that cannot be decoded matches only an empty
-        selection."""
+        """Returns whether an entry that was written `age_ms` ago matches the filter. Undecodable data matches only an
+        empty filter."""
         if self.server is None and not self.above:
             return True
         try:
@@ -179,7 +178,7 @@ class Selection(NamedTuple):
 
 
 def read_above(texts: Iterable[str]) -> dict[str, int]:
-    """Parses conditions such as `http_req_rate:100`. Raises StickError."""
+    """Parses threshold conditions such as `http_req_rate:100`. Raises StickError."""
     above: dict[str, int] = {}
     for text in texts:
         name, _, number = text.rpartition(":")
@@ -190,7 +189,7 @@ def read_above(texts: Iterable[str]) -> dict[str, int]:
 
 
 def _figure(value: Value | None, period_ms: int, age_ms: int) -> int:
-    """The number that is compared; -1: there is none."""
+    """Returns the number that is compared with a column's threshold, or -1 if the value is not numeric."""
     if isinstance(value, Rate):
         return value.per_period(period_ms, age_ms)
     if isinstance(value, tuple):
@@ -201,21 +200,23 @@ def _figure(value: Value | None, period_ms: int, age_ms: int) -> int:
 _MOST_32: Final = (1 << 32) - 1
 _MOST_64: Final = (1 << 64) - 1
 _WIDE: Final = frozenset(("bytes_in_cnt", "bytes_out_cnt"))
-"""Counters for which HAProxy has 64 bits. All others have 32."""
+"""Counters that HAProxy stores in 64 bits. All others use 32 bits."""
 
 
 class Counted(NamedTuple):
-    """The values that one load balancer has for an entry."""
+    """The column values that one load balancer holds for a key, and their age."""
 
     values: Mapping[str, Value]
     age_ms: int
-    """The time since it was written."""
+    """Time since the entry was written."""
 
 
 def add_up(table: StickTable, counted: Iterable[Counted], *, for_haproxy: bool = False) -> dict[str, Value]:
-    """The sum of entries, as an entry of this table. Of a server the latest value counts, of a mark the greatest. An
-    entry whose table has another definition adds only the columns that both have. `for_haproxy`: no counter exceeds
-    HAProxy's maximum."""
+    """Aggregates the entries of several load balancers into the values of one entry of this table.
+
+    Counters are summed, server columns take the latest value, and tags take the largest. An entry from a table with a
+    different definition contributes only the columns that both tables have. If `for_haproxy` is set, counters are
+    capped at HAProxy's maximum."""
     latest_first = sorted(counted, key=lambda one: one.age_ms)
     most = _MOST_32 if for_haproxy else _MOST_64
     return {column.type.name: _column(column, latest_first, most) for column in table.columns}
@@ -247,9 +248,11 @@ def _item(column: Column, there: Sequence[tuple[Value, int]], most: int) -> Item
 
 
 def sum_rates(rates: Iterable[tuple[Rate, int]], period_ms: int) -> Rate:
-    """Adds up rates, each with the time since it was written. The result is one rate that has the sum's value now and
-    declines approximately as the sum would. Periods begin at different times on each load balancer. So the present
-    rates are added, not the counts."""
+    """Sums rates, each paired with the time since it was written, into one rate that equals the sum now and decays
+    approximately as the sum would.
+
+    Periods start at different times on each load balancer, so this adds the current rates rather than the raw
+    counts."""
     total = current = weighted_ms = 0.0
     for rate, later_ms in rates:
         age_ms, now, before = rate.passed_ms(later_ms), rate.current, rate.previous

@@ -1,4 +1,5 @@
-"""HAProxy's integers of variable length. The first byte of a longer number has only four bits of it."""
+"""Variable-length integer encoding of the HAProxy peers protocol. The first byte of a multi-byte integer carries only
+four bits of the value."""
 
 from __future__ import annotations
 
@@ -7,13 +8,13 @@ from typing import Final
 from rocinante.sticks.errors import StickError
 
 ONE_BYTE: Final = 0xF0
-"""Smaller numbers take one byte."""
+"""Integers below this value are encoded in a single byte."""
 BYTES_MAX: Final = 10
-"""Bytes of the longest number, which has 64 bits."""
+"""Encoded size of the largest (64-bit) integer."""
 
 
 def varint(number: int) -> bytes:
-    """Encodes a number from 0 to 2**64 - 1."""
+    """Encodes an integer from 0 to 2**64 - 1 in HAProxy's variable-length format."""
     if number < ONE_BYTE:
         return bytes((number,))
     made = bytearray((number & 0xFF | ONE_BYTE,))
@@ -26,7 +27,8 @@ def varint(number: int) -> bytes:
 
 
 def read_varint(data: bytes | memoryview, at: int) -> tuple[int, int]:
-    """Decodes the number at `at`. Returns it with the offset after it. Raises StickError."""
+    """Decodes the variable-length integer at offset `at`, and returns it with the offset of the next byte. Raises
+    StickError."""
     try:
         number = data[at]
         at += 1

@@ -1,7 +1,6 @@
-"""`client.flows.affinity()`: assigns each flow one backend, in agreement with all other load balancers.
+"""Flow affinity (`client.flows.affinity()`): assigns each flow to one backend, consistently across all load balancers.
 
-`affinity.py` is the application's interface. `table.py` has the state of the flows in use (`assignment.py`) and makes
-all decisions. `view.py` feeds it the cluster's changes, and the two threads of `workers.py` write for it.
-"""
+`affinity.py` is the public API. `table.py` holds the state of the flows in use (`assignment.py`) and makes all
+decisions. `view.py` feeds it changes from the cluster, and the two threads in `workers.py` send its writes."""
 
 __all__: list[str] = []

@@ -1,14 +1,14 @@
-"""`client.flows.affinity()`: the backend of each flow, shared by all load balancers.
+"""Public API of `client.flows.affinity()`: a flow-to-backend mapping shared by all load balancers.
 
     with client.flows.affinity(ttl="10m") as affinity:
         backend = affinity.get_or_assign(flow, choose=next_backend)
 
-Contract. Thread-safe. A flow in use is one dictionary lookup without a lock. A flow that only the mirror has is local
-too. A new flow waits for its claim, but at most `timeout_s`; after one timeout or error, no call waits until the
-cluster responds in time again. Calls raise only InvalidArgument, Closed, and the exceptions of `choose`.
+Thread-safe. Looking up a flow in use costs one lock-free dictionary lookup. A flow that is only in the mirror is also
+resolved locally. A new flow waits up to `timeout_s` for the cluster to confirm its claim. After a timeout or error,
+calls stop waiting until the cluster responds in time again. Calls raise only InvalidArgument, Closed, and exceptions
+from `choose`.
 
-A forked child starts empty, with its own mirror and threads, at its first call.
-"""
+A forked child starts with an empty table, and creates its own mirror and threads on its first call."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ from rocinante.limits import FLOW_TTL_MS_MAX
 logger = logging.getLogger(__name__)
 Choose = Callable[[], Backend | str]
 _CHOOSE_TRIES: Final = 8
-"""How often `reassign` calls `choose` to get a backend other than the failed one."""
+"""Maximum number of times `reassign` calls `choose` to get a backend other than the failed one."""
 _parse_endpoint: Final = lru_cache(maxsize=4096)(parse_endpoint)
-"""`choose` returns the same few texts, and parsing one is a fifth of a claim's work."""
+"""Cached because `choose` returns the same few strings, and parsing accounts for a fifth of the cost of a claim."""
 
 
 class FlowAffinity(Closing):
@@ -74,20 +74,22 @@ class FlowAffinity(Closing):
         connection.writers.add(self)
 
     def after_fork(self) -> None:
-        """Resets the state, in a forked child too. The parent completes its own pending writes."""
+        """Resets the state at construction and in a forked child. The parent process completes its own pending
+        writes."""
         self._table = AssignmentTable(self._ttl_s, self._flows_max)
         self._find = self._table.assignments.get
         self._choosing = threading.RLock()
-        """Held from a miss until its claim is queued, so that `choose` runs once for a flow, and never concurrently."""
+        """Held from a lookup miss until the claim is queued, so that `choose` runs once per flow and never
+        concurrently."""
         self._running: tuple[AffinityMirror, Workers] | None = None
         self._hits = 0
 
     def _start(self) -> None:
         with self._choosing:
             if self._connection.caller.closed:
-                raise Closed(f"{CLOSED}: make another one")
+                raise Closed(f"{CLOSED}: create a new one")
             if self._is_closed:
-                raise Closed("this affinity is closed: make another one")
+                raise Closed("this affinity is closed: create a new one")
             if self._running is None:
                 mirror = AffinityMirror(self._connection, self._selection, self._bytes_max, self._table)
                 self._table.find_mirrored = mirror.find
@@ -102,7 +104,8 @@ class FlowAffinity(Closing):
                 self._running = mirror, workers
 
     def get(self, flow: FlowTuple | str) -> Backend | None:
-        """Returns the flow's backend, and marks the flow as in use. Never waits. None: this process knows none yet."""
+        """Returns the flow's backend and marks the flow as in use. Never blocks. Returns None if this process does not
+        know a backend for the flow yet."""
         key = single_key(flow) or key_of(flow)
         assignment = self._find(key)
         if assignment is None or (backend := assignment.backend) is None:
@@ -114,20 +117,26 @@ class FlowAffinity(Closing):
         return backend
 
     def get_or_assign(self, flow: FlowTuple | str, choose: Choose) -> Backend:
-        """Returns the flow's backend. For a new flow it claims the result of `choose()`, and returns the backend that
-        won. If the cluster does not respond within `timeout_s`, it returns the local choice and claims it later."""
+        """Returns the flow's backend, assigning one if the flow is new.
+
+        For a new flow, claims the result of `choose()` in the cluster and returns the backend of the winning claim. If
+        the cluster does not respond within `timeout_s`, returns the local choice and completes the claim in the
+        background."""
         return self.get(flow) or self._assign(flow, choose)
 
     def _assign(self, flow: FlowTuple | str, choose: Choose) -> Backend:
-        """The part of `get_or_assign` that may wait, which the asyncio client runs separately."""
+        """Claims a backend for a flow after a lookup miss. This is the blocking part of `get_or_assign`, which the
+        asyncio client calls separately."""
         flow, key = _parse_flow(flow)
         with self._choosing:
             assignment = self._use(key, flow) or self._table.assign(key, flow, _parse_backend(choose()), None)
         return self._result(assignment)
 
     def reassign(self, flow: FlowTuple | str, failed: Backend | str, choose: Choose) -> Backend:
-        """Moves a flow off a failed backend by compare-and-set, and returns the backend that won. A flow that another
-        load balancer has already moved keeps its new backend. Waits and falls back as `get_or_assign` does."""
+        """Moves a flow off a failed backend with a compare-and-set, and returns the flow's new backend.
+
+        If another load balancer has already moved the flow, its choice is kept. Waiting and fallback work as in
+        `get_or_assign`."""
         (flow, key), failed = _parse_flow(flow), _parse_backend(failed, "failed")
         if (assignment := self._use(key, flow)) is not None and (backend := self._result(assignment)) != failed:
             return backend
@@ -140,28 +149,28 @@ class FlowAffinity(Closing):
         return self._result(assignment)
 
     def release(self, flow: FlowTuple | str) -> None:
-        """Ends a flow on all load balancers. Waits at most `timeout_s`; after that the deletion continues in the
-        background."""
+        """Removes a flow's assignment on all load balancers. Waits up to `timeout_s`, after which the deletion
+        continues in the background."""
         flow, key = _parse_flow(flow)
         self._start()
         self._wait(self._table.release(key, flow))
 
     @property
     def stats(self) -> AffinityStats:
-        """A snapshot of the counters."""
+        """A snapshot of the affinity's counters and gauges."""
         return self._table.stats(self._hits)
 
     @property
     def problem(self) -> RocinanteError | None:
-        """Why writes fail or the mirror is not current; None while both work."""
+        """The error that currently prevents writes or mirror updates, or None if both are working."""
         if self._running is None:
             return None
         mirror, workers = self._running
         return workers.problem or mirror.problem
 
     def close(self) -> None:
-        """Waits briefly for pending writes, logs those that are lost, and ends the threads. The flows stay in the
-        cluster until they expire. May be repeated."""
+        """Waits briefly for pending writes, logs how many are lost, and stops the threads. Idempotent. The flows remain
+        in the cluster until they expire."""
         with self._choosing:
             running, self._running, self._is_closed = self._running, None, True
         if running is None:
@@ -193,23 +202,26 @@ class FlowAffinity(Closing):
 
 
 def _parse_flow(flow: FlowTuple | str) -> tuple[FlowTuple, bytes]:
-    """Returns a flow's tuple and key. Raises InvalidArgument."""
+    """Returns the tuple and the packed key of a flow. Raises InvalidArgument."""
     if isinstance(flow, str):
         try:
             flow = FlowTuple.from_text(flow)
         except FlowError as error:
             raise InvalidArgument(f"flow.{error.field}".rstrip("."), error.problem) from None
     if not isinstance(flow, FlowTuple):
-        raise InvalidArgument("flow", f"must be a FlowTuple or its text, not {type(flow).__name__}")
+        raise InvalidArgument("flow", f"must be a FlowTuple or its string form, not {type(flow).__name__}")
     return flow, single_key(flow) or key_of(flow)
 
 
 def _parse_backend(backend: object, field: str = "choose") -> Backend:
-    """Checks a backend here, because a bad one would fail the batch of other callers too. Raises InvalidArgument."""
+    """Parses and validates a backend. Raises InvalidArgument.
+
+    Validation happens on the client because one invalid backend would fail the whole batch, including the claims of
+    other callers."""
     try:
         match _parse_endpoint(backend, field) if isinstance(backend, str) else backend:
             case (bytes(address), int(port)) if len(address) in ADDRESS_BYTES and 0 <= port <= 0xFFFF:
                 return Backend(plain_address(address), port)
     except FlowError as error:
         raise InvalidArgument(field, error.problem) from None
-    raise InvalidArgument(field, f"{backend!r} is neither a Backend nor text like '10.0.0.5:8443'")
+    raise InvalidArgument(field, f"{backend!r} is neither a Backend nor a string like '10.0.0.5:8443'")

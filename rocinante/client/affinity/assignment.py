@@ -1,4 +1,4 @@
-"""The state of one flow in an affinity, and the types that the application sees."""
+"""Per-flow state of a flow affinity, and its public conflict and statistics types."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from rocinante.flows import Backend, FlowTuple
 
 @dataclass(frozen=True, slots=True)
 class AffinityConflict:
-    """This process has used `local` for a flow, but the cluster has `winner`, which lookups return from now on."""
+    """A backend conflict: this process used `local` for a flow, but the cluster assigned `winner`. Subsequent lookups
+    return `winner`."""
 
     flow: FlowTuple
     local: Backend
@@ -24,27 +25,27 @@ class AffinityStats:
     """A snapshot of an affinity's counters, and of the gauges `flows` and `pending`."""
 
     hits: int
-    """Lookups that were served from memory."""
+    """Number of lookups served from memory."""
     claims: int
-    """Claims that the cluster has decided, won or lost."""
+    """Number of backend claims that the cluster has processed, whether they won or lost."""
     conflicts: int
-    """Flows whose backend changed after this process had used it, other than by its own `reassign`."""
+    """Number of flows whose backend changed after this process had used it, excluding its own `reassign` calls."""
     fallbacks: int
-    """Local choices that were returned before the cluster had confirmed them."""
+    """Number of locally chosen backends that were returned before the cluster confirmed them."""
     reassignments: int
     releases: int
     renewals: int
     evictions: int
-    """Flows that were dropped from memory because of `flows_max`."""
+    """Number of flows evicted from memory to stay within `flows_max`."""
     errors: int
-    """Requests to the cluster that failed."""
+    """Number of failed requests to the cluster."""
     flows: int
-    """Flows in memory, besides the mirror."""
+    """Number of flows held in memory, excluding those that are only in the mirror."""
     pending: int
-    """Flows whose claim, reassignment or release the cluster has not confirmed yet."""
+    """Number of flows with a claim, reassignment or release that the cluster has not confirmed yet."""
 
     def metrics(self) -> dict[str, float]:
-        """Returns the values by Prometheus name."""
+        """Returns the statistics keyed by Prometheus metric name."""
         return {
             f"flow_affinity_{name}{'' if name in ('flows', 'pending') else '_total'}": float(value)
             for name, value in asdict(self).items()
@@ -55,56 +56,61 @@ class Phase(Enum):
     PENDING = auto()
     """A write is queued or in flight."""
     CONFIRMED = auto()
-    """The cluster had `choice` at `index`."""
+    """The cluster confirmed the assignment's backend (`choice`) as of log index `index`."""
     MISSING = auto()
-    """The record has vanished, though no deletion was seen. The flow is claimed again if it is used."""
+    """The flow record disappeared without an observed deletion. The flow is claimed again on its next use."""
     RELEASED = auto()
-    """A tombstone, which hides the mirror's record until the mirror reaches `index`."""
+    """The flow was released. The assignment acts as a tombstone that hides the mirror's record until the mirror reaches
+    `index`."""
 
 
 @dataclass(slots=True, eq=False)
 class Release:
-    """A deletion. Later assignments of the flow share it, because it must precede their claims."""
+    """A request to delete a flow record. Later assignments of the flow keep a reference to it, because it must be sent
+    before their claims."""
 
     backends: frozenset[Backend]
-    """The backends that the released record may have. Empty: unknown."""
+    """Backends that the released record may have. Empty if unknown."""
     requested_s: float
     is_done: bool = False
 
 
 @dataclass(slots=True, eq=False)
 class Assignment:
-    """A flow that this process uses. Times are monotonic seconds. The table's lock guards it, except that lookups read
-    `backend` and write `used_s`."""
+    """The backend assignment of a flow that this process uses.
+
+    Times are monotonic seconds. Guarded by the table's lock, except that lookups read `backend` and write `last_used_s`
+    without it."""
 
     key: bytes
     source: FlowTuple | FlowEntry
-    """The flow, or its record in the mirror, which is decoded only when needed."""
+    """The flow tuple, or the flow's mirror entry, which is decoded lazily."""
     phase: Phase
     choice: Backend | None
-    """The local choice while a write is pending, then the cluster's backend. None: the flow is released."""
+    """The locally chosen backend while a write is pending, then the backend confirmed by the cluster. None if the flow
+    is released."""
     used_s: float
     backend: Backend | None = None
-    """What a lookup returns without the lock. None sends it to the table."""
+    """The backend returned by lock-free lookups. If None, the lookup takes the slow path through the table."""
     index: int = 0
-    """The log index of the latest information. A mirror that is behind it is ignored."""
+    """Log index of the latest known state of the flow. The mirror is ignored while it is behind this index."""
     confirmed_s: float = 0.0
-    """When a response last set `index`."""
+    """Time at which a cluster response last set `index`."""
     expires_s: float = 0.0
-    """The record's deadline, as far as it is known."""
+    """Best known expiry time of the flow record."""
     renewed_s: float = 0.0
-    """A use after this time needs a renewal."""
+    """Time of the last renewal. The flow is renewed again only if it is used after this time."""
     failed: frozenset[Backend] = frozenset()
-    """The backends that a pending write may replace. There are several after reassignments during an outage."""
+    """Failed backends that the pending write may replace. Repeated reassignments during an outage add more than one."""
     expected: Backend | None = None
-    """The condition of a pending compare-and-set."""
+    """The backend that a pending compare-and-set expects the record to have."""
     release: Release | None = None
     is_changed: bool = False
-    """The mirror has reported a change that is not processed yet."""
+    """Whether the mirror has reported a change to the flow that has not been processed yet."""
     is_deleted: bool = False
-    """The last such change was a deletion."""
+    """Whether the last change reported by the mirror was a deletion."""
     waiters: Future[None] | None = None
-    """Done when callers should stop waiting for the pending write."""
+    """Future that is resolved when callers should stop waiting for the pending write."""
 
     @property
     def flow(self) -> FlowTuple:

@@ -1,11 +1,10 @@
-"""The flows that an affinity uses, and every transition between their phases. It does no I/O.
+"""State machine for the backend assignments of a flow affinity. Performs no I/O.
 
-Two sources describe a flow: the responses to this process's writes, and the mirror. Log indexes order them, so a stale
-mirror never undoes a write. A reassignment or release creates a new `Assignment`, so a late response finds that its own
-is obsolete. Renewals never create a record or change its backend.
+A flow's state comes from two sources: the responses to this process's writes, and the mirror. They are ordered by log
+index, so a stale mirror never undoes a write. A reassignment or release creates a new `FlowAssignment`, so a late
+response can detect that its assignment is obsolete. Renewals never create a record or change its backend.
 
-Contract: thread-safe. Lookups read `assignments` without the lock.
-"""
+Thread-safe. Lookups read `assignments` without the lock."""
 
 from __future__ import annotations
 
@@ -28,12 +27,13 @@ from rocinante.flows import Backend, FlowTuple
 
 T = TypeVar("T")
 _RENEW_SHARE: Final = 2 / 3
-"""A flow in use is renewed when less than this share of the TTL is left."""
+"""A flow in use is renewed when less than this fraction of its TTL remains."""
 _EVICTION_CANDIDATES: Final = 8
 
 
 class AssignmentTable:
-    """Holds the assignments and the queue of writes. It is the `Listener` of its mirror."""
+    """Table of flow-to-backend assignments and their queue of pending writes. Implements `MirrorListener` for the
+    affinity's mirror."""
 
     def __init__(self, ttl_s: float, flows_max: int) -> None:
         self._ttl_s, self._flows_max = ttl_s, flows_max
@@ -43,21 +43,21 @@ class AssignmentTable:
         self.find_mirrored: Callable[[FlowTuple | bytes], MirroredFlow | None] = lambda _flow: None
         self.assignments: OrderedDict[bytes, Assignment] = OrderedDict()
         self._queue: OrderedDict[bytes, Assignment] = OrderedDict()
-        """Pending writes that are not in flight."""
+        """Pending writes that have not been sent yet."""
         self._in_flight = 0
         self._awaited: set[Assignment] = set()
         self._ahead: OrderedDict[bytes, Assignment] = OrderedDict()
-        """Flows to compare with the mirror when it reaches their index."""
+        """Assignments to reconcile with the mirror once it reaches their log index."""
         self._urgent: dict[bytes, Assignment] = {}
-        """Flows to renew or claim again before the next sweep."""
+        """Assignments that must be renewed or claimed again before the next periodic sweep."""
         self._mirror_index = 0
         self.conflicts: deque[AffinityConflict] = deque(maxlen=flows_max)
-        """Conflicts that the application has not received yet."""
+        """Conflicts not yet reported to the application."""
         self.attention = threading.Event()
-        """Set when there are conflicts, and when the table is closed."""
+        """Wakes the renewal thread when there are conflicts to report or the table is closed."""
         self._counters = Counter[str]()
         self.is_degraded = False
-        """Whether callers skip waiting, because the cluster was recently slow or unavailable."""
+        """Whether callers skip waiting for their writes because the cluster was recently slow or unavailable."""
         self.is_closed = False
 
     def stats(self, hits: int) -> AffinityStats:
@@ -70,10 +70,11 @@ class AssignmentTable:
         with self._lock:
             self._counters["errors"] += 1
 
-    # --- the application's calls
+    # --- called by the application
 
     def use(self, key: bytes, flow: FlowTuple | bytes) -> Assignment | None:
-        """Marks a flow as in use and returns its assignment, which may come from the mirror. None: it has none."""
+        """Marks a flow as in use and returns its assignment, loading it from the mirror if necessary. Returns None if
+        the flow is unassigned."""
         now_s = time.monotonic()
         with self._lock:
             assignment = self.assignments.get(key)
@@ -92,7 +93,8 @@ class AssignmentTable:
             return assignment
 
     def assign(self, key: bytes, flow: FlowTuple, choice: Backend, failed: Backend | None) -> Assignment:
-        """Queues a claim, or a compare-and-set if `failed` is given."""
+        """Queues a write that claims a backend for a flow, or a compare-and-set that replaces `failed` if it is
+        given."""
         assignment = Assignment(key, flow, Phase.PENDING, choice, time.monotonic(), expected=failed)
         with self._lock:
             previous = self.assignments.get(key)
@@ -103,7 +105,7 @@ class AssignmentTable:
         return assignment
 
     def release(self, key: bytes, flow: FlowTuple) -> Assignment:
-        """Queues a deletion."""
+        """Queues the deletion of a flow's record."""
         now_s = time.monotonic()
         assignment = Assignment(key, flow, Phase.PENDING, None, now_s)
         with self._lock:
@@ -119,7 +121,7 @@ class AssignmentTable:
         return assignment
 
     def future_of(self, assignment: Assignment) -> Future[None] | None:
-        """Returns the future that callers share for a pending write. None: they should not wait."""
+        """Returns the shared future for an assignment's pending write, or None if the caller should not wait."""
         with self._lock:
             if self.is_degraded or assignment.phase is not Phase.PENDING or not self._is_current(assignment):
                 return None
@@ -129,7 +131,7 @@ class AssignmentTable:
             return assignment.waiters
 
     def backend_of(self, assignment: Assignment) -> Backend:
-        """Returns the cluster's backend, or falls back to the local choice if the write is still pending."""
+        """Returns the backend confirmed by the cluster, or the local choice if the write is still pending."""
         with self._lock:
             if assignment.phase is Phase.PENDING and assignment.backend is None:
                 self._adopt_existing(assignment)
@@ -140,14 +142,16 @@ class AssignmentTable:
             return assignment.choice
 
     def degrade(self) -> None:
-        """Ends all waits, and starts no new ones until `recover`."""
+        """Enters degraded mode: wakes all waiting callers and disables waiting until `leave_degraded_mode` is
+        called."""
         with self._lock:
             self.is_degraded = True
             for assignment in list(self._awaited):
                 self._wake(assignment)
 
     def close(self, timeout_s: float) -> int:
-        """Waits for the pending writes, stops the workers, and frees the memory. Returns the number of lost writes."""
+        """Waits for pending writes, stops the workers, and frees the table's memory. Returns the number of lost
+        writes."""
         ends_s = time.monotonic() + timeout_s
         with self._lock:
             while (self._queue or self._in_flight) and (remaining_s := ends_s - time.monotonic()) > 0:
@@ -160,10 +164,10 @@ class AssignmentTable:
         self.degrade()
         return lost
 
-    # --- the thread that writes
+    # --- called by the write thread
 
     def take_writes(self, timeout_s: float) -> list[Assignment]:
-        """Waits for pending writes and takes one batch. `finish_writes` must follow."""
+        """Waits for pending writes and dequeues one batch. The caller must then call `finish_writes`."""
         with self._lock:
             if not self._queue and not self.is_closed:
                 self._queued.wait(timeout_s)
@@ -171,7 +175,7 @@ class AssignmentTable:
             return [self._queue.popitem(last=False)[1] for _ in range(self._in_flight)]
 
     def finish_writes(self, batch: Sequence[Assignment]) -> None:
-        """Queues the writes of a batch again that are still pending."""
+        """Marks a batch as no longer in flight and requeues its writes that are still pending."""
         with self._lock:
             self._in_flight = 0
             for assignment in batch:
@@ -181,13 +185,13 @@ class AssignmentTable:
                 self._idle.notify_all()
 
     def recover(self) -> None:
-        """Lets callers wait again after a timely response, unless a backlog would delay them."""
+        """Leaves degraded mode after a timely response, unless a write backlog would delay waiting callers."""
         with self._lock:
             if len(self._queue) <= bounds.AFFINITY_BATCH_RECORDS:
                 self.is_degraded = self.is_closed
 
     def on_released(self, batch: Sequence[Assignment], index: int) -> None:
-        """Records that the releases of these flows are done as of a log index."""
+        """Records that the releases of these flows completed at the given log index."""
         now_s = time.monotonic()
         with self._lock:
             for sent in batch:
@@ -202,7 +206,7 @@ class AssignmentTable:
                         self._compare(assignment)
 
     def on_written(self, results: Iterable[tuple[Assignment, FlowOutcome]], sent_s: float) -> None:
-        """Applies the outcomes of claims and reassignments."""
+        """Applies the outcomes of claims and reassignments to their assignments."""
         now_s = time.monotonic()
         with self._lock:
             for assignment, outcome in results:
@@ -213,7 +217,7 @@ class AssignmentTable:
                     if (successor := self.assignments.get(assignment.key)) is not None:
                         successor.index = max(successor.index, outcome.index)
                 elif outcome.index < assignment.index and assignment.phase is not Phase.PENDING:
-                    continue  # the mirror was faster
+                    continue  # the mirror already delivered a newer state
                 elif winner in assignment.failed - {assignment.expected, assignment.choice}:
                     assignment.expected = winner
                 else:
@@ -222,10 +226,11 @@ class AssignmentTable:
                     self._set_deadline(assignment, outcome, sent_s)
                     self._compare(assignment)
 
-    # --- the thread that renews
+    # --- called by the renewal thread
 
     def take_urgent(self) -> list[Assignment]:
-        """Queues the claims of vanished flows, and returns the flows whose renewal cannot wait for a sweep."""
+        """Queues new claims for flows whose records disappeared, and returns the assignments that must be renewed
+        before the next sweep."""
         now_s, due = time.monotonic(), []
         with self._lock:
             urgent, self._urgent = self._urgent, {}
@@ -239,9 +244,9 @@ class AssignmentTable:
         return due
 
     def sweep(self) -> Iterator[list[Assignment]]:
-        """Drops idle flows, and yields the flows to renew in batches."""
+        """Drops idle flows and yields batches of assignments that are due for renewal."""
         with self._lock:
-            everything = list(dict.values(self.assignments))  # much faster than in the OrderedDict's order
+            everything = list(dict.values(self.assignments))  # much faster than iterating in OrderedDict order
         for chunk in chunks(everything):
             now_s, due = time.monotonic(), []
             renew_s = now_s + _RENEW_SHARE * self._ttl_s
@@ -255,7 +260,7 @@ class AssignmentTable:
             yield due
 
     def on_renewed(self, results: Iterable[tuple[Assignment, FlowOutcome]], sent_s: float) -> None:
-        """Applies the outcomes of renewals."""
+        """Applies the outcomes of TTL renewals to their assignments."""
         now_s = time.monotonic()
         with self._lock:
             for assignment, outcome in results:
@@ -272,7 +277,7 @@ class AssignmentTable:
                         assignment.index = outcome.index
                         self._vanish(assignment, now_s)
 
-    # --- the mirror's thread
+    # --- called by the mirror thread
 
     def on_changed(self, keys: Iterable[bytes], *, is_deleted: bool) -> None:
         for chunk in chunks(keys):
@@ -299,12 +304,12 @@ class AssignmentTable:
         for chunk in chunks(everything):
             with self._lock:
                 for assignment in filter(self._is_current, chunk):
-                    if assignment.confirmed_s < as_of_s:  # a restored cluster has lower indexes
+                    if assignment.confirmed_s < as_of_s:  # log indexes go backward after a cluster restore
                         assignment.index = min(assignment.index, index)
                     assignment.is_changed, assignment.is_deleted = True, False
                     self._compare(assignment)
 
-    # --- transitions, all with the lock
+    # --- state transitions (the lock must be held)
 
     def _is_current(self, assignment: Assignment) -> bool:
         return self.assignments.get(assignment.key) is assignment
@@ -320,7 +325,8 @@ class AssignmentTable:
         self.assignments[assignment.key] = assignment
 
     def _evict(self) -> None:
-        """Drops the least recently used of the oldest flows, preferably one that the mirror can restore."""
+        """Evicts the least recently used of the oldest assignments, preferring one that can be reloaded from the
+        mirror."""
         candidates = list(islice(self.assignments.values(), _EVICTION_CANDIDATES))
         for assignment in candidates:
             self.assignments.move_to_end(assignment.key)
@@ -351,7 +357,8 @@ class AssignmentTable:
             waiters.set_result(None)
 
     def _confirm(self, assignment: Assignment, winner: Backend, index: int) -> None:
-        """Takes the cluster's backend, and reports a conflict if the application has used another."""
+        """Confirms an assignment with the cluster's backend, and records a conflict if the application has used a
+        different one."""
         used = assignment.choice if assignment.phase is Phase.MISSING else assignment.backend
         if used is not None and used != winner:
             self._counters["conflicts"] += 1
@@ -370,7 +377,8 @@ class AssignmentTable:
             self._adopt_deadline(assignment, outcome.record.deadline_ms, time.monotonic())
 
     def _adopt_deadline(self, assignment: Assignment, deadline_ms: int, now_s: float) -> None:
-        """Takes the deadline of another writer's record, by this host's clock."""
+        """Sets an assignment's expiry time from the deadline of a record written by another process, using this host's
+        clock."""
         remaining_s = deadline_ms / 1000 - time.time() if deadline_ms else math.inf
         assignment.expires_s = now_s + remaining_s
         if remaining_s <= _RENEW_SHARE * self._ttl_s:
@@ -382,7 +390,8 @@ class AssignmentTable:
         self._confirm(assignment, winner, self._mirror_index)
 
     def _adopt_existing(self, assignment: Assignment) -> None:
-        """Resolves a pending write from the mirror, if that shows a record against which the write would lose."""
+        """Resolves a pending write from the mirror if the mirror already has a record that would make the write
+        fail."""
         if assignment.pending_release or assignment.index > self._mirror_index or not self._is_current(assignment):
             return
         found = self.find_mirrored(assignment.key)
@@ -390,7 +399,8 @@ class AssignmentTable:
             self._adopt(assignment, found, winner)
 
     def _compare(self, assignment: Assignment) -> None:
-        """Processes a change that the mirror has reported, now or when the mirror has caught up."""
+        """Reconciles an assignment with a change reported by the mirror, deferring this until the mirror has caught
+        up."""
         if not assignment.is_changed:
             return
         if assignment.phase is Phase.PENDING:
@@ -410,8 +420,10 @@ class AssignmentTable:
             self._vanish(assignment, time.monotonic())
 
     def _vanish(self, assignment: Assignment, now_s: float) -> None:
-        """Handles a missing record. If it vanished before its deadline, another process may have released it, so
-        only a further use claims it again."""
+        """Marks an assignment whose record no longer exists as missing.
+
+        If the record disappeared before its deadline, another process may have released it, so the flow is claimed
+        again only on its next use."""
         assignment.phase = Phase.MISSING
         if now_s < assignment.expires_s:
             assignment.backend = None
@@ -421,7 +433,7 @@ class AssignmentTable:
             self._drop(assignment)
 
     def _reclaim(self, assignment: Assignment, now_s: float) -> None:
-        """Claims a vanished flow again, once the mirror has had time to report a deletion."""
+        """Queues a new claim for a flow whose record disappeared, once the mirror has had time to report a deletion."""
         if assignment.backend is None:
             return
         if assignment.is_changed and assignment.is_deleted:
@@ -434,7 +446,7 @@ class AssignmentTable:
 
 
 def chunks(items: Iterable[T]) -> Iterator[list[T]]:
-    """Splits items into lists of one batch, which also bounds how long the lock is held."""
+    """Splits items into batch-sized lists, which also limits how long the lock is held."""
     iterator = iter(items)
     while chunk := list(islice(iterator, bounds.AFFINITY_BATCH_RECORDS)):
         yield chunk

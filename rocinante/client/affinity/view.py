@@ -1,4 +1,4 @@
-"""The mirror of an affinity: it reports the keys that change, and how far it has reported them."""
+"""Flow mirror used by an affinity. It reports changed flow keys and its log position to a listener."""
 
 from __future__ import annotations
 
@@ -19,20 +19,21 @@ from rocinante.pb.v1 import flow_pb2
 
 
 class Listener(Protocol):
-    """Called in the mirror's thread."""
+    """Receives change notifications from an `AffinityMirror`, on the mirror's thread."""
 
     def on_changed(self, keys: Iterable[bytes], *, is_deleted: bool) -> None:
-        """These flows were written, have expired, or were deleted."""
+        """Handles flows that were written, expired or deleted."""
 
     def on_progress(self, index: int) -> None:
-        """All changes up to this log index have been reported."""
+        """Handles a progress notification: all changes up to this log index have been reported."""
 
     def on_loaded(self, index: int, as_of_s: float) -> None:
-        """The whole table was read, with every write before this monotonic time. Changes may have been skipped."""
+        """Handles a full load of the flow table, which includes every write made before the monotonic time `as_of_s`.
+        Individual changes may not have been reported."""
 
 
 class AffinityMirror(FlowCopy):
-    """A mirror that loads in the background."""
+    """A flow mirror that loads in the background and reports changes to a listener."""
 
     def __init__(
         self, connection: Connection, selection: FlowSelection | None, bytes_max: int, listener: Listener
@@ -43,7 +44,7 @@ class AffinityMirror(FlowCopy):
         )
 
     def find(self, flow: Any) -> MirroredFlow | None:
-        """As `get`, but returns None while there is no copy."""
+        """Looks up a flow like `get`, but returns None instead of raising if the mirror is not loaded."""
         if not self._is_loaded:
             return None
         try:

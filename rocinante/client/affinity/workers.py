@@ -1,9 +1,9 @@
-"""The two threads of an affinity.
+"""Background threads that write and renew the flows of an affinity.
 
-`affinity-write` sends the pending writes. It has one batch in flight, so the writes of a flow keep their order, and
-claims that arrive during it form the next batch. `affinity-renew` renews flows and calls `on_conflict`, so neither
-delays a claim. Every error is logged once and retried with a backoff; none reaches the application's calls.
-"""
+`affinity-write` sends pending writes. It keeps one batch in flight, which preserves the write order of each flow;
+claims that arrive in that time form the next batch. `affinity-renew` renews flows and calls `on_conflict`, so that
+neither delays a claim. Errors are logged once and retried with backoff, and never propagate to the application's
+calls."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _REQUEST_S: Final = bounds.AFFINITY_REQUEST_TIMEOUT_S
 
 
 class FlowStore(Protocol):
-    """The methods of `Flows` that the workers call."""
+    """The subset of the `Flows` client API that the affinity workers use."""
 
     def get_many(self, flows: bytes, *, timeout_s: float) -> FlowsFound: ...
 
@@ -56,7 +56,7 @@ class FlowStore(Protocol):
 
 
 class Workers:
-    """Runs both threads, which end when the table is closed."""
+    """Runs the write and renewal threads of an affinity until its table is closed."""
 
     def __init__(
         self,
@@ -71,13 +71,13 @@ class Workers:
         self._flows, self._caller, self._table = flows, caller, table
         self._ttl_s, self._timeout_s, self._on_conflict = ttl_s, timeout_s, on_conflict
         self._problems: dict[str, RocinanteError] = {}
-        """The last error of each thread, until it succeeds again."""
+        """Last error of each thread, cleared on its next success."""
         self._stopped = threading.Event()
         self._backoff = caller.backoff()
         self._probe_key = b""
-        """The flow that was written last."""
+        """Key of the most recently written flow, used to probe the cluster in degraded mode."""
         self._sweep_s = 0.0
-        """When the next sweep is due."""
+        """Monotonic time at which the next sweep is due."""
         self._threads = [
             threading.Thread(target=self._run, args=(self._write_batch,), name="affinity-write", daemon=True),
             threading.Thread(target=self._run, args=(self._maintain,), name="affinity-renew", daemon=True),
@@ -90,7 +90,8 @@ class Workers:
         return self._problems.get("write") or self._problems.get("renew")
 
     def stop(self) -> None:
-        """Waits briefly for the threads. One that is in a request ends with that request."""
+        """Signals both threads to stop and waits briefly for them. A thread with a request in flight exits when the
+        request completes."""
         self._stopped.set()
         ends_s = time.monotonic() + bounds.CLIENT_CLOSE_TIMEOUT_S
         for thread in self._threads:
@@ -101,14 +102,15 @@ class Workers:
         while not self._table.is_closed and not self._caller.closed:
             try:
                 step()
-            except Exception as error:  # top of the thread: lookups must go on, with local choices
-                logger.exception("flow affinity failed, and tries again")
+            except Exception as error:  # top of the thread: lookups must keep working with locally chosen backends
+                logger.exception("unexpected error in flow affinity worker, retrying")
                 self._problems["write"] = Internal(f"{type(error).__name__}: {error}")
                 self._table.degrade()
                 self._stopped.wait(bounds.CLIENT_BACKOFF_S_MAX)
 
     def _send(self, operation: str, requests: Iterable[Callable[[], object]]) -> bool:
-        """Makes the requests, and returns whether all succeeded. One that is rejected does not block the others."""
+        """Sends the requests and returns whether all of them succeeded. A rejected request does not block the
+        others."""
         failure = None
         for request in requests:
             try:
@@ -120,13 +122,13 @@ class Workers:
                     break
         if failure is not None:
             if self.problem is None and not self._table.is_closed:
-                logger.warning("flow affinity cannot %s flows, and continues locally: %s", operation, failure.message)
+                logger.warning("flow affinity failed to %s flows, continuing with local state: %s", operation, failure.message)
             self._problems[operation] = failure
         elif self._problems.pop(operation, None) and self.problem is None:
-            logger.warning("flow affinity can %s flows again", operation)
+            logger.warning("flow affinity recovered and can %s flows again", operation)
         return failure is None
 
-    # --- the thread `affinity-write`
+    # --- `affinity-write` thread
 
     def _write_batch(self) -> None:
         table = self._table
@@ -139,7 +141,7 @@ class Workers:
             finally:
                 table.finish_writes(batch)
         elif table.is_degraded and self._probe_key and not table.is_closed:
-            # Without a probe, the first new flow after an outage would not wait for its claim.
+            # Probe for recovery. Otherwise the first new flow after an outage would not wait for its claim.
             succeeded = self._send("write", [partial(self._probe, self._probe_key)])
         else:
             return
@@ -151,7 +153,8 @@ class Workers:
             table.recover()
 
     def _probe(self, key: bytes) -> None:
-        """Makes a conditional write that changes nothing, because no server has the unspecified address."""
+        """Probes the cluster with a no-op conditional write. The condition never matches, because no backend has the
+        address 0.0.0.0."""
         self._flows.renew([key], self._ttl_s, if_backend="0.0.0.0:1", timeout_s=_REQUEST_S)
 
     def _releases(self, batch: Sequence[Assignment]) -> list[Callable[[], object]]:
@@ -162,7 +165,8 @@ class Workers:
         return [partial(self._delete, group) for group in families.values()]
 
     def _delete(self, group: list[Assignment]) -> None:
-        """Deletes flows of one address family. A delayed release spares a flow that has got another backend since."""
+        """Deletes released flows of one address family. A delayed release skips flows that have since been assigned
+        another backend."""
         index, keys = 0, [assignment.key for assignment in group]
         releases = [assignment.release for assignment in group if assignment.release]
         if time.monotonic() - min(release.requested_s for release in releases) > self._timeout_s:
@@ -176,7 +180,8 @@ class Workers:
         self._table.on_released(group, max(index, self._flows.delete(keys, timeout_s=_REQUEST_S).index))
 
     def _writes(self, batch: Sequence[Assignment]) -> Iterator[Callable[[], object]]:
-        """Yields a request for each condition. It is lazy, because a claim must follow its flow's release."""
+        """Yields one write request per expected backend. Evaluated lazily, because a flow's claim must be sent after
+        its release."""
         groups: dict[Backend | None, list[Assignment]] = defaultdict(list)
         for assignment in batch:
             if assignment.choice is not None and not assignment.pending_release:
@@ -185,7 +190,8 @@ class Workers:
             yield partial(self._write, group, expected)
 
     def _write(self, group: list[Assignment], expected: Backend | None) -> None:
-        """Claims flows, or moves them off `expected`. A record without a backend, such as the sniffer's, gets one."""
+        """Claims backends for a group of flows, or moves the flows off `expected`. Existing records without a backend,
+        such as those written by the sniffer, are also assigned."""
         records = [FlowRecord(assignment.flow, backend=assignment.choice) for assignment in group]
         sent_s = time.monotonic()
         outcomes = self._flows.update(
@@ -199,7 +205,7 @@ class Workers:
         )
         self._table.on_written(list(zip(group, outcomes, strict=True)), sent_s)
 
-    # --- the thread `affinity-renew`
+    # --- `affinity-renew` thread
 
     def _maintain(self) -> None:
         table, interval_s = self._table, self._ttl_s / _SWEEPS_PER_TTL
@@ -211,7 +217,7 @@ class Workers:
             self._sweep_s = now_s + interval_s
             batches = chain(batches, table.sweep())
         is_available = True
-        for batch in batches:  # after a failure the sweep still drops idle flows
+        for batch in batches:  # keep iterating after a failure, so that the sweep still drops idle flows
             if batch and is_available and not table.is_closed:
                 is_available = self._send("renew", [partial(self._renew, batch)])
             self._report_conflicts()
@@ -230,4 +236,4 @@ class Workers:
                 if self._on_conflict is not None:
                     self._on_conflict(conflict)
             except Exception:  # the application's callback must not stop renewals
-                logger.exception("on_conflict failed")
+                logger.exception("on_conflict callback raised an exception")

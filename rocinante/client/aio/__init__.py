@@ -1,14 +1,14 @@
-"""The client for asyncio.
+"""The asyncio client.
 
     async with Client("127.0.0.1:35001") as client:
         await client.kv.put("greeting", "hello")
         async with client.flows.mirror() as mirror:
             print(mirror.get(flow))
 
-Contract: that of `rocinante.client.Client`, whose code it runs (bridge.py): the same parts, names, arguments, promises
-and errors. Its coroutines never block the event loop. A cancelled call ends at once; a write may or may not be carried
-out then, once at most. A cancelled step of a watch or a list loses nothing: the next step has the item.
-"""
+It runs the code of `rocinante.client.Client` (see bridge.py), and has the same APIs, names, arguments, guarantees and
+errors. Its coroutines never block the event loop. A canceled call stops immediately; a canceled write may or may not be
+applied, but is applied at most once. Canceling a step of a watch or list iteration loses nothing: the next step returns
+the item."""
 
 from __future__ import annotations
 

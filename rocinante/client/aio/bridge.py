@@ -1,10 +1,8 @@
-"""Runs the client's code in a task of asyncio. Where that code would block a thread, the task waits instead, and the
-event loop goes on.
+"""Greenlet bridge that runs the synchronous client in asyncio tasks without blocking the event loop.
 
-The code runs in a greenlet. When it has to wait (client/sync.py) it passes the awaitable to the task. An exception
-there, such as a cancellation, is raised in the code where it waits. So threads and tasks share one client with the same
-promises.
-"""
+The client code runs in a greenlet. When it needs to wait (see client/sync.py), it passes an awaitable to the task. An
+exception raised by the await, such as a cancellation, is re-raised in the greenlet at the point where it waits. Threads
+and tasks therefore share one client implementation with the same guarantees."""
 
 from __future__ import annotations
 
@@ -28,7 +26,7 @@ R = TypeVar("R")
 
 
 class Code(greenlet):  # type: ignore[misc]  # it has no types
-    """The client's code, with the task that runs it."""
+    """A greenlet that runs synchronous client code on behalf of an asyncio task."""
 
     def __init__(self, function: Callable[[], Any]) -> None:
         self.runner = getcurrent()
@@ -46,8 +44,8 @@ class Code(greenlet):  # type: ignore[misc]  # it has no types
 
 
 class _Wakeups:
-    """Wakes the waiting tasks of one event loop. A loop that is woken by another thread costs a system call, so tasks
-    whose answers come together are woken together."""
+    """Wakes the waiting tasks of one event loop in batches. Waking a loop from another thread costs a system call, so
+    tasks whose responses arrive together share one wakeup."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._wake_loop = loop.call_soon_threadsafe
@@ -55,17 +53,17 @@ class _Wakeups:
         self._is_due = False
 
     def add(self, done: asyncio.Future[bool]) -> None:
-        """Any thread may call it."""
+        """Schedules a waiting task's future to be resolved on the event loop. Thread-safe."""
         self._done.append(done)
         if not self._is_due:
             self._is_due = True
             try:
                 self._wake_loop(self._wake)
-            except RuntimeError:  # the loop has ended, and with it the waiting tasks
+            except RuntimeError:  # the loop is closed, so no tasks are waiting
                 return
 
     def _wake(self) -> None:
-        self._is_due = False  # first: what is added from here on gets another turn
+        self._is_due = False  # clear first, so that futures added from now on schedule another wakeup
         while self._done:
             _settle(self._done.popleft(), True)
 
@@ -101,18 +99,18 @@ sync.present_task = _current
 
 
 async def run(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Runs the function and returns its result, or raises its exception."""
+    """Runs a synchronous client function in a greenlet, and returns its result or raises its exception."""
     code = Code(lambda: function(*args, **kwargs))
     found = code.switch()
     return cast(T, found if code.dead else await finish(code, found))
 
 
 async def finish(code: Code, found: Any) -> Any:
-    """Awaits for the code until it has ended, and returns its result."""
+    """Awaits each awaitable that the greenlet yields until the greenlet finishes, and returns its result."""
     while not code.dead:
         try:
             value = await cast(Awaitable[Any], found)
-        except BaseException:  # noqa: BLE001 - it is raised where the code waits
+        except BaseException:  # noqa: BLE001  # re-raised in the greenlet at the point where it waits
             found = code.throw(*sys.exc_info())
         else:
             found = code.switch(value)
@@ -120,14 +118,15 @@ async def finish(code: Code, found: Any) -> Any:
 
 
 class Part:
-    """An object of the client, for tasks. Its methods are those of that object's class, made by the functions below."""
+    """Base class for asyncio wrappers of synchronous client objects. Subclasses define their methods with the `wrap_*`
+    functions in this module."""
 
     def __init__(self, made: Any) -> None:
         self._part = made
 
 
 class ClosingPart(Part):
-    """A part that is also a context manager."""
+    """An asyncio wrapper that is also an asynchronous context manager."""
 
     async def __aenter__(self) -> Self:
         return self
@@ -137,7 +136,7 @@ class ClosingPart(Part):
 
 
 def awaited(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
-    """The method of a `Part` that runs this one, and does not block the event loop."""
+    """Wraps a blocking client method as a coroutine method of an `AsyncWrapper`."""
 
     async def call(self: Part, /, *args: P.args, **kwargs: P.kwargs) -> T:
         return await run(method, self._part, *args, **kwargs)
@@ -147,7 +146,7 @@ def awaited(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[An
 
 
 def made(kind: Callable[[T], R], method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], R]:
-    """The method of a `Part` that calls this one, which never blocks, and makes a `kind` of the result."""
+    """Wraps a non-blocking client method as an `AsyncWrapper` method that converts its result with `wrapper_type`."""
 
     def call(self: Part, /, *args: P.args, **kwargs: P.kwargs) -> R:
         return kind(method(self._part, *args, **kwargs))
@@ -157,25 +156,25 @@ def made(kind: Callable[[T], R], method: Callable[Concatenate[Any, P], T]) -> Ca
 
 
 def at_once(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
-    """The method of a `Part` that is this one, which never blocks."""
+    """Wraps a non-blocking client method as a regular method of an `AsyncWrapper`."""
     return made(lambda result: result, method)
 
 
 def same(shown: Callable[[Any], T]) -> T:
-    """The property of a `Part` that is this one of its object."""
+    """Wraps a property of a client object as a read-only property of an `AsyncWrapper`."""
     found: Any = shown
     made: Any = property(lambda part: found.fget(part._part), doc=found.__doc__)
-    return made  # type: ignore[no-any-return]  # type checkers see the value
+    return made  # type: ignore[no-any-return]  # type checkers see the property as its value
 
 
-# --- lists by pages, and watches
+# --- paginated lists and watches
 
 _END: Final = object()
 
 
 class Each(Part, AsyncIterator[T], Generic[T]):
-    """The items of one of the client's iterators. A cancelled step goes on in the background, and the next step returns
-    its item."""
+    """Asynchronous iterator over a synchronous client iterator. A canceled step continues in the background, and the
+    next step returns its item."""
 
     def __init__(self, source: Iterator[T]) -> None:
         super().__init__(source)
@@ -200,10 +199,10 @@ class Each(Part, AsyncIterator[T], Generic[T]):
 
 
 class _Watch(Each[T]):
-    """A watch. `close` ends its iteration, too."""
+    """Base class for asynchronous watches. Closing the watch ends the iteration."""
 
     def close(self) -> None:
-        """End the watch; the iteration ends. May be repeated."""
+        """Closes the watch and ends the iteration. Idempotent."""
         self._part.close()
 
     async def __aenter__(self) -> Self:
@@ -214,18 +213,18 @@ class _Watch(Each[T]):
 
 
 class KvWatch(_Watch[KvEvent]):
-    """As `rocinante.client.KvWatch`."""
+    """Asynchronous version of `rocinante.client.KvWatch`."""
 
     next_revision = same(kv_watch.KvWatch.next_revision)
 
 
 class FlowWatch(_Watch[FlowChange]):
-    """As `rocinante.client.FlowWatch`."""
+    """Asynchronous version of `rocinante.client.FlowWatch`."""
 
     index = same(log_watch.FlowWatch.index)
 
 
 class StickWatch(_Watch[sticks.StickChange]):
-    """As `rocinante.client.StickWatch`."""
+    """Asynchronous version of `rocinante.client.StickWatch`."""
 
     index = same(sticks.StickWatch.index)

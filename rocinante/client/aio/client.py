@@ -1,8 +1,7 @@
-"""The asyncio client and its parts: the methods of `rocinante.client`, with the same arguments and types.
+"""The asyncio client and its API classes, with the same methods, arguments and types as `rocinante.client`.
 
-A method that returns an iterator there returns an asynchronous one here. A mirror is awaited when it opens and closes;
-its look-ups are local and need no `await`.
-"""
+Methods that return an iterator in the synchronous client return an asynchronous iterator here. Opening and closing a
+mirror must be awaited; its lookups are local and need no `await`."""
 
 from __future__ import annotations
 
@@ -23,7 +22,7 @@ from typing import (
     overload,
 )
 
-from rocinante import client as threads
+from rocinante import client as sync_client
 from rocinante.client import cluster, flows, kv, limits, lock, sticks, txn
 from rocinante.client.affinity import affinity
 from rocinante.client.aio.bridge import (
@@ -63,7 +62,8 @@ P = ParamSpec("P")
 
 
 class Opening(Awaitable[C], Generic[C]):
-    """An object that takes a moment to open: use `async with`, or `await` it and close it yourself."""
+    """An awaitable that opens a resource such as a mirror. Use it with `async with`, or `await` it and close the result
+    explicitly."""
 
     def __init__(self, make: Callable[[], C]) -> None:
         self._make = make
@@ -73,7 +73,7 @@ class Opening(Awaitable[C], Generic[C]):
         return run(self._make).__await__()
 
     def __getattr__(self, name: str) -> Any:
-        raise AttributeError(f"{name!r}: this is not open yet: `await` it, or use `async with`")
+        raise AttributeError(f"cannot access {name!r} before the object is open: `await` it or use `async with`")
 
     async def __aenter__(self) -> C:
         self._made = await self
@@ -87,7 +87,7 @@ class Opening(Awaitable[C], Generic[C]):
 def opening(
     _kind: Callable[..., C], method: Callable[Concatenate[Any, P], Any]
 ) -> Callable[Concatenate[Any, P], Opening[C]]:
-    """The method of a `Part` that opens a mirror of this kind, by a method that waits until the mirror is complete."""
+    """Wraps a client method that blocks until a mirror is loaded as a method that returns an `AsyncOpener`."""
 
     def call(self: Part, /, *args: P.args, **kwargs: P.kwargs) -> Opening[C]:
         return Opening(partial(method, self._part, *args, **kwargs))
@@ -97,12 +97,12 @@ def opening(
 
 
 class _Ends:
-    """Closing, for both kinds of mirror."""
+    """Mixin that adds asynchronous closing to the flow and key mirrors."""
 
     end: Callable[[], None]
 
     async def close(self) -> None:
-        """Ends the copy and frees its memory. May be repeated."""
+        """Closes the mirror and frees its memory. Idempotent."""
         await run(self.end)
 
     async def __aenter__(self) -> Self:
@@ -112,39 +112,41 @@ class _Ends:
         await self.close()
 
 
-class FlowMirror(_Ends, flow_mirror.FlowMirror):  # type: ignore[misc]  # closing and waiting are awaited
-    """As `rocinante.client.FlowMirror`. `on_change` is called in the mirror's thread, not in the event loop."""
+class FlowMirror(_Ends, flow_mirror.FlowMirror):  # type: ignore[misc]  # `close` and `wait` are coroutines here
+    """Asynchronous version of `rocinante.client.FlowMirror`. `on_change` runs on the mirror's thread, not in the event
+    loop."""
 
     async def wait(  # type: ignore[override]
         self, written: int | PutFlowsResult | DeleteFlowsResult = 0, *, timeout_s: float | None = None
     ) -> int:
-        """Waits until the copy has the write at this log index, or the write with this result."""
+        """Waits until the mirror has applied a write, given as a log index or as the write's result."""
         return await run(super().wait, written, timeout_s=timeout_s)
 
 
 class FlowCopy(FlowMirror, flow_mirror.FlowCopy):  # type: ignore[misc]
-    """A copy in this process alone."""
+    """Asynchronous flow mirror that is private to this process."""
 
 
 class SharedFlowMirror(FlowMirror, mirror.SharedFlowMirror):  # type: ignore[misc]
-    """A copy that several processes share."""
+    """Asynchronous flow mirror that is shared between processes."""
 
 
 class KeyMirror(_Ends, key_mirror.KeyMirror):  # type: ignore[misc]
-    """As `rocinante.client.KeyMirror`. `on_change` is called in the mirror's thread, not in the event loop."""
+    """Asynchronous version of `rocinante.client.KeyMirror`. `on_change` runs on the mirror's thread, not in the event
+    loop."""
 
     async def wait(  # type: ignore[override]
         self, written: int | PutResult | DeleteResult | TxnResult = 0, *, timeout_s: float | None = None
     ) -> int:
-        """Waits until the copy has the write at this revision, or the write with this result."""
+        """Waits until the mirror has applied a write, given as a revision or as the write's result."""
         return await run(super().wait, written, timeout_s=timeout_s)
 
 
 class Txn(txn.Txn):
-    """As `rocinante.client.Txn`."""
+    """Asynchronous version of `rocinante.client.Txn`."""
 
     async def commit(self, *, timeout_s: float | None = None) -> TxnResult:  # type: ignore[override]
-        """Commits the transaction, once."""
+        """Commits the transaction. It is applied at most once."""
         return await run(super().commit, timeout_s=timeout_s)
 
 
@@ -154,7 +156,8 @@ class _Kv(kv.Kv):
 
 
 class Lock(ClosingPart):
-    """As `rocinante.client.lock.Lock`. `on_lost` is called in another thread, not in the event loop."""
+    """Asynchronous version of the distributed lock from `client.kv.lock`. `on_lost` runs on another thread, not in the
+    event loop."""
 
     _part: lock.Lock
     acquire = awaited(lock.Lock.acquire)
@@ -167,17 +170,17 @@ class Lock(ClosingPart):
 
     @property
     def key(self) -> bytes:
-        """The key that stands for the holder."""
+        """The key that represents the lock holder."""
         return self._part.key
 
     @property
     def fence(self) -> int:
-        """A number that is greater for each later holder."""
+        """The fencing token, which increases with each new lock holder."""
         return self._part.fence
 
 
 class Kv(Part):
-    """`client.kv`. `txn` builds a transaction: `await kv.txn().when(...).then(...).commit()`."""
+    """Asynchronous key-value API (`client.kv`)."""
 
     put = awaited(kv.Kv.put)
     get = awaited(kv.Kv.get)
@@ -191,12 +194,12 @@ class Kv(Part):
     mirror = opening(KeyMirror, kv.Kv.mirror)
 
     def txn(self) -> Txn:
-        """Builds a transaction: `await kv.txn().when(...).then(...).commit()`."""
+        """Returns a transaction builder: `await kv.txn().when(...).then(...).commit()`."""
         return Txn(self._part._connection)
 
 
 class FlowWriter(ClosingPart):
-    """As `rocinante.client.FlowWriter`, whose thread sends the batches."""
+    """Asynchronous version of `rocinante.client.FlowWriter`. The batches are still sent by the writer's thread."""
 
     _part: writer.FlowWriter
     put = awaited(writer.FlowWriter.put)
@@ -208,7 +211,7 @@ class FlowWriter(ClosingPart):
     under_way = same(writer.FlowWriter.under_way)
 
     async def submit(self, flows: Given, *, timeout_s: float | None = None) -> asyncio.Future[PutFlowsResult]:
-        """As `put`. The future is done when all these records are committed."""
+        """Queues records like `put`, and returns a future that is resolved when all of them are committed."""
         return asyncio.wrap_future(await run(self._part.submit, flows, timeout_s=timeout_s))
 
     @property
@@ -217,7 +220,8 @@ class FlowWriter(ClosingPart):
 
 
 class FlowAffinity(ClosingPart):
-    """As `rocinante.client.FlowAffinity`. `choose` runs in the event loop, `on_conflict` in another thread."""
+    """Asynchronous version of `rocinante.client.FlowAffinity`. `choose` runs in the event loop, and `on_conflict` on
+    another thread."""
 
     _part: affinity.FlowAffinity
     reassign = awaited(affinity.FlowAffinity.reassign)
@@ -243,7 +247,7 @@ class _Flows(flows.Flows):
 
 
 class Flows(Part):
-    """`client.flows`."""
+    """Asynchronous flow table API (`client.flows`)."""
 
     get = awaited(flows.Flows.get)
     get_many = awaited(flows.Flows.get_many)
@@ -260,7 +264,7 @@ class Flows(Part):
     mirror = opening(FlowMirror, flows.Flows.mirror)
     affinity = made(FlowAffinity, flows.Flows.affinity)
 
-    # The result type of the writes depends on the arguments, which `awaited` cannot express.
+    # The return type of these methods depends on their arguments, which `wrap_blocking` cannot express.
     if TYPE_CHECKING:
 
         @overload
@@ -327,7 +331,7 @@ class Flows(Part):
         async def update(self, *args: Any, **kwargs: Any) -> Any: ...
 
         @overload
-        async def renew(  # type: ignore[overload-overlap]  # text is one id, though it is iterable
+        async def renew(  # type: ignore[overload-overlap]  # a string is one flow ID, although it is iterable
             self, flows: Flow, ttl: Ttl, *, if_backend: Backend | str | None = None, **options: Unpack[WriteOptions]
         ) -> FlowOutcome: ...
 
@@ -351,12 +355,12 @@ class Flows(Part):
     async def look_up(
         self, flows: bytes | FlowColumns | Flow | Iterable[Flow], *, timeout_s: float | None = None
     ) -> FlowsFound:
-        """As `get_many`, but asks each node at most once."""
+        """Looks up flows like `get_many`, but tries each node at most once."""
         return await run(lambda: result_of(self._part.look_up(flows, timeout_s=timeout_s)))
 
 
 class ClusterClient(Part):
-    """`client.cluster`."""
+    """Asynchronous cluster status and membership API (`client.cluster`)."""
 
     status = awaited(cluster.ClusterClient.status)
     members = awaited(cluster.ClusterClient.members)
@@ -373,7 +377,8 @@ class ClusterClient(Part):
 
 
 class Saving(Each[bytes]):
-    """The chunks of a backup. `backup` has the snapshot's index and digest from the first chunk on."""
+    """Asynchronous iterator over the chunks of a backup. The snapshot's index and digest are available in `backup`
+    after the first chunk."""
 
     def __init__(self, backup: cluster.Backup) -> None:
         super().__init__(iter(backup))
@@ -381,7 +386,7 @@ class Saving(Each[bytes]):
 
 
 class Admin(Part):
-    """`client.admin`."""
+    """Asynchronous node administration API (`client.admin`)."""
 
     set_grpc = awaited(cluster.Admin.set_grpc)
     stop = awaited(cluster.Admin.stop)
@@ -392,7 +397,7 @@ class Admin(Part):
 
 
 class Sticks(Part):
-    """`client.sticks`."""
+    """Asynchronous stick table API (`client.sticks`)."""
 
     put = awaited(sticks.Sticks.put)
     get = awaited(sticks.Sticks.get)
@@ -404,7 +409,7 @@ class Sticks(Part):
 
 
 class Limits(Part):
-    """`client.limits`. Decisions are local and need no `await`."""
+    """Asynchronous rate limit API (`client.limits`). Decisions are made locally and need no `await`."""
 
     take = at_once(limits.Limits.take)
     give_back = at_once(limits.Limits.give_back)
@@ -417,7 +422,7 @@ class Limits(Part):
 
     @property
     def front_end(self) -> str:
-        """The name by which `rocinante limit list` shows this process."""
+        """The name of this process in the output of `rocinante limit list`."""
         return str(self._part.front_end)
 
     @front_end.setter
@@ -426,18 +431,18 @@ class Limits(Part):
 
 
 class Client(ClosingPart):
-    """As `rocinante.client.Client`, with the same arguments. Use it in one event loop."""
+    """Asynchronous version of `rocinante.client.Client`, with the same arguments. Use it from a single event loop."""
 
-    _part: threads.Client
-    links = awaited(threads.Client.links)
-    link_conflicts = awaited(threads.Client.link_conflicts)
-    control_link = awaited(threads.Client.control_link)
-    close = awaited(threads.Client.close)
-    endpoints = same(threads.Client.endpoints)
-    leader = same(threads.Client.leader)
+    _part: sync_client.Client
+    links = awaited(sync_client.Client.links)
+    link_conflicts = awaited(sync_client.Client.link_conflicts)
+    control_link = awaited(sync_client.Client.control_link)
+    close = awaited(sync_client.Client.close)
+    endpoints = same(sync_client.Client.endpoints)
+    leader = same(sync_client.Client.leader)
 
     def __init__(self, endpoints: str | Iterable[str] | None = None, **options: Unpack[Options]) -> None:
-        client = threads.Client(endpoints, **options)
+        client = sync_client.Client(endpoints, **options)
         super().__init__(client)
         self.kv = Kv(_Kv(client._connection))
         self.cluster = ClusterClient(client.cluster)
@@ -453,5 +458,5 @@ class Client(ClosingPart):
 
     @cached_property
     def limits(self) -> Limits:
-        """Rate limits that hold over all processes."""
+        """The API for rate limits that are enforced across all processes."""
         return Limits(self._part.limits)

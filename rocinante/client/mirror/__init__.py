@@ -1,10 +1,10 @@
-"""Live copies of a cluster's tables in the application's process: `client.flows.mirror` and `client.kv.mirror`.
+"""Mirrors: live in-process copies of cluster tables, created by `client.flows.mirror` and `client.kv.mirror`.
 
-base.py     the base of all: the threads, the copy's age, waiting, forks
-flow_mirror.py  the interface of a copy of the flows, a copy in this process alone, and how changes get into a table
-table.py        the table itself, with a dict beside it for single look-ups
-key_mirror.py   the keys
-shared/         one copy for all processes of a host
+    base.py         base classes: background threads, staleness tracking, waiting, fork handling
+    flow_mirror.py  the flow mirror API, the process-local flow mirror, and the code that applies changes
+    table.py        the flow table of a mirror, with a dict for single-flow lookups
+    key_mirror.py   the key-value mirror
+    shared/         a flow mirror shared by all processes on a host
 """
 
 from __future__ import annotations

@@ -1,16 +1,14 @@
-"""The base of all mirrors: a copy of a part of the cluster's state that its own threads keep up to date.
+"""Base classes for mirrors: local copies of part of the cluster state that background threads keep up to date.
 
-Contract. Reads of the copy never wait for the network. The thread `mirror` reads the stream of changes and continues on
-another node when one dies, until the copy is closed. While the whole cluster is away the copy stays as it is, and gets
-older.
+Reads never wait for the network. The `mirror` thread consumes the change stream until the mirror is closed, and fails
+over to another node if one dies. While the whole cluster is unavailable, the mirror keeps its data and its age grows.
 
-The copy's age depends neither on clocks nor on the node that sends the stream. The thread `mirror-age` regularly asks
-the cluster for its index, by a linearizable read. As soon as the copy has reached that index, it has everything that
-existed when the question was sent.
+The age depends neither on synchronized clocks nor on the node that serves the stream. The `mirror-age` thread
+periodically fetches the cluster's index with a linearizable read. Once the mirror reaches that index, it contains
+everything that existed when the request was sent.
 
-A forked child has the copy of its parent. It begins to follow the cluster, with its own threads and stream, when it
-first uses the copy. That first read waits until the copy is current.
-"""
+A forked child inherits its parent's data, and starts its own threads and stream on first use. That first read blocks
+until the mirror has caught up."""
 
 from __future__ import annotations
 
@@ -42,23 +40,23 @@ from rocinante.errors import (
 
 M = TypeVar("M")
 PASSING: Final = (Unavailable, OutcomeUnknown, OutOfRange, NoneType)
-"""Errors that may pass by themselves, so that waiting makes sense."""
+"""Types of transient errors (including no error), for which callers should keep waiting."""
 _ASK_AGAIN_S: Final = 0.02
 logger = logging.getLogger(__name__)
 
 
 def position_of(written: object, name: str) -> int:
-    """The position to wait for: the given number, or the one that a result has under this name. Raises
-    InvalidArgument."""
+    """Returns the log index or revision to wait for: `written` itself if it is an integer, otherwise its attribute
+    `name`. Raises InvalidArgument."""
     found = written if isinstance(written, int) else getattr(written, name, None)
     if isinstance(found, int):
         return found
-    hint = ": that of a writer is what its `flush` returns" if written is None else ""
-    raise InvalidArgument("written", f"must be the {name} or the answer of a write, not {type(written).__name__}{hint}")
+    hint = ": with a flow writer, pass the value that `flush` returns" if written is None else ""
+    raise InvalidArgument("written", f"must be the {name} or the result of a write, not {type(written).__name__}{hint}")
 
 
 class Absent:
-    """Stands in the copy's place while there is none; reading it raises the reason."""
+    """Placeholder for a mirror table that is not loaded. Any attribute access raises the error that explains why."""
 
     def __init__(self, why: Callable[[], RocinanteError]) -> None:
         self._why = why
@@ -68,14 +66,16 @@ class Absent:
 
 
 class Asleep:
-    """Stands in the copy's place in a forked child until the first read. `copy` is the parent's at the fork."""
+    """Proxy for the mirror table in a forked child, which resumes mirroring on the first read. `inherited_table` is the
+    parent's table at the time of the fork."""
 
     def __init__(self, wake: Callable[[], Any], copy: Any = None) -> None:
         self._wake, self.copy = wake, copy
         self._awake: Any = None
 
     def wake(self) -> Any:
-        """Returns the present copy; always the same one, because a reader may ask for several of its attributes."""
+        """Resumes mirroring and returns the table. The result is cached, because one read may access several
+        attributes."""
         if self._awake is None:
             self._awake = self._wake()
         return self._awake
@@ -85,39 +85,42 @@ class Asleep:
 
 
 class Mirror(ABC):
-    """A live copy of a part of the cluster's state. Close it, or use it as a context manager."""
+    """A live local copy of part of the cluster state. Close it, or use it as a context manager."""
 
     @property
     @abstractmethod
     def age_s(self) -> float:
-        """The greatest age of the copy: it has every write that is older. Infinite until the copy is complete. While
-        the cluster answers, the age varies between zero and about a second."""
+        """Upper bound on the mirror's staleness, in seconds: it contains every write older than this.
+
+        Infinite until the mirror is loaded. While the cluster is responsive, the age varies between zero and about one
+        second."""
 
     @property
     @abstractmethod
     def problem(self) -> RocinanteError | None:
-        """Why the copy is not being updated at the moment; None while it is."""
+        """The error that currently prevents updates to the mirror, or None if it is being updated."""
 
     @property
     @abstractmethod
     def closed(self) -> bool:
-        """Whether the copy was closed, by `close` or with its client."""
+        """Whether the mirror or its client has been closed."""
 
     def close(self) -> None:
-        """Ends the copy and frees its memory. May be repeated."""
+        """Closes the mirror and frees its memory. Idempotent."""
         self.end()
 
     @abstractmethod
     def end(self) -> None:
-        """As `close`, also for asyncio, where `close` is awaited."""
+        """Closes the mirror synchronously. Unlike `close`, this is not a coroutine in the asyncio client."""
 
     @abstractmethod
     def _wait(self, position: int, timeout_s: float | None) -> int:
-        """Waits until the copy is complete and has reached the position. Returns its own. Raises Unavailable with the
-        reason."""
+        """Waits until the mirror is loaded and has reached `position`, and returns its current position. Raises
+        Unavailable with the cause."""
 
     def _wait_first(self, timeout_s: float | None) -> None:
-        """Waits until the copy is complete, unless `timeout_s` is 0. If it is not, ends it and raises the reason."""
+        """Waits for the initial load, unless `timeout_s` is 0. On failure, closes the mirror and re-raises the
+        error."""
         if timeout_s == 0:
             return
         try:
@@ -133,30 +136,32 @@ class Mirror(ABC):
         self.close()
 
     def _why_not(self) -> RocinanteError:
-        """Why there is no copy to read."""
+        """Returns the error that explains why the mirror cannot be read."""
         if self.closed:
-            return Closed("this mirror is closed: make another one")
+            return Closed("this mirror is closed: create a new one")
         if (problem := self.problem) is not None:
             return problem.with_traceback(None)
-        return Unavailable("the copy is not there yet: wait() returns when it is")
+        return Unavailable("the mirror is not loaded yet: call wait() first")
 
 
 def check_room(bytes_max: int) -> int:
-    """Returns the limit for a copy's memory. Raises InvalidArgument."""
+    """Validates and returns a mirror's memory limit. Raises InvalidArgument."""
     if bytes_max < 1:
         raise InvalidArgument("bytes_max", f"is {bytes_max}, must be at least 1")
     return bytes_max
 
 
 def too_late(wanted: int, reached: int | None, problem: RocinanteError | None, timeout_s: float) -> RocinanteError:
-    """The error for a caller that waited for a position. `reached` None: there is no copy."""
-    what = "is not there" if reached is None else f"has not come to {wanted}, it is at {reached}"
+    """Returns the error for a wait on a mirror position that timed out. `reached` is None if the mirror is not
+    loaded."""
+    what = "is still not loaded" if reached is None else f"has not reached position {wanted} (currently at {reached})"
     why = f": {problem.message}" if problem is not None else ""
-    return Unavailable(f"the copy {what} after {round(timeout_s, 2):g} s{why}")
+    return Unavailable(f"the mirror {what} after {round(timeout_s, 2):g} s{why}")
 
 
 class Follower(Mirror):
-    """See the module. A position is a log index, or a revision of the keys."""
+    """A mirror that keeps itself up to date by consuming a change stream on its own threads. Its position is a log
+    index or a key-value revision."""
 
     def __init__(
         self,
@@ -166,14 +171,14 @@ class Follower(Mirror):
     ) -> None:
         self._connection, self._bytes_max, self._on_change = connection, check_room(bytes_max), on_change
         self._table: Any = Absent(self._why_not)
-        """The copy that readers use."""
+        """The mirrored table that readers use."""
         self._is_changing = False
         self._position = 0
         self._fresh_s = -math.inf
-        """The copy has everything that the cluster had at this time (monotonic)."""
+        """Monotonic time as of which the mirror is known to contain all of the cluster's writes."""
         self._is_loaded = False
         self._needs_all = True
-        """The next stream must begin with the whole table."""
+        """Whether the next stream must start with a full copy of the table."""
         self._begin()
         atfork.keep(self)
         connection.mirrors.add(self)
@@ -182,36 +187,35 @@ class Follower(Mirror):
         self._changed = Changed()
         self._ended = threading.Event()
         self._looks: deque[tuple[int, float]] = deque()
-        """Positions of the cluster that the copy has not reached yet, each with the time at which a node was asked for
-        it."""
+        """Cluster positions that the mirror has not reached yet, each with the time at which it was requested."""
         self._known = 0
-        """The cluster's position in its last answer."""
+        """The position most recently reported by the cluster."""
         self._problem: RocinanteError | None = None
-        """Why the stream of changes has ended."""
+        """The error that ended the change stream."""
         self._silence: RocinanteError | None = None
-        """Why no node has reported the cluster's position."""
+        """The error from the last failed poll of the cluster's position."""
         self._stream: Resumable[Any] | None = None
         self._thread: threading.Thread | None = None
 
-    # --- implemented by the kinds of copy
+    # --- implemented by subclasses
 
     @abstractmethod
     def _follow(self) -> None:
-        """Reads the stream and calls `_reached`, until the stream ends because the copy is closed. Raises
-        RocinanteError when it cannot go on now; it is called again later."""
+        """Consumes the change stream and calls `_advance_position` until the mirror is closed. Raises RocinanteError if
+        it cannot continue, and is then retried later."""
 
     @abstractmethod
     def _ask(self, timeout_s: float | None = None, *, is_once: bool = False) -> int:
-        """The cluster's position, by a linearizable read. `is_once`: each node is asked once at most. Raises
-        RocinanteError."""
+        """Fetches the cluster's current position with a linearizable read. If `is_once` is set, tries each node at most
+        once. Raises RocinanteError."""
 
     def _ask_node(self) -> None:
-        """Asks the stream's node for its position, if it does not report it by itself."""
+        """Requests a progress notification from the stream's node, for streams that do not send them automatically."""
 
     def _told(self) -> None:
-        """Called when the copy's age or its problem has changed."""
+        """Handles a change in the mirror's age or error state. Does nothing by default."""
 
-    # --- life
+    # --- lifecycle
 
     def _run_threads(self) -> None:
         with self._changed:
@@ -221,7 +225,7 @@ class Follower(Mirror):
                 threading.Thread(target=self._look, name="mirror-age", daemon=True).start()
 
     def after_fork(self) -> None:
-        """Called in a forked child. See the module."""
+        """Resets the thread and stream state in a forked child."""
         was_closed = self._ended.is_set()
         atfork.abandon(self._thread)
         self._begin()
@@ -241,23 +245,23 @@ class Follower(Mirror):
 
     @property
     def _own(self) -> Any:
-        """The copy that the thread `mirror` keeps up to date, which readers may not see yet."""
+        """The table that the `mirror` thread updates. In a forked child, readers may not see it yet."""
         return self._table.copy if isinstance(self._table, Asleep) else self._table
 
     def _sleep(self) -> None:
-        """Lets a forked child follow the cluster from its first read on."""
+        """Defers mirroring in a forked child until the first read."""
         if not self._ended.is_set():
             self._table = Asleep(self._wake, self._own)
 
     def _wake(self) -> Any:
-        """Returns the copy when it has every write from before this call. While the cluster is away it is the old
-        one."""
+        """Resumes mirroring in a forked child, and returns the table once it contains every earlier write. Returns the
+        stale table if the cluster is unavailable."""
         self._run_threads()
         ends_s = time.monotonic() + bounds.MIRROR_WAKE_S
         try:
             position = self._ask(bounds.MIRROR_WAKE_S)
         except RocinanteError as error:
-            logger.warning("a mirror in a forked process begins with an old copy: %s", error.message)
+            logger.warning("mirror could not catch up after fork, starting with stale data: %s", error.message)
             position = 0
         while self._position < position and not self.closed and time.monotonic() < ends_s:
             self._ask_node()
@@ -295,26 +299,26 @@ class Follower(Mirror):
                 if self.closed or not isinstance(self.problem, PASSING):
                     raise self._why_not()
                 if threading.current_thread() is self._thread:
-                    raise FailedPrecondition("on_change cannot wait for the mirror that has called it")
+                    raise FailedPrecondition("cannot wait for a mirror from its own on_change callback")
                 if not self._changed.wait(min(0.5, deadline.remaining_s())) and deadline.passed():
                     reached = self._position if self._is_loaded else None
                     raise too_late(position, reached, self.problem, deadline.timeout_s)
             return self._position
 
-    # --- the thread `mirror`
+    # --- `mirror` thread
 
     def _messages(self, stream: Resumable[Any], messages: Iterator[M]) -> Iterator[M]:
-        """The messages of the stream, until the copy is closed."""
+        """Yields the messages of a stream until the mirror is closed, and then closes the stream."""
         self._stream = stream
         try:
-            if self.closed:  # a later `close` finds the stream
+            if self.closed:  # checked after storing the stream, so that a concurrent `close` cannot miss it
                 return
             yield from messages
         finally:
             stream.close()
 
     def _reached(self, position: int) -> None:
-        """The copy has everything up to this position."""
+        """Records that the mirror has applied all changes up to `position`, and wakes waiting callers."""
         with self._changed:
             self._position = max(self._position, position)
             self._problem = None
@@ -324,8 +328,8 @@ class Follower(Mirror):
         self._told()
 
     def _loaded(self, position: int, asked_s: float) -> None:
-        """The copy is complete up to this position, with everything that the cluster had at this time. After a restore
-        of the cluster, the position may be lower than before."""
+        """Marks the mirror as fully loaded at `position`, with all writes made before `requested_s`. The position may
+        decrease after a cluster restore."""
         with self._changed:
             self._position = position
             self._looks.clear()
@@ -335,8 +339,8 @@ class Follower(Mirror):
         self._told()
 
     def _full(self, problem: str) -> Never:
-        """The copy has exceeded its memory limit and is dropped. Waiting callers get an error, and the copy is begun
-        anew later."""
+        """Marks the mirror as unloaded after it exceeded its memory limit, and fails waiting callers. Then pauses and
+        raises ResourceExhausted, which triggers a reload."""
         with self._changed:
             self._problem, self._is_loaded = ResourceExhausted(problem), False
             self._changed.notify_all()
@@ -345,21 +349,21 @@ class Follower(Mirror):
         raise ResourceExhausted(problem)
 
     def _drop(self) -> None:
-        """Removes the copy and frees its memory."""
+        """Drops the mirrored table and frees its memory."""
         self._table, self._needs_all = Absent(self._why_not), True
 
     def _check_room(self, size_bytes: int, what: str, advice: str) -> None:
         if size_bytes > self._bytes_max:
             self._drop()
-            self._full(f"the {what} take more than {self._bytes_max} bytes: raise bytes_max, or {advice}")
+            self._full(f"the mirrored {what} exceed the memory limit of {self._bytes_max} bytes: increase bytes_max or {advice}")
 
     def _tell(self, change: object) -> None:
-        """Reports a change to the application, if it wants changes."""
+        """Passes a change to the application's `on_change` callback, if there is one."""
         try:
             if self._on_change is not None:
                 self._on_change(change)
         except Exception:
-            logger.exception("on_change of a mirror has failed; the copy goes on")
+            logger.exception("mirror on_change callback raised an exception; mirroring continues")
 
     def _run(self) -> None:
         pause_s, ended = bounds.MIRROR_AGAIN_S, self._ended
@@ -370,9 +374,9 @@ class Follower(Mirror):
             except RocinanteError as error:
                 self._problem = error
             except Exception as error:
-                logger.exception("a mirror has failed, and begins anew")
+                logger.exception("unexpected error in mirror thread, restarting the stream")
                 self._problem = Internal(f"{type(error).__name__}: {error}")
-            if self._ended is not ended:  # a greenlet of gevent, which goes on in a forked child: it rests there
+            if self._ended is not ended:  # a gevent greenlet survives a fork: park it indefinitely in the child
                 threading.Event().wait()
             self._told()
             if time.monotonic() - began_s > bounds.MIRROR_AGAIN_S_MAX:
@@ -382,7 +386,7 @@ class Follower(Mirror):
         with self._changed:
             self._changed.notify_all()
 
-    # --- the thread `mirror-age`
+    # --- `mirror-age` thread
 
     def _look(self) -> None:
         ended, pause_s = self._ended, 0.0
@@ -391,7 +395,7 @@ class Follower(Mirror):
             try:
                 position = self._ask(is_once=True)
             except RocinanteError as error:
-                if isinstance(error, PASSING):  # `_follow` finds out whether others are final
+                if isinstance(error, PASSING):  # `_consume_stream` determines whether other errors are permanent
                     self._silence = error
                     self._told()
                 continue
@@ -409,7 +413,8 @@ class Follower(Mirror):
                 self._ask_node()
 
     def _begin_anew(self) -> None:
-        """A cluster's committed position never goes back, so this one was restored: the copy is of another history."""
+        """Forces a full reload after the cluster's position moved backward. This happens only after a restore, when the
+        mirrored data belongs to a different history."""
         self._needs_all = True
         stream = self._stream
         if stream is not None:

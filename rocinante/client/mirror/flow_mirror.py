@@ -1,20 +1,19 @@
-"""`client.flows.mirror()`: a live copy of the flow table, or of a part of it, in the application's process.
+"""Flow mirror (`client.flows.mirror()`): a live in-process copy of the flow table, or of a filtered part of it.
 
     with client.flows.mirror() as mirror:
-        found = mirror.get(flow)                        # local: no network, no lock
-        mirror.wait(client.flows.put(record))           # until the copy has this write
+        entry = mirror.get(flow)                        # local: no network, no lock
+        mirror.wait(client.flows.put(record))           # until the mirror has applied this write
 
-Contract. The copy equals the cluster's table at the log index `index`. Log entries are applied completely, in order,
-and without gaps, also after the death of a node. If no node keeps the next entries any more, the table is read anew,
-and the old one is used until the new one is complete.
+The mirror equals the cluster's table at log index `index`. Log entries are applied atomically, in order and without
+gaps, even across node failures. If no node retains the next entries, the table is reloaded, and the old one is served
+until the new one is complete.
 
-Any thread may read. `get` takes no lock. Methods that read many flows do so in pieces, as a node does. With a copy of
-this process alone (`FlowCopy`) they may wait some milliseconds while a large batch is applied; with a shared one
-(shared/) they never wait.
+Reads are thread-safe, and `get` is lock-free. Bulk reads proceed in chunks, as on a node. On a process-local mirror
+(`LocalFlowMirror`) they may block for a few milliseconds while a large batch is applied; on a shared mirror (shared/)
+they never block.
 
-The stream is filtered only by conditions on the flows' keys. Conditions on states and backends are checked here
-(`FlowFollower`): otherwise the stream would not report a flow that stopped matching.
-"""
+The server filters the stream only by conditions on flow keys. Conditions on TCP state and backend are evaluated locally
+(`StreamingFlowMirror`), because otherwise the stream would not report a flow that stops matching."""
 
 from __future__ import annotations
 
@@ -59,41 +58,46 @@ from rocinante.tables.events import PackedKeys
 
 _STATE: Final = flow_pb2.WatchFlowsResponse.State
 _NO_FLOW: Final = flow_pb2.GetFlowsRequest(packed_keys=FlowTuple(0, 0, bytes(4), 0, bytes(4), 0).key())
-"""A look-up of no flow, whose answer has the index all the same."""
+"""A lookup of a nonexistent flow, used only to obtain the log index from the response."""
 Changes = list[FlowChange]
 Events = list[flow_pb2.FlowEvent]
 Told = Callable[[FlowChange], object]
 
 
 class Table(Protocol):
-    """A table that the follower fills. One thread changes it, and holds `lock` during related changes."""
+    """Write interface of the table behind a flow mirror. A single thread modifies it, and holds `lock` across related
+    changes."""
 
     lock: AbstractContextManager[object]
     looks_at_values: bool
-    """Whether batches may have flows that are not selected."""
+    """Whether the filter has conditions on flow values, so that incoming batches may contain flows that do not
+    match."""
 
     @property
     def index(self) -> int:
-        """The log index up to which the table is complete."""
+        """The log index up to which all changes have been applied."""
 
     @property
     def size_bytes(self) -> int:
-        """An estimate of its memory."""
+        """Estimated memory usage of the table."""
 
     def meant(self, batch: bytes) -> bytes:
-        """The selected part of a batch; empty where there is none."""
+        """Returns the records of a batch that match the mirror's filter, or empty bytes if none match."""
 
     def put(self, origin: str, batch: bytes) -> list[bytes]:
-        """Applies a batch. Returns the keys of flows that were in the table and no longer match."""
+        """Applies a batch of flow records. Returns the keys of existing flows that were removed because they no longer
+        match the filter."""
 
     def delete(self, origin: str, packed_keys: bytes, key_bytes: int) -> None:
         """Deletes flows by their keys. Keys that are not in the table are ignored."""
 
     def settle(self, index: int) -> None:
-        """The table is complete up to this index. Called with the lock."""
+        """Records that all changes up to this log index have been applied. The caller holds the lock."""
 
 
 class FlowFollower(Follower):
+    """Base class for flow mirrors that consume the cluster's flow change stream and apply it to a
+    `WritableFlowTable`."""
     def __init__(
         self,
         connection: Connection,
@@ -108,21 +112,21 @@ class FlowFollower(Follower):
         by_keys.backend = ""
         self._request = flow_pb2.WatchFlowsRequest(filter=by_keys, batches=True, pieces=True)
         self._next: Table | None = None
-        """A Table that is being read, or that has not reached `_goal` yet."""
+        """The replacement table that is still loading or has not reached `_load_target` yet."""
         self._goal: tuple[int, float] | None = None
-        """(the cluster's index when the last part had been read, the time of that question)."""
+        """The cluster's index after the last snapshot chunk was received, and the time at which it was requested."""
         self._parts: list[flow_pb2.FlowEvent] = []
-        """Events of a log entry that has not arrived completely."""
+        """Buffered events of a log entry that has been only partially received."""
         super().__init__(connection, bytes_max, on_change)
 
-    # --- the table
+    # --- table management
 
     def _make(self) -> Table:
-        """An empty table."""
+        """Creates an empty table for a full load."""
         raise NotImplementedError
 
     def _show(self, table: Table) -> None:
-        """The table is complete: readers use it from now on."""
+        """Makes a fully loaded table visible to readers."""
         self._table = table
 
     def _drop(self) -> None:
@@ -130,9 +134,9 @@ class FlowFollower(Follower):
         self._next = None
 
     def _told_all(self, table: Any) -> None:
-        """Called after `_show`, for callers of `on_change`."""
+        """Reports the contents of a newly loaded table to `on_change`. Runs after `_publish_table`."""
 
-    # --- the thread `mirror`
+    # --- `mirror` thread
 
     def _ask(self, timeout_s: float | None = None, *, is_once: bool = False) -> int:
         return self._connection.read(FLOW_GET, _NO_FLOW, timeout_s, is_once=is_once).index
@@ -154,7 +158,7 @@ class FlowFollower(Follower):
         try:
             for answer in self._messages(stream, stream.messages()):
                 if answer.state == _STATE.FELL_BEHIND:
-                    stream.refuse(OutOfRange("what follows the copy is no longer kept"))
+                    stream.refuse(OutOfRange("the log entries that the mirror needs next are no longer retained"))
                 elif answer.state == _STATE.EVENTS:
                     self._take(answer)
                 else:
@@ -167,15 +171,15 @@ class FlowFollower(Follower):
         assert table is not None
         for event in answer.events:
             table.put(event.origin, event.batch)
-        self._check_room(table.size_bytes, "flows", "select fewer")
+        self._check_room(table.size_bytes, "flows", "narrow the selection")
         if answer.state == _STATE.SNAPSHOT_DONE:
             table.settle(answer.index)
             self._needs_all = False
             self._complete()
 
     def _complete(self) -> None:
-        """Shows the new table as soon as it has reached the index that the cluster had when the last part was read.
-        Until then some parts may be newer than others."""
+        """Publishes the newly loaded table once it reaches the index that the cluster had after the last snapshot
+        chunk. Before that, some chunks may be newer than others."""
         table = self._next
         if table is None or self._needs_all:
             return
@@ -192,7 +196,8 @@ class FlowFollower(Follower):
             self._told_all(table)
 
     def _take(self, answer: flow_pb2.WatchFlowsResponse) -> None:
-        """Applies changes. Events of an incomplete log entry wait for the rest."""
+        """Applies the events of a watch response. Events of a partially received log entry are buffered until the rest
+        arrives."""
         table: Table = self._next or self._own
         events = [*self._parts, *answer.events]
         whole = sum(event.index <= answer.index for event in events)
@@ -200,12 +205,12 @@ class FlowFollower(Follower):
         changes: Changes = []
         with atfork.busy, table.lock:
             self._is_changing = True
-            # With conditions on values each batch is applied alone, to find the flows that no longer match.
+            # With value filters, apply batches one at a time to detect the flows that stop matching.
             for some in [[event] for event in events] if table.looks_at_values else together(events):
                 self._change(table, some, changes)
             table.settle(max(table.index, answer.index))
             self._is_changing = False
-        self._check_room(table.size_bytes, "flows", "select fewer")
+        self._check_room(table.size_bytes, "flows", "narrow the selection")
         if self._next is not None:
             self._complete()
             return
@@ -214,7 +219,8 @@ class FlowFollower(Follower):
             self._tell(change)
 
     def _change(self, table: Table, events: Events, changes: Changes) -> None:
-        """Applies events that belong together, and collects them for `on_change`."""
+        """Applies a group of related events to the table, and appends the resulting changes for `on_change` to
+        `changes`."""
         first = events[0]
         if first.type == flow_pb2.FlowEvent.PUT:
             gone = tuple(table.put(first.origin, joined_batch([event.batch for event in events])))
@@ -231,8 +237,8 @@ class FlowFollower(Follower):
 
 
 def together(events: Iterable[flow_pb2.FlowEvent]) -> Iterator[Events]:
-    """Groups consecutive batches of one kind and origin, which can be applied as one. This lets a copy that is behind
-    catch up, since a flow of a large batch costs a fraction of the time."""
+    """Groups consecutive batch events of the same kind and origin so that they can be applied as one batch. This helps
+    a lagging mirror catch up, because the cost per flow is much lower in a large batch."""
     some: Events = []
     size = 0
     for event in events:
@@ -246,49 +252,53 @@ def together(events: Iterable[flow_pb2.FlowEvent]) -> Iterator[Events]:
 
 
 def _kind(event: flow_pb2.FlowEvent) -> tuple[str, int] | None:
-    """A value that is equal for batches that can be joined; None for an event that stands alone."""
+    """Returns a key that is equal for events whose batches can be merged, or None if the event cannot be merged."""
     kind = claim_of(event.batch).kind if event.batch else 0
     return (event.origin, kind) if kind in PAIRS else None
 
 
 def joined_batch(batches: list[bytes]) -> bytes:
-    """Joins batches of one fixed kind."""
+    """Concatenates batches of the same fixed-width kind into one batch."""
     if len(batches) == 1:
         return batches[0]
     return joined(claim_of(batches[0]).kind, sum(claim_of(batch).count for batch in batches), map(payload, batches))
 
 
 class FlowMirror(Mirror):
-    """See the module; made by `client.flows.mirror`."""
+    """A live local copy of the flow table, created by `client.flows.mirror`."""
 
     _table: Any
-    """The present TableReads, or an object that stands for it while there is none."""
+    """The current `MirrorReadMixin` table, or a placeholder while none is available."""
 
     @abstractmethod
     def get(self, flow: Flow) -> MirroredFlow | None:
-        """The flow, or None where it does not exist. If several datacenters have it, the newest record counts. Takes a
-        microsecond or a few, and never waits. Raises InvalidArgument, and Unavailable before the copy is complete."""
+        """Returns the flow, or None if it does not exist. If several datacenters have the flow, returns the newest
+        record.
+
+        Takes about one to a few microseconds and never blocks. Raises InvalidArgument, or Unavailable if the mirror is
+        not loaded yet."""
 
     def wait(self, written: int | PutFlowsResult | DeleteFlowsResult = 0, *, timeout_s: float | None = None) -> int:
-        """Waits until the copy has the write at this log index, or the write with this result; without an argument,
-        until the copy is complete. Returns its index. Raises Unavailable when the time is up, and ResourceExhausted
-        when the flows take more than `bytes_max`."""
+        """Waits until the mirror has applied a write, given as a log index or as the write's result, and returns the
+        mirror's index. Without an argument, waits until the mirror is loaded.
+
+        Raises Unavailable on timeout, and ResourceExhausted if the flows exceed `bytes_max`."""
         return self._wait(position_of(written, "index"), timeout_s)
 
     @property
     def index(self) -> int:
-        """The copy equals the table at this log index."""
+        """The log index at which the mirror equals the cluster's flow table."""
         index: int = self._table.index
         return index
 
     def get_many(self, flows: bytes | FlowColumns | Flow | Iterable[Flow]) -> FlowsFound:
-        """As `client.flows.get_many`, from the copy."""
+        """Looks up many flows in the mirror, like `client.flows.get_many`."""
         table, packed_keys = self._table, pack_keys(flows)
         age_ms = int(1000 * min(self.age_s, 1e12))
-        index = table.index  # changes during the look-up may or may not be in the answer
+        index = table.index  # changes applied during the lookup may or may not be in the result
         if not packed_keys:
             return FlowsFound(flow_pb2.PackedFlows(), index, age_ms)
-        found = table.flows_lookup(packed_keys, 0)
+        found = table.lookup_packed_flows(packed_keys, 0)
         packed = flow_pb2.PackedFlows(
             found=found.found, origins=found.origins, batch=found.batch, variable=found.variable
         )
@@ -297,8 +307,10 @@ class FlowMirror(Mirror):
     def get_columns(
         self, flows: bytes | FlowColumns | Flow | Iterable[Flow], only: Sequence[str] = ()
     ) -> tuple[NDArray[intp], FlowColumns | None]:
-        """As `client.flows.get_columns`, from the copy. `only`: read these columns, such as `("backend",
-        "backend_port")`, which takes a fraction of the time; the others are 0."""
+        """Looks up many flows in the mirror and returns them as columns, like `client.flows.get_columns`.
+
+        `only` limits the columns that are read, for example to `("backend", "backend_port")`, which is much faster. The
+        other columns are 0."""
         packed_keys = pack_keys(flows)
         check_columns(only)
         if only:
@@ -312,21 +324,21 @@ class FlowMirror(Mirror):
         return self.get(flow) is not None
 
     def __len__(self) -> int:
-        """All flows. A flow that several datacenters have counts for each."""
-        count: int = self._table.flows_count()
+        """Returns the number of flows. A flow that exists in several datacenters is counted once per datacenter."""
+        count: int = self._table.count_flow_records()
         return count
 
     def __iter__(self) -> Iterator[FlowEntry]:
         return self.list()
 
     def list(self, selection: FlowSelection | None = None, **conditions: Unpack[AllConditions]) -> Iterator[FlowEntry]:
-        """All selected flows. Flows that change meanwhile may be missing."""
+        """Iterates over the flows that match the selection. Flows that change during the iteration may be skipped."""
         return self._list(_filter(selected(selection, conditions)))
 
     def _list(self, asked: FlowFilter) -> Iterator[FlowEntry]:
         table, cursor = self._table, b""
         while True:
-            page = table.flows_list(asked, FLOW_LIST_RECORDS_MAX, cursor, 0)
+            page = table.list_flows(asked, FLOW_LIST_RECORDS_MAX, cursor, 0)
             for origin, key, value in page.flows:
                 yield MirroredFlow(key, value, origin)
             cursor = page.cursor
@@ -341,8 +353,8 @@ class FlowMirror(Mirror):
         by_tcp_state: bool = False,
         **conditions: Unpack[AllConditions],
     ) -> FlowCounts:
-        """The number of the selected flows, in all and by the given columns."""
-        found = self._table.flows_survey(_filter(selected(selection, conditions)), 0)
+        """Counts the flows that match the selection, in total and optionally grouped by backend or TCP state."""
+        found = self._table.count_flows_by_group(_filter(selected(selection, conditions)), 0)
         groups = grouped(found, by_backend=by_backend, by_tcp_state=by_tcp_state)
         counts = (
             FlowCount(
@@ -363,8 +375,8 @@ class FlowMirror(Mirror):
         limit: int = CLIENT_LIST_PAGE_RECORDS,
         **conditions: Unpack[AllConditions],
     ) -> tuple[FlowEntry, ...]:
-        """The first `limit` selected flows, by `bytes`, `packets`, `updated` or `expires`."""
-        found = self._table.flows_first(_filter(selected(selection, conditions)), order, limit, 0)
+        """Returns the top `limit` matching flows, ordered by `bytes`, `packets`, `updated` or `expires`."""
+        found = self._table.get_top_flows(_filter(selected(selection, conditions)), order, limit, 0)
         return tuple(MirroredFlow(key, value, origin) for origin, key, value in found)
 
 
@@ -376,7 +388,7 @@ _EVERYTHING: Final = FlowFilter()
 
 
 class FlowCopy(FlowFollower, FlowMirror):
-    """A copy in this process alone, with its own threads to keep it up to date."""
+    """A flow mirror that is private to one process and updated by its own threads."""
 
     def __init__(
         self,
@@ -401,9 +413,9 @@ class FlowCopy(FlowFollower, FlowMirror):
         self._drop()
 
     def after_fork(self) -> None:
-        """Called in a forked child. The copy begins to follow the cluster at its first read."""
+        """Resets the mirror in a forked child. Mirroring resumes on the first read."""
         super().after_fork()
-        if self._is_changing:  # the fork did not wait for the end of a large change
+        if self._is_changing:  # the fork interrupted a large update, so the table is inconsistent
             self._drop()
             self._is_loaded = self._is_changing = False
         for table in (self._own, self._next):
@@ -411,39 +423,39 @@ class FlowCopy(FlowFollower, FlowMirror):
                 table.after_fork()
         self._sleep()
 
-    # --- look-ups
+    # --- lookups
 
     def get(self, flow: Flow) -> MirroredFlow | None:
         key = single_key(flow) or key_of(flow)
-        single = self._table.single
+        single = self._table.sole_origin
         if single is not None:
             origin, find = single
             value = find(key)
             if value is not None:
                 return MirroredFlow(key, value, origin)
-        singles = self._table.singles
+        singles = self._table.origin_dicts
         if singles is None:
             return self._table.find_newest(key)  # type: ignore[no-any-return]
         found = [(value[8:16], origin, value) for origin, values in singles if (value := values.get(key)) is not None]
         if not found:
             return self._get_mapped(key, singles)
-        _, origin, value = max(found, key=itemgetter(0))  # the first of several equally new records
+        _, origin, value = max(found, key=itemgetter(0))  # on a tie, the first origin wins
         return MirroredFlow(key, value, origin)
 
     def _get_mapped(self, key: bytes, singles: Singles) -> MirroredFlow | None:
-        """Finds a flow of IPv4 that was stored with mapped addresses."""
-        if not self._table.has_wide_keys or not (other := twin(key)):
+        """Finds an IPv4 flow that was stored with IPv4-mapped IPv6 addresses."""
+        if not self._table.has_ipv6_keys or not (other := twin(key)):
             return None
         found = (MirroredFlow(other, values[other], origin) for origin, values in singles if other in values)
         return next(found, None)
 
-    # --- the thread `mirror`
+    # --- `mirror` thread
 
     def _told_all(self, table: Any) -> None:
         self._tell(FlowChange(EventKind.RESET, table.index))
         cursor = b""
         while True:
-            origin, batches, cursor = table.flows_batches(_EVERYTHING, cursor, 0)
+            origin, batches, cursor = table.export_flow_batches(_EVERYTHING, cursor, 0)
             for batch in batches:
                 self._tell(WrittenBatch(table.index, origin, batch))
             if not cursor:

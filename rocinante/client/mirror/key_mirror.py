@@ -1,13 +1,12 @@
-"""`client.kv.mirror(prefix)`: a live copy of all keys with this prefix, in the application's process.
+"""Key mirror (`client.kv.mirror(prefix)`): a live in-process copy of all keys with a prefix.
 
     with client.kv.mirror("pools/") as mirror:
-        found = mirror.get("pools/web")                 # local: no network, no lock
-        mirror.wait(client.kv.put("pools/web", value))  # until the copy has this write
+        item = mirror.get("pools/web")                  # local: no network, no lock
+        mirror.wait(client.kv.put("pools/web", value))  # until the mirror has applied this write
 
-Contract. The copy equals the store at the revision `revision`. Revisions are applied completely, in order, and without
-gaps, also after the death of a node. If the next revisions were compacted meanwhile, the keys are read anew, and the
-old copy is used until that is done. Any thread may read. `get` takes no lock.
-"""
+The mirror equals the store at revision `revision`. Revisions are applied atomically, in order and without gaps, even
+across node failures. If the next revisions have been compacted, the keys are reloaded, and the old data is served until
+the reload completes. Reads are thread-safe, and `get` is lock-free."""
 
 from __future__ import annotations
 
@@ -40,12 +39,12 @@ from rocinante.errors import InvalidArgument, OutOfRange
 from rocinante.pb.etcd import rpc_pb2
 
 _LAST: Final = rpc_pb2.RangeRequest(key=FROM_KEY, count_only=True)
-"""The answer has the store's revision, whether or not there is a key."""
-_ROOM: Final = ("keys", "give a longer prefix")
+"""A count-only range request, used to obtain the store's revision whether or not any key exists."""
+_ROOM: Final = ("keys", "use a longer prefix")
 
 
 class _Keys:
-    """The copy itself. One thread changes it, and holds `lock` while it applies a revision."""
+    """The mirrored key-value pairs. A single thread modifies them, and holds `lock` while it applies a revision."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
@@ -64,7 +63,7 @@ class _Keys:
 
 
 class KeyMirror(Follower):
-    """See the module; made by `client.kv.mirror`."""
+    """A live local copy of the keys under a prefix, created by `client.kv.mirror`."""
 
     def __init__(
         self,
@@ -87,19 +86,19 @@ class KeyMirror(Follower):
         self._drop()
 
     def after_fork(self) -> None:
-        """Called in a forked child. The copy begins to follow the cluster at its first read."""
+        """Resets the mirror in a forked child. Mirroring resumes on the first read."""
         super().after_fork()
         self._watch = None
         if isinstance(keys := self._own, _Keys):
             keys.lock = threading.Lock()
-            self._needs_all |= self._is_changing  # the fork did not wait for the end of a large change
+            self._needs_all |= self._is_changing  # the fork interrupted a large update, so the keys must be reloaded
         self._sleep()
 
-    # --- reading
+    # --- reads
 
     def get(self, key: bytes | str) -> KeyValue | None:
-        """The key, or None where it does not exist. Raises Unavailable before the copy is complete, and InvalidArgument
-        for a key that this mirror does not follow."""
+        """Returns the key-value pair for a key, or None if it does not exist. Raises Unavailable if the mirror is not
+        loaded yet, and InvalidArgument if the key is outside the mirrored prefix."""
         name = to_bytes(key, "key")
         found: KeyValue | None = self._table.items.get(name)
         if found is None and not name.startswith(self._prefix):
@@ -107,8 +106,8 @@ class KeyMirror(Follower):
         return found
 
     def prefix(self, prefix: bytes | str = b"") -> Iterator[KeyValue]:
-        """All keys of the copy with this prefix, in order, at one revision. Raises InvalidArgument for a prefix that
-        this mirror does not follow."""
+        """Returns the mirrored key-value pairs under a prefix, sorted by key and all from one revision. Raises
+        InvalidArgument if the prefix is outside the mirrored range."""
         start, keys = to_bytes(prefix, "prefix"), self._table
         if not (start.startswith(self._prefix) or self._prefix.startswith(start)):
             raise self._outside("prefix", start)
@@ -119,7 +118,7 @@ class KeyMirror(Follower):
         return iter(found)
 
     def _outside(self, field: str, name: bytes) -> InvalidArgument:
-        return InvalidArgument(field, f"{name!r} is outside of this mirror's prefix, {self._prefix!r}")
+        return InvalidArgument(field, f"{name!r} is outside the mirrored prefix {self._prefix!r}")
 
     def __contains__(self, key: bytes | str) -> bool:
         return self.get(key) is not None
@@ -132,17 +131,18 @@ class KeyMirror(Follower):
 
     @property
     def revision(self) -> int:
-        """The copy equals the store at this revision."""
+        """The revision at which the mirror equals the key-value store."""
         revision: int = self._table.revision
         return revision
 
     def wait(self, written: int | PutResult | DeleteResult | TxnResult = 0, *, timeout_s: float | None = None) -> int:
-        """Waits until the copy has the write at this revision, or the write with this result; without an argument,
-        until the copy is complete. Returns its revision. Raises Unavailable when the time is up, and ResourceExhausted
-        when the keys take more than `bytes_max`."""
+        """Waits until the mirror has applied a write, given as a revision or as the write's result, and returns the
+        mirror's revision. Without an argument, waits until the mirror is loaded.
+
+        Raises Unavailable on timeout, and ResourceExhausted if the keys exceed `bytes_max`."""
         return self._wait(position_of(written, "revision"), timeout_s)
 
-    # --- the thread `mirror`
+    # --- `mirror` thread
 
     def _ask(self, timeout_s: float | None = None, *, is_once: bool = False) -> int:
         return self._connection.read(KV_RANGE, _LAST, timeout_s, is_once=is_once).header.revision
@@ -163,7 +163,7 @@ class KeyMirror(Follower):
         try:
             for answer in self._messages(watch.stream, watch.answers()):
                 events += answer
-                # Events of a revision that has not arrived completely wait for the rest.
+                # Buffer the events of a partially received revision until the rest arrives.
                 whole = sum(event.item.mod_revision < watch.next_revision for event in events)
                 self._take(keys, events[:whole], watch.next_revision - 1)
                 del events[:whole]
@@ -173,7 +173,7 @@ class KeyMirror(Follower):
     def _load(self) -> None:
         keys = _Keys()
         asked_s = time.monotonic()
-        self._ask(is_once=True)  # `pages` would wait for a cluster that is away, and so would the end of this mirror
+        self._ask(is_once=True)  # fail fast: `pages` would wait for an unavailable cluster and delay `close`
         for page in self._kv.pages(self._prefix):
             keys.items.update((item.key, item) for item in page.items)
             keys.size_bytes += sum(map(_size, page.items))
@@ -200,8 +200,8 @@ class KeyMirror(Follower):
 
 
 def _changes(before: _Keys, now: _Keys) -> Iterator[KvEvent]:
-    """The differences between two copies, for `on_change`, when the changes between them are not known: the last change
-    of each key."""
+    """Yields the differences between two key tables as events for `on_change`. Used after a reload, when only the last
+    change of each key is known."""
     new = [item for item in now.items.values() if before.items.get(item.key) != item]
     for item in sorted(new, key=attrgetter("mod_revision")):
         yield KvEvent(EventKind.PUT, item)

@@ -1,12 +1,10 @@
-"""The flows of a mirror, and what a look-up returns.
+"""The flow table of a mirror, and the entry types that its lookups return.
 
-The table is that of the cluster's own state machine, with a dict of the same flows beside it. A single look-up in the
-dict takes a fraction of a microsecond and needs no lock, because the bytes that it finds never change. Methods that
-read many flows use the tables, under their lock, as a node does (`tables/flow_reads.py`).
+The mirror uses the same tables as the cluster's state machine, plus a dict of the same flows. A single lookup in the
+dict takes under a microsecond and needs no lock, because the values are immutable bytes. Bulk reads use the tables
+under their lock, as on a node (`tables/flow_reads.py`).
 
-Records are decoded only when they are used, since decoding takes longer than a look-up and most callers need only the
-backend.
-"""
+Records are decoded lazily, because decoding costs more than the lookup and most callers need only the backend."""
 
 from __future__ import annotations
 
@@ -52,7 +50,7 @@ _HAS_BACKEND: Final = int(FlowFlag.HAS_BACKEND)
 
 
 class MirroredFlow(FlowEntry):
-    """A FlowEntry as of the look-up. Later changes of the flow do not change it."""
+    """A lazily decoded `FlowEntry` returned by a mirror lookup. Later changes to the flow do not affect it."""
 
     __slots__ = ("_key", "_record", "_value")
 
@@ -61,11 +59,11 @@ class MirroredFlow(FlowEntry):
         def __init__(self, key: bytes, value: bytes, origin: str) -> None: ...
 
     else:
-        # A frozen dataclass sets its own attributes at three times the cost; CPython looks at both names for that.
+        # Setting attributes of a frozen dataclass is three times slower. CPython's fast path requires both methods.
         __setattr__, __delattr__ = object.__setattr__, object.__delattr__
 
         def __init__(self, key: bytes, value: bytes, origin: str) -> None:
-            self._key, self._value = key, value  # for four at once CPython would make a tuple first
+            self._key, self._value = key, value  # assigning four attributes at once would build a tuple
             self.origin, self._record = origin, None
 
         @property
@@ -80,7 +78,7 @@ class MirroredFlow(FlowEntry):
 
     @property
     def backend(self) -> Backend | None:
-        """The record's backend, without decoding the rest."""
+        """The flow's backend, read without decoding the full record."""
         value: bytes = self._value  # type: ignore[attr-defined]
         if len(value) == NARROW_BYTES and value[_LOW_FLAGS_OFFSET] & _HAS_BACKEND:
             return Backend._make(_NARROW_BACKEND.unpack_from(value, BACKEND_OFFSET))
@@ -89,7 +87,7 @@ class MirroredFlow(FlowEntry):
 
     @property
     def deadline_ms(self) -> int:
-        """The record's deadline, without decoding the rest."""
+        """The flow's expiry time, read without decoding the full record."""
         return times_ms(self._value)[0]  # type: ignore[attr-defined]
 
     def __eq__(self, other: object) -> bool:
@@ -105,7 +103,7 @@ class MirroredFlow(FlowEntry):
 
 
 class WrittenBatch(FlowChange):
-    """The FlowChange of a written batch, whose flows are decoded only when they are used."""
+    """A `FlowChange` for a written batch whose flows are decoded lazily."""
 
     __slots__ = ("_flows",)
 
@@ -135,8 +133,8 @@ Pairs = Sequence[tuple[bytes, bytes]]
 
 
 _PIECE_KEYS: Final = 8192
-"""Keys that are looked up at a time. Their rows stay in the processor's cache, and a thread that changes the table
-waits less than a millisecond."""
+"""Number of keys looked up per chunk. Their rows fit in the CPU cache, and the updating thread is blocked for less than
+a millisecond."""
 _COLUMNS: Final = (
     "deadline_ms", "updated_ms", "mark", "tcp_state", "packets_original", "bytes_original", "packets_reply",
     "bytes_reply", "backend", "backend_port",
@@ -144,27 +142,30 @@ _COLUMNS: Final = (
 
 
 def check_columns(only: Sequence[str]) -> None:
-    """Raises InvalidArgument for columns that cannot be requested alone."""
+    """Raises InvalidArgument if a column is not supported by the `only` argument."""
     for name in only:
         if name not in _COLUMNS:
             raise InvalidArgument("only", f"{name!r} is not one of {', '.join(_COLUMNS)}")
 
 
 class TableReads(FlowReads):
-    """The reading methods of a mirror's table, wherever the table is."""
+    """Read methods common to process-local and shared mirror tables."""
 
     def find_newest(self, key: bytes) -> MirroredFlow | None:
-        """The flow with this key, found by the tables alone."""
+        """Returns the newest record for a flow key from the row tables, bypassing the lookup dicts."""
         (found,) = self.flows_get([key], 0)
         return None if found is None else MirroredFlow(found.key, found.value, found.origin)
 
     def find_columns(self, packed_keys: bytes, only: Sequence[str]) -> tuple[NDArray[np.intp], FlowColumns] | None:
-        """(positions of the keys that were found, the requested columns), without reading the rest of the flows. None
-        where this is not possible: with several origins, flows of IPv6, names or data."""
+        """Returns the positions of the keys that were found and their requested columns, without reading the other
+        columns.
+
+        Returns None if this fast path does not apply: with multiple origins, IPv6 flows, backend names or application
+        data."""
         if not packed_keys or len(packed_keys) % KEY_V4_BYTES:
             return None
         keys = np.frombuffer(packed_keys, f"V{KEY_V4_BYTES}")
-        if len(keys) > FLOW_LOOKUP_KEYS_MAX:  # the caller refuses so many
+        if len(keys) > FLOW_LOOKUP_KEYS_MAX:  # the caller rejects oversized lookups
             return None
         numbers: list[NDArray[np.intp]] = []
         parts: list[tuple[Raw, ...]] = []
@@ -181,7 +182,8 @@ class TableReads(FlowReads):
 
 
 def _slots_of(tables: FlowTables, keys: Raw) -> tuple[NDArray[np.intp], Raw] | None:
-    """(positions of the IPv4 keys that exist, their slots), if the table has only slots of IPv4."""
+    """Returns the positions of the IPv4 keys that exist, and their slots. Returns None unless the table holds only
+    inline IPv4 values of one origin."""
     if len(tables.tables) != 1:
         return None
     (stores,) = [table.stores for table in tables.tables.values()]
@@ -193,10 +195,11 @@ def _slots_of(tables: FlowTables, keys: Raw) -> tuple[NDArray[np.intp], Raw] | N
 
 
 class MirrorTable(TableReads):
-    """A `Table` of flow_mirror.py. Any thread may read it."""
+    """In-memory flow table of a mirror. Implements `WritableFlowTable`, and may be read from any thread."""
 
     def __init__(self, asked: FlowFilter, *, columns_only: bool, rows: Callable[[int], FlowRows] = FlowRows) -> None:
-        """`asked`: flows whose values no longer match it are removed. `rows` makes a store for keys of a width."""
+        """Creates an empty table. Flows whose values stop matching `flow_filter` are removed. `row_store_factory`
+        creates the row store for a key length."""
         self.lock = threading.Lock()
         self._tables = FlowTables(rows)
         self._position = Position(0, 0)
@@ -205,14 +208,14 @@ class MirrorTable(TableReads):
         self._columns_only = columns_only
         self._by_origin: dict[str, dict[bytes, bytes]] = {}
         self.has_wide_keys = False
-        """Whether there ever were keys of IPv6."""
+        """Whether the table has ever contained IPv6 keys."""
         self.singles: Singles | None = None if columns_only else ()
-        """The dicts of each origin, sorted by its name; None without any."""
+        """The lookup dict of each origin, sorted by origin name. None if the table has no lookup dicts."""
         self.single: tuple[str, Callable[[bytes], bytes | None]] | None = None
-        """(origin, look-up function) if there is only one origin, which is the usual case."""
+        """The origin and its dict's `get` method if there is exactly one origin, which is the common case."""
 
     def after_fork(self) -> None:
-        """Called in a forked child: another thread of the parent may have held the lock."""
+        """Replaces the lock in a forked child, because another thread of the parent may have held it."""
         self.lock = threading.Lock()
 
     @property
@@ -230,7 +233,7 @@ class MirrorTable(TableReads):
         outside = sum(store.outside_bytes for store in tables.stores())
         return tables.size_bytes() + tables.count() * SINGLE_BYTES + outside
 
-    # --- changes
+    # --- updates
 
     def meant(self, batch: bytes) -> bytes:
         if not self.looks_at_values:
@@ -256,7 +259,7 @@ class MirrorTable(TableReads):
         return [key for key, was_there in known.items() if was_there]
 
     def _others(self, batch: bytes, info: BatchInfo, pairs: Pairs | None) -> dict[int, dict[bytes, bytes]]:
-        """The flows whose last record in the batch does not match, by the width of their keys."""
+        """Returns the flows whose last record in the batch does not match the filter, grouped by key length."""
         if pairs is None:
             key_bytes = KEY_V4_BYTES if info.kind is BatchKind.V4 else KEY_V6_BYTES
             keys, values = split(payload(batch), key_bytes)
@@ -289,7 +292,7 @@ class MirrorTable(TableReads):
         self._emptied()
 
     def _emptied(self) -> None:
-        """Moves emptied stores to `dropped`."""
+        """Releases the row stores that have become empty."""
         self._tables.dropped.clear()
 
     def _name_origins(self) -> None:

@@ -1,7 +1,7 @@
-"""The writer of `client.flows.writer()`: collects records and sends them in batches, a few at a time.
+"""Batching flow writer (`client.flows.writer()`): buffers records and sends them in batches, with a few batches in
+flight.
 
-`writer.py` is the application's interface; `pending.py` has the waiting records and the results, `sender.py` the
-batches in flight.
-"""
+`writer.py` is the public API, `pending.py` holds the buffered records and result types, and `sender.py` sends the
+batches."""
 
 __all__: list[str] = []

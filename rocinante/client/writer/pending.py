@@ -1,13 +1,12 @@
-"""The records that a writer has not sent yet: the latest one of each flow, and the flows that have to wait. Also the
-callers that wait for them, the reports of batches, and the counters.
+"""Buffer of a flow writer's unsent records, which keeps the latest record of each flow. Also defines commit waiters,
+batch reports and counters.
 
-A flow has at most one record in flight. A later one stays here until the outcome of the earlier one is certain, and
-replaces one that waits here already. So no older update overtakes a newer one of the same flow, even if batches are
-repeated or the leader changes, and the cluster has to compare nothing.
+Each flow has at most one record in flight. A later record stays in the buffer, replacing any that is already there,
+until the outcome of the earlier one is certain. An older update therefore never overtakes a newer one for the same
+flow, even across retries and leader changes, and the cluster does not need to compare versions.
 
-Records are processed many at a time by functions in C (`dict.update`, `filter`, `join`). Contract: not thread-safe; the
-writer's lock guards it.
-"""
+Records are processed in bulk by built-ins that are implemented in C (`dict.update`, `filter`, `join`). Not thread-safe:
+guarded by the writer's lock."""
 
 from __future__ import annotations
 
@@ -47,28 +46,28 @@ from rocinante.limits import (
 _VARIABLE_BYTES_MAX: Final = 3 + 40 + 110 + 3 + FLOW_BACKEND_NAME_BYTES_MAX + FLOW_APPLICATION_DATA_BYTES_MAX
 _WIDTH: Final = {kind: PAIRS[kind].size for kind in (BatchKind.V4, BatchKind.V6)}
 RECORD_BYTES_MAX: Final = PAIRS[BatchKind.V6].size
-"""The largest record of a fixed kind."""
+"""Size of the largest fixed-width record."""
 _KEY_BYTES: Final = {BatchKind.V4: KEY_V4_BYTES, BatchKind.V6: KEY_V6_BYTES}
 _OVERHEAD: Final = 3
-"""Bytes of a record of the variable kind for its two lengths."""
+"""Bytes that a variable-length record uses for its two length fields."""
 Given = FlowRecord | Iterable[FlowRecord] | FlowColumns | bytes
-"""The records that a writer takes: one, several, columns, or an encoded batch."""
+"""Input accepted by a flow writer: one record, an iterable of records, columns, or an encoded batch."""
 
 
 class Pairs(NamedTuple):
-    """Checked records of one kind, only the last one of each flow."""
+    """Validated, packed flow records of one batch kind, deduplicated to the last record of each flow."""
 
     kind: BatchKind
     records: dict[bytes, bytes]
-    """Packed key → packed value."""
+    """Maps each packed key to its packed value."""
     given: int
-    """The number of given records, including replaced ones."""
+    """Number of input records, including those superseded by a later record of the same flow."""
     batch: bytes
-    """All of them, encoded."""
+    """The input records as an encoded batch."""
 
     @property
     def size_bytes(self) -> int:
-        """Their size when they are sent."""
+        """Encoded size of the deduplicated records."""
         width = _WIDTH.get(self.kind)
         if width is not None:
             return width * len(self.records)
@@ -76,8 +75,9 @@ class Pairs(NamedTuple):
 
 
 def pairs_of(flows: Given) -> list[Pairs]:
-    """Checks all records one by one, so that a wrong one never fails a batch with other callers' records. Raises
-    InvalidArgument that names record and field."""
+    """Validates and packs flow records, grouped by batch kind. Raises InvalidArgument naming the record and field.
+
+    Every record is checked here so that an invalid one never fails a batch that contains other callers' records."""
     try:
         if isinstance(flows, bytes):
             return [_read(flows)]
@@ -89,8 +89,8 @@ def pairs_of(flows: Given) -> list[Pairs]:
 
 
 def pair_of(record: FlowRecord) -> tuple[BatchKind, bytes, bytes]:
-    """The kind, the packed key and the packed value of a record; no key if it is of the variable kind. Raises
-    InvalidArgument."""
+    """Validates and packs one record, and returns its batch kind, key and value. The key is empty for a variable-length
+    record. Raises InvalidArgument."""
     try:
         kind, packed_record = encode_record(record)
     except FlowError as error:
@@ -102,14 +102,14 @@ def pair_of(record: FlowRecord) -> tuple[BatchKind, bytes, bytes]:
 
 def _of_objects(records: list[FlowRecord]) -> list[Pairs]:
     batches = encode_batch(records)
-    for number, record in enumerate(records):  # the format would allow more
+    for number, record in enumerate(records):  # enforce limits that are stricter than the encoding's
         look_at_time(record)
         if len(record.application_data) > FLOW_APPLICATION_DATA_BYTES_MAX:
-            problem = f"{len(record.application_data)} bytes; at most {FLOW_APPLICATION_DATA_BYTES_MAX}"
+            problem = f"has {len(record.application_data)} bytes, the maximum is {FLOW_APPLICATION_DATA_BYTES_MAX}"
             raise FlowError("application_data", problem, number)
     replaced = 0
     if len({batch[5] for batch in batches}) > 1:
-        # Batches do not keep the order between kinds, so only the last record of a flow is kept.
+        # Order is not preserved between batches of different kinds, so keep only the last record of each flow.
         last = {record.key: record for record in records}
         replaced = len(records) - len(last)
         if replaced:
@@ -134,47 +134,47 @@ def _read(given: bytes, *, checked: bool = False) -> Pairs:
 
 
 class Taken(NamedTuple):
-    """The content of one batch."""
+    """An encoded batch removed from the buffer for sending, with the keys of its flows."""
 
     batch: bytes
     keys: list[bytes]
 
 
 class Pending:
-    """See the module. `keys_busy` are the flows with a record in flight."""
+    """Buffers the latest unsent record of each flow, and tracks the flows that have a record in flight."""
 
     def __init__(self) -> None:
         self._waiting: dict[BatchKind, dict[bytes, bytes]] = {kind: {} for kind in BatchKind}
         self._encoded: dict[BatchKind, bytes] = {}
-        """For a kind: an encoded batch with exactly the waiting records, if there is one."""
+        """Cached encoded batch for each kind, present only while it matches the buffered records exactly."""
         self._variable_bytes = 0
         self._next_kind = 0
         self._busy: set[bytes] = set()
         self.busy_bytes = 0
-        """Bytes of the batches in flight."""
+        """Total size of the batches in flight."""
 
     def __len__(self) -> int:
-        """Waiting records."""
+        """Returns the number of buffered records."""
         return sum(map(len, self._waiting.values()))
 
     @property
     def busy(self) -> int:
-        """Flows with a record in flight."""
+        """Number of flows that have a record in flight."""
         return len(self._busy)
 
     @property
     def size_bytes(self) -> int:
-        """The size of the waiting records when they are sent."""
+        """Encoded size of the buffered records."""
         fixed = sum(len(self._waiting[kind]) * width for kind, width in _WIDTH.items())
         return fixed + self._variable_bytes
 
     def add(self, pairs: Pairs) -> int:
-        """Adds records, which replace earlier ones of the same flows. Returns how many were replaced, here and by the
-        caller. This object owns `pairs` from now on."""
+        """Adds records to the buffer, replacing buffered records of the same flows, and takes ownership of `group`.
+        Returns the number of coalesced records, including duplicates within the input."""
         before = len(self)
         for kind, waiting in self._waiting.items():
             if kind is not pairs.kind and waiting:
-                for key in waiting.keys() & pairs.records.keys():  # a flow got or lost its backend's name
+                for key in waiting.keys() & pairs.records.keys():  # it gained or lost a backend name
                     self._drop(kind, key)
         if pairs.kind is BatchKind.VARIABLE:
             for key in self._waiting[pairs.kind].keys() & pairs.records.keys():
@@ -190,7 +190,7 @@ class Pending:
         return before + pairs.given - len(self)
 
     def add_one(self, kind: BatchKind, key: bytes, value: bytes) -> int:
-        """As `add`, for one record of a fixed kind, in a fraction of the time."""
+        """Adds one fixed-width record to the buffer. This is a fast path for `add`."""
         replaced = 0
         for other, waiting in self._waiting.items():
             if key in waiting:
@@ -216,12 +216,12 @@ class Pending:
         return set(chain.from_iterable(self._waiting.values()))
 
     def most_of_a_kind(self) -> int:
-        """Records that the largest possible batch would have."""
+        """Returns the record count of the largest batch that could be built, which holds records of a single kind."""
         return max(map(len, self._waiting.values()))
 
     def take(self, records_max: int, bytes_max: int) -> Taken | None:
-        """The next batch: the records of one kind that have waited longest. Their flows are busy then. None: none can
-        be sent."""
+        """Removes the oldest records of one kind as the next batch, and marks their flows as in flight. Returns None if
+        no record can be sent."""
         kinds = list(BatchKind)
         for step in range(len(kinds)):
             kind = kinds[(self._next_kind + step) % len(kinds)]
@@ -257,12 +257,12 @@ class Pending:
         return Taken(batch, keys)
 
     def release(self, keys: Collection[bytes], size_bytes: int) -> None:
-        """The outcome of these records is certain, so later ones of the same flows may be sent."""
+        """Unblocks later records of these flows, because the outcome of their in-flight records is now certain."""
         self._busy.difference_update(keys)
         self.busy_bytes -= size_bytes
 
     def drain(self, records_max: int, bytes_max: int) -> list[Taken]:
-        """Removes all waiting records and returns them as batches. For a writer that has ended."""
+        """Removes all buffered records and returns them as batches. Used when the writer stops."""
         self._busy.clear()
         batches = list(iter(lambda: self.take(records_max, bytes_max), None))
         self._busy.clear()
@@ -272,44 +272,46 @@ class Pending:
 
 @dataclass(frozen=True, slots=True)
 class BatchReport:
-    """The end of one batch. With `error` None it is committed at `index`."""
+    """The outcome of one batch, as passed to `on_batch`. If `error` is None, the batch was committed at log index
+    `index`."""
 
     index: int
     records: int
     size_bytes: int
     latency_s: float
-    """The time from the first attempt to the answer."""
+    """Time from the first attempt to the response."""
     waited_s: float
-    """How long the oldest record waited to be sent."""
+    """Time that the batch's oldest record spent in the buffer before it was sent."""
     tries: int
     error: RocinanteError | None = None
     batch: bytes = b""
-    """After an error: the encoded records, which may be put again."""
+    """The encoded records of a failed batch, which can be passed to `put` again."""
 
 
 @dataclass(slots=True)
 class WriterCounters:
-    """Counters since the writer began. Accepted records: `records` = sent or waiting + `coalesced`."""
+    """Cumulative counters of a flow writer. `records` counts all accepted records: those sent or buffered, plus
+    `coalesced`."""
 
     records: int = 0
     coalesced: int = 0
-    """Records that a later one of the same flow replaced before they were sent."""
+    """Number of records replaced by a later record of the same flow before they were sent."""
     batches: int = 0
-    """Acknowledged batches."""
+    """Number of acknowledged batches."""
     acknowledged: int = 0
-    """Records in acknowledged batches."""
+    """Number of records in acknowledged batches."""
     failed_batches: int = 0
     failed_records: int = 0
     retries: int = 0
     slowed: int = 0
-    """Attempts that a busy cluster refused."""
+    """Number of attempts rejected because the cluster was overloaded."""
     blocked_s: float = 0.0
-    """Time that all threads together waited for room in `put`."""
+    """Total time that all threads spent blocked in `put`, waiting for buffer space."""
     refused: int = 0
-    """Puts that found no room in time."""
+    """Number of `put` calls rejected because no buffer space became available in time."""
 
     def count_batch(self, records: int, tries: int, slowed: int, *, failed: bool) -> None:
-        """Counts a batch that has ended."""
+        """Updates the counters for a batch that succeeded or failed."""
         self.retries += max(0, tries - 1)
         self.slowed += slowed
         if failed:
@@ -320,13 +322,13 @@ class WriterCounters:
             self.acknowledged += records
 
     def metrics(self) -> dict[str, float]:
-        """The counters by Prometheus name, without a prefix."""
+        """Returns the counters keyed by Prometheus metric name, without a namespace prefix."""
         return {f"flow_writer_{name}_total": float(value) for name, value in asdict(self).items()}
 
 
 class Waiter:
-    """A caller that waits until certain flows are committed. `flows` are those that are in no batch yet. The writer's
-    lock guards it."""
+    """Tracks a caller that waits for a set of flows to be committed. `unbatched_keys` holds the flows that are not in a
+    batch yet. Guarded by the writer's lock."""
 
     __slots__ = ("error", "expires_s", "flows", "future", "index", "records", "under_way")
 
@@ -336,13 +338,14 @@ class Waiter:
         self.under_way = 0
         self.index = 0
         self.expires_s = math.inf
-        """For `submit`: the monotonic time after which an outage fails the future. Other callers have a timeout."""
+        """Monotonic time after which an outage fails the future. Set only by `submit`, because other callers have their
+        own timeout."""
         self.error: RocinanteError | None = None
         self.future: Future[PutFlowsResult] = Future()
 
     def sealed(self, keys: set[bytes]) -> bool:
-        """Called with the flows of a new batch. Returns whether the caller waits for any of them."""
-        if self.flows.isdisjoint(keys):  # uses the smaller of the two sets
+        """Attaches the waiter to a new batch if that contains any of its flows, and returns whether it does."""
+        if self.flows.isdisjoint(keys):  # iterates over the smaller set
             return False
         self.flows = self.flows - keys
         self.under_way += 1
@@ -358,11 +361,11 @@ class Waiter:
         return not self.flows and not self.under_way
 
     def settle(self) -> None:
-        """Completes the future. Call it without the lock, because it may run a callback."""
+        """Resolves the waiter's future. Call this without the lock, because it may run callbacks."""
         try:
             if self.error is not None:
                 self.future.set_exception(self.error)
             else:
                 self.future.set_result(PutFlowsResult(self.records, self.index))
         except InvalidStateError:
-            return  # the caller has cancelled it
+            return  # the caller canceled the future

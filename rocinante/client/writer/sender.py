@@ -1,11 +1,10 @@
-"""How a writer sends its batches: each is an ordinary call, with the retries of client/retry.py, in a session of the
-writer's own.
+"""Sends the batches of a flow writer. Each batch is a regular call with the retry logic of client/retry.py, in a
+session dedicated to the writer.
 
-A batch that times out during an outage is resumed under the same name (session, seq), so it is applied once however
-long the outage lasts.
+A batch that times out during an outage is resumed with the same request ID (session, seq), so it is applied only once
+however long the outage lasts.
 
-Contract: `send` runs in the thread that sends the batch, the other methods under the writer's lock.
-"""
+`send` runs on the thread that sends the batch. All other methods run under the writer's lock."""
 
 from __future__ import annotations
 
@@ -29,18 +28,18 @@ logger = logging.getLogger(__name__)
 
 @dataclass(slots=True, eq=False)
 class Flight:
-    """One batch in flight."""
+    """A batch that is being sent, with its waiters and retry state."""
 
     taken: Taken
     waiters: list[Waiter]
     call: Attempts
     began_s: float
-    """Monotonic."""
+    """Monotonic time at which sending started."""
     waited_s: float
-    """How long the oldest record waited before the batch was sent."""
+    """Time that the batch's oldest record spent in the buffer before it was sent."""
     tries: int = 0
     slowed: int = 0
-    """Attempts that a busy cluster refused."""
+    """Number of attempts rejected because the cluster was overloaded."""
 
     @property
     def records(self) -> int:
@@ -48,7 +47,7 @@ class Flight:
 
 
 class Sender:
-    """See the module."""
+    """Sends a flow writer's batches in a dedicated session, with retries, and tracks cluster outages."""
 
     def __init__(
         self,
@@ -59,31 +58,31 @@ class Sender:
         keeps: bool,
         update: flow_pb2.UpdateFlowsRequest | None = None,
     ) -> None:
-        """`update` has the options of partial updates; None: whole records are written."""
+        """Creates a sender. `update` holds the options for partial updates, or is None to write full records."""
         self._update = update
         self._connection, self._origin, self._early, self._keeps = connection, origin, early, keeps
         self._sessions = Sessions(self._open_session)
         self._last_session = 0
         self.is_closed = False
         self.close_deadline: Deadline | None = None
-        """Set when the writer begins to close. No batch is resumed beyond it."""
+        """Deadline for closing the writer, set when closing starts. No batch is resumed after it."""
         self.outage: RocinanteError | None = None
-        """Why batches are being kept. None after the next acknowledgement."""
+        """The error that is causing batches to be retained for retry. Cleared by the next acknowledgment."""
 
     def is_certain(self, flight: Flight) -> bool:
-        """Whether the outcome of a batch that has ended is known, or the cluster would refuse the batch if it arrived
-        after any later one."""
+        """Returns whether the outcome of a finished batch is final: either it is known, or the cluster would reject the
+        batch if it arrived after a later one."""
         call = flight.call
         return not call.unknown or call.ticket is None or self._sessions.passed(call.ticket)
 
     def call(self, timeout_s: float) -> Attempts:
-        """The call for a new batch."""
+        """Creates the retry state for sending a new batch."""
         caller = self._connection.caller
         return Attempts(caller, caller.deadline(timeout_s), sessions=self._sessions, keeps_name=True)
 
     def send(self, flight: Flight, on_kept: Callable[[Flight], None]) -> int:
-        """Returns the log index at which the batch is committed. Calls `on_kept` each time that the batch times out and
-        is kept. Raises a RocinanteError."""
+        """Sends a batch and returns the log index at which it was committed. Calls `on_retained` each time the batch
+        times out and is retained for retry. Raises RocinanteError."""
         call, batch = flight.call, flight.taken.batch
         if flight.records >= WRITER_PACK_RECORDS_MIN:
             batch = bytes(packed(batch))
@@ -92,7 +91,7 @@ class Sender:
             if self.is_closed:
                 raise Failed(Unavailable("the writer was closed"), Next.STOP)
             flight.tries += 1
-            early = self._early and not call.unknown  # else it may be committed, and newer records of its flows, too
+            early = self._early and not call.unknown  # else it and newer records may be committed
             reader = self._connection.reader if early else ""
             try:
                 if self._update is not None:
@@ -122,30 +121,31 @@ class Sender:
                 self._sessions.end(call.ticket)
 
     def _resume(self, call: Attempts, error: RocinanteError) -> bool:
-        """Gives a failed call a new deadline if its batch is kept. Returns whether it is."""
+        """Gives a failed call a new deadline if its batch should be retained through an outage. Returns whether the
+        call was resumed."""
         caller, closing = self._connection.caller, self.close_deadline
         if not self._keeps or self.is_closed or caller.closed or not _is_outage(call, error):
             return False
         if closing is not None and (call.deadline is closing or closing.remaining_s() < 2 * TRY_MIN_S):
             return False
         self._set_outage(error)
-        caller.pause(CLIENT_BACKOFF_S)  # some failures take no time
+        caller.pause(CLIENT_BACKOFF_S)  # avoid a busy loop when attempts fail immediately
         call.resume(closing or caller.deadline(call.deadline.timeout_s))
         return True
 
     def _set_outage(self, error: RocinanteError | None) -> None:
-        """Records the beginning or the end of an outage, and logs each once."""
+        """Records the start or end of an outage, and logs each transition once."""
         before, self.outage = self.outage, error
         if self.close_deadline is not None or (before is None) == (error is None):
             return
         if error is None:
-            logger.warning("the cluster is available again: the flow writer is sending its records")
+            logger.warning("cluster is available again, flow writer resumed sending")
         else:
-            logger.warning("the cluster is unavailable: the flow writer keeps its records (%s)", error.message)
+            logger.warning("cluster is unavailable, flow writer is buffering records (%s)", error.message)
 
     def _open_session(self, deadline: Deadline) -> int:
-        """Opens a session of the writer's own. It first closes the old one and waits for that: after it, the cluster
-        refuses batches of the old session that are still in flight, which would otherwise endanger new ones."""
+        """Opens a new session for the writer, after closing the previous one and waiting for confirmation. The cluster
+        then rejects delayed batches of the old session, which could otherwise overwrite newer ones."""
         if self._last_session:
             self._connection.end_session(self._last_session, deadline)
             self._last_session = 0
@@ -153,14 +153,15 @@ class Sender:
         return self._last_session
 
     def close(self) -> None:
-        """Ends the session on the cluster, if that works at once. Batches in flight are not sent again."""
+        """Stops resending batches in flight, and closes the session on the cluster if that is possible without
+        waiting."""
         self.is_closed = True
         if session := self._sessions.take():
             self._connection.forget_session(session)
 
 
 def _is_outage(call: Attempts, error: RocinanteError) -> bool:
-    """Returns whether a call failed because the cluster is unavailable, and not because it rejected the call."""
+    """Returns whether a call failed because the cluster is unavailable, rather than because it rejected the call."""
     if isinstance(error, OutcomeUnknown):  # also raised if the session has expired: a retry could then apply twice
         return isinstance(call.last, Unavailable | OutcomeUnknown)
     if isinstance(error, ResourceExhausted):  # also raised while another batch is still opening the session

@@ -1,26 +1,25 @@
-"""`client.flows.writer()`: a stream of flow updates, written in batches.
+"""Public API of `client.flows.writer()`, which writes a stream of flow updates in batches.
 
     with client.flows.writer() as writer:
-        writer.put(record)                          # returns at once
-        writer.put(record, until="applied:node2")   # waits until node2 has it
-        writer.put(record, until="applied:dc2")     # waits until the datacenter dc2 has it
-        writer.barrier("all")                       # waits until all members have all records so far
+        writer.put(record)                          # returns immediately
+        writer.put(record, until="applied:node2")   # waits until node2 has applied it
+        writer.put(record, until="applied:dc2")     # waits until datacenter dc2 has applied it
+        writer.barrier("all")                       # waits until all members have applied all earlier records
 
-Contract. Thread-safe. The writer keeps the last record of each flow. A batch is sent at once when none is in flight,
-otherwise when it is full or `linger_s` after its first record. Each batch in flight has a thread `flow-writer`. There
-are never two with the same flow (`pending.py`). So the updates of a flow are applied in the order of `put`, also across
-retries and changes of the leader. A batch is applied once, because it has a name in the writer's own session. If a
-batch ends with an unknown outcome, later updates of its flows wait until the cluster is certain to refuse it (`ack`,
-state/sessions.py).
+Thread-safe. The writer buffers the latest record of each flow. A batch is sent immediately if none is in flight, and
+otherwise when it is full or `linger_s` after its first record. Each batch in flight has its own `flow-writer` thread.
+Two batches in flight never contain the same flow (`pending.py`), so the updates of a flow are applied in `put` order,
+even across retries and leader changes. Each batch has a request ID in the writer's own session, so it is applied only
+once. If a batch ends with an unknown outcome, later updates of its flows wait until the cluster is certain to reject it
+(see `ack` in state/sessions.py).
 
-Memory is bounded: `put` waits for room, or raises ResourceExhausted. Records are kept for as long as the cluster is
-unavailable (sender.py), unless `when_unavailable` is "fail". A batch that a busy cluster refuses is retried until its
-timeout. The error goes to `on_batch`, to callers that wait for the records, or to the next `barrier`, `flush` or
-`close`. An open writer is closed with its client, or at the end of the process (shutdown.py).
+Memory is bounded: when the buffer is full, `put` blocks or raises ResourceExhausted. Records are retained for as long
+as the cluster is unavailable (sender.py), unless `when_unavailable` is "fail". A batch rejected by an overloaded
+cluster is retried until it times out. The error is then reported to `on_batch`, to callers that wait for the records,
+or by the next `barrier`, `flush` or `close`. An open writer is closed with its client or at process exit (shutdown.py).
 
-Updates through different writers, or through a writer and `Flows.put` or `.delete`, have no order: call `flush` in
-between.
-"""
+There is no ordering between different writers, or between a writer and `Flows.put` or `Flows.delete`. Call `flush` in
+between if order matters."""
 
 from __future__ import annotations
 
@@ -64,8 +63,7 @@ _BLOCK: Final = "block"
 
 @dataclass(frozen=True, slots=True)
 class WriterOptions:
-    """The options of a flow writer; `Flows.writer` documents them. Raises InvalidArgument for a value that is out of
-    range."""
+    """Options of a flow writer, documented in `Flows.writer`. Raises InvalidArgument if a value is out of range."""
 
     batch_records: int
     batch_bytes: int
@@ -83,28 +81,29 @@ class WriterOptions:
             ("in_flight", self.in_flight, bounds.WRITER_IN_FLIGHT_MAX),
         ):
             if not 1 <= value <= most:
-                raise InvalidArgument(name, f"{value} is not in 1 to {most}")
+                raise InvalidArgument(name, f"is {value}, must be from 1 to {most}")
         if self.when_full not in ("block", "raise"):
             raise InvalidArgument("when_full", f'{self.when_full!r} is neither "block" nor "raise"')
         if self.when_unavailable not in ("keep", "fail"):
             raise InvalidArgument("when_unavailable", f'{self.when_unavailable!r} is neither "keep" nor "fail"')
         if not 0 <= self.linger_s <= 60 or self.records_max < 1 or self.bytes_max < 1:
-            raise InvalidArgument("linger_s", "must be from 0 to 60 s, records_max and bytes_max at least 1")
+            raise InvalidArgument("linger_s", "must be from 0 to 60 s, and records_max and bytes_max must be at least 1")
 
 
 def partial_update(origin: str, fields: Iterable[str] | str | None, *, early: bool) -> UpdateFlowsRequest | None:
-    """Returns the request, without records, of a writer that changes only `fields`. None: it writes whole records."""
+    """Returns the request template, without records, for a writer that updates only `fields`. Returns None if the
+    writer writes full records."""
     if fields is None:
         return None
     if early:
         raise InvalidArgument(
-            "early", "cannot be combined with `fields`: the whole record is known only when committed"
+            "early", "cannot be combined with `fields`: the full record is known only after the commit"
         )
     return update_request(origin=origin, fields=fields)
 
 
 class FlowWriter(Closing):
-    """See the module; made by `client.flows.writer`."""
+    """Buffers flow records and writes them to the cluster in batches. Created by `client.flows.writer`."""
 
     def __init__(
         self,
@@ -144,17 +143,18 @@ class FlowWriter(Closing):
         self._room = Changed(self._lock)
         self._pending = Pending()
         self._certain_room = 0
-        """Single records that `put` takes before it looks again how much waits."""
+        """Number of single records that `put` can accept on its fast path before it must recheck the buffer's
+        capacity."""
         self._oldest_s = 0.0
         self._waiters: list[Waiter] = []
-        """Waiters with flows that are in no batch yet."""
+        """Waiters that have flows that are not in a batch yet."""
         self._settled: list[Waiter] = []
-        """Waiters that can be completed as soon as the lock is free."""
+        """Waiters whose futures can be resolved once the lock is released."""
         self._flights: list[Flight] = []
         self._doubtful: list[Flight] = []
-        """Batches that were given up, but that the cluster might still apply."""
+        """Failed batches with an unknown outcome, which the cluster might still apply."""
         self._hurry = 0
-        """The number of callers that wait for all records."""
+        """Number of callers blocked in `barrier`. While it is nonzero, batches are sent without lingering."""
         self._closing = self._ended = False
         self._last_index = 0
         """The log index of the last acknowledged batch."""
@@ -163,30 +163,32 @@ class FlowWriter(Closing):
         keeps = self._options.when_unavailable == "keep"
         self._sender = Sender(self._connection, self._origin, early=self._early, keeps=keeps, update=self._update)
         self._threads = self._resting = 0
-        """The threads, and those that wait for work."""
+        """Number of sender threads, and how many of them are idle."""
         self._reporting = threading.RLock()
-        """Held during calls of the application's functions, one at a time."""
+        """Serializes calls to the application's callbacks."""
 
     def after_fork(self) -> None:
-        """Called in a forked child, which begins without records, with its own session and threads. The parent writes
-        the records that wait."""
+        """Resets the writer in a forked child, which starts with an empty buffer and its own session and threads. The
+        parent writes the records that were buffered at the fork."""
         was_closed = self._closing
         self._begin()
         self._closing = self._ended = was_closed
 
-    # --- putting
+    # --- queuing records
 
     def put(self, flows: Given, *, until: str | None = None, timeout_s: float | None = None) -> PutFlowsResult | None:
-        """Takes one record, several, columns, or an encoded batch (docs/internals/flow-format.md).
+        """Queues one record, an iterable of records, columns, or an encoded batch (docs/internals/flow-format.md) for
+        writing.
 
-        With `until` None, returns as soon as there is room for them. Otherwise waits: "committed", "applied:<member or
-        datacenter>" or "all" (client/flow_barrier.py); other threads' records are sent meanwhile. `timeout_s`: for room
-        and for `until` together; the default is the writer's.
+        If `until` is None, returns as soon as the records are buffered. Otherwise waits for "committed",
+        "applied:<member or datacenter>" or "all" (client/flow_barrier.py), while other threads' records continue to be
+        sent. `timeout_s` covers both the wait for buffer space and the wait for `until`, and defaults to the writer's
+        timeout.
 
-        Raises InvalidArgument that names record and field (nothing was taken), ResourceExhausted (no room in time; if
-        the records make several batches, the first ones may be taken), Unavailable (closed). With `until` it also
-        raises the batch's error, or NotApplied: written, but not known to have arrived.
-        """
+        Raises InvalidArgument naming the record and field (nothing is queued), ResourceExhausted if no buffer space
+        became available in time (if the records span several batches, the first ones may be queued), or Unavailable if
+        the writer is closed. With `until`, also raises the batch's error, or NotApplied if the records were committed
+        but are not confirmed as applied at the target."""
         if until is None and isinstance(flows, FlowRecord) and self._put_one(flows):
             return None
         deadline = self._deadline(timeout_s)
@@ -198,8 +200,10 @@ class FlowWriter(Closing):
         return self._reach(waiter, until, deadline)
 
     def submit(self, flows: Given, *, timeout_s: float | None = None) -> Future[PutFlowsResult]:
-        """As `put`. The future is done when all these records are committed. Its callbacks run in a thread of the
-        writer and must be short. If an outage outlasts the writer's timeout, it fails with OutcomeUnknown."""
+        """Queues records like `put`, and returns a future that is resolved when all of them are committed.
+
+        The future's callbacks run on a writer thread and must return quickly. If an outage outlasts the writer's
+        timeout, the future fails with OutcomeUnknown."""
         waiter = self._put(flows, self._deadline(timeout_s), waits=True)
         assert waiter is not None
         waiter.expires_s = time.monotonic() + self._timeout_s
@@ -219,7 +223,7 @@ class FlowWriter(Closing):
                 try:
                     self._wait_for_room(part, deadline, sum(one.given for one in parts[:number]))
                 except BaseException:
-                    # the rest of its flows will not come
+                    # the waiter's remaining flows will never be queued
                     self._waiters = [one for one in self._waiters if one is not waiter]
                     raise
                 before = len(self._pending)
@@ -237,8 +241,8 @@ class FlowWriter(Closing):
         return waiter
 
     def _put_one(self, record: FlowRecord) -> bool:
-        """Takes a record if there is certainly room for it. Most applications put records one by one, so this does no
-        more than it must. Raises InvalidArgument."""
+        """Queues a single record if buffer space is guaranteed, and returns whether it did. This fast path does minimal
+        work, because most applications put records one at a time. Raises InvalidArgument."""
         if not self._certain_room:
             return False
         kind, key, value = pair_of(record)
@@ -254,15 +258,16 @@ class FlowWriter(Closing):
         return True
 
     def _count_room(self) -> int:
-        """Single records for which there is certainly room, and which do not fill a batch: its thread must be woken
-        then. Called with the lock."""
+        """Returns how many single records are guaranteed to fit in the buffer without filling a batch, which would
+        require waking a sender thread. The caller holds the lock."""
         pending = self._pending
         records = self._options.records_max - len(pending) - pending.busy
         size_bytes = self._options.bytes_max - pending.size_bytes - pending.busy_bytes
         return max(0, min(records, size_bytes // RECORD_BYTES_MAX, self._options.batch_records - 1 - len(pending)))
 
     def _wait_for_room(self, part: Pairs, deadline: Deadline, taken: int) -> None:
-        """Waits with the lock. An empty writer always has room."""
+        """Waits until the buffer has space for a group of records. An empty buffer accepts any group. The caller holds
+        the lock."""
         began_s = time.monotonic()
         try:
             while not self._fits(part):
@@ -273,8 +278,7 @@ class FlowWriter(Closing):
                     continue
                 self.counters.refused += 1
                 raise ResourceExhausted(
-                    f"the writer is full ({len(self._pending)} records wait, {self._pending.busy} are on their way);"
-                    f" {taken} records of this put were taken"
+                    f"the writer's buffer is full ({len(self._pending)} records queued, {self._pending.busy} in flight); {taken} records of this put were accepted"
                 )
         finally:
             self.counters.blocked_s += time.monotonic() - began_s
@@ -289,14 +293,13 @@ class FlowWriter(Closing):
             and pending.size_bytes + pending.busy_bytes + part.size_bytes <= self._options.bytes_max
         )
 
-    # --- waiting
+    # --- waiting for commits
 
     def barrier(self, until: str = "committed", *, timeout_s: float | None = None) -> PutFlowsResult:
-        """Waits until all earlier records are committed, and have arrived where `until` says.
+        """Waits until all earlier records are committed, and applied at the target given by `until`.
 
-        Raises the error of the first failed batch, including earlier ones that were not reported yet; NotApplied;
-        OutcomeUnknown when the time is up first.
-        """
+        Raises the error of the first failed batch, including an earlier error that has not been reported yet. Also
+        raises NotApplied, or OutcomeUnknown if the timeout expires first."""
         deadline = self._deadline(timeout_s)
         check_place(self._connection, until, deadline)
         with self._lock:
@@ -322,7 +325,7 @@ class FlowWriter(Closing):
                 self._hurry -= 1
 
     def flush(self, *, timeout_s: float | None = None) -> PutFlowsResult:
-        """`barrier("committed")`."""
+        """Waits until all earlier records are committed. Equivalent to `barrier("committed")`."""
         return self.barrier(timeout_s=timeout_s)
 
     def _reach(self, waiter: Waiter, until: str, deadline: Deadline) -> PutFlowsResult:
@@ -337,21 +340,20 @@ class FlowWriter(Closing):
 
     def _not_committed(self, timeout_s: float) -> OutcomeUnknown:
         cause = f" ({outage.message})" if (outage := self._sender.outage) else ""
-        then = "the writer is closing" if self._closing else "the writer goes on trying"
+        then = "the writer is closing" if self._closing else "the writer keeps retrying"
         return OutcomeUnknown(f"not committed within {round(timeout_s, 2):g} s: {then}{cause}")
 
     def _forget(self, waiters: set[Waiter]) -> None:
-        """Removes waiters that timed out, which would pile up during an outage. Called with the lock."""
+        """Removes timed-out waiters, which would otherwise accumulate during an outage. The caller holds the lock."""
         self._waiters = [one for one in self._waiters if one not in waiters]
         for flight in self._flights:
             flight.waiters = [one for one in flight.waiters if one not in waiters]
 
     def close(self, *, timeout_s: float | None = None) -> None:
-        """Writes the remaining records, then ends the threads and the session. Records that are not written in time
-        fail. May be repeated.
+        """Flushes the remaining records, then stops the threads and closes the session. Records that are not written in
+        time fail. Idempotent.
 
-        Raises as `flush`.
-        """
+        Raises the same errors as `flush`."""
         try:
             if not self._closing:
                 with self._lock:
@@ -359,56 +361,57 @@ class FlowWriter(Closing):
                     self._room.notify_all()
                 self.flush(timeout_s=timeout_s)
         finally:
-            self._end_all(Unavailable("the writer was closed before this was written"))
+            self._end_all(Unavailable("the writer was closed before the records were written"))
             aside(self._sender.close)
 
     def finish(self) -> None:
-        """Called when the process ends with an open writer: writes the remaining records, or logs that it could not."""
+        """Closes the writer at process exit, and logs a warning if the remaining records cannot be written."""
         try:
             self.close()
         except RocinanteError as lost:
-            logger.warning("flows that were put into a writer are not all written: %s", lost.message)
+            logger.warning("flow writer could not write all buffered records before exit: %s", lost.message)
 
     @property
     def waiting(self) -> int:
-        """Records that are not sent yet."""
+        """Number of buffered records that have not been sent yet."""
         return len(self._pending)
 
     @property
     def under_way(self) -> int:
-        """Records in flight, without an outcome yet."""
+        """Number of records in flight whose outcome is not known yet."""
         return self._pending.busy
 
     def metrics(self) -> dict[str, float]:
-        """Counters and the number of waiting records, by Prometheus name."""
+        """Returns the writer's counters and queue gauges, keyed by Prometheus metric name."""
         now = {"flow_writer_waiting_records": len(self._pending), "flow_writer_in_flight_batches": len(self._flights)}
         return self.counters.metrics() | {name: float(value) for name, value in now.items()}
 
-    # --- the threads
+    # --- sender threads
 
     def _call_thread(self) -> None:
-        """Has a thread look at the waiting records: one that rests, or a new one. Called with the lock."""
+        """Wakes an idle sender thread, or starts a new one, to process the buffered records. The caller holds the
+        lock."""
         if self._resting:
             self._work.notify()
         elif self._threads < self._options.in_flight and not self._ended:
             try:
                 threading.Thread(target=self._run, name="flow-writer", daemon=True).start()
                 self._threads += 1
-            except RuntimeError:  # a process that ends has no new threads: the others send what is left
+            except RuntimeError:  # no new threads can start at interpreter shutdown: existing ones send the rest
                 if not self._threads:
                     raise
 
     def _run(self) -> None:
-        """Runs in each thread `flow-writer`, which has one batch in flight at a time."""
+        """Sends batches one at a time until the writer stops. Runs on each `flow-writer` thread."""
         try:
             while (flight := self._next()) is not None:
                 self._send(flight)
         except Exception as error:  # top of the thread: waiting callers must get an error
-            logger.exception("a flow writer failed")
+            logger.exception("unexpected error in flow writer thread, stopping the writer")
             self._end_all(OutcomeUnknown(f"the writer failed ({type(error).__name__}: {error})"))
 
     def _next(self) -> Flight | None:
-        """Waits for the next batch. None: the writer has ended."""
+        """Waits for the next batch to send. Returns None once the writer has stopped."""
         with self._lock:
             while not self._ended:
                 wait_s = self._seal_in_s()
@@ -432,7 +435,7 @@ class FlowWriter(Closing):
         self._settle()
 
     def _expire_futures(self, kept: Flight) -> None:
-        """Fails the futures of `submit` that an outage has delayed beyond the timeout. Their records stay."""
+        """Fails the `submit` futures that an outage has delayed past their timeout. Their records are still retried."""
         with self._lock:
             now_s = time.monotonic()
             expired = {one for one in kept.waiters if one.expires_s < math.inf}
@@ -451,7 +454,8 @@ class FlowWriter(Closing):
                 waiter.settle()
 
     def _seal_in_s(self) -> float | None:
-        """When the next batch may be sent; None: not before another event. Called with the lock."""
+        """Returns the seconds until the next batch may be sent, or None if there is nothing to send. The caller holds
+        the lock."""
         if not len(self._pending):
             return None
         if not self._flights or self._hurry or self._closing:
@@ -463,7 +467,8 @@ class FlowWriter(Closing):
         return 0.0 if is_full else max(0.0, self._oldest_s + self._options.linger_s - time.monotonic())
 
     def _seal(self) -> Flight | None:
-        """Takes the next batch; None: every waiting record has to wait for one in flight. Called with the lock."""
+        """Builds the next batch and registers it as in flight. Returns None if every buffered record is blocked by an
+        earlier one in flight. The caller holds the lock."""
         taken = self._pending.take(self._options.batch_records, self._options.batch_bytes)
         if taken is None:
             return None
@@ -478,12 +483,13 @@ class FlowWriter(Closing):
         return flight
 
     def _note(self, flight: Flight, index: int, error: RocinanteError | None) -> bool:
-        """Notes the end of a batch. Returns False if the writer has given it up before."""
+        """Records the outcome of a batch and updates its waiters. Returns False if the writer has already abandoned the
+        batch."""
         with self._lock:
             if flight not in self._flights:
                 return False
             self._flights.remove(flight)
-            self._doubtful.append(flight)  # only for this moment if its outcome is certain
+            self._doubtful.append(flight)  # removed again by the next line if its outcome is final
             self._doubtful = [one for one in self._doubtful if not self._released(one)]
             self.counters.count_batch(flight.records, flight.tries, flight.slowed, failed=error is not None)
             for waiter in flight.waiters:
@@ -505,19 +511,20 @@ class FlowWriter(Closing):
         try:
             with self._reporting:
                 self._on_batch(report)
-        except Exception:  # the application's own function must not lose other callers' records
-            logger.exception("on_batch failed")
+        except Exception:  # a failing callback must not lose other callers' records
+            logger.exception("on_batch callback raised an exception")
 
     def _released(self, flight: Flight) -> bool:
-        """Whether later updates of its flows may be sent. If so, releases them."""
+        """Unblocks later updates of a batch's flows if its outcome is final, and returns whether it did."""
         if not self._sender.is_certain(flight):
             return False
         self._pending.release(flight.taken.keys, len(flight.taken.batch))
         return True
 
     def _end_all(self, error: RocinanteError) -> None:
-        """Ends the threads. Fails all waiting records with this error, and those in flight with an unknown outcome."""
-        lost = OutcomeUnknown("the writer ended while this was on its way: it may or may not be written")
+        """Stops the sender threads. Fails all buffered records with `error`, and those in flight with
+        OutcomeUnknown."""
+        lost = OutcomeUnknown("the writer stopped while the records were in flight: they may or may not have been written")
         with self._lock:
             if self._ended:
                 return

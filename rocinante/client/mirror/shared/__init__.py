@@ -1,23 +1,22 @@
-"""One copy of the flow table for all processes of a host: `client.flows.mirror(shared=True)`.
+"""Shared flow mirror (`client.flows.mirror(shared=True)`): one copy of the flow table for all processes on a host.
 
-Contract. One of the processes follows the cluster and writes the changes into shared memory (`Keeper`). All processes,
-this one too, look flows up there. They never wait, neither for a change in progress nor for a process that stopped
-during one. When the process that follows the cluster ends or dies, another one continues from the present copy within
-half a second.
+One process, the *updater*, consumes the cluster's change stream and writes to shared memory (`SharedMirrorUpdater`).
+All processes, including the updater, look up flows there. Readers never block, even on an update in progress or a
+process that stopped in the middle of one. If the updater exits or crashes, another process takes over the existing
+table within half a second.
 
-This works without locks. The table exists twice, as two *sides*. One side is shown and never changes; the other one
-gets the next changes, and is shown after them. One word, the head's `version`, says which side is shown. A reader reads
-that word, looks flows up, and reads the word again. If it has changed, the reader repeats the look-up on the side that
-is shown then. So no reader sees half of a record or half of a log entry. A process that dies during a change leaves the
-shown side intact, and its successor needs no more than that.
+Reads are lock-free because the table is double-buffered. The *active* buffer is visible to readers and is not modified.
+The standby buffer receives the next changes and then becomes active. One word in the header, `version`, identifies the
+active buffer. A reader loads the version, performs its lookup, and loads the version again. If it has changed, the
+reader retries on the new active buffer. Readers therefore never see a partial record or a partially applied log entry.
+A process that crashes during an update leaves the active buffer intact, which is all that its successor needs.
 
-The price is twice the memory of a copy, once for each host, and one process that applies each change twice.
+The cost is twice the memory of a local mirror, once per host, and the updater applies each change twice.
 
-    header.py      a page with the shown table's version, its age, and its problem; sleeps until that page changes
-    layout.py    the file of a table, and the rows of the state machine's tables in arrays of it
-    double_buffer.py     the two sides, for the process that changes them and for all readers
-    mirror.py    the application's interface (`SharedFlowMirror`), the processes that use a table, and the one of them
-                 that follows the cluster
+    header.py         the header page with the table's version, age and error, and waiting for changes to it
+    layout.py         the table file format, and the row stores that live in the file
+    double_buffer.py  the two buffers, as seen by the updater and by readers
+    mirror.py         the public API (`SharedFlowMirror`), file ownership among processes, and the updater
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""The two sides of a shared table: `SharedTable` for the one process that changes them, and `SharedView`, the shown
-side, for any thread of any process.
+"""Double buffering for a shared flow table. `SharedTableWriter` updates the buffers in one process, and
+`SharedTableReader` reads the active buffer from any thread of any process.
 
-The table may change during a look-up, which may then see inconsistent numbers. In that case the result is dropped and
-the look-up repeated.
-"""
+The table may change during a lookup, which can then read inconsistent data. In that case the result is discarded and
+the lookup is retried."""
 
 from __future__ import annotations
 
@@ -29,23 +28,23 @@ from rocinante.tables.mmap_array import index_over
 from rocinante.tables.rows import HELD
 
 _SIDES: Final = 2
-Change = Callable[["Side"], object]
+Change = Callable[["TableBuffer"], object]
 
 
 class Side(MirrorTable):
-    """A table whose stores are in one side of a file."""
+    """One of the two buffers of a shared table: a flow table whose row stores live in the shared file."""
 
     def __init__(self, asked: FlowFilter, file: TableFile, side: int) -> None:
         self._file, self._side = file, side
         self._made = 0
-        """The number of stores; the next one gets this number."""
+        """Number of row stores created so far, which is also the number of the next one."""
         self._spare: list[SharedRows] = []
-        """Emptied stores that can be used again."""
+        """Empty row stores available for reuse."""
         super().__init__(asked, columns_only=True, rows=self._new_rows)
 
     def _new_rows(self, key_bytes: int) -> SharedRows:
-        """A store for keys of this size: an emptied one, or a new one. Both sides ask for stores in the same order, so
-        a store has the same number on both."""
+        """Returns a row store for keys of this length, reusing an empty one if possible. Both buffers request stores in
+        the same order, so each store has the same number in both."""
         for store in self._spare:
             if store.key_bytes == key_bytes:
                 self._spare.remove(store)
@@ -61,21 +60,21 @@ class Side(MirrorTable):
         dropped.clear()
 
     def _stores(self) -> list[tuple[str | None, SharedRows]]:
-        """The stores with their datacenters; None for spare ones."""
+        """Returns all row stores with their origins. The origin of a spare store is None."""
         found: list[tuple[str | None, SharedRows]] = [(None, store) for store in self._spare]
         for table in self._tables.tables.values():
             found += [(table.origin, store) for store in table.stores.values() if isinstance(store, SharedRows)]
         return found
 
     def write_plate(self) -> None:
-        """Writes the log index and the stores' counters into the file, for the readers in other processes."""
+        """Writes the log index and the row stores' counters to the file for readers in other processes."""
         stores = [
             StorePlate(store.number, store.key_bytes, origin, store.all_counts) for origin, store in self._stores()
         ]
         self._file.write_plate(self._side, Plate(self.index, stores))
 
     def take(self, plate: Plate) -> None:
-        """Takes over the side of another process, as it is in the file."""
+        """Restores the buffer from the manifest that another process left in the file."""
         for number, key_bytes, origin, counts in plate.stores:
             store = self._file.store(number, self._side, key_bytes)
             store.all_counts = counts
@@ -99,28 +98,29 @@ class Side(MirrorTable):
 
 
 class SharedTable:
-    """A Table for flow_mirror.py. Until it is shown it has only its first side."""
+    """Write side of a double-buffered shared flow table. Implements `WritableFlowTable`. Only the first buffer is used
+    until the table is published."""
 
     def __init__(self, file: TableFile, number: int, head: Head, asked: FlowFilter) -> None:
-        """`number` is that of the file."""
+        """Creates a writer for `file`, whose table number is `number`."""
         self.file, self.number, self._head = file, number, head
         self.lock: AbstractContextManager[object] = threading.Lock()
         self._sides = [Side(asked, file, side) for side in range(_SIDES)]
         self.looks_at_values = self._sides[0].looks_at_values
         self._turn = 0
-        """The number of its changes, in the bits that the head has for it."""
+        """Number of committed updates, truncated to the generation bits of the header's version."""
         self._is_shown = False
         self._changes: list[Change] = []
-        """Changes that the hidden side has, and the shown one has not."""
+        """Changes applied to the standby buffer but not yet to the active one."""
         self._missed: list[Change] = []
-        """Changes that the shown side has, and the hidden one has not."""
+        """Changes applied to the active buffer that must still be replayed on the standby one."""
         self._is_changing = False
         self._was_quiet_s = 0.0
 
     @classmethod
     def left(cls, file: TableFile, version: int, head: Head, asked: FlowFilter) -> SharedTable:
-        """Takes over the table of a process that has ended: the shown side is intact, whatever the process was doing.
-        Raises ValueError."""
+        """Takes over the table of an updater process that has exited. The active buffer is intact regardless of where
+        that process stopped. Raises ValueError."""
         table = cls(file, version >> FIRST_TURNS, head, asked)
         table._turn = version & TURNS
         file.begin(table._turn + 1 & TURNS)
@@ -131,7 +131,7 @@ class SharedTable:
         return table
 
     def show(self) -> None:
-        """The table is complete: all processes read it from now on."""
+        """Publishes the fully loaded table to readers in all processes."""
         first, second = self._sides
         second.copy(first)
         first.write_plate()
@@ -140,7 +140,7 @@ class SharedTable:
 
     @property
     def _next(self) -> Side:
-        """The side that changes."""
+        """The buffer that receives the next changes."""
         return self._sides[(self._turn + 1) % _SIDES if self._is_shown else 0]
 
     @property
@@ -177,7 +177,7 @@ class SharedTable:
             self._head.show(self.number << FIRST_TURNS | self._turn, index)
 
     def _catch_up(self) -> None:
-        """Brings the hidden side up to date before it changes."""
+        """Prepares the standby buffer for an update by replaying the changes that it has missed."""
         if self._is_shown and not self._is_changing:
             self._be_quiet()
             self.file.begin((self._turn + 1) & TURNS)
@@ -187,7 +187,7 @@ class SharedTable:
             change(self._next)
 
     def _be_quiet(self) -> None:
-        """Pauses for a reader that asked for it, for half of the time at most."""
+        """Pauses updates if a reader has requested it, for at most 50% of the time."""
         quiet_s = min(self._head.quiet_s, MIRROR_QUIET_S_MAX)
         if quiet_s > 0 and time.monotonic() - self._was_quiet_s > quiet_s:
             time.sleep(quiet_s)
@@ -195,7 +195,7 @@ class SharedTable:
 
 
 _INDEX_COUNTS: Final = 6
-"""The index's counters are the last ones of a store."""
+"""Number of hash index counters, which come last in a row store's counters."""
 
 
 P = ParamSpec("P")
@@ -203,8 +203,8 @@ T = TypeVar("T")
 
 
 class Narrow:
-    """The store at one version, for fast single look-ups in the usual case that all flows are IPv4 and from one
-    datacenter."""
+    """Fast path for single lookups in one version of a row store. Used in the common case that all flows are IPv4 and
+    from one datacenter."""
 
     __slots__ = ("_index", "_slots", "_space", "_states", "origin")
 
@@ -214,7 +214,8 @@ class Narrow:
         self._index = index_over(layout.indexed, layout.secrets, plate.counts[-_INDEX_COUNTS:])
 
     def find(self, key: bytes) -> bytes | None:
-        """The value; empty where this class cannot answer."""
+        """Returns the packed value for a key, None if the key is absent, or empty bytes if the value is not stored
+        inline and needs the slow path."""
         row = self._index.find_one(key)
         if row < 0:
             return None
@@ -226,8 +227,8 @@ class Narrow:
 
 
 class _Seen:
-    """The table at one version. It never changes, so any thread may use it. There may be hundreds of versions per
-    second, and most are used for a flow or two, so its parts are created on demand."""
+    """An immutable, thread-safe view of a shared table at one version. Its parts are built lazily, because there can be
+    hundreds of versions per second and most serve only one or two lookups."""
 
     __slots__ = ("_tables", "file", "narrow", "plate", "version")
 
@@ -255,19 +256,22 @@ class _Seen:
 
     @property
     def is_whole(self) -> bool:
-        """Whether everything that was read from it so far was valid."""
+        """Whether all data read from this version so far was consistent, that is, its buffer has not been
+        overwritten."""
         return self.file.is_whole(self.version)
 
 
 class SharedView(TableReads):
+    """Lock-free reader of the active buffer of a shared flow table."""
     def __init__(self, head: Head, file: Callable[[int], TableFile], why_not: Callable[[], RocinanteError]) -> None:
-        """`file` opens the file of the table with a number; `why_not` returns the reason why there is no table."""
+        """Creates a reader. `open_file` opens a table file by number, and `get_read_error` returns the error to raise
+        when no table is published."""
         self._head, self._file, self._why_not = head, file, why_not
         self._words = head.words
         self._last: _Seen | None = None
 
     def find(self, key: bytes) -> MirroredFlow | None:
-        """The newest record with this key."""
+        """Returns the newest record for a flow key, or None."""
         words = self._words
         while True:
             seen = self._last
@@ -286,7 +290,8 @@ class SharedView(TableReads):
         return self.find_newest(key)
 
     def _look(self) -> _Seen:
-        """The table that is shown now. Raises the reason when there is none."""
+        """Returns a view of the currently published table version. Raises the mirror's error if no table is
+        published."""
         while True:
             version, last = self._head.version, self._last
             if last is not None and last.version == version:
@@ -302,16 +307,16 @@ class SharedView(TableReads):
                     self._last = _Seen(version, file, plate)
                     return self._last
             except (OSError, ValueError, KeyError, TypeError) as error:
-                if self._head.version == version:  # the table has not changed, so the error is real
-                    raise Unavailable(f"the file of the shared copy is gone, or damaged ({error})") from error
+                if self._head.version == version:  # not caused by a concurrent update
+                    raise Unavailable(f"the shared mirror's table file is missing or corrupt ({error})") from error
 
     def let_go(self) -> None:
-        """Releases the memory of a table that is no longer shown."""
+        """Releases the memory of a cached table that has been replaced."""
         last = self._last
         if last is not None and last.version >> FIRST_TURNS != self._head.version >> FIRST_TURNS:
             self._last = None
 
-    # --- read by FlowReads
+    # --- hooks used by `FlowReadMixin`
 
     @property
     def _tables(self) -> FlowTables:  # type: ignore[override]
@@ -323,7 +328,7 @@ class SharedView(TableReads):
 
     @property
     def index(self) -> int:
-        """The log index up to which the table is complete."""
+        """The log index up to which all changes have been applied."""
         return self._look().plate.index
 
     def _piece(self, look: Callable[Concatenate[FlowTables, P], T], *args: P.args, **options: P.kwargs) -> T:
@@ -339,4 +344,4 @@ class SharedView(TableReads):
                     return found
             if tries >= MIRROR_TRIES:
                 self._head.ask_for_quiet(2 * (time.monotonic() - began_s))
-        raise AssertionError("it ends with an answer")
+        raise AssertionError("unreachable: the retry loop always returns or raises")

@@ -1,18 +1,16 @@
-"""The page that the processes of a shared mirror have in common: the version of the shown table, its age, its problem.
+"""Header page of a shared mirror, which holds the published table's version, age and error state for all processes.
 
-It has words of eight bytes. The process that follows the cluster writes each of them atomically, and all processes
-read:
+The page consists of 8-byte words. The updater process writes each word atomically, and all processes read them:
 
-    0  version: the table's number in the upper half, its number of changes in the lower one; the lowest bit is the side
-       that is shown. 0: there is no table
+    0  version: the table number in the upper 32 bits and its generation (update count) in the lower 32 bits; the
+       lowest bit selects the active buffer. 0 if no table is published
     1  the log index that the table has reached
-    2  the time at which it had everything of the cluster, in monotonic nanoseconds, which are the same for all
-       processes of a host
-    3  a counter of all changes of this page; waiting processes sleep on it
-    4  the time until which a busy reader wants the table to stay as it is, as in 2
+    2  the time as of which the table contains all of the cluster's writes, in monotonic nanoseconds (this clock is
+       the same for all processes on a host)
+    3  a counter of changes to this page, on which waiting processes sleep
+    4  the time until which a starved reader wants updates paused, on the same clock as word 2
 
-The problem follows, as JSON with its checksum.
-"""
+The words are followed by the current error, stored as JSON with a checksum."""
 
 from __future__ import annotations
 
@@ -35,24 +33,24 @@ from rocinante.errors import Code, RocinanteError, error_of
 
 HEAD_BYTES: Final = 4096
 TURNS: Final = 0xFFFFFFFF
-"""The lower half of the version."""
+"""Mask for the generation (update count) in the lower half of the version word."""
 FIRST_TURNS: Final = 32
-"""Changes that the lower half of the version can count."""
+"""Number of low bits of the version word that hold the generation."""
 _VERSION, _INDEX, _FRESH, _TOLD, _QUIET = range(5)
 _ABOUT: Final = 8
-"""The word at `_PROBLEM_AT`; 0: there is no problem."""
+"""Index of the word that holds the stored error's length and checksum. The word is 0 if there is no error."""
 _PROBLEM_AT: Final = 8 * _ABOUT
 _PROBLEM: Final = struct.Struct("=II")
 _PROBLEM_CHARACTERS_MAX: Final = 500
 IN_ORDER: Final = platform.machine() in {"x86_64", "AMD64", "i686"}
-"""Whether this processor makes writes visible in order, and reads in order."""
+"""Whether this CPU architecture preserves the order of stores and of loads, so that no memory barrier is needed."""
 _barrier: Final = threading.Lock()
 
 
 def fence() -> bool:
-    """A memory barrier between earlier and later reads and writes. Returns True."""
+    """Issues a memory barrier between earlier and later reads and writes. Always returns True."""
     if not IN_ORDER:
-        with _barrier:  # releasing and taking a lock is a barrier on any processor
+        with _barrier:  # releasing and then acquiring a lock is a full barrier on any CPU
             pass
         with _barrier:
             pass
@@ -60,10 +58,11 @@ def fence() -> bool:
 
 
 class Head:
-    """See the module. Only the process that follows the cluster calls `show`, `tell` and `complain`."""
+    """The memory-mapped header page of a shared mirror. Only the updater process calls `publish_version` and
+    `publish_status`."""
 
     def __init__(self, file: IO[bytes]) -> None:
-        """Maps the page. Raises OSError, also without free memory."""
+        """Allocates and maps the header page. Raises OSError, including when memory is exhausted."""
         os.posix_fallocate(file.fileno(), 0, HEAD_BYTES)
         self._space = mmap.mmap(file.fileno(), HEAD_BYTES)
         self.words = memoryview(self._space).cast("Q")
@@ -71,7 +70,7 @@ class Head:
         self._address = first + 8 * _TOLD + (0 if sys.byteorder == "little" else 4)
         self._told = itertools.count(self.words[_TOLD] + 1)
 
-    # --- for all processes
+    # --- used by all processes
 
     @property
     def version(self) -> int:
@@ -79,19 +78,20 @@ class Head:
 
     @property
     def index(self) -> int:
-        """A later look at the table finds at least this index."""
+        """The published log index. Any subsequent read of the table sees at least this index."""
         return self.words[_INDEX]
 
     @property
     def fresh_s(self) -> float:
-        """Monotonic; minus infinity without a table."""
+        """Monotonic time as of which the table contains all of the cluster's writes, or negative infinity if no table
+        is published."""
         return self.words[_FRESH] / 1e9 if self.words[_VERSION] else -math.inf
 
     @property
     def problem(self) -> RocinanteError | None:
         if not self.words[_ABOUT]:
             return None
-        for _ in range(10):  # the problem may be written at this moment
+        for _ in range(10):  # retry in case the error is being written concurrently
             length, checksum = _PROBLEM.unpack_from(self._space, _PROBLEM_AT)
             first = _PROBLEM_AT + _PROBLEM.size
             text = self._space[first : first + length]
@@ -104,30 +104,31 @@ class Head:
 
     @property
     def told(self) -> int:
-        """The counter for `wait`. Read it before you check the condition that you wait for."""
+        """The page's change counter, to pass to `wait`. Read it before checking the condition that you wait for."""
         return self.words[_TOLD] & TURNS
 
     def has(self, index: int) -> bool:
-        """Whether there is a table that has reached this index."""
+        """Returns whether a table is published and has reached this log index."""
         return self.words[_INDEX] >= index and self.words[_VERSION] != 0
 
     def wait(self, told: int, timeout_s: float) -> None:
-        """Sleeps until the page changes. May also return without a reason."""
+        """Sleeps until the header page changes or the timeout expires. May wake spuriously."""
         sleep(self._address, told, timeout_s)
 
     def ask_for_quiet(self, seconds: float) -> None:
-        """Asks for a pause, for a reader whose look-ups fail because the table changes too fast."""
+        """Asks the updater to pause, on behalf of a reader whose lookups keep failing because the table changes too
+        fast."""
         self.words[_QUIET] = time.monotonic_ns() + int(seconds * 1e9)
 
-    # --- for the process that follows the cluster
+    # --- used by the updater process
 
     @property
     def quiet_s(self) -> float:
-        """How long a reader wants the table to stay as it is."""
+        """Remaining duration of the update pause that a reader has requested."""
         return (self.words[_QUIET] - time.monotonic_ns()) / 1e9
 
     def show(self, version: int, index: int) -> None:
-        """Shows a table at this version and log index; version 0: there is no table any more."""
+        """Publishes a table version and its log index to readers. Version 0 means that there is no table."""
         fence()
         self.words[_VERSION] = version
         fence()
@@ -152,11 +153,11 @@ class Head:
         wake(self._address)
 
 
-# --- sleeping until a word of shared memory changes, by Linux's futex. Without it (on another system, or with a filter
-# for system calls) the word is checked regularly.
+# --- Waiting for a shared memory word to change, with the Linux futex system call. Where it is unavailable (other
+# operating systems, or a system call filter), the word is polled.
 
 _NUMBERS: Final = {"x86_64": 202, "aarch64": 98, "riscv64": 98, "ppc64le": 221, "s390x": 238}
-"""Numbers of the system call, by processor."""
+"""The futex system call number for each CPU architecture."""
 _NUMBER: Final = _NUMBERS.get(platform.machine()) if ctypes.sizeof(ctypes.c_void_p) == 8 else None
 _WAIT: Final = 0
 _WAKE: Final = 1
@@ -177,8 +178,8 @@ _syscall.argtypes = (
 
 
 def sleep(address: int, seen: int, timeout_s: float) -> None:
-    """Sleeps until the 32 bits at the address differ from `seen`, or until the time is up. May also return without a
-    reason."""
+    """Sleeps until the 32-bit word at `address` differs from `expected`, or the timeout expires. May wake
+    spuriously."""
     if _NUMBER is not None and timeout_s > 0:
         until = _Timespec(int(timeout_s), int(timeout_s % 1 * 1e9))
         if not _syscall(_NUMBER, address, _WAIT, seen, until, None, 0) or ctypes.get_errno() in _EXPECTED:
@@ -187,6 +188,6 @@ def sleep(address: int, seen: int, timeout_s: float) -> None:
 
 
 def wake(address: int) -> None:
-    """Wakes all that sleep on the address."""
+    """Wakes all threads and processes that are waiting on the futex at `address`."""
     if _NUMBER is not None:
         _syscall(_NUMBER, address, _WAKE, _ALL, None, None, 0)

@@ -1,15 +1,16 @@
-"""The file of a shared table: a header, a *plate* for each side, and extents with the arrays of the stores.
+"""File format of a shared flow table: a header, a *manifest* for each of the two buffers, and extents that hold the
+arrays of the row stores.
 
-Address space is laid out for the largest possible table, as in `tables/mmap_array.py`; the file takes memory only where it
-was written. Memory is allocated before a write (`Extent.need`), because a write to a full file system would kill the
-process. An allocation may fail in the middle of a change. Then that side is unusable, and the shown one is as it was.
+Address space is reserved for the largest possible table, as in `tables/mmap_array.py`, but the file is sparse and uses
+memory only where it has been written. Memory is allocated before each write (`FileExtent.allocate_range`), because
+writing to a mapping on a full file system would kill the process. If an allocation fails during an update, the standby
+buffer becomes unusable but the active buffer is unaffected.
 
-`begun` is the number of the change in progress. It changes the side that the change before the last one had changed. So
-a reader's data stays valid until the next but one change begins.
+The last word of the header holds the generation of the update in progress. Updates alternate between the buffers, so
+the data that a reader sees at generation N stays valid until update N + 2 begins.
 
-A plate has the counters of its side that are not in the arrays (`RowStore.counts`), as JSON. It is written while the
-other side is shown.
-"""
+A manifest holds, as JSON, the counters of a buffer that are not stored in its arrays (`RowStore.counts`). It is written
+while the other buffer is active."""
 
 from __future__ import annotations
 
@@ -39,22 +40,24 @@ Raw = NDArray[Any]
 _ARRAY_ALIGN_BYTES: Final = 4096
 _ROWS_AHEAD_MIN: Final = 1024
 _AHEAD_SHARE: Final = 8
-"""Memory is allocated in advance for this part of the present rows, and for at least so many rows."""
+"""Memory is preallocated for the current row count divided by this value, and for at least `_PREALLOCATE_ROWS_MIN`
+rows."""
 _HEAP_AHEAD_BYTES: Final = MIB
 _LENGTH_BITS: Final = 16
 
 
 def row_bytes(key_bytes: int) -> int:
-    """An estimate of a flow's memory on one side, with a key of this size."""
+    """Estimates the memory that one flow with this key length uses in one buffer."""
     return key_bytes + SLOT_BYTES[key_bytes] + ROW_BYTES_BESIDE
 
 
 class NoRoom(ResourceExhausted):
-    """The file system has no more room; the caller's own limit is not reached."""
+    """The shared table's file or file system is out of space, although the caller's `bytes_max` has not been
+    reached."""
 
 
 class Extent:
-    """A part of the file that holds arrays, in the order in which they are reserved."""
+    """A region of the shared table file that holds arrays, in the order in which they are reserved."""
 
     def __init__(self, space: mmap.mmap | None, heap_bytes: int, allocate: Callable[[int, int], None]) -> None:
         self.space, self.heap_bytes, self._allocate = space, heap_bytes, allocate
@@ -66,17 +69,17 @@ class Extent:
         return place
 
     def place_of(self, array: Raw) -> int:
-        """The offset of an array, or of a slice of it."""
+        """Returns the byte offset of an array, or of a slice of one, within the extent."""
         return _address(array) - self._begins
 
     def reserve(self, items: int, dtype: DTypeLike) -> NDArray[Any]:
-        """As `reserve` of `tables/mmap_array.py`."""
+        """Reserves address space for an array in the extent, like the equivalent function in `tables/mmap_array.py`."""
         kind = np.dtype(dtype)
         assert self.space is not None
         return np.frombuffer(self.space, kind, items, self._place(items * kind.itemsize))
 
     def need(self, array: Raw, first: int, stop: int) -> None:
-        """Allocates memory for these bytes of an array before they are written. Raises NoRoom."""
+        """Allocates memory for a byte range of an array before it is written. Raises SharedMemoryFull."""
         if stop > first:
             self._allocate(self.place_of(array) + first, stop - first)
 
@@ -87,7 +90,7 @@ def _address(array: Raw) -> int:
 
 
 class Places(NamedTuple):
-    """Offsets of arrays in an extent."""
+    """Byte offsets of a row store's arrays within its extent."""
 
     keys: int
     slots: int
@@ -96,31 +99,32 @@ class Places(NamedTuple):
 
 
 class Layout(NamedTuple):
-    """The fixed offsets of a store in its file. With them, look-ups of single flows need no store object for each
-    version."""
+    """The fixed location of a row store in the shared file. It lets single-flow lookups avoid creating a store object
+    for each table version."""
 
     space: mmap.mmap
     places: Places
     secrets: bytes
-    """The index's hash secrets."""
+    """Secret keys of the hash index's hash function."""
     indexed: tuple[Raw, Raw]
-    """The keys and the index's buckets, as arrays."""
+    """The key array and the bucket array of the hash index."""
 
 
 class SharedRows(FlowRows):
+    """A flow row store whose arrays live in an extent of the shared table file."""
     __slots__ = ("_room", "_scalars", "extent", "number", "values_outside")
 
     def __init__(self, key_bytes: int, number: int, extent: Extent, capacity: int, scalars: Sequence[int]) -> None:
-        """`number` is that of the extent."""
+        """Creates a row store in `extent`, whose extent number is `number`."""
         super().__init__(key_bytes, capacity, extent.reserve, scalars)
         self.number, self.extent, self._scalars = number, extent, scalars
         self.outside = self.values_outside = Values(extent, capacity)
         self._room = 0
-        """Rows for which the file has memory."""
+        """Number of rows for which file memory has been allocated."""
 
     @property
     def all_counts(self) -> tuple[int, ...]:
-        """`counts`, and the counters of the values outside."""
+        """The counters of the overflow values, followed by the row store's `counts`."""
         return *self.values_outside.counts, *self.counts
 
     @all_counts.setter
@@ -138,11 +142,11 @@ class SharedRows(FlowRows):
         return Layout(self.extent.space, places, secrets, (self.keys, self._buckets))
 
     def begin(self) -> None:
-        """Called before writes. Raises NoRoom."""
+        """Allocates the initial memory that the store needs before any write. Raises SharedMemoryFull."""
         self._need(min(max(self.used, 1), len(self.states)))
 
     def _ahead(self, stop: int) -> None:
-        """Allocates memory in advance."""
+        """Does nothing, because `_allocate_row_memory` already preallocates memory."""
 
     def _new_row(self) -> int:
         if not self._free.count and self.used >= self._room:
@@ -154,11 +158,11 @@ class SharedRows(FlowRows):
             self._need(min(self.used + len(keys), len(self.states)))
         try:
             return super()._rows_for(keys)
-        except IndexError:  # there are no such rows
+        except IndexError:  # the store's capacity is exceeded
             raise self._no_room() from None
 
     def _no_room(self) -> NoRoom:
-        return NoRoom(f"the file was laid out for {len(self.states)} flows: raise bytes_max, or select fewer")
+        return NoRoom(f"the shared table file is limited to {len(self.states)} flows: increase bytes_max or narrow the selection")
 
     def _need(self, rows: int) -> None:
         if rows > len(self.states):
@@ -182,22 +186,22 @@ class SharedRows(FlowRows):
 
 
 def _index_bytes(rows: int) -> int:
-    """The size of the hash index; a page more than its count of changes needs."""
+    """Returns the size of the hash index for this many rows, with one page more than it strictly needs."""
     return (rows // PAGE_ROWS + 2) * PAGE_WORDS * 4
 
 
 class Values(MutableMapping[int, bytes]):
-    """Values that do not fit their slots, by row. They are stored one after the other. When more than half of the bytes
-    belong to deleted values, the others are rewritten."""
+    """Maps row numbers to values that do not fit in their slots. Values are appended to a heap, which is compacted when
+    deleted values make up more than half of it."""
 
     def __init__(self, extent: Extent, capacity: int) -> None:
         self._extent = extent
         self._starts: NDArray[np.uint64] = extent.reserve(capacity, np.uint64)
-        """The offset and the length of each row's value; 0: it has none."""
+        """Packed heap offset and length of each row's value, or 0 if the row has none."""
         self._heap: NDArray[np.uint8] = extent.reserve(extent.heap_bytes, np.uint8)
         self._count = self._rows = self._end = self._gone = 0
-        """The number of values; one more than the last row that ever had one; the bytes written, and those of deleted
-        values."""
+        """The number of values, one past the highest row that ever had a value, the heap bytes written, and the heap
+        bytes of deleted values."""
         self._room = self._heap_room = 0
 
     @property
@@ -248,7 +252,7 @@ class Values(MutableMapping[int, bytes]):
             self._room = room
         if self._end + size > self._heap_room:
             if self._end + size > len(self._heap):
-                raise NoRoom(f"names and data take more than {len(self._heap)} bytes: raise bytes_max, or select fewer")
+                raise NoRoom(f"backend names and application data exceed {len(self._heap)} bytes: increase bytes_max or narrow the selection")
             room = min(self._end + size + _HEAP_AHEAD_BYTES, len(self._heap))
             self._extent.need(self._heap, self._heap_room, room)
             self._heap_room = room
@@ -265,34 +269,36 @@ class Values(MutableMapping[int, bytes]):
 
 _LENGTH: Final = struct.Struct("=I")
 _PLATE_BYTES: Final = 64 * 1024
-"""Enough for 64 datacenters with a store for each address family. Also a multiple of the page size on any machine, for
-mmap."""
+"""Size of a manifest, enough for 64 datacenters with one row store per address family. Also a multiple of every
+platform's page size, as mmap requires."""
 _EXTENTS_AT: Final = 3 * _PLATE_BYTES
 _BEGUN: Final = _PLATE_BYTES // 8 - 1
-"""The last word of the header."""
+"""Index of the last header word, which holds the generation of the update in progress."""
 _SIDES: Final = 2
 
 
 class StorePlate(NamedTuple):
-    """One store of one side."""
+    """Manifest entry that describes one row store of a buffer."""
 
     number: int
-    """The number of its extent."""
+    """The number of the extent that holds the store."""
     key_bytes: int
     origin: str | None
-    """The datacenter whose flows it has; None: the store is empty, and free for the next flows with keys of this
-    width."""
+    """The datacenter whose flows the store holds. None if the store is empty and can be reused for keys of the same
+    length."""
     counts: Sequence[int]
 
 
 class Plate(NamedTuple):
+    """The log index and row stores of one buffer of a shared table."""
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
     stores: list[StorePlate]
 
 
 class TableFile:
+    """The memory-mapped file that holds both buffers of a shared flow table."""
     def __init__(self, path: Path, *, writes: bool) -> None:
-        """Opens an existing file. Raises OSError, ValueError."""
+        """Opens an existing table file. Raises OSError or ValueError."""
         self.path = path
         self._file = path.open("r+b" if writes else "rb", buffering=0)
         self._protection = mmap.PROT_READ | (mmap.PROT_WRITE if writes else 0)
@@ -307,7 +313,7 @@ class TableFile:
 
     @classmethod
     def create(cls, path: Path, bytes_max: int) -> Self:
-        """Creates an empty file for a table of so many bytes. Raises NoRoom, OSError."""
+        """Creates an empty table file sized for a memory limit of `bytes_max`. Raises SharedMemoryFull or OSError."""
         capacity = min(ROWS_MAX, bytes_max // (_SIDES * min(map(row_bytes, SLOT_BYTES))) + 2 * FLOW_BATCH_RECORDS_MAX)
         about = {
             "capacity": capacity,
@@ -329,35 +335,35 @@ class TableFile:
     def size_bytes(self) -> int:
         return 512 * os.fstat(self._file.fileno()).st_blocks
 
-    # --- plates
+    # --- manifests
 
     def begin(self, turn: int) -> None:
-        """This change begins, so its side must not be read any more."""
+        """Announces the start of an update, which invalidates reads from the buffer that it modifies."""
         self._words[_BEGUN] = turn
         fence()
 
     def is_whole(self, version: int) -> bool:
-        """Whether the data that was read so far, from the side that was shown at this version, was valid all the
-        time."""
+        """Returns whether the buffer that was active at `version` has stayed unmodified, so that the data read from it
+        so far is valid."""
         return fence() and (self._words[_BEGUN] - version) & TURNS < _SIDES
 
     def plate(self, side: int) -> Plate:
-        """Reads the plate of a side. Raises ValueError and others while it is being written."""
+        """Reads the manifest of a buffer. May raise ValueError or other errors if it is being written concurrently."""
         index, stores = json.loads(self._text(1 + side))
         return Plate(index, [StorePlate(*store) for store in stores])
 
     def write_plate(self, side: int, plate: Plate) -> None:
         text = json.dumps(plate).encode()
         if len(text) > _PLATE_BYTES - _LENGTH.size:
-            raise NoRoom(f"a shared copy holds the flows of fewer datacenters than {len(plate.stores)}")
+            raise NoRoom(f"too many datacenters for a shared mirror: {len(plate.stores)} row stores do not fit in its manifest")
         first = (1 + side) * _PLATE_BYTES
         self._begin[first + _LENGTH.size : first + _LENGTH.size + len(text)] = text
         _LENGTH.pack_into(self._begin, first, len(text))
 
-    # --- stores
+    # --- row stores
 
     def store(self, number: int, side: int, key_bytes: int) -> SharedRows:
-        """The store in this extent of a side, without its counters."""
+        """Returns the row store in an extent of a buffer, without loading its counters."""
         return SharedRows(key_bytes, number, self._extent(number, side), self._capacity, self._scalars[key_bytes])
 
     def layout(self, number: int, side: int, key_bytes: int) -> Layout:
@@ -386,13 +392,12 @@ def _allocate(descriptor: int, first: int, size: int, path: Path) -> None:
         os.posix_fallocate(descriptor, first, size)
     except OSError as error:
         raise NoRoom(
-            f"{path.parent.parent} has no room for the copy ({error.strerror}): give it more (docker run --shm-size), "
-            "or another directory (shared=DIRECTORY)"
+            f"not enough space for the shared mirror in {path.parent.parent} ({error.strerror}): enlarge it (docker run --shm-size) or use another directory (shared=DIRECTORY)"
         ) from error
 
 
 class _Measure(Extent):
-    """An extent that only measures its size."""
+    """A fake extent that only measures the space that a row store needs."""
 
     def reserve(self, items: int, dtype: DTypeLike) -> NDArray[Any]:
         self._place(items * np.dtype(dtype).itemsize)
@@ -401,7 +406,7 @@ class _Measure(Extent):
 
 @cache
 def _extent_bytes(capacity: int, heap_bytes: int) -> int:
-    """The size of the largest store, with its values outside."""
+    """Returns the extent size needed by the largest row store, including its overflow values."""
     largest = 0
     for key_bytes in SLOT_BYTES:
         extent = _Measure(None, heap_bytes, lambda _first, _size: None)

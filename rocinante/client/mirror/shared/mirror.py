@@ -1,17 +1,17 @@
-"""`client.flows.mirror(shared=True)`: the interface to a mirror that several processes share, its files, and the
-process that follows the cluster for all of them (`Keeper`).
+"""Public API of the shared flow mirror (`client.flows.mirror(shared=True)`), its files, and the updater that keeps it
+current for all processes (`SharedMirrorUpdater`).
 
-    DIRECTORY/rocinante-UID/        only this user's
-        NAME.users                  locked by each process that uses the mirror
-        NAME.head                   the page of header.py; locked by the process that follows the cluster
-        NAME.1                      the table; a new one gets the next number
+    DIRECTORY/rocinante-UID/        accessible only to this user
+        NAME.users                  locked by every process that uses the mirror
+        NAME.head                   the header page (header.py); locked by the updater process
+        NAME.1                      the table; each new table gets the next number
 
-Both are locks of the kernel (flock), which end with their process however it dies. The last process removes the files.
-If all of them crashed, the next process of any mirror does: files whose `users` is not locked are not needed.
+Both locks use flock, so the kernel releases them however a process exits. The last process to leave removes the files.
+If all processes crashed, the next process to open any shared mirror removes them: files whose `users` file is unlocked
+are stale.
 
-A lock belongs to the open file, which a forked child shares. So the child closes its descriptors at once
-(`after_fork`), and joins the mirror by itself.
-"""
+A lock belongs to the open file description, which a forked child shares. The child therefore closes its descriptors
+immediately (`after_fork`) and joins the mirror on its own."""
 
 from __future__ import annotations
 
@@ -48,21 +48,21 @@ DIRECTORY: Final = Path("/dev/shm")
 
 
 class SharedFiles:
-    """One process's use of a shared mirror, from its creation until `leave`."""
+    """One process's handle on the files and locks of a shared mirror. Valid until `leave` is called."""
 
     def __init__(self, directory: Path, name: str) -> None:
-        """Joins the processes of this mirror. Raises NoRoom, and FailedPrecondition where the directory cannot be
-        used."""
+        """Registers this process as a user of the mirror. Raises SharedMemoryFull, or FailedPrecondition if the
+        directory is unusable."""
         self._directory, self._name = directory / f"rocinante-{os.geteuid()}", name
         try:
             self._check_directory()
             self._users = self._enter()
             with _open(self._path("head")) as page:
                 self.head = Head(page)
-            # opened separately: a mapped file stays open in children, with its locks
+            # opened separately, because a mapped file stays open in forked children and would keep its locks
             self._owner = _open(self._path("head"))
         except OSError as error:
-            raise FailedPrecondition(f"shared: {directory} cannot be used: {error.strerror or error}") from error
+            raise FailedPrecondition(f"shared: cannot use directory {directory}: {error.strerror or error}") from error
 
     def _check_directory(self) -> None:
         self._directory.mkdir(mode=0o700, exist_ok=True)
@@ -74,19 +74,20 @@ class SharedFiles:
         return self._directory / f"{self._name}.{end}"
 
     def _enter(self) -> IO[bytes]:
-        """Opens `users`, with a lock."""
+        """Opens the mirror's `users` file and takes a shared lock on it."""
         path = self._path("users")
         while True:
             users = _open(path)
-            if _lock(users):  # no other process is here
+            if _lock(users):  # no other process is using the mirror
                 self._sweep()
             fcntl.flock(users, fcntl.LOCK_SH)
-            if _is_at(users, path):  # and it was not removed before the lock
+            if _is_at(users, path):  # retry if the file was removed before it was locked
                 return users
             users.close()
 
     def _sweep(self) -> None:
-        """Removes the files of dead processes: all of this mirror's but `users`, which the caller has locked."""
+        """Removes files left behind by dead processes, for this mirror and for other unused mirrors. Keeps this
+        mirror's `users` file, which the caller has locked."""
         _remove(self._directory, self._name)
         for path in self._directory.glob("*.users"):
             if path.stem != self._name:
@@ -96,16 +97,16 @@ class SharedFiles:
                         path.unlink()
 
     def follow(self) -> bool:
-        """Whether this process follows the cluster from now on."""
+        """Tries to acquire the updater lock, and returns whether this process is now the mirror's updater."""
         return _lock(self._owner)
 
     def rest(self) -> None:
-        """This process no longer follows the cluster."""
+        """Releases the updater lock so that another process can take over."""
         if not self._owner.closed:
             fcntl.flock(self._owner, fcntl.LOCK_UN)
 
     def leave(self) -> None:
-        """Ends this process's use of the mirror. May be repeated."""
+        """Unregisters this process from the mirror, and removes the files if it was the last user. Idempotent."""
         if self._users.closed:
             return
         self._owner.close()
@@ -115,23 +116,23 @@ class SharedFiles:
         self._users.close()
 
     def after_fork(self) -> None:
-        """Called in a forked child: the locks belong to the parent."""
+        """Closes the lock files in a forked child, because the locks belong to the parent."""
         self._owner.close()
         self._users.close()
 
-    # --- tables
+    # --- table files
 
     def open(self, number: int, *, writes: bool = False) -> TableFile:
-        """Opens the table with this number. Raises OSError, ValueError."""
+        """Opens the table file with this number. Raises OSError or ValueError."""
         return TableFile(self._path(str(number)), writes=writes)
 
     def create(self, number: int, bytes_max: int) -> TableFile:
-        """Creates the file for a table with this number. Raises NoRoom, OSError."""
+        """Creates the table file with this number. Raises SharedMemoryFull or OSError."""
         self.remove(number)
         return TableFile.create(self._path(str(number)), bytes_max)
 
     def remove(self, number: int) -> None:
-        """Processes that read it may go on until they read the head again."""
+        """Unlinks the table file with this number. Readers can keep using it until they next read the header."""
         self._path(str(number)).unlink(missing_ok=True)
 
 
@@ -140,7 +141,7 @@ def _open(path: Path) -> IO[bytes]:
 
 
 def _lock(file: IO[bytes]) -> bool:
-    """Takes an exclusive lock, if no other process has one."""
+    """Tries to take an exclusive lock on a file without blocking, and returns whether it succeeded."""
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -149,7 +150,7 @@ def _lock(file: IO[bytes]) -> bool:
 
 
 def _is_at(file: IO[bytes], path: Path) -> bool:
-    """Whether the file is still at this path."""
+    """Returns whether `path` still refers to the open file."""
     try:
         return os.path.samestat(os.fstat(file.fileno()), path.stat())
     except FileNotFoundError:
@@ -157,15 +158,17 @@ def _is_at(file: IO[bytes], path: Path) -> bool:
 
 
 def _remove(directory: Path, name: str) -> None:
-    """Removes all files of a mirror but `users`."""
+    """Removes all files of a shared mirror except its `users` file."""
     for path in directory.glob(f"{name}.*"):
         if path.suffix != ".users":
             path.unlink(missing_ok=True)
 
 
 class Keeper(FlowFollower):
-    """Runs in the process that `place.follow` has chosen, until it is closed, or its client is. `on_end` is called
-    before another process can follow the cluster."""
+    """Applies the cluster's changes to a shared mirror on behalf of all processes.
+
+    Runs in the process that holds the updater lock, until it or its client is closed. `on_end` is called before another
+    process can take over."""
 
     def __init__(
         self,
@@ -178,26 +181,26 @@ class Keeper(FlowFollower):
     ) -> None:
         self._place, self._on_end = place, on_end
         self._number = place.head.version >> FIRST_TURNS
-        """The number of the newest table."""
+        """Number of the newest table file."""
         super().__init__(connection, selection, bytes_max=bytes_max)
         if self._number:
             self._take_over()
         self._run_threads()
 
     def _take_over(self) -> None:
-        """Continues with the table of the process before it."""
+        """Takes over the table left by the previous updater process."""
         head = self._place.head
         try:
             file = self._place.open(self._number, writes=True)
             table = SharedTable.left(file, head.version, head, self._asked)
         except (OSError, ValueError, KeyError, TypeError, NoRoom) as error:
-            logger.warning("a shared mirror is read anew, because the old one cannot be used: %s", error)
+            logger.warning("cannot take over the shared mirror's existing table, reloading it: %s", error)
             return
         self._table, self._needs_all = table, False
         self._position, self._fresh_s, self._is_loaded = table.index, head.fresh_s, True
 
     def _make(self) -> Table:
-        if isinstance(self._next, SharedTable):  # a table that was never completed
+        if isinstance(self._next, SharedTable):  # reuse the number of a table that never finished loading
             self._number = self._next.number - 1
         self._number += 1
         file = self._place.create(self._number, self._bytes_max)
@@ -205,7 +208,7 @@ class Keeper(FlowFollower):
 
     def _show(self, table: Any) -> None:
         before = self._table
-        table.show()
+        table.publish()
         super()._show(table)
         if not isinstance(before, Absent):
             self._place.remove(before.number)
@@ -230,15 +233,15 @@ class Keeper(FlowFollower):
     def _run(self) -> None:
         super()._run()
         self._on_end()
-        self._place.rest()  # from here on, another process may follow the cluster
+        self._place.rest()  # another process may now become the updater
 
     @property
     def has_ended(self) -> bool:
-        """Whether its thread has stopped writing."""
+        """Whether the updater's thread has exited and no longer writes to the table."""
         return self._thread is None or not self._thread.is_alive()
 
     def after_fork(self) -> None:
-        """Called in a forked child: the keeper belongs to the parent."""
+        """Disables the updater in a forked child, because it belongs to the parent."""
         super().after_fork()
         self._ended.set()
         atfork.abandon(self._table)
@@ -246,13 +249,14 @@ class Keeper(FlowFollower):
 
 
 _LAYOUT: Final = 3
-"""Version of the files' layout. Processes with another layout, or of another release, have a mirror of their own."""
+"""Version of the file format. Processes with a different format or release use separate mirrors."""
 _LOOK_S: Final = 0.5
-"""A waiting reader checks again after this time, even without a signal."""
+"""Interval at which a waiting reader rechecks the header even without a wakeup."""
 logger = logging.getLogger(__name__)
 
 
 class SharedFlowMirror(FlowMirror):
+    """A flow mirror in shared memory, used by all processes on a host and updated by one of them."""
     def __init__(
         self,
         connection: Connection,
@@ -263,9 +267,10 @@ class SharedFlowMirror(FlowMirror):
         on_change: object,
         timeout_s: float | None,
     ) -> None:
-        """`shared`: True, or a directory."""
+        """Joins or creates the shared mirror. `shared` is True for the default directory, or the path of a
+        directory."""
         if on_change is not None:
-            raise InvalidArgument("on_change", "a shared mirror tells no changes: use client.flows.watch beside it")
+            raise InvalidArgument("on_change", "is not supported by a shared mirror: use client.flows.watch to receive changes")
         if not isinstance(shared, bool | str | Path):
             raise InvalidArgument("shared", f"must be True or a directory, not {type(shared).__name__}")
         asked = selection_to_pb(selection)
@@ -282,7 +287,7 @@ class SharedFlowMirror(FlowMirror):
         connection.mirrors.add(self)
         self._wait_first(timeout_s)
 
-    # --- life
+    # --- lifecycle
 
     def _begin(self) -> None:
         self._ended = threading.Event()
@@ -294,7 +299,7 @@ class SharedFlowMirror(FlowMirror):
         threading.Thread(target=self._stand_by, name="mirror-heir", daemon=True).start()
 
     def _succeed(self) -> None:
-        """Follows the cluster, if no other process does."""
+        """Starts the updater in this process if no other process is running it."""
         with self._lock:
             if self._keeper is None and not self._ended.is_set() and self._place.follow():
                 self._keeper = Keeper(
@@ -302,24 +307,24 @@ class SharedFlowMirror(FlowMirror):
                 )
 
     def _leave_table(self) -> None:
-        """Ends all reads, because the next process that follows the cluster may replace the table."""
+        """Makes further reads fail, because the next updater process may replace the table."""
         self._table = Absent(self._why_not)
 
     def _stand_by(self) -> None:
-        """Runs in the thread `mirror-heir`."""
+        """Periodically tries to become the updater, and releases replaced tables. Runs on the `mirror-heir` thread."""
         ended, table = self._ended, self._table
-        chance = random.Random()  # so that workers that were started together do not look at the same moment
+        chance = random.Random()  # jitter, so that workers started together do not poll at the same time
         while not ended.wait(MIRROR_HEIR_INTERVAL_S * chance.uniform(0.75, 1.25)) and not self.closed:
             try:
                 self._succeed()
-                table.let_go()
+                table.release_stale_table()
             except (RocinanteError, OSError):
-                logger.exception("a shared mirror could not be taken over")
+                logger.exception("failed to take over as the shared mirror's updater")
         if not ended.is_set():  # the client was closed
             self.end()
 
     def after_fork(self) -> None:
-        """Called in a forked child, which joins the shared mirror at its first use."""
+        """Detaches a forked child from the parent's locks. The child rejoins the shared mirror on first use."""
         self._lock, self._keeper = threading.RLock(), None
         if not self.closed:
             self._place.after_fork()
@@ -332,7 +337,8 @@ class SharedFlowMirror(FlowMirror):
         return self._table
 
     def finish(self) -> None:
-        """Called when the process ends. The last process removes the files, also if no process closes the mirror."""
+        """Closes the mirror at process exit, so that the last process removes the files even if `close` is never
+        called."""
         self.end()
 
     def end(self) -> None:
@@ -342,7 +348,7 @@ class SharedFlowMirror(FlowMirror):
             self._leave_table()
         if keeper is not None:
             keeper.close()
-        if keeper is None or keeper.has_ended:  # otherwise its lock ends with the process
+        if keeper is None or keeper.has_ended:  # otherwise the lock is released when the process exits
             self._place.leave()
         self._head.wake()
 
@@ -350,7 +356,7 @@ class SharedFlowMirror(FlowMirror):
     def closed(self) -> bool:
         return self._ended.is_set() or self._connection.caller.closed
 
-    # --- look-ups, position and age
+    # --- lookups, position and age
 
     def get(self, flow: Flow) -> MirroredFlow | None:
         key = single_key(flow) or key_of(flow)
