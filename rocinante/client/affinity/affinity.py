@@ -87,7 +87,7 @@ class FlowAffinity(Closing):
     def _start(self) -> None:
         with self._choosing:
             if self._connection.caller.closed:
-                raise Closed(f"{CLOSED}: create a new one")
+                raise Closed(f"{CLOSED}: create a new client")
             if self._is_closed:
                 raise Closed("this affinity is closed: create a new one")
             if self._running is None:
