@@ -1,9 +1,9 @@
-"""The `rocinante` command: its verbs by their subject, each module loaded when it is used.
+"""The `rocinante` command-line interface. Subcommands are grouped into modules by topic and imported on demand.
 
-A process runs this file first. `rocinante node` reads its file again on SIGHUP, but without a handler the signal would
-end the process. So the signal is blocked here, before slow imports or a long log, and unblocked as soon as there is a
-handler. SIGHUP ends other verbs, as a closing terminal expects.
-"""
+This module runs first in every process. `rocinante node` reloads its configuration on SIGHUP, but the signal would
+terminate the process until the handler is installed. SIGHUP is therefore blocked here, before slow imports or a long
+log replay, and unblocked once the handler exists. Other subcommands exit on SIGHUP, as expected when a terminal
+closes."""
 
 import signal
 import sys
@@ -11,11 +11,11 @@ import sys
 __all__ = ["RELOADING", "let_hangup_in"]
 
 RELOADING = frozenset({"node", "pod"})
-"""Verbs for which SIGHUP is blocked at the start. They unblock it when they have a handler."""
+"""Subcommands that start with SIGHUP blocked and unblock it after installing their reload handler."""
 
 
 def let_hangup_in() -> None:
-    """Unblocks SIGHUP. A signal that was pending takes effect at once."""
+    """Unblocks SIGHUP. A pending signal is delivered immediately."""
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})
 
 

@@ -1,7 +1,7 @@
-"""`rocinante access` makes a token and its lines for the access file, and checks that file.
+"""The `rocinante access` and `rocinante certificate` commands.
 
-`rocinante certificate` makes an authority and certificates, for clusters without an authority of their own.
-"""
+`access` generates tokens with their access file entries and validates that file. `certificate` creates a CA and issues
+certificates for clusters that have no CA of their own."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ if TYPE_CHECKING:
     from rocinante.server.auth.policy import Listed
 
 
-app = typer.Typer(cls=Group, help="Make access tokens, and check the access file.", no_args_is_help=True)
+app = typer.Typer(cls=Group, help="Generate access tokens and validate the access file.", no_args_is_help=True)
 
-NameArgument = Annotated[str, argument("NAME", "The holder of the token: a person, a program, a datacenter.")]
+NameArgument = Annotated[str, argument("NAME", "Name of the token's owner: a user, an application or a datacenter.")]
 MayOption = Annotated[
-    list[str] | None, option("--may RIGHT", "A right of the holder, such as 'keys: read /config/'. May be repeated.")
+    list[str] | None, option("--may RIGHT", "Permission to grant, such as 'keys: read /config/'. May be repeated.")
 ]
 SaveOption = Annotated[
     Path | None,
-    option("--save FILE", "Write the token into this new file, which --token-file reads, instead of showing it."),
+    option("--save FILE", "Write the token to this new file, for use with --token-file, instead of printing it."),
 ]
-OfOption = Annotated[Path | None, option("--of FILE", "Use the first token of this file instead of making a new one.")]
+OfOption = Annotated[Path | None, option("--of FILE", "Use the first token in this file instead of generating a new one.")]
 
 
 @verb(
@@ -45,10 +45,9 @@ OfOption = Annotated[Path | None, option("--of FILE", "Use the first token of th
 def token(
     ctx: typer.Context, name: NameArgument, may: MayOption = None, save: SaveOption = None, of: OfOption = None
 ) -> None:
-    """Make a token, and print the lines that allow it in the access file.
+    """Generate a token and print its entry for the access file.
 
-    These lines have only a hash of the token. The token itself is shown once, on standard error.
-    """
+    The entry contains only a hash of the token. The token itself is printed once, to standard error."""
     from rocinante.server.auth.policy import hash_of, make_token
 
     rights = _rights(may or [])
@@ -62,14 +61,14 @@ def token(
         say_json(entry | ({} if save or of else {"secret": secret}))
         return
     if save is None and of is None:
-        complain(f"the token of {name}, which is not kept anywhere: {secret}")
+        complain(f"token for {name} (not stored anywhere, so save it now): {secret}")
     listed = json.dumps(rights, ensure_ascii=False)
     say(f"  - name: {name}", f"    token: {entry['token']}", f"    may: {listed}")
 
 
 @verb(app, "check", "rocinante access check /etc/rocinante/access.yaml", cls=OutputCommand)
 def check(ctx: typer.Context, file: Annotated[Path, argument("FILE", "The access file.")]) -> None:
-    """Check an access file: print a line for each mistake, or a table of all callers and their rights."""
+    """Validate an access file. Print one line per error, or a table of all callers and their permissions."""
     from rocinante.server.auth.access_file import read_callers
 
     found = read_callers(file)
@@ -83,7 +82,7 @@ def _shown_by(listed: Listed) -> str:
 
 
 def _rights(texts: list[str]) -> list[str]:
-    """The rights as the file has them. Raises InvalidArgument."""
+    """Returns the permissions in the canonical form used in the access file. Raises InvalidArgument."""
     from rocinante.server.auth.permissions import parse_right
 
     try:
@@ -93,17 +92,17 @@ def _rights(texts: list[str]) -> list[str]:
 
 
 def _first_of(file: Path) -> str:
-    """The first token in a file. Raises InvalidArgument, ConfigError."""
+    """Returns the first token in a file. Raises InvalidArgument or ConfigError."""
     from rocinante.net.tokens import client_token
 
     found = client_token(file)
     if not found:
-        raise InvalidArgument("--of", f"{file} has no token")
+        raise InvalidArgument("--of", f"{file} contains no token")
     return found
 
 
 def _write(file: Path, secret: str) -> None:
-    """Writes a file that only its owner can read. Raises InvalidArgument where it exists."""
+    """Writes a token to a new file that only its owner can read. Raises InvalidArgument if the file exists."""
     try:
         with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as made:
             made.write(f"{secret}\n")
@@ -114,17 +113,17 @@ def _write(file: Path, secret: str) -> None:
 DIRECTORY: Final = Path("certificates")
 
 certificate_app = typer.Typer(
-    cls=Group, no_args_is_help=True, help="Make certificates for TLS: an authority, nodes, clients."
+    cls=Group, no_args_is_help=True, help="Create TLS certificates for a CA, nodes and clients."
 )
 
 DirectoryOption = Annotated[
-    Path, option("--dir DIR", f"The directory of the authority and the certificates (default ./{DIRECTORY}).")
+    Path, option("--dir DIR", f"Directory for the CA and the certificates (default ./{DIRECTORY}).")
 ]
-RenewOption = Annotated[bool, option("--renew", "Replace certificates that exist already.")]
+RenewOption = Annotated[bool, option("--renew", "Replace existing certificates.")]
 
 
 def _days(default: int) -> Any:
-    return option("--days", f"Days for which the certificate is valid (default {default}).", min=1, max=36_500)
+    return option("--days", f"Validity period of the certificate in days (default {default}).", min=1, max=36_500)
 
 
 def _say_made(ctx: typer.Context, made: list[Path]) -> None:
@@ -137,14 +136,14 @@ def _say_made(ctx: typer.Context, made: list[Path]) -> None:
 )
 def authority(
     ctx: typer.Context,
-    name: Annotated[str, option("--name NAME", "Name of the authority.")] = "Rocinante",
+    name: Annotated[str, option("--name NAME", "Name of the CA.")] = "Rocinante",
     directory: DirectoryOption = DIRECTORY,
     days: Annotated[int, _days(3_650)] = 3_650,
 ) -> None:
-    """Make an authority, which signs the certificates of nodes and clients.
+    """Create a certificate authority (CA) to sign node and client certificates.
 
-    Give its certificate to all nodes and clients, so that they trust what it signs. Keep its key off the nodes.
-    """
+    Distribute the CA certificate to all nodes and clients so that they trust the certificates it signs. Do not store
+    the CA key on the nodes."""
     from rocinante.net.ca import make_authority
 
     _say_made(ctx, [make_authority(directory, name, days)])
@@ -159,7 +158,7 @@ def authority(
 )
 def nodes(
     ctx: typer.Context,
-    file: Annotated[Path, argument("FILE", "The cluster YAML.")],
+    file: Annotated[Path, argument("FILE", "Cluster configuration file.")],
     directory: DirectoryOption = DIRECTORY,
     days: Annotated[int, _days(397)] = 397,
     renew: RenewOption = False,
@@ -167,12 +166,11 @@ def nodes(
         list[str] | None,
         option(
             "--also ADDRESS",
-            "A further host name or IP address by which clients reach the nodes, such as a load balancer's; or"
-            " *.DOMAIN, for all names in it. May be repeated.",
+            "Additional host name or IP address that clients use to reach the nodes, such as that of a load balancer. Use *.DOMAIN for a wildcard. May be repeated.",
         ),
     ] = None,
 ) -> None:
-    """Make a certificate for each node of the cluster that has none yet, for its name and address."""
+    """Issue a certificate for each node that does not have one, valid for the node's name and address."""
     from rocinante.config import load_config
     from rocinante.net.ca import FileExists, make_certificate
 
@@ -194,7 +192,7 @@ def nodes(
 
 
 def _maybe_of_all(address: str) -> str:
-    """The address in its one spelling; `*.` may stand before a domain. Raises ValueError."""
+    """Returns the canonical form of an address or of a wildcard domain (`*.example.net`). Raises ValueError."""
     star = "*." if address.startswith("*.") else ""
     return star + one_spelling(address.removeprefix(star))
 
@@ -202,14 +200,14 @@ def _maybe_of_all(address: str) -> str:
 @verb(certificate_app, "client", "rocinante certificate client lb1.example.net", cls=OutputCommand)
 def client(
     ctx: typer.Context,
-    name: Annotated[str, argument("NAME", "Name of the client, such as its host's.")],
+    name: Annotated[str, argument("NAME", "Name of the client, such as its host name.")],
     directory: DirectoryOption = DIRECTORY,
     days: Annotated[int, _days(397)] = 397,
     renew: RenewOption = False,
 ) -> None:
-    """Make a certificate for a client."""
+    """Issue a client certificate."""
     from rocinante.net.ca import make_certificate
 
     if not name or "/" in name or name in (".", "..", "authority"):
-        raise InvalidArgument("name", f"{shown(name)} cannot be the name of its file")
+        raise InvalidArgument("name", f"{shown(name)} cannot be used as a certificate file name")
     _say_made(ctx, [make_certificate(directory, name, days=days, renew=renew)])

@@ -1,4 +1,5 @@
-"""The directory of `rocinante snapshot backup`: its lock, its free space, verification and retention."""
+"""Manages the target directory of `rocinante snapshot backup`: locking, free space checks, verification and
+retention."""
 
 from __future__ import annotations
 
@@ -20,7 +21,7 @@ from rocinante.formats.snapshot_file import SavedSnapshot, read_content, read_he
 
 
 class BackupDirectory:
-    """A directory of backups, with the history of the files that this command wrote."""
+    """A directory of backups, with a history file that lists the backups written by `snapshot backup`."""
 
     def __init__(self, path: Path, history_file: Path, max_age_s: float, min_free_bytes: int) -> None:
         self._path, self._history_file, self._min_free_bytes = path, history_file, min_free_bytes
@@ -29,22 +30,22 @@ class BackupDirectory:
         write_history(history_file, self._history)
 
     def new_file(self, cluster: str, datacenter: str) -> Path:
-        """Choose a name. Its random part separates hosts that share the directory."""
+        """Returns the path for a new backup. A random suffix prevents collisions between hosts that share the
+        directory."""
         now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
         return self._path / quote(f"{cluster}-{datacenter}-{now}-{secrets.token_hex(2)}.snap", safe="")
 
     def check_space(self, remaining_bytes: int) -> None:
-        """Raise FailedPrecondition if writing this much more would leave less than the minimum free."""
+        """Raises FailedPrecondition if writing `remaining_bytes` more would leave less than the minimum free space."""
         free = shutil.disk_usage(self._path).free
         if free - remaining_bytes < self._min_free_bytes:
             raise FailedPrecondition(
-                f"{self._path} has {free >> 20} MiB free; the backup needs {remaining_bytes >> 20} MiB more, and"
-                f" {self._min_free_bytes >> 20} MiB must stay free (--min-free-mib): free some space, or use another"
-                " disk. No backup was deleted"
+                f"{self._path} has {free >> 20} MiB free, but the backup needs another {remaining_bytes >> 20} MiB and {self._min_free_bytes >> 20} MiB must remain free (--min-free-mib): free up space or use another disk. No backup was deleted"
             )
 
     def add(self, file: Path, saved: SavedSnapshot) -> None:
-        """Verify a new file and record it. If either fails, delete it and raise FailedPrecondition or OSError."""
+        """Verifies a new backup and records it in the history. If either step fails, deletes the file and raises
+        FailedPrecondition or OSError."""
         try:
             _verify(file, saved)
             record = BackupRecord(str(file), saved.cluster, saved.datacenter, saved.digest, saved.taken_ms)
@@ -55,7 +56,8 @@ class BackupDirectory:
             raise
 
     def prune(self, newest: SavedSnapshot, keep: int) -> list[str]:
-        """Delete all but the last `keep` complete backups of the newest one's datacenter. Return the deleted paths."""
+        """Deletes all but the last `keep` complete backups from the same datacenter as `newest`. Returns the deleted
+        paths."""
         records = self._history.of(newest.cluster, newest.datacenter)
         here = [record for record in records if Path(record.path).parent == self._path]
         complete = [record for record in here if _is_complete(record)]
@@ -72,31 +74,33 @@ class BackupDirectory:
 def open_backups(
     path: Path, history_file: Path | None, max_age_s: float, min_free_bytes: int
 ) -> Iterator[BackupDirectory]:
-    """Create the directory if it is missing, and lock its history. Raises FailedPrecondition, OSError."""
+    """Opens a backup directory, creating it if necessary, and locks its history file. Raises FailedPrecondition or
+    OSError."""
     path.mkdir(0o700, parents=True, exist_ok=True)
     if not os.access(path, os.W_OK | os.X_OK):
-        raise FailedPrecondition(f"{path} is not writable: give it to the user of this command, or use another one")
+        raise FailedPrecondition(f"{path} is not writable: make the current user its owner, or use another directory")
     history_file = history_file or path / "history.json"
     with history_file.with_name(f".{history_file.name}.lock").open("a") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise FailedPrecondition(f"another backup is using {history_file}: wait until it ends") from None
+            raise FailedPrecondition(f"another backup is using {history_file}: wait for it to finish") from None
         yield BackupDirectory(path.resolve(), history_file, max_age_s, min_free_bytes)
 
 
 def _verify(file: Path, saved: SavedSnapshot) -> None:
-    """Compare the file on the disk, not its cached pages, with the content that was saved and loaded."""
+    """Verifies that a backup file matches the snapshot that was saved and loaded. Reads from disk, bypassing the page
+    cache."""
     if hasattr(os, "posix_fadvise"):
         with file.open("rb") as opened:
             os.posix_fadvise(opened.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
     if read_header(file) != saved:
-        raise FailedPrecondition(f"{file}: the header differs from the one that was written; check the disk")
+        raise FailedPrecondition(f"{file}: the header on disk differs from the header that was written; check the disk")
     deque(read_content(file, saved), maxlen=0)
 
 
 def _is_complete(record: BackupRecord) -> bool:
-    """Check that the file still has the recorded header and its full size. Raises OSError."""
+    """Returns whether a backup file still has its recorded header and full size. Raises OSError."""
     try:
         header = read_header(Path(record.path))
         if (header.digest, header.taken_ms) == (record.digest, record.taken_ms):
@@ -105,5 +109,5 @@ def _is_complete(record: BackupRecord) -> bool:
         return False
     except FailedPrecondition:
         pass
-    complain(f"{record.path} has changed since it was written: it is neither counted nor deleted")
+    complain(f"{record.path} was modified after it was written: it does not count as a backup and will not be deleted")
     return False

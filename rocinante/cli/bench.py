@@ -1,9 +1,8 @@
-"""`rocinante bench`: measures a cluster.
+"""The `rocinante bench` command, which benchmarks a cluster.
 
-Each verb is a function of `rocinante/tools/bench` (`tools/bench/options.py`). This file makes the commands, and prints the
-reports. Exit status: 0, 1 (a stage without a single answer, or something was lost), 2 (wrong use), 3 (the cluster
-cannot be reached).
-"""
+Each subcommand is a function in `rocinante/tools/bench` (see `tools/bench/options.py`). This module builds the commands
+and prints their reports. Exit status: 0 success, 1 a stage received no response or data was lost, 2 usage error, 3
+cluster unreachable."""
 
 from __future__ import annotations
 
@@ -41,11 +40,12 @@ from rocinante.version import __version__
 
 Benchmark = Callable[..., Report]
 
-app = typer.Typer(cls=Group, help="Measure a cluster.", no_args_is_help=True)
+app = typer.Typer(cls=Group, help="Benchmark a cluster.", no_args_is_help=True)
 
 
 def _command(benchmark: Benchmark) -> Callable[..., None]:
-    """The command of a benchmark. The options of a plan are those of its fields that declare one."""
+    """Builds the Typer command for a benchmark function. A dataclass parameter (a plan) is expanded into one option for
+    each field that declares one."""
     hints = get_type_hints(benchmark, include_extras=True)
     _run, *declared = signature(benchmark).parameters.values()
     plans = {each.name: hints[each.name] for each in declared if is_dataclass(hints[each.name])}
@@ -67,14 +67,15 @@ def _command(benchmark: Benchmark) -> Callable[..., None]:
 
 
 def _options(of: Callable[..., Any], *names: str) -> list[Parameter]:
-    """The options that these parameters of a benchmark, or all of a plan, declare."""
+    """Returns the CLI options declared by the named parameters of a benchmark, or by all fields of a plan if `names` is
+    empty."""
     hints, declared = get_type_hints(of, include_extras=True), signature(of).parameters
     found = ((declared[name], get_args(hints[name])) for name in names or declared)
     return [_parameter(each, *parts) for each, parts in found if parts and isinstance(parts[-1], Option)]
 
 
 def _parameter(declared: Parameter, kind: Any, option: Option) -> Parameter:
-    """An option of a benchmark as Typer takes it."""
+    """Converts a benchmark option to a function parameter with a Typer annotation."""
     default, more = declared.default, dict[str, Any]()
     if option.is_time:
         more = {"metavar": DURATION, "parser": duration(least_s=option.least or 0, most_s=option.most or 0)}
@@ -89,7 +90,7 @@ def _parameter(declared: Parameter, kind: Any, option: Option) -> Parameter:
 
 
 def _numbers(is_whole: bool) -> Callable[[object], tuple[float, ...]]:
-    """A parser of numbers with commas between them; 1_000 and 1e6 are fine."""
+    """Returns a parser for comma-separated numbers. It accepts forms such as 1_000 and 1e6."""
 
     def parse(value: object) -> tuple[float, ...]:
         try:
@@ -97,7 +98,7 @@ def _numbers(is_whole: bool) -> Callable[[object], tuple[float, ...]]:
         except ValueError:
             found = (-1.0,)
         if not all(0 <= each < 1e12 and (each.is_integer() or not is_whole) for each in found):
-            whole = "whole numbers" if is_whole else "numbers"
+            whole = "integers" if is_whole else "numbers"
             raise typer.BadParameter(f"expected {whole} such as 1000,4096, got {value!r}")
         return tuple(map(int, found)) if is_whole else found
 
@@ -124,8 +125,7 @@ def _tell(text: str) -> None:
 
 
 def _show(ctx: typer.Context, name: str, report: Report, run: Run) -> None:
-    """Prints a report as JSON for programs, or as a table for people. Ends with status 1 where the benchmark has
-    failed."""
+    """Prints a benchmark report as JSON or as a table. Exits with status 1 if the benchmark failed."""
     if settings(ctx).json:
         say_json({"benchmark": name, "version": __version__, **run.measured, **machine(), **report.figures})
     else:

@@ -1,10 +1,8 @@
-"""The parts that all verbs share: the options for the cluster, the output and the timeout, and the client made from
-them.
+"""Global CLI options (cluster, output format, timeout), client creation, and helpers shared by all subcommands.
 
-The options may stand before the verb or after it (`rocinante -o json status`, `rocinante status -o json`); the last one
-counts. Verbs get them by `cls=ClusterCommand` (cluster, config, output, timeout) or `cls=OutputCommand` (output only),
-and read them by `settings(ctx)`.
-"""
+Global options may appear before or after the subcommand (`rocinante -o json status`, `rocinante status -o json`), and
+the last occurrence wins. A subcommand accepts them through `cls=ClusterCommand` (cluster, config, output, timeout) or
+`cls=OutputCommand` (output only) and reads them with `get_settings(ctx)`."""
 
 from __future__ import annotations
 
@@ -47,44 +45,45 @@ CLUSTER_VARIABLE: Final = "ROCINANTE_CLUSTER"
 AUTHORITY: Final = "ROCINANTE_CACERT"
 CERTIFICATE: Final = "ROCINANTE_CERT"
 KEY: Final = "ROCINANTE_KEY"
-"""As in net/tls.py, which takes long to load."""
+"""Names of the TLS environment variables. They are duplicated from net/tls.py, which is slow to import."""
 DEFAULT_SHOWN: Final = "127.0.0.1, ports 35001 to 35003"
-"""The default of client/endpoints.py, which takes too long to load for --help."""
+"""The default endpoints as shown in --help. They are duplicated from client/endpoints.py, which is slow to import."""
 HOSTS_CLUSTER: Final = Path("/etc/rocinante/rocinante.yaml")
-"""The cluster YAML of this host's node."""
+"""Path of the cluster configuration file of the local node."""
 HOSTS_TOKENS: Final = Path("/etc/rocinante/tokens")
-"""The file in which Ansible keeps a node's access tokens …"""
+"""Path where Ansible installs the local node's access tokens."""
 HOSTS_AUTHORITY: Final = Path("/etc/rocinante/authority.crt")
-"""… and the one with the authority that nodes are trusted by, where all of them speak TLS."""
+"""Path where Ansible installs the CA certificate used to verify nodes, if all nodes use TLS."""
 HOSTS_LIMITS: Final = Path("/etc/rocinante/limits.yaml")
-"""The default rules of `agent ratelimit`."""
+"""Default rules file of `agent ratelimit`."""
 _WRITING: Final = frozenset(
     {"put", "update", "renew", "del", "delete", "cut", "clear", "add", "promote", "remove", "move"}
 )
-"""Verbs that change what the cluster has."""
+"""Subcommands that modify the cluster state."""
 COMPLETED_MAX: Final = 100
-"""Values that the Tab key offers."""
+"""Maximum number of values offered by shell completion."""
 Change = TypeVar("Change")
 
 
 @dataclass(slots=True)
 class Settings:
-    """The common options of one run; None: not given."""
+    """The global options of one CLI invocation. A field is None if its option was not specified."""
 
     cluster: str | None = None
     config: Path | None = None
     output: Output | None = None
     timeout_s: float | None = None
     token_file: Path | None = None
-    """The file whose first token is presented. None: the token of the environment, or of this host's node."""
+    """File whose first token is used for authentication. If None, the token comes from the environment or the local
+    node."""
     verb: str = ""
-    """The name of the command."""
+    """Name of the running subcommand."""
     token_of_nodes: bool = False
-    """Whether `endpoints` put the token into the environment."""
+    """Whether `resolve_endpoints` exported the local node's token to the environment."""
 
     @property
     def json(self) -> bool:
-        """Whether programs read what is printed: `say_json` and its like write it, as JSON or as YAML."""
+        """Whether the output format is JSON or YAML. `print_json` and `print_json_list` handle both."""
         return self.output in (Output.JSON, Output.YAML)
 
     @property
@@ -93,15 +92,14 @@ class Settings:
 
     @property
     def is_live(self) -> bool:
-        """Whether a command that can refresh its table on a terminal does so, instead of printing it once."""
+        """Whether a command that supports it should refresh its table on the terminal instead of printing it once."""
         return sys.stdout.isatty() and not (self.json or self.csv)
 
     def endpoints(self) -> tuple[str, ...]:
-        """The nodes to ask: those of --cluster, otherwise of --config, otherwise of the environment, otherwise of this
-        host's cluster YAML, otherwise this host's first three.
+        """Returns the endpoints of the nodes to contact.
 
-        Raises InvalidArgument, ConfigError.
-        """
+        The first available source wins: --cluster, --config, the environment, the local cluster configuration file, and
+        finally the three default ports on localhost. Raises InvalidArgument or ConfigError."""
         from rocinante.client.endpoints import parse_endpoints
 
         config_file = self.config
@@ -110,12 +108,12 @@ class Settings:
         if self.config is None:
             self._take_token_of_nodes(HOSTS_TOKENS)
         if config_file in (None, HOSTS_CLUSTER) and HOSTS_AUTHORITY.is_file():
-            # Everybody may read this one. The file that the YAML names may be for the node alone.
+            # This copy is world-readable, while the file named in the configuration may be readable only by the node.
             os.environ.setdefault(AUTHORITY, str(HOSTS_AUTHORITY))
         if self.cluster is not None:
             if self.config is not None:
                 raise errors.InvalidArgument(
-                    "--config", "is given together with --cluster: one of them names the nodes"
+                    "--config", "cannot be combined with --cluster: use only one of them to specify the nodes"
                 )
             return parse_endpoints(self.cluster)
         if config_file is not None:
@@ -131,19 +129,21 @@ class Settings:
 
     @property
     def patience_s(self) -> float:
-        """How long a call or a watch waits for a cluster that does not answer."""
+        """The timeout for a request or watch while the cluster is unresponsive: --timeout, or the client's default."""
         return self.timeout_s or CLIENT_TIMEOUT_S
 
     def open(self) -> Client:
-        """A client for a program that keeps running while the cluster is unreachable."""
+        """Creates a client for a long-running process that must survive an unreachable cluster."""
         from rocinante.client import Client
 
         return Client(self.endpoints(), timeout_s=self.patience_s)
 
     @contextmanager
     def client(self) -> Iterator[Client]:
-        """A client for one command. If no node listens, its first call fails at once, unless --timeout is given. If
-        there is no leader, the error says so."""
+        """Yields a client for a single command.
+
+        If no node is listening, the first request fails immediately unless --timeout is set. If the cluster has no
+        leader, the error reports that as the cause."""
         from rocinante.cli.diagnostics import check_absence, explained
 
         endpoints = self.endpoints()
@@ -155,7 +155,8 @@ class Settings:
                 raise explained(client, endpoints, error, writes=self.verb in _WRITING) from None
 
     def read_again(self) -> tuple[str, ...]:
-        """The endpoints and the access token after the files have changed. Raises InvalidArgument, ConfigError."""
+        """Reloads the access token and the configuration from disk and returns the endpoints. Raises InvalidArgument or
+        ConfigError."""
         from rocinante.net.tokens import VARIABLE, client_token
 
         if self.token_file is not None:
@@ -169,7 +170,7 @@ class Settings:
         write_documents_as(output)
 
     def take_token_of(self, file: Path) -> None:
-        """Presents the first token of a file that the user names. Clients take it from the environment. Raises
+        """Exports the first token in a user-specified file to the environment, where clients read it. Raises
         BadParameter."""
         from rocinante.net.tokens import VARIABLE, client_token
 
@@ -180,8 +181,8 @@ class Settings:
         self.token_file = file
 
     def _take_token_of_nodes(self, file: Path) -> None:
-        """If the user gave no token, presents the first one in the node's file, where this process may read it. Raises
-        ConfigError."""
+        """Exports the first token in the node's token file, if the user provided no token and the file is readable.
+        Raises ConfigError."""
         from rocinante.net.tokens import VARIABLE, client_token
 
         if VARIABLE not in os.environ and file.is_file() and os.access(file, os.R_OK):
@@ -190,7 +191,7 @@ class Settings:
 
 
 def settings(ctx: typer.Context) -> Settings:
-    """The settings of this run, from any of its contexts."""
+    """Returns the global options of this invocation, given the context of any command in it."""
     if not isinstance(ctx.obj, Settings):
         ctx.obj = ctx.find_root().obj if isinstance(ctx.find_root().obj, Settings) else Settings()
     found: Settings = ctx.obj
@@ -199,7 +200,8 @@ def settings(ctx: typer.Context) -> Settings:
 
 
 def _common(usage: str, about: str, keep: Callable[[Settings, Any], object], **more: Any) -> Any:
-    """An option that all verbs share. `keep` stores its value, so that no function needs a parameter for it."""
+    """Declares a global option. `store` saves its value in the settings, so command functions need no parameter for
+    it."""
 
     def kept(ctx: typer.Context, value: Any) -> None:
         if value is not None:
@@ -213,8 +215,8 @@ def _setting(name: str) -> Callable[[Settings, Any], None]:
 
 
 def _exported(variable: str) -> Callable[[Settings, Path], None]:
-    """Puts the path into the environment, from which all clients take it, also those in the other processes of a
-    benchmark."""
+    """Returns a callback that exports a path as an environment variable. All clients read it from there, including
+    those in a benchmark's subprocesses."""
     return lambda _, path: os.environ.update({variable: str(path)})
 
 
@@ -222,31 +224,29 @@ OutputOption = Annotated[
     Output | None,
     _common(
         "--output -o",
-        "The output format: table (the default), wide with all columns, json or yaml for programs, or csv.",
+        "Output format: table (default), wide (all columns), json, yaml or csv.",
         lambda run, value: run.print_as(value),
     ),
 ]
 
 
-def _cluster_and_output(  # the function receives no values
+def _cluster_and_output(  # only declares the options and is never passed their values
     cluster: Annotated[
         str | None,
         _common(
             "--cluster -c HOST:PORT[,HOST:PORT]",
-            f"gRPC addresses of one or more nodes (environment: {CLUSTER_VARIABLE}; default: those of {HOSTS_CLUSTER},"
-            f" or {DEFAULT_SHOWN}).",
+            f"gRPC endpoints of one or more nodes (environment: {CLUSTER_VARIABLE}; default: the nodes in {HOSTS_CLUSTER}, or {DEFAULT_SHOWN}).",
             _setting("cluster"),
         ),
     ] = None,
     config: Annotated[
-        Path | None, _common("--config FILE", "Take the nodes from this cluster YAML.", _setting("config"))
+        Path | None, _common("--config FILE", "Read the node endpoints from this cluster configuration file.", _setting("config"))
     ] = None,
     token_file: Annotated[
         Path | None,
         _common(
             "--token-file FILE",
-            "Use the first access token of this file (default: the token in ROCINANTE_TOKEN, then that of "
-            f"--config, then that of {HOSTS_TOKENS}, if it is readable).",
+            f"Authenticate with the first access token in this file (default: ROCINANTE_TOKEN, then the token file of --config, then {HOSTS_TOKENS} if readable).",
             lambda run, value: run.take_token_of(value),
         ),
     ] = None,
@@ -254,8 +254,7 @@ def _cluster_and_output(  # the function receives no values
         Path | None,
         _common(
             "--cacert FILE",
-            f"Use TLS, and trust nodes with certificates of this authority (environment: {AUTHORITY}; default:"
-            f" that of --config, or {HOSTS_AUTHORITY}).",
+            f"Use TLS and verify node certificates against this CA (environment: {AUTHORITY}; default: the CA of --config, or {HOSTS_AUTHORITY}).",
             _exported(AUTHORITY),
         ),
     ] = None,
@@ -263,20 +262,19 @@ def _cluster_and_output(  # the function receives no values
         Path | None,
         _common(
             "--cert FILE",
-            f"The client's own certificate, for nodes that ask for one (environment: {CERTIFICATE}).",
+            f"Client certificate, for nodes that require one (environment: {CERTIFICATE}).",
             _exported(CERTIFICATE),
         ),
     ] = None,
     tls_key: Annotated[
-        Path | None, _common("--key FILE", f"The key of --cert (environment: {KEY}).", _exported(KEY))
+        Path | None, _common("--key FILE", f"Private key for --cert (environment: {KEY}).", _exported(KEY))
     ] = None,
     output: OutputOption = None,
     timeout: Annotated[
         float | None,
         _common(
             "--timeout DURATION",
-            f"The time limit of a request, with all its retries, such as 500ms or 2m (default {CLIENT_TIMEOUT_S:g}s). A"
-            " command with this option also waits for nodes that do not run yet.",
+            f"Request timeout including retries, such as 500ms or 2m (default {CLIENT_TIMEOUT_S:g}s). If set, the command also waits for nodes that have not started yet.",
             _setting("timeout_s"),
             parser=duration(above_s=0, most_s=CLIENT_TIMEOUT_S_MAX),
         ),
@@ -288,33 +286,33 @@ def _output_only(output: OutputOption = None) -> None: ...
 
 
 def parameters(function: Callable[..., None]) -> list[Any]:
-    """A function's options in Typer's parsed form."""
+    """Returns the Typer parameter objects for the options that a function declares."""
     carrier = typer.Typer(add_completion=False)
     carrier.command(cls=Command)(function)
     return [parameter for parameter in typer.main.get_command(carrier).params if parameter.name != "help"]
 
 
 def common_parameters() -> list[Any]:
-    """The common options, for a command's `params`."""
+    """Returns the global options as Typer parameter objects, for a command's `params`."""
     return parameters(_cluster_and_output)
 
 
 class ClusterCommand(Command):
-    """A command that accepts the common options after the verb, too."""
+    """A command that also accepts the global options after the subcommand name."""
 
     def __init__(self, *args: Any, params: Sequence[Any] | None = None, **kwargs: Any) -> None:
         super().__init__(*args, params=[*(params or ()), *common_parameters()], **kwargs)
 
 
 class ClusterGroup(Group):
-    """A group of commands that accepts the common options before its command, too."""
+    """A command group that also accepts the global options before the subcommand name."""
 
     def __init__(self, *, params: Sequence[Any] | None = None, **kwargs: Any) -> None:
         super().__init__(params=[*(params or ()), *common_parameters()], **kwargs)
 
 
 class OutputCommand(Command):
-    """A command that needs no cluster: of the common options it accepts `-o`."""
+    """A command that does not contact a cluster and accepts only `-o` of the global options."""
 
     def __init__(self, *args: Any, params: Sequence[Any] | None = None, **kwargs: Any) -> None:
         super().__init__(*args, params=[*(params or ()), *parameters(_output_only)], **kwargs)
@@ -322,67 +320,66 @@ class OutputCommand(Command):
 
 StaleOption = Annotated[
     bool,
-    option("--stale --serializable", "Answer from the first node that is asked, not from the leader. It may be old."),
+    option("--stale --serializable", "Read from the first node contacted instead of the leader. The result may be stale."),
 ]
 
 
-def limit_option(about: str = "Show at most this many.", old: str = "", least: int = 0, most: int = COUNT_MAX) -> Any:
-    """The option for the greatest number of something. `old` is a name that it had in a released version."""
+def limit_option(about: str = "Maximum number of results to show.", old: str = "", least: int = 0, most: int = COUNT_MAX) -> Any:
+    """Declares the `--limit` option. `legacy_name` is an alias under which the option was released earlier."""
     return option(f"--limit {old} -n N", about, parser=whole(least, most))
 
 
-YesOption = Annotated[bool, option("--yes", "Do not ask for confirmation.")]
-"""The option `--yes` of a command that deletes something for good: see `make_sure`."""
+YesOption = Annotated[bool, option("--yes", "Do not prompt for confirmation.")]
+"""The `--yes` option of a destructive command. See `confirm_action`."""
 
 
 def can_ask() -> bool:
-    """Whether a person sits at a terminal, sees a question and can answer it."""
+    """Returns whether standard input and standard error are terminals, so the user can respond to a prompt."""
     return sys.stdin.isatty() and sys.stderr.isatty()
 
 
 def make_sure(what: str, *, yes: bool, how_much: Callable[[], str] | None = None) -> None:
-    """Asks before a command deletes something for good. Call it before the first change.
+    """Prompts for confirmation of a destructive action. Must be called before the first change.
 
-    `what` is a sentence without its full stop ("this deletes all keys"), `yes` the command's `YesOption`. `how_much`
-    may return a detail for the question ("1,200 keys"); it is called only if the question is asked. Raises Exit with
-    status 1 unless the answer is yes. Without a terminal, in a script, the command continues, with a line on standard
-    error.
-    """
+    `action` is a sentence without the final period ("this deletes all keys"), and `yes` is the value of `YesOption`.
+    `get_detail` may return a detail for the prompt ("1,200 keys") and is called only if the prompt is shown. Raises
+    Exit with status 1 unless the user confirms. Without a terminal, as in a script, it prints a notice to standard
+    error and continues."""
     if yes:
         return
     if not can_ask():
-        complain(f"{what}; there is no terminal to ask at, so it is done (--yes: without this line)")
+        complain(f"{what}; continuing without confirmation because there is no terminal (use --yes to suppress this message)")
         return
     more = ""
     if how_much is not None:
-        with suppress(errors.RocinanteError):  # a caller may have the right to delete but not to count
+        with suppress(errors.RocinanteError):  # the caller may have permission to delete but not to count
             more = f" ({how_much()})"
-    sys.stderr.write(f"{shown(what[:1].upper() + what[1:] + more)}. Go on? [y/N] ")
+    sys.stderr.write(f"{shown(what[:1].upper() + what[1:] + more)}. Continue? [y/N] ")
     sys.stderr.flush()
     answer = sys.stdin.readline()
     if answer.strip().lower() not in ("y", "yes"):
-        if not answer:  # after Ctrl-D the cursor still stands behind the question
+        if not answer:  # after Ctrl-D, the cursor is still on the prompt line
             sys.stderr.write("\n")
-        complain("nothing was done")
+        complain("canceled, nothing was changed")
         raise typer.Exit(errors.EXIT_FAILED)
 
 
 def some_path(text: str | Path) -> Path:
-    """A path from the command line. Raises BadParameter for an empty one: it comes from a variable that is not set, and
-    would mean this directory."""
+    """Parses a path argument. Raises BadParameter if it is empty, which usually comes from an unset shell variable and
+    would otherwise mean the current directory."""
     if not str(text):
-        raise typer.BadParameter("is empty, expected a path")
+        raise typer.BadParameter("must not be empty, expected a path")
     return Path(text)
 
 
 def examples(*lines: str) -> str:
-    """The end of a command's help."""
+    """Formats the examples section at the end of a command's help."""
     return "\n".join(("Examples:", *(f"  {line}" for line in lines)))
 
 
 def answer(ctx: typer.Context, document: Any, text: str | Iterable[str] | Table) -> None:
-    """Prints a command's answer: the document for programs, the lines or the table for people. The document may be an
-    iterator, which makes a list whose items are printed as they come."""
+    """Prints a command's result in the selected output format: `document` for JSON and YAML, otherwise `text` (lines or
+    a table). If `document` is an iterator, it is streamed as a list."""
     if settings(ctx).json:
         say_json_list(document) if isinstance(document, Iterator) else say_json(document)
     elif isinstance(text, Table):
@@ -400,8 +397,8 @@ def show_changes(
     to_lines: Callable[[Change], Iterable[str]],
     count: int = 0,
 ) -> None:
-    """Prints changes as they come, until Ctrl-C or after so many (0: all): a document each for programs, lines for
-    people."""
+    """Streams watch events as documents or lines of text, until Ctrl-C or until `count` events are printed (0 for no
+    limit)."""
     refuse_csv()
     with suppress(KeyboardInterrupt):
         for change in islice(changes, count or None):
@@ -412,12 +409,13 @@ def show_changes(
 
 
 def from_cluster(names: Callable[[Client, str], Iterable[str]]) -> Callable[..., list[str]]:
-    """Completes a value with names of the cluster, if it answers at once. `names` gets what is typed already."""
+    """Returns a shell completion callback that offers names from the cluster, if it responds immediately. `list_names`
+    receives the prefix typed so far."""
 
     def complete(ctx: typer.Context, incomplete: str) -> list[str]:
         with suppress(errors.RocinanteError, errors.ConfigError, OSError):
             run = settings(ctx)
-            run.timeout_s = None  # else it would wait for nodes
+            run.timeout_s = None  # a timeout would make completion wait for nodes to start
             with run.client() as client:
                 client_names = names(client, incomplete)
                 return sorted({name for name in client_names if name.startswith(incomplete)})[:COMPLETED_MAX]
@@ -432,25 +430,25 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 def verb(
     app: typer.Typer, name: str, *lines: str, cls: type[TyperCommand] = ClusterCommand, **more: Any
 ) -> Callable[[Function], Function]:
-    """Adds a command to an app. `lines` are the examples in its help."""
+    """Returns a decorator that registers a subcommand with `app`. `example_lines` are shown in its help."""
     return app.command(name, cls=cls, epilog=examples(*lines), **more)
 
 
 def exit_status(error: errors.RocinanteError) -> int:
-    """1 failed, 2 wrong use, 3 not available now."""
+    """Returns the exit status for an error: 1 for failure, 2 for a usage error, 3 for temporary unavailability."""
     if isinstance(error, errors.Unavailable | errors.OutcomeUnknown | errors.ResourceExhausted):
         return errors.EXIT_UNAVAILABLE
     return errors.EXIT_USAGE if isinstance(error, errors.InvalidArgument) else errors.EXIT_FAILED
 
 
 def hint(error: errors.RocinanteError) -> str:
-    """The next step for the user, where the message does not say it."""
+    """Returns a suggested next step for errors whose message does not include one, otherwise ""."""
     if isinstance(error, errors.OutcomeUnknown):
-        return "read it back before you repeat it"
+        return "read the data back before retrying"
     if isinstance(error, errors.ResourceExhausted):
         return "try again later"
     if isinstance(error, errors.Unauthenticated) and protocol_texts.CACERT_OPTION not in str(error):
-        return "give --token-file FILE, or set ROCINANTE_TOKEN"
-    if type(error) is errors.AlreadyExists:  # a member; the message about a file has its own advice
+        return "use --token-file FILE or set ROCINANTE_TOKEN"
+    if type(error) is errors.AlreadyExists:  # a duplicate member; the subclass for files has its own hint
         return "see `rocinante members`"
     return ""

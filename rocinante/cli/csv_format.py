@@ -1,4 +1,4 @@
-"""Encodes rows as CSV (RFC 4180) in which a spreadsheet finds no formula. PURE."""
+"""Encodes rows as CSV (RFC 4180), with protection against spreadsheet formula injection. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -8,15 +8,16 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 _FORMULA: Final = re.compile(r'(?:^|(?<=[;\t\r\n]))(?:[^\S\t\r\n]|")*[=+\-@]|^[\t\r]')
-"""The start of a formula. Depending on its settings, a spreadsheet trims spaces and also splits at semicolons, tabs and
-line ends. It then ignores our quotes, because they are not at the start of what it takes for a field."""
+"""Matches the start of a spreadsheet formula. Depending on its settings, a spreadsheet trims spaces and also splits
+fields at semicolons, tabs and line breaks. It then ignores our quotes, because they are not at the start of the field
+it sees."""
 _NEEDS_QUOTES: Final = re.compile(r'[",;\t\r\n]|^\s|\s$')
 _CONTROL: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
-"""Characters that a terminal would interpret, except for tabs and line ends."""
+"""Matches control characters that a terminal would interpret, except tabs and line breaks."""
 
 
 def csv_line(values: Iterable[Any]) -> str:
-    """Encode one row. None is an empty field; lists, objects and booleans are written as JSON."""
+    """Encodes one row as a CSV line. None becomes an empty field. Lists, objects and booleans are encoded as JSON."""
     return (",".join(map(_field, values)) or '""') + "\r\n"
 
 

@@ -1,4 +1,4 @@
-"""`rocinante dev`: run a whole cluster on this machine, in one terminal."""
+"""The `rocinante dev` command, which runs a local development cluster in one terminal."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ from rocinante.tools.dev.view import COLUMNS, HELP, LINK_COLUMNS, LinkRow, Row, 
 DATACENTERS_MAX: Final = 4
 MESSAGES_MAX: Final = 6
 PLAIN_INTERVAL_S: Final = 10.0
-"""Without a terminal, a line with the state of all nodes is printed this often, beside a line for each event."""
+"""Interval between summary lines for all nodes when there is no terminal. Events are printed as they occur."""
 _SPARE: Final = ("pid", "applied", "keys", "flows")
-"""Columns that a narrow terminal leaves out, the first one first, so that the page's address is complete."""
+"""Columns to hide on a narrow terminal, in this order, so that the web UI's URL is not truncated."""
 _NUMBERS: Final = frozenset({"pid", "term", "commit", "applied", "rate", "flows", "keys", "behind", "records"})
 _GREEN, _YELLOW, _RED, _MAGENTA, _GREY = "32", "33", "31", "35", "2"
 _STYLES: Final = {
@@ -36,7 +36,7 @@ _STYLES: Final = {
     "refused": f"1;{_RED}", "paused": _MAGENTA, "ended": _GREY,
     **dict.fromkeys(("candidate", "not_ready", "starting", "syncing"), _YELLOW),
 }  # fmt: skip
-"""State of a node or a link → its style."""
+"""ANSI style for each node or link state."""
 
 app = typer.Typer()
 
@@ -56,42 +56,40 @@ def dev(
         Path,
         option(
             "--dir DIR",
-            "Directory of the data, the logs and the cluster YAML. It is kept between runs.",
+            "Directory for data, logs and the cluster configuration file. It is preserved between runs.",
             parser=some_path,
         ),
     ] = Path(".rocinante/dev"),
     base_port: Annotated[
         int | None,
         described(
-            "First port for gRPC; the REST ports follow the gRPC ports. Default: gRPC from 35001, REST from "
-            "8001. Ports in use are skipped.",
+            "First gRPC port. The REST ports follow the gRPC ports. Default: gRPC from 35001, REST from 8001. Ports in use are skipped.",
             min=1024,
             max=65_000,
         ),
     ] = None,
-    storage: Annotated[StorageEngine, described("Keep the data on disk, or in memory only.")] = (StorageEngine.LEVELDB),
+    storage: Annotated[StorageEngine, described("Storage engine: on disk or in memory only.")] = (StorageEngine.LEVELDB),
     datacenters: Annotated[
         int,
         described(
-            "Number of datacenters. Each is a cluster of its own, linked to the others.", min=1, max=DATACENTERS_MAX
+            "Number of datacenters. Each is a separate cluster that is linked to the others.", min=1, max=DATACENTERS_MAX
         ),
     ] = 1,
     sniff: Annotated[
-        bool, option("--sniff", "Write this machine's TCP and UDP connections to the cluster (needs root).")
+        bool, option("--sniff", "Write this host's TCP and UDP connections to the cluster (requires root).")
     ] = False,
-    fresh: Annotated[bool, option("--fresh", "Delete the data of earlier runs first.")] = False,
+    fresh: Annotated[bool, option("--fresh", "Delete the data of previous runs before starting.")] = False,
     headless: Annotated[bool, option("--headless --no-tui", "Print plain lines instead of the live table.")] = False,
 ) -> None:
-    """Run a whole cluster on this machine, with a process for each node.
+    """Run a local development cluster, with one process per node.
 
-    A live table shows the nodes. Type a command and Enter: `k 2` kills node 2 (SIGKILL), `s 2` starts it again, `t
-    2` makes it the leader, `p 2` pauses it and `c 2` continues it, `q` or Ctrl-C quits. `leader` can stand for the
-    leader's number: `k leader`.
+    A live table shows the nodes. Type a command and press Enter: `k 2` kills node 2 (SIGKILL), `s 2` restarts it, `t 2`
+    transfers leadership to it, `p 2` pauses it, `c 2` resumes it, and `q` or Ctrl-C quits. Use `leader` instead of a
+    number to target the leader: `k leader`.
 
-    With `--datacenters 2` there are two clusters, dc1 and dc2, which copy each other's flows. `x dc1` cuts the
-    links of dc1, and `x dc1` again restores them. `k dc1` kills all nodes of dc1, `k leader dc1` its leader. With
-    --sniff the connections go to dc1.
-    """
+    `--datacenters 2` starts two clusters, dc1 and dc2, which replicate each other's flows. `x dc1` disconnects the
+    links of dc1, and a second `x dc1` restores them. `k dc1` kills all nodes of dc1, and `k leader dc1` kills its
+    leader. With --sniff, connections are written to dc1."""
     live = sys.stdout.isatty() and not headless and os.environ.get("TERM") != "dumb"
     interactive = live and sys.stdin.isatty()
     options = Options(directory, nodes, storage, base_port, sniff, fresh, datacenters)
@@ -99,7 +97,7 @@ def dev(
     try:
         launcher = Launcher(options, view)
         if not live:
-            view.say(f"commands on standard input: {options.help}")
+            view.say(f"reading commands from standard input: {options.help}")
         status = launcher.run(interactive=interactive)
     except DevError as error:
         complain(f"dev: {error}")
@@ -108,7 +106,8 @@ def dev(
 
 
 class LiveView:
-    """The tables, which are redrawn in place, the latest messages, and the line that is being typed."""
+    """Terminal view of a development cluster. Redraws the status tables, recent messages and the input line in
+    place."""
 
     def __init__(self, hint: str = HELP) -> None:
         self._hint = hint
@@ -135,7 +134,7 @@ class LiveView:
         print()
 
     def _latest(self, room: int, width: int) -> list[str]:
-        """The latest messages that fit into so many lines, but at least one."""
+        """Returns the most recent messages that fit in `free_lines` lines, but at least one."""
         found: list[str] = []
         for message in reversed(self._messages):
             room -= 1 + len(message) // width
@@ -146,7 +145,7 @@ class LiveView:
 
 
 class PlainView:
-    """One line for each event, and regularly one for all nodes."""
+    """Line-oriented view of a development cluster. Prints one line per event and a periodic summary of all nodes."""
 
     def __init__(self, interval_s: float = PLAIN_INTERVAL_S) -> None:
         self._interval_s = interval_s
@@ -154,12 +153,12 @@ class PlainView:
         self._due_s = time.monotonic() + interval_s
 
     def start(self) -> None:
-        """Nothing to prepare."""
+        """Does nothing, because plain output needs no setup."""
 
     def say(self, message: str) -> None:
         print(message, flush=True)
 
-    def show(self, rows: Sequence[Row], typed: str, links: Sequence[LinkRow] = ()) -> None:  # noqa: ARG002 - a terminal's affair
+    def show(self, rows: Sequence[Row], typed: str, links: Sequence[LinkRow] = ()) -> None:  # noqa: ARG002  # only the terminal view echoes input
         states = {
             row.name: row.state if row.health is None else f"{row.state} in term {row.health.term}" for row in rows
         }
@@ -174,7 +173,7 @@ class PlainView:
             self.say(" | ".join([*(_brief(row) for row in rows), *behind]))
 
     def stop(self) -> None:
-        """Nothing to tidy up."""
+        """Does nothing, because plain output needs no cleanup."""
 
 
 def _brief(row: Row) -> str:

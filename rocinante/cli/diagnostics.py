@@ -1,4 +1,4 @@
-"""Explains why a cluster cannot be reached."""
+"""Produces error messages that explain why a cluster is unreachable."""
 
 from __future__ import annotations
 
@@ -12,34 +12,34 @@ from rocinante.errors import RocinanteError, Unavailable
 if TYPE_CHECKING:
     from rocinante.client import Client, Status
 
-_START: Final = "`rocinante dev` starts a cluster on this machine, `systemctl start rocinante@NAME` an installed node"
+_START: Final = "start a local cluster with `rocinante dev`, or an installed node with `systemctl start rocinante@NAME`"
 
 
 def check_absence(reasons: Mapping[str, Any], *, waits: bool) -> None:
-    """Raises Unavailable if all nodes refuse the connection, have no address or speak another protocol. `waits`: nodes
-    may still start, so only another protocol counts."""
+    """Raises Unavailable if every node refuses the connection, fails DNS resolution or does not speak gRPC.
+
+    If `waits` is true, nodes may still be starting, so only a protocol mismatch is fatal."""
     from rocinante.client.channel import NotGrpc
     from rocinante.client.endpoints import parse_endpoints
     from rocinante.client.transport import why_not_connected
 
     is_final: Any = NotGrpc if waits else (ConnectionRefusedError, NotGrpc, socket.gaierror)
     if not all(isinstance(reason, is_final) for reason in reasons.values()):
-        return  # another attempt may succeed
+        return  # a retry may succeed
     problems = [f"{endpoint}: {why_not_connected(why, has_certificate=False)}" for endpoint, why in reasons.items()]
     if all(isinstance(reason, ConnectionRefusedError) for reason in reasons.values()):
         first, *_ = own = parse_endpoints(None)
         if "ROCINANTE_CLUSTER" not in os.environ and reasons.keys() == set(own):
-            problems = [f"no cluster runs here ({first} and the next ports refuse connections)"]
+            problems = [f"no local cluster is running (connection refused on {first} and the following ports)"]
         if all(endpoint.startswith(("127.", "[::1]", "localhost")) for endpoint in reasons):
             problems.append(_START)
     raise Unavailable("; ".join(problems))
 
 
 def first_answer(client: Client, endpoints: Sequence[str]) -> tuple[str, Status]:
-    """The first of these nodes that answers, with the address by which it was reached, and its status.
+    """Returns the endpoint and the status of the first node in `endpoints` that responds.
 
-    Raises Unavailable when none answers.
-    """
+    Raises Unavailable if none responds."""
     from rocinante.limits import CLIENT_TRY_TIMEOUT_S
 
     failures: list[str] = []
@@ -53,8 +53,8 @@ def first_answer(client: Client, endpoints: Sequence[str]) -> tuple[str, Status]
 
 
 def explained(client: Client, endpoints: Sequence[str], error: Unavailable, *, writes: bool) -> Unavailable:
-    """The error, or a plainer one if the cluster has no leader. `writes`: the command changes something. It has not
-    done so."""
+    """Returns a clearer error if the cluster has no leader, otherwise `error` itself. If `is_write` is true, the
+    message adds that nothing was written."""
     try:
         _, seen = first_answer(client, endpoints)
     except RocinanteError:
@@ -62,5 +62,5 @@ def explained(client: Client, endpoints: Sequence[str], error: Unavailable, *, w
     if seen.leader:
         return error
     down = sum(not peer.connected for peer in seen.peers)
-    text = f"there is no leader ({down} of {len(seen.peers) + 1} nodes are down)"
+    text = f"the cluster has no leader ({down} of {len(seen.peers) + 1} nodes are down)"
     return Unavailable(f"not written: {text}" if writes else text)

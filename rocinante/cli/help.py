@@ -1,9 +1,8 @@
-"""Declares options, arguments, commands and groups, with a help of plain text: what a command does, examples, then its
-own options and verbs.
+"""Helpers to declare options, arguments, commands and groups, and the plain-text formatter for `--help`.
 
-The options that all verbs share are in `rocinante --help` only. An option may have several long names: the help shows
-the first one, and the others are old names that still work. `records` has the same texts for the manual pages.
-"""
+The help shows a command's description, its examples, and then its own options and subcommands. Global options appear
+only in `rocinante --help`. If an option has several long names, the help shows the first, and the others are legacy
+aliases. `collect_help_sections` provides the same texts for the man pages."""
 
 from __future__ import annotations
 
@@ -23,19 +22,19 @@ from rocinante.cli.param_introspection import adopt, declaration
 from rocinante.cli.param_types import DURATION, Seconds
 
 Records = dict[str, list[tuple[str, str]]]
-"""Section → names with what they take, and their descriptions."""
-COMMON: Final = "Cluster and output"
-"""The section of the options that all verbs share."""
-_ALSO: Final = "Also -c, --config, -o, --timeout, tokens and TLS: see `rocinante --help`."
+"""Maps a help section's title to its rows, each a pair of (names with value placeholder, description)."""
+COMMON: Final = "Global options"
+"""Title of the help section for the global options."""
+_ALSO: Final = "For global options (-c, --config, -o, --timeout, tokens, TLS), see `rocinante --help`."
 _NAMES_WIDTH_MAX: Final = 26
-"""The description of a longer name begins on the next line."""
+"""Maximum width of the name column. The description of a longer name starts on the next line."""
 _WIDTH_MAX: Final = 100
 _NUMBER_MAX: Final = 10**9
-"""Larger bounds are not shown."""
+"""An option's range is omitted from the help if its maximum reaches this value."""
 _JOINED: Final = "\xa0"
-"""A space at which no line ends."""
+"""No-break space, which prevents line wrapping."""
 _PLAIN: Final = {"int": "N", "float": "N", "Path": "FILE"}
-"""What an option takes, by the name of its type."""
+"""Default value placeholder for each option type, by type name."""
 _SYNONYMS: Final = {
     "ls": ("list",),
     "set": ("put",),
@@ -44,12 +43,12 @@ _SYNONYMS: Final = {
     "del": ("remove", "clear"),
     "remove": ("del", "clear"),
 }
-"""Names from other programs, and the verbs that they stand for."""
+"""Maps subcommand names familiar from other tools to the equivalent subcommands."""
 
 
 def option(usage: str, about: str, **more: Any) -> Any:
-    """An option for `Annotated`: `option("--limit -n N", "Show at most this many.")`. `usage` has its names and, unless
-    it is a switch, what it takes."""
+    """Declares an option for use in `Annotated`, as in `option("--limit -n N", "Maximum number of results.")`. `usage`
+    lists its names, followed by the value placeholder unless it is a flag."""
     *names, last = usage.split()
     takes = None if last.startswith("-") else last
     return typer.Option(*names, *([last] if takes is None else []), metavar=takes, help=about, **more)
@@ -60,12 +59,12 @@ def argument(name: str, about: str, **more: Any) -> Any:
 
 
 def described(about: str, **more: Any) -> Any:
-    """An option for `Annotated` that has the name of its parameter."""
+    """Declares an option for use in `Annotated` whose flag is derived from the parameter name."""
     return typer.Option(help=about, **more)
 
 
 class _Helped:
-    """The help, and what a command and a group share."""
+    """Mixin for commands and groups that provides plain-text help, shell completion and fast parameter conversion."""
 
     params: list[Any]
     callback: Callable[..., Any] | None
@@ -76,8 +75,8 @@ class _Helped:
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         # Typer adds --help and the completion options after __init__.
-        adopt(self.get_params(ctx), None)  # type: ignore[attr-defined]  # of Typer's class
-        parsed: list[str] = super().parse_args(ctx, args)  # type: ignore[misc]  # of Typer's class
+        adopt(self.get_params(ctx), None)  # type: ignore[attr-defined]  # defined by the Typer base class
+        parsed: list[str] = super().parse_args(ctx, args)  # type: ignore[misc]  # defined by the Typer base class
         return parsed
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
@@ -85,20 +84,20 @@ class _Helped:
 
     def collect_usage_pieces(self, _ctx: Any) -> list[str]:
         given = [_takes(each) for each in self.params if each.param_type_name == "argument"]
-        return ["[OPTIONS]", *given, *(["VERB ..."] if isinstance(self, TyperGroup) else [])]
+        return ["[OPTIONS]", *given, *(["COMMAND ..."] if isinstance(self, TyperGroup) else [])]
 
     def shell_complete(self, ctx: Any, incomplete: str) -> list[Any]:
         old = {name for each in self.params for name in _long(each)[1:]}
-        found: list[Any] = super().shell_complete(ctx, incomplete)  # type: ignore[misc]  # of Typer's class
+        found: list[Any] = super().shell_complete(ctx, incomplete)  # type: ignore[misc]  # defined by the Typer base class
         return [item for item in found if item.value not in old]
 
 
 class Command(_Helped, TyperCommand):
-    """A command without the options that others share."""
+    """A command with plain-text help that does not accept the global options."""
 
 
 class Group(_Helped, TyperGroup):
-    """A group of verbs. It knows some verbs by the names that other programs give them, and `help`."""
+    """A group of subcommands that also accepts `help` and aliases familiar from other tools, such as `ls` and `rm`."""
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         find = super().get_command
@@ -113,16 +112,16 @@ class Group(_Helped, TyperGroup):
             return self.resolve_command(ctx, [*others, "--help"])
         found = self.get_command(ctx, name)
         if found is None and not ctx.resilient_parsing:
-            ctx.fail(f"no such verb {name!r}{self.instead_of(ctx, name)}")
+            ctx.fail(f"unknown command {name!r}{self.instead_of(ctx, name)}")
         return found.name if found is not None else None, found, others
 
     def instead_of(self, ctx: Any, name: str) -> str:
-        """The end of the message about an unknown verb: those that may be meant."""
+        """Returns the "did you mean" suffix for the error about an unknown subcommand."""
         return meant(name, self.list_commands(ctx))
 
 
 def meant(name: str, known: Iterable[str]) -> str:
-    """A question after the known name that is most like a wrong one; "" if none is."""
+    """Returns a "did you mean" suffix with the known name closest to `name`, or "" if none is similar."""
     close = get_close_matches(name, list(known), 1)
     return f", did you mean {close[0]!r}?" if close else ""
 
@@ -142,14 +141,14 @@ def _lines(command: Any, ctx: Any) -> Iterator[str]:
         below: Any = command.get_command(ctx, name)
         if not below.hidden:
             about = " ".join(cleandoc(below.help or "").partition("\n\n")[0].split())
-            verbs.setdefault(below.rich_help_panel or "Verbs", []).append((name, about.partition(". ")[0].rstrip(".")))
+            verbs.setdefault(below.rich_help_panel or "Commands", []).append((name, about.partition(". ")[0].rstrip(".")))
     yield from _sections(verbs, width)
     if ctx.parent is not None and any(getattr(each, "rich_help_panel", "") == COMMON for each in command.params):
         yield from ("", *_wrapped(_ALSO, width))
 
 
 def _sections(sections: Records, width: int) -> Iterator[str]:
-    """Lists of names with their descriptions, which begin in one column."""
+    """Yields the lines of the help sections, with all descriptions aligned in one column."""
     lengths = [len(names) for rows in sections.values() for names, _ in rows]
     at = max((length for length in lengths if length <= _NAMES_WIDTH_MAX), default=0) + 4
     for title, rows in sections.items():
@@ -171,7 +170,8 @@ def _bold(text: str) -> str:
 
 
 def records(command: Any, ctx: Any) -> Records:
-    """The arguments and options of a command. Those that all verbs share are only among the root's."""
+    """Returns a command's arguments and options, grouped by help section. Global options are included only for the root
+    command."""
     found: Records = {}
     for parameter in command.get_params(ctx):
         title = getattr(parameter, "rich_help_panel", None) or f"{parameter.param_type_name.title()}s"
@@ -181,7 +181,7 @@ def records(command: Any, ctx: Any) -> Records:
 
 
 def _record(parameter: Any) -> tuple[str, str]:
-    """The names of an option or an argument with what it takes, and its description."""
+    """Returns the help row of an option or argument: its names with the value placeholder, and its description."""
     if parameter.param_type_name == "argument":
         return _takes(parameter), _about(parameter)
     short = [name for name in parameter.opts if not name.startswith("--")]
@@ -194,7 +194,7 @@ def _long(parameter: Any) -> Sequence[str]:
 
 
 def _takes(parameter: Any) -> str:
-    """What stands for the value in the help: FILE, N, tcp|udp; "" for a switch."""
+    """Returns the placeholder for a parameter's value, such as FILE, N or tcp|udp, or "" for a flag."""
     if getattr(parameter, "is_flag", False):
         return ""
     declared = declaration(parameter)
@@ -207,7 +207,7 @@ def _takes(parameter: Any) -> str:
 
 
 def _about(parameter: Any) -> str:
-    """The description, with the limits and the default where it does not name them."""
+    """Returns a parameter's help text, followed by its range and, unless the text already mentions one, its default."""
     about: str = parameter.help or ""
     notes: list[str] = []
     least, most = declaration(parameter).least, declaration(parameter).most

@@ -1,5 +1,5 @@
-"""`rocinante kv`: keys and values. Both are bytes: arguments are taken as the shell gives them, `--raw` and `--file`
-change nothing."""
+"""The `rocinante kv` commands. Keys and values are bytes: arguments are used exactly as the shell passes them, and
+`--raw` and `--file` perform no conversion."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 app = typer.Typer(cls=ClusterGroup, help="Put, get, delete, list and watch keys.", no_args_is_help=True)
 
 _CSV_COLUMNS: Final = ("key", "key_encoding", "value", "value_encoding", "mod_revision", "version", "lease")
-"""The same as in the web page's export."""
+"""Columns of the CSV output, identical to the web UI's export."""
 
 
 def _keys(client: Client, begin: str) -> list[str]:
@@ -48,9 +48,9 @@ def _keys(client: Client, begin: str) -> list[str]:
     return [item.key.decode("utf-8", "replace") for item in page.items]
 
 
-KeyArgument = Annotated[str, argument("KEY", "The key.", autocompletion=from_cluster(_keys))]
-PrefixOption = Annotated[bool, option("--prefix -p", "All keys that begin with KEY.")]
-RevisionOption = Annotated[int, option("--revision N", "Show the keys as they were at this revision.", parser=whole())]
+KeyArgument = Annotated[str, argument("KEY", "Name of the key.", autocompletion=from_cluster(_keys))]
+PrefixOption = Annotated[bool, option("--prefix -p", "Match all keys that start with KEY.")]
+RevisionOption = Annotated[int, option("--revision N", "Read the keys as of this revision.", parser=whole())]
 
 
 @verb(
@@ -64,22 +64,21 @@ RevisionOption = Annotated[int, option("--revision N", "Show the keys as they we
 def put(
     ctx: typer.Context,
     key: KeyArgument,
-    value: Annotated[str | None, argument("VALUE", "The value; - reads it from standard input.")] = None,
+    value: Annotated[str | None, argument("VALUE", "Value to write, or - to read it from standard input.")] = None,
     file: Annotated[Path | None, option("--file -f FILE", "Read the value from this file.")] = None,
     ttl: Annotated[
         float | None,
         option(
             "--ttl TIME",
-            "Delete the key after this time (60, 5m, 1h), unless it is written again before.",
-            parser=duration(above_s=0, why="it would be gone at once"),
+            "Delete the key after this duration (60, 5m, 1h) unless it is written again first.",
+            parser=duration(above_s=0, why="the key would expire immediately"),
         ),
     ] = None,
     previous: Annotated[bool, option("--previous", "Show the previous value.")] = False,
 ) -> None:
-    """Write a key.
+    """Set the value of a key.
 
-    The cluster writes it exactly once, even if the command had to send it again.
-    """
+    The write is applied exactly once, even if the command has to retry it."""
     content = _value(value, file)
     with settings(ctx).client() as client:
         done = client.kv.put(os.fsencode(key), content, previous=previous, ttl=ttl)
@@ -89,7 +88,7 @@ def put(
     )
     if previous:
         document["previous"] = kv_to_json(done.previous) if done.previous is not None else None
-        text.append(f"was {value_cell(done.previous.value)}" if done.previous is not None else "was not there")
+        text.append(f"previous value: {value_cell(done.previous.value)}" if done.previous is not None else "no previous value")
     answer(ctx, document, text)
 
 
@@ -104,14 +103,13 @@ def get(
     ctx: typer.Context,
     key: KeyArgument,
     prefix: PrefixOption = False,
-    raw: Annotated[bool, option("--raw", "Print only the value, byte for byte.")] = False,
+    raw: Annotated[bool, option("--raw", "Print only the raw bytes of the value.")] = False,
     revision: RevisionOption = 0,
     stale: StaleOption = False,
 ) -> None:
-    """Show the value of a key, or with --prefix all keys that begin with it.
+    """Show the value of a key, or with --prefix, of all keys that start with KEY.
 
-    The exit status is 1 if the key does not exist.
-    """
+    The exit status is 1 if the key does not exist."""
     name = os.fsencode(key)
     with settings(ctx).client() as client:
         if prefix:
@@ -122,7 +120,7 @@ def get(
             when = f" at revision {revision}" if revision else ""
             below = _keys_below(client, name, revision=revision, stale=stale)
             advice = f"; {below}: add --prefix to show them" if below else ""
-            raise NotFound(f"there is no key '{shown(name)}'{when}{advice}")
+            raise NotFound(f"key '{shown(name)}' not found{when}{advice}")
     if settings(ctx).json and not raw:
         say_json(kv_to_json(item))
     else:
@@ -132,28 +130,27 @@ def get(
 @verb(app, "del", "rocinante kv del greeting", "rocinante kv del --prefix config/ -o json", "rocinante kv del --all")
 def delete(
     ctx: typer.Context,
-    key: Annotated[str | None, argument("KEY", "The key.", show_default=False)] = None,
+    key: Annotated[str | None, argument("KEY", "Name of the key.", show_default=False)] = None,
     prefix: PrefixOption = False,
-    everything: Annotated[bool, option("--all", "Delete all keys of the cluster.")] = False,
+    everything: Annotated[bool, option("--all", "Delete all keys in the cluster.")] = False,
     yes: YesOption = False,
 ) -> None:
-    """Delete a key, or with --prefix all keys that begin with it.
+    """Delete a key, or with --prefix, all keys that start with KEY.
 
-    The answer has the number of deleted keys; a missing key is no error. At a terminal --all asks first.
-    """
+    Prints the number of deleted keys. A missing key is not an error. On a terminal, --all prompts for confirmation."""
     if everything and key:
-        raise typer.BadParameter("--all is all keys: leave KEY away", param_hint="'KEY'")
+        raise typer.BadParameter("cannot be combined with --all, which deletes all keys", param_hint="'KEY'")
     if key is None and not everything:
-        raise typer.BadParameter("name a key, or say --all", param_hint="'KEY'")
+        raise typer.BadParameter("specify a key or use --all", param_hint="'KEY'")
     if not key and prefix and not everything:
-        raise typer.BadParameter("is empty, with which all keys begin: say --all if you mean them", param_hint="'KEY'")
+        raise typer.BadParameter("an empty prefix matches all keys: use --all to delete them all", param_hint="'KEY'")
     name = os.fsencode(key or "")
     with settings(ctx).client() as client:
         if everything:
-            make_sure("this deletes all keys", yes=yes, how_much=lambda: f"there are {_count(client)}")
+            make_sure("this deletes all keys", yes=yes, how_much=lambda: f"{_count(client)} in total")
         done = client.kv.delete(name, prefix=prefix or everything)
         if not (done.deleted or prefix or everything) and (below := _keys_below(client, name)):
-            complain(f"there is no key '{shown(name)}'; {below}: add --prefix to delete them")
+            complain(f"key '{shown(name)}' not found; {below}: add --prefix to delete them")
     answer(
         ctx,
         {**bytes_to_json("key", name), "deleted": done.deleted, "revision": done.revision},
@@ -164,13 +161,13 @@ def delete(
 @verb(app, "list", "rocinante kv list", "rocinante kv list config/ --values", "rocinante kv list -n 10 -o json")
 def list_(
     ctx: typer.Context,
-    prefix: Annotated[str, argument("PREFIX", "Only keys that begin with this text.")] = "",
-    values: Annotated[bool, option("--values", "Show the values, too.")] = False,
-    limit: Annotated[int, limit_option("Show at most this many (0: all).")] = 0,
+    prefix: Annotated[str, argument("PREFIX", "List only keys that start with this prefix.")] = "",
+    values: Annotated[bool, option("--values", "Also show the values.")] = False,
+    limit: Annotated[int, limit_option("Maximum number of keys to show (0 for no limit).")] = 0,
     revision: RevisionOption = 0,
     stale: StaleOption = False,
 ) -> None:
-    """List keys in order, as they all were at one moment."""
+    """List keys in sorted order, all read at the same revision."""
     with settings(ctx).client() as client:
         items = client.kv.prefix(os.fsencode(prefix), revision=revision, keys_only=not values, serializable=stale)
         _show(ctx, islice(items, limit) if limit else items, with_value=values)
@@ -179,19 +176,18 @@ def list_(
 @verb(app, "watch", "rocinante kv watch --prefix config/", "rocinante kv watch greeting --revision 42 -o json")
 def watch(
     ctx: typer.Context,
-    key: Annotated[str, argument("KEY", "The key. Without a key, --prefix watches all keys.")] = "",
+    key: Annotated[str, argument("KEY", "Key to watch. If omitted, --prefix watches all keys.")] = "",
     prefix: PrefixOption = False,
-    revision: Annotated[int, option("--revision N", "Begin with this revision.", parser=whole())] = 0,
-    previous: Annotated[bool, option("--previous", "Show the previous value, too.")] = False,
-    count: Annotated[int, limit_option("End after this many events.", "--count")] = 0,
+    revision: Annotated[int, option("--revision N", "Start at this revision.", parser=whole())] = 0,
+    previous: Annotated[bool, option("--previous", "Also show the previous value.")] = False,
+    count: Annotated[int, limit_option("Exit after this many events.", "--count")] = 0,
 ) -> None:
-    """Show changes as they happen, until Ctrl-C.
+    """Watch keys and print changes until Ctrl-C.
 
-    If the node dies, the command continues with another one, and no change is lost. With -o json it prints a line
-    for each event.
-    """
+    If the node fails, the watch resumes on another node without losing events. With -o json, each event is printed on
+    one line."""
     if key.endswith("/") and not prefix:
-        complain(f"this watches only the key '{shown(key)}'; --prefix watches all keys that begin with it")
+        complain(f"watching only the key '{shown(key)}'; add --prefix to watch all keys that start with it")
     with (
         settings(ctx).client() as client,
         client.kv.watch(
@@ -206,8 +202,8 @@ def watch(
 
 
 def _keys_below(client: Client, prefix: bytes, *, revision: int = 0, stale: bool = False) -> str:
-    """Describe the number of keys with this prefix. Returns "" if there are none, or on an error."""
-    with suppress(RocinanteError):  # a caller may have access to the key, but not to the range
+    """Returns a message with the number of keys that have `prefix`, or "" if there are none or the count fails."""
+    with suppress(RocinanteError):  # the caller may have access to the key but not to the range
         if count := client.kv.range(prefix, prefix=True, count_only=True, revision=revision, serializable=stale).count:
             return f"{count:,} {'key has' if count == 1 else 'keys have'} this prefix"
     return ""
@@ -219,7 +215,7 @@ def _count(client: Client) -> int:
 
 def _value(value: str | None, file: Path | None) -> bytes:
     if (value is None) == (file is None):
-        raise typer.BadParameter("give either VALUE (or - for standard input) or --file", param_hint="'VALUE'")
+        raise typer.BadParameter("specify exactly one of VALUE (or - for standard input) and --file", param_hint="'VALUE'")
     if file is not None:
         with file.open("rb") as source:
             content = source.read(VALUE_BYTES_MAX + 1)
@@ -228,7 +224,7 @@ def _value(value: str | None, file: Path | None) -> bytes:
     else:
         content = os.fsencode(value or "")
     if len(content) > VALUE_BYTES_MAX:
-        raise InvalidArgument("value", f"has more than {VALUE_BYTES_MAX} bytes")
+        raise InvalidArgument("value", f"exceeds the limit of {VALUE_BYTES_MAX} bytes")
     return content
 
 

@@ -1,4 +1,4 @@
-"""`rocinante limit`: shows who is refused by rate limits, and resets their counts."""
+"""The `rocinante limit` commands, which show rate-limited clients and reset their counters."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from rocinante.errors import NotFound
 if TYPE_CHECKING:
     from rocinante.ratelimit import Limited
 
-app = typer.Typer(cls=ClusterGroup, help="Show who is refused by rate limits.", no_args_is_help=True)
+app = typer.Typer(cls=ClusterGroup, help="Show rate-limited clients and reset their counters.", no_args_is_help=True)
 
 _NUMBERS: Final = ("REFUSED/S", "REFUSED")
 _CSV_COLUMNS: Final = ("name", "key", "limit", "window_s", "resets_ms", "refused", "per_second", "front_ends")
@@ -30,15 +30,15 @@ _COUNT_MAX: Final = 1_000
 
 _limits = from_cluster(lambda client, _: (each.name for each in client.limits.limited()))
 _keys = from_cluster(lambda client, _: (each.key for each in client.limits.limited()))
-LimitArgument = Annotated[str, argument("LIMIT", "Name of the limit, as in `limit list`.", autocompletion=_limits)]
-KeyArgument = Annotated[str, argument("KEY", "The client, as in `limit list`.", autocompletion=_keys)]
+LimitArgument = Annotated[str, argument("LIMIT", "Name of the limit, as shown by `limit list`.", autocompletion=_limits)]
+KeyArgument = Annotated[str, argument("KEY", "Key of the client, as shown by `limit list`.", autocompletion=_keys)]
 Count = Annotated[int | None, limit_option(old="--count", least=1, most=_COUNT_MAX)]
 
 
 @verb(app, "list", "rocinante limit list", "rocinante limit list -o json")
 def list_(ctx: typer.Context, count: Count = None) -> None:
-    """List who was refused within the last ten seconds: by which limit, and at which front ends. The busiest come
-    first."""
+    """List the clients that were rate limited in the last ten seconds, with the limit and the front ends that rejected
+    them. The busiest clients are listed first."""
     with settings(ctx).client() as client:
         found = client.limits.limited()[:count]
     from rocinante.ratelimit import limited_json
@@ -52,10 +52,10 @@ def top(
     ctx: typer.Context,
     count: Count = None,
     interval_s: Annotated[
-        float, option("--interval -i DURATION", "Time between two updates.", parser=parse_duration(least_s=0.1))
+        float, option("--interval -i DURATION", "Refresh interval.", parser=parse_duration(least_s=0.1))
     ] = 1.0,
 ) -> None:
-    """Show who is refused now, live until Ctrl-C. Without a terminal it prints once, as `list` does."""
+    """Show a live view of rate-limited clients until Ctrl-C. Without a terminal, print once, like `list`."""
     if not settings(ctx).is_live:
         list_(ctx, count)
         return
@@ -77,13 +77,13 @@ def get(
     key: KeyArgument,
     files: Annotated[
         list[Path] | None,
-        option("--limits FILE", f"The agent's limits. May be repeated (default {HOSTS_LIMITS}, if it is readable)."),
+        option("--limits FILE", f"Limits file of the agent. May be repeated (default {HOSTS_LIMITS}, if readable)."),
     ] = None,
 ) -> None:
-    """Show how much of a limit a client has used in the current window, and how much is left.
+    """Show a client's used and remaining quota for a limit in the current window.
 
-    The cluster knows the size of a limit only while it rejects requests. Otherwise LEFT needs the agent's limits.
-    """
+    The cluster knows a limit's size only while that limit is rejecting requests. At other times, the LEFT column
+    requires the agent's limits file."""
     from rocinante.cli.limit_usage import usage_documents
 
     files = files or ([HOSTS_LIMITS] if os.access(HOSTS_LIMITS, os.R_OK) else [])
@@ -98,14 +98,14 @@ def get(
         "RESETS": lambda each: duration(each["resets_ms"]),
     }
     is_unknown = any(each["limit"] is None for each in documents)
-    notes = ["?: the cluster does not know the size of this limit; give --limits FILE"] if is_unknown else []
+    notes = ["?: the cluster does not know the size of this limit; use --limits FILE"] if is_unknown else []
     export = Table.of_documents(documents, list(documents[0]))
-    answer(ctx, documents, Table.of(documents, columns, right=("LEFT",), notes=notes, export=export))
+    answer(ctx, documents, Table.of(documents, columns, right_aligned=("LEFT",), notes=notes, csv_table=export))
 
 
 @verb(app, "clear", "rocinante limit clear shop.user user=ann")
 def clear(ctx: typer.Context, limit: LimitArgument, key: KeyArgument) -> None:
-    """Reset the count of a limited client in the present window."""
+    """Reset a rate-limited client's counter for the current window."""
     from rocinante.cli.limit_usage import not_counted
     from rocinante.ratelimit import redact
 
@@ -114,12 +114,12 @@ def clear(ctx: typer.Context, limit: LimitArgument, key: KeyArgument) -> None:
             given_back = client.limits.clear(limit, key)
         except NotFound:
             raise not_counted(client, "clear", limit, key) from None
-    answer(ctx, {"given_back": given_back}, f"{redact(limit, key)[1]} has {given_back:,} more")
+    answer(ctx, {"given_back": given_back}, f"restored {given_back:,} to the quota of {redact(limit, key)[1]}")
 
 
 def _show(found: Sequence[Limited], count: int) -> None:
     keys = f"{len(found):,} keys are" if len(found) != 1 else "1 key is"
-    head = f"{keys} limited, {sum(each.per_second for each in found):,.1f} requests refused per second"
+    head = f"{keys} rate limited, {sum(each.per_second for each in found):,.1f} requests rejected per second"
     show(_table(found[:count]), *([head, ""] if found else []))
 
 
@@ -136,4 +136,4 @@ def _table(found: Sequence[Limited]) -> Table:
         ),
     }
     spare = ("FRONT ENDS", "RESETS")
-    return Table.of(found, columns, right=_NUMBERS, spare=spare, empty="nobody is limited now")
+    return Table.of(found, columns, right_aligned=_NUMBERS, optional_columns=spare, empty_message="no clients are currently rate limited")

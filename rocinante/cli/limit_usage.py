@@ -1,8 +1,7 @@
-"""Finds how much of a rate limit a key has used, and explains a limit or key for which nothing is counted.
+"""Looks up a key's usage of a rate limit, and builds the error for a limit or key that has no counter.
 
-The cluster stores counts under a hash of the limit and the key. It has the name and the size of a limit only while that
-limit rejects requests. Otherwise they come from the agent's rules, if this host has them.
-"""
+The cluster stores counters under a hash of the limit and the key. It knows a limit's name and size only while that
+limit is rejecting requests. Otherwise they come from the agent's rules, if they are available on this host."""
 
 from __future__ import annotations
 
@@ -24,11 +23,12 @@ class _Rule(NamedTuple):
     window_s: int
     limit: int
     key: str
-    """The key under which the agent counts; for `share_threshold` it has the pattern."""
+    """The key under which the agent counts requests. With `share_threshold`, it contains the pattern."""
 
 
 def usage_documents(client: Client, name: str, key: str, files: Sequence[Path]) -> list[dict[str, Any]]:
-    """Describe each current window of a key as JSON. `files` have the agent's rules. Raises NotFound, ConfigError."""
+    """Returns a JSON document with the usage of each current window of a key. `files` are the agent's rule files.
+    Raises NotFound or ConfigError."""
     rule = _find_rule(name, key, files)
     used = {each.window_s: each.used for each in client.limits.usage(name, rule.key if rule else key)}
     rejected = [each for each in client.limits.limited() if each.name == name]
@@ -37,7 +37,7 @@ def usage_documents(client: Client, name: str, key: str, files: Sequence[Path]) 
         limits[rule.window_s] = rule.limit
         used.setdefault(rule.window_s, 0)
     for each in rejected:
-        if each.key == key:  # a caller can give each key its own limit
+        if each.key == key:  # callers can set a different limit for each key
             limits[each.window_s] = each.limit
             used.setdefault(each.window_s, 0)
     if not used:
@@ -71,10 +71,10 @@ def _find_rule(name: str, key: str, files: Sequence[Path]) -> _Rule | None:
 
 
 def not_counted(client: Client, command: str, name: str, key: str) -> NotFound:
-    """Make the error for a key without a count. It suggests a similar limit and key that have one."""
+    """Returns the NotFound error for a key without a counter, suggesting a similar limit and key that have one."""
     rejected = {(each.name, each.key) for each in client.limits.limited()}
     names = sorted({known for known, _ in rejected})
-    problem = f"nothing is counted for {redact(name, key)[1]!r} by {name!r}"
+    problem = f"no usage recorded for {redact(name, key)[1]!r} under limit {name!r}"
     for other_name, other_key in _corrections(name, key, names):
         if (other_name, other_key) in rejected or client.limits.usage(other_name, other_key):
             problem = problem if other_name == name else f"unknown limit {name!r}"
@@ -82,12 +82,13 @@ def not_counted(client: Client, command: str, name: str, key: str) -> NotFound:
             return NotFound(f"{problem}; did you mean `{suggestion}`?")
     if name in names:
         return NotFound(problem)
-    active = f"; limits that reject requests now: {', '.join(names)}" if names else ""
+    active = f"; limits currently rejecting requests: {', '.join(names)}" if names else ""
     return NotFound(f"{problem}: the limit is unknown, or the key has not used it in this window{active}")
 
 
 def _corrections(name: str, key: str, known_names: Sequence[str]) -> Iterator[tuple[str, str]]:
-    """Yield what may be meant. The agent's limit `shop.user` has keys such as `user=ann`."""
+    """Yields (limit, key) pairs that the user may have meant. For example, the agent's limit `shop.user` has keys such
+    as `user=ann`."""
     domain, _, _ = name.rpartition(".")
     entry_key, is_entry, _ = key.partition("=")
     derived = [f"{domain or name}.{entry_key}"] if is_entry else []

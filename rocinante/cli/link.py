@@ -1,4 +1,4 @@
-"""`rocinante link`: the links to other datacenters."""
+"""The `rocinante link` commands, which inspect and control replication links to other datacenters."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from rocinante.client import KeyConflict, KeyWrite, LinkView
 
 
-app = typer.Typer(cls=ClusterGroup, help="Show the links to other datacenters, and act on them.")
+app = typer.Typer(cls=ClusterGroup, help="Show and manage links to other datacenters.")
 
 _NUMBERS = ("LAG", "RECORDS/S", "THERE-LAG", "SKEW")
 _CONFLICT_COLUMNS = ("KEY", "WHEN", "KEPT", "VALUE", "LOST", "ITS-VALUE")
@@ -26,13 +26,13 @@ _SPARE = ("VERSION", "SINCE", "RECORDS/S", "FROM")
 
 _names = from_cluster(lambda client, _: (each.datacenter for each in client.links()))
 DatacenterArgument = Annotated[
-    str, argument("DATACENTER", "Name of the other datacenter, as in `link list`.", autocompletion=_names)
+    str, argument("DATACENTER", "Name of the remote datacenter, as shown by `link list`.", autocompletion=_names)
 ]
 
 
 @app.callback(invoke_without_command=True)
 def link(ctx: typer.Context) -> None:
-    """Show the links to other datacenters, and act on them. Without a verb of its own: list."""
+    """Show and manage links to other datacenters. The default subcommand is list."""
     if ctx.invoked_subcommand is None:
         list_(ctx)
 
@@ -41,41 +41,40 @@ def link(ctx: typer.Context) -> None:
 def list_(ctx: typer.Context) -> None:
     """List the links to other datacenters.
 
-    LAG and BEHIND (in records) say how old this cluster's copy of their flows is, THERE-LAG how old their copy of
-    this cluster's flows is. SKEW is how far their clock is ahead of this cluster's; it is shown if it exceeds 5 s.
-    `-o wide` always shows it, and adds how often the copy was compared with its source (VERIFIED) and differed
-    (MISMATCHES). Problems are listed below the table.
-    """
+    LAG and BEHIND (in records) show how far the local replica of the remote flows is behind. THERE-LAG shows how far
+    the remote replica of the local flows is behind. SKEW is how far the remote clock is ahead of this cluster's, and
+    appears if it exceeds 5 s. `-o wide` always shows SKEW, and adds how often the replica was compared with its source
+    (VERIFIED) and how often it differed (MISMATCHES). Problems are listed below the table."""
     with settings(ctx).client() as client:
         links = client.links()
         own = client.cluster.status().datacenter
     notes = [f"{each.datacenter}: {problem}" for each in links for problem in _problems(each, own)]
     if known := sum(each.conflicts_total for each in links):
-        notes.append(f"{known} {'conflict' if known == 1 else 'conflicts'} of keys: rocinante link conflicts")
-    empty = f"{own} has no links: the configuration names no other datacenters"
+        notes.append(f"{known} key {'conflict' if known == 1 else 'conflicts'}: see `rocinante link conflicts`")
+    empty = f"{own} has no links: no other datacenters are configured"
     document = {"datacenter": own, "links": [link_to_json(each) for each in links]}
     columns = dict(_COLUMNS)
     if settings(ctx).output is Output.WIDE:
         columns |= _WIDE_COLUMNS
     elif any(map(_is_skewed, links)):
         columns["SKEW"] = _skew_cell
-    answer(ctx, document, Table.of(links, columns, right=_NUMBERS, spare=_SPARE, empty=empty, notes=notes))
+    answer(ctx, document, Table.of(links, columns, right_aligned=_NUMBERS, optional_columns=_SPARE, empty_message=empty, notes=notes))
 
 
 def _problems(link: LinkView, own: str) -> list[str]:
-    """Describes what is wrong with a link, one line for each problem."""
+    """Returns one message for each problem of a link."""
     found = [link.problem, link.keys_apart]
     if link.diverged:
-        found.append("the copy here differs from its source; the node repairs it by copying the table again")
+        found.append("the local replica differs from its source; the node is repairing it with a full sync")
     if _is_skewed(link):
         direction = "ahead of" if link.clock_skew_ms > 0 else "behind"
         found.append(
-            f"its clock is {duration(abs(link.clock_skew_ms))} {direction} ours; check NTP in both datacenters"
+            f"its clock is {duration(abs(link.clock_skew_ms))} {direction} the local clock; check NTP in both datacenters"
         )
     if link.out_ahead:
-        found.append(f"it has a newer copy of our flows, which {own} is recovering; this needs a connection to it")
+        found.append(f"it has a newer replica of the local flows, which {own} is recovering; recovery requires a connection to it")
     if link.out_state is LinkState.PAUSED:
-        found.append(f"it has paused its link from here; run `rocinante link resume {own}` in {link.datacenter}")
+        found.append(f"it has paused its link from this datacenter; run `rocinante link resume {own}` in {link.datacenter}")
     return [problem for problem in found if problem]
 
 
@@ -90,15 +89,14 @@ def _skew_cell(link: LinkView) -> str:
 
 @verb(app, "conflicts", "rocinante link conflicts", "rocinante link conflicts -o json")
 def conflicts(ctx: typer.Context) -> None:
-    """List keys that two datacenters wrote at the same time, without knowing of each other's write.
+    """List keys that were written concurrently in two datacenters.
 
-    The later write counts in all datacenters. The list has the last 1,000 conflicts, the newest first.
-    """
+    The later write wins in all datacenters. The list shows the last 1,000 conflicts, newest first."""
     with settings(ctx).client() as client:
         found = client.link_conflicts()
     document = {"total": found.total, "conflicts": [conflict_to_json(one) for one in found.conflicts]}
-    notes = [f"{found.total} in all"] if found.total > len(found.conflicts) else []
-    empty = "no conflicts: no key was written in two datacenters that did not know of each other's write"
+    notes = [f"{found.total} conflicts in total"] if found.total > len(found.conflicts) else []
+    empty = "no conflicts: no key was written concurrently in two datacenters"
     rows = map(_conflict_row, found.conflicts)
     answer(ctx, document, Table(_CONFLICT_COLUMNS, rows, spare=("WHEN",), empty=empty, notes=notes))
 
@@ -114,7 +112,7 @@ def _value_cell(side: KeyWrite) -> str:
 
 
 def _is_known(each: LinkView) -> bool:
-    """Whether the other datacenter has reported about its copy."""
+    """Returns whether the remote datacenter has reported the state of its replica."""
     return each.out_state is not LinkState.STARTING
 
 
@@ -136,43 +134,43 @@ _WIDE_COLUMNS: Columns = {"SKEW": _skew_cell, "VERIFIED": "verifications_total",
 
 @verb(app, "pause", "rocinante link pause dc2")
 def pause(ctx: typer.Context, datacenter: DatacenterArgument) -> None:
-    """Stop copying flows from a datacenter until `resume`. Flows that were copied before stay until they expire."""
+    """Pause replication of flows from a datacenter until `resume`. Flows that were already replicated remain until they
+    expire."""
     _act(ctx, datacenter, LinkAction.PAUSE, "paused")
 
 
 @verb(app, "resume", "rocinante link resume dc2")
 def resume(ctx: typer.Context, datacenter: DatacenterArgument) -> None:
-    """Continue a link that was paused."""
+    """Resume a paused link."""
     _act(ctx, datacenter, LinkAction.RESUME, "resumed")
 
 
 @verb(app, "resync", "rocinante link resync dc2")
 def resync(ctx: typer.Context, datacenter: DatacenterArgument) -> None:
-    """Copy the whole flow table of a datacenter again. The old copy is used until the new one is complete."""
-    _act(ctx, datacenter, LinkAction.RESYNC, "its whole table is sent again")
+    """Start a full sync of a datacenter's flow table. The existing replica stays in use until the new one is
+    complete."""
+    _act(ctx, datacenter, LinkAction.RESYNC, "full sync requested")
 
 
 @verb(app, "takeover", "rocinante link takeover dc2", "rocinante link takeover dc2 --yes")
 def takeover(ctx: typer.Context, datacenter: DatacenterArgument, yes: YesOption = False) -> None:
-    """Take over the flows of a lost datacenter: this cluster owns them from now on.
+    """Take over the flows of a lost datacenter, making this cluster their owner.
 
-    An ordinary outage needs no takeover, because this cluster can update and delete those flows anyway. The link is not
-    paused: replication resumes by itself when the datacenter returns.
+    A temporary outage does not require a takeover, because this cluster can already update and delete those flows. The
+    link is not paused, so replication resumes automatically when the datacenter recovers.
 
-    At a terminal the command asks first; elsewhere it needs --yes.
-    """
-    _ask_first(ctx, datacenter, "become flows of", yes)
+    On a terminal, the command prompts for confirmation. Otherwise --yes is required."""
+    _ask_first(ctx, datacenter, "be taken over by", yes)
     _act(ctx, datacenter, LinkAction.TAKEOVER, "{flows} taken over")
 
 
 @verb(app, "forget", "rocinante link forget dc2", "rocinante link forget dc2 --yes")
 def forget(ctx: typer.Context, datacenter: DatacenterArgument, yes: YesOption = False) -> None:
-    """Delete this cluster's copy of a datacenter's flows.
+    """Delete this cluster's replica of a datacenter's flows.
 
-    At a terminal the command asks first; elsewhere it needs --yes.
-    """
-    _ask_first(ctx, datacenter, "be dropped from", yes)
-    _act(ctx, datacenter, LinkAction.FORGET, "{flows} dropped")
+    On a terminal, the command prompts for confirmation. Otherwise --yes is required."""
+    _ask_first(ctx, datacenter, "be deleted from", yes)
+    _act(ctx, datacenter, LinkAction.FORGET, "{flows} deleted")
 
 
 def _act(ctx: typer.Context, datacenter: str, action: LinkAction, done: str) -> None:
@@ -181,7 +179,7 @@ def _act(ctx: typer.Context, datacenter: str, action: LinkAction, done: str) -> 
     def on_step(so_far: LinkDone) -> None:
         if so_far.left:
             told = done.format(flows=_flows(so_far.flows))
-            typer.echo(f"{shown(datacenter)}: {told}, about {so_far.left} left", err=True)
+            typer.echo(f"{shown(datacenter)}: {told}, about {so_far.left} remaining", err=True)
 
     with options.client() as client:
         result = client.control_link(datacenter, action, timeout_s=options.timeout_s, on_step=on_step)
@@ -197,8 +195,8 @@ def _flows(count: int) -> str:
 
 
 def _ask_first(ctx: typer.Context, datacenter: str, what: str, yes: bool) -> None:
-    """Asks, with the number of flows that are concerned. Without a terminal and without `--yes` the command ends
-    here."""
+    """Prompts for confirmation, showing the number of affected flows. Raises InvalidArgument if there is no terminal
+    and `--yes` is not set."""
     if yes:
         return
     from rocinante.client import FlowSelection
@@ -207,9 +205,9 @@ def _ask_first(ctx: typer.Context, datacenter: str, what: str, yes: bool) -> Non
         flows = client.flows.count(FlowSelection(origin=datacenter)).flows
         linked = [each.datacenter for each in client.links()]
         own = client.cluster.status().datacenter
-    if not flows and datacenter not in linked:  # a datacenter that left the configuration may still have flows here
-        raise NotFound(f"there is no datacenter {datacenter!r}; there is {', '.join(linked) or 'no other'}")
+    if not flows and datacenter not in linked:  # a datacenter that was removed from the configuration may still have flows here
+        raise NotFound(f"unknown datacenter {datacenter!r}; linked datacenters: {', '.join(linked) or 'none'}")
     would = f"{_flows(flows)} of {datacenter} would {what} {own}"
     if not can_ask():
-        raise InvalidArgument("--yes", f"is missing: {would}")
+        raise InvalidArgument("--yes", f"is required without a terminal: {would}")
     make_sure(would, yes=False)

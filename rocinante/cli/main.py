@@ -1,13 +1,12 @@
-"""The `rocinante` command: finds the verb, loads only its module, and turns every failure into one line and an exit
-status.
+"""Entry point of the `rocinante` command. It resolves the subcommand, imports only that module, and turns any failure
+into a one-line error and an exit status.
 
-Exit status (fixed): 0 done, 1 failed, 2 wrong use, 3 not available now, 4 condition not met; a node may end with one of
-its own (rocinante/errors.py). The table below has the place of each verb, and its line in `rocinante --help`, so that
-the help loads none of them.
+The exit statuses are stable: 0 success, 1 failure, 2 usage error, 3 temporarily unavailable, 4 condition not met. A
+node may exit with additional statuses (rocinante/errors.py). `SUBCOMMANDS` holds the location and the summary of each
+subcommand, so `rocinante --help` imports none of them.
 
-`--install-completion` and `--show-completion` accept the name of a shell. Typer's own options do not, and look at the
-parent processes instead: in a service, a container or a script without a shell above it they find none.
-"""
+`--install-completion` and `--show-completion` accept a shell name. Typer's own options inspect the parent processes
+instead, which fails in a service, container or script with no shell among its ancestors."""
 
 from __future__ import annotations
 
@@ -39,38 +38,40 @@ _SHELLS: Final = ("bash", "zsh", "fish", "pwsh", "powershell")
 
 
 class Verb(NamedTuple):
+    """The help summary, help section and import location of a top-level subcommand."""
     help: str
     panel: str
     place: str = ""
-    """MODULE:APP in this package. Empty: the `app` of the module that has the verb's name."""
+    """Location of the Typer app as MODULE:APP within this package. If empty, it is `app` in the module named after the
+    subcommand."""
 
 
-_USE: Final = "Use a cluster"
-_RUN: Final = "Run nodes"
-_MORE: Final = "More"
+_USE: Final = "Cluster commands"
+_RUN: Final = "Node commands"
+_MORE: Final = "Other commands"
 
 VERBS: Final[dict[str, Verb]] = {
-    "node": Verb("Run one node of a cluster.", _RUN),
-    "dev": Verb("Run a whole cluster on this machine, in one terminal.", _RUN),
-    "pod": Verb("Run one node as a pod of a Kubernetes StatefulSet.", _RUN),
-    "config": Verb("Check a cluster YAML.", _RUN, "node:config_app"),
-    "access": Verb("Make access tokens, and check the access file.", _RUN),
-    "status": Verb("Show the cluster's problems and its nodes.", _USE),
-    "events": Verb("Show what happened: elections, restarts, alarms.", _USE, "status:app"),
-    "top": Verb("Show what all nodes are doing, live.", _USE, "status:app"),
+    "node": Verb("Run a cluster node.", _RUN),
+    "dev": Verb("Run a local development cluster in one terminal.", _RUN),
+    "pod": Verb("Run a node as a pod of a Kubernetes StatefulSet.", _RUN),
+    "config": Verb("Validate a cluster configuration file.", _RUN, "node:config_app"),
+    "access": Verb("Generate access tokens and validate the access file.", _RUN),
+    "status": Verb("Show cluster health and the status of each node.", _USE),
+    "events": Verb("Show cluster events: elections, restarts, alarms.", _USE, "status:app"),
+    "top": Verb("Show a live view of the load on all nodes.", _USE, "status:app"),
     "members": Verb("List, add, promote, move and remove nodes.", _USE),
-    "leader": Verb("Show the leader, or hand leadership over.", _USE, "members:leader_app"),
-    "time": Verb("Show or correct the cluster's time.", _USE, "cluster_time:app"),
+    "leader": Verb("Show the leader or transfer leadership.", _USE, "members:leader_app"),
+    "time": Verb("Show or correct the cluster time.", _USE, "cluster_time:app"),
     "kv": Verb("Put, get, delete, list and watch keys.", _USE),
     "flow": Verb("Put, get, list, watch, rank and delete flows.", _USE, "flow.commands:app"),
-    "stick": Verb("List, get, put, watch and clear HAProxy's stick tables.", _USE),
-    "limit": Verb("Show who is refused by rate limits, live.", _USE),
-    "link": Verb("Show the links to other datacenters, and act on them.", _USE),
-    "snapshot": Verb("Save the state to a file, and restore from it.", _USE),
-    "log": Verb("Show the last entries of a node's log.", _USE, "status:app"),
-    "agent": Verb("Share the flows or stick tables of this machine.", _MORE, "agent.commands:app"),
-    "bench": Verb("Measure a cluster.", _MORE),
-    "certificate": Verb("Make certificates for TLS.", _MORE, "access:certificate_app"),
+    "stick": Verb("List, get, put, watch and clear HAProxy stick tables.", _USE),
+    "limit": Verb("Show rate-limited clients and reset their counters.", _USE),
+    "link": Verb("Show and manage links to other datacenters.", _USE),
+    "snapshot": Verb("Save and restore snapshots of the cluster state.", _USE),
+    "log": Verb("Show the last entries of a node's Raft log.", _USE, "status:app"),
+    "agent": Verb("Run an agent that shares this host's flows or stick tables.", _MORE, "agent.commands:app"),
+    "bench": Verb("Benchmark a cluster.", _MORE),
+    "certificate": Verb("Create TLS certificates.", _MORE, "access:certificate_app"),
     "version": Verb("Show the version.", _MORE, "node:app"),
 }
 
@@ -79,7 +80,7 @@ _BELOW: Final = {
     **dict.fromkeys(("get", "list"), "kv flow stick"),
     **dict.fromkeys(("put", "set", "del", "delete", "watch"), "kv flow"),
 }
-"""Verbs of other programs that belong to a group here."""
+"""Maps commands that are top-level in other tools to the groups that provide them here, for suggestions."""
 _ELSEWHERE: Final = {
     "endpoint": "status",
     "health": "status",
@@ -87,7 +88,7 @@ _ELSEWHERE: Final = {
     "monitor": "events",
     "info": "status",
 }
-"""Names that other programs give to a verb."""
+"""Maps command names from other tools to the equivalent subcommand, for suggestions."""
 
 
 _VIEWS: Final = {
@@ -96,33 +97,35 @@ _VIEWS: Final = {
     "clients": ("flow count --by source",),
     **dict.fromkeys(("find", "search"), ("flow list ADDRESS", "stick get ADDRESS")),
 }
-"""Views of the web page, and the commands that show the same."""
+"""Maps web UI views to the commands that show the same data, for suggestions."""
 _OPTIONS: Final = {"--max": "--limit", "--host": "--cluster"}
-"""Options that people try, and those that do it."""
+"""Maps commonly guessed option names to the actual options, for suggestions."""
 _OWN_SIMILARITY: Final = 0.6
 _TYPO_SIMILARITY: Final = 0.8
-"""How similar an unknown option must be to one of the command's own, or to a global one, for a suggestion."""
+"""Minimum similarity for suggesting one of the command's own options, or a global option, in place of an unknown
+one."""
 _FREE_TEXT: Final = frozenset({"KEY", "VALUE", "PREFIX"})
-"""Arguments that may begin with a dash."""
+"""Arguments whose values may start with a dash."""
 
 
 def load_verb(name: str) -> Any:
-    """The command of a verb, from its module. Raises ImportError when the module or one of its dependencies is
-    missing."""
+    """Imports a subcommand's module and returns its Typer command. Raises ImportError if the module or one of its
+    dependencies is missing."""
     if name not in RELOADING:
         let_hangup_in()
     module, _, attribute = (VERBS[name].place or f"{name}:app").partition(":")
     app = getattr(importlib.import_module(f"rocinante.cli.{module}"), attribute)
     command = typer.main.get_command(app)
-    command.params = [each for each in command.params if not {_INSTALL, _SHOW} & set(each.opts)]  # only the root's
+    command.params = [each for each in command.params if not {_INSTALL, _SHOW} & set(each.opts)]  # root command only
     if isinstance(command, TyperGroup) and name in command.commands:
-        command = command.commands[name]  # the app has no group of its own
+        command = command.commands[name]  # the app is only a container, not a command group
     command.name = name
     return command
 
 
 class Verbs(ClusterGroup):
-    """The group of all verbs. For lists of verbs (help, completion) it uses the table instead of loading them."""
+    """The root command group. It imports subcommands on demand and lists them from `SUBCOMMANDS` for help and
+    completion."""
 
     _listing = False
 
@@ -147,7 +150,7 @@ class Verbs(ClusterGroup):
             try:
                 self.commands[cmd_name] = load_verb(cmd_name)
             except ModuleNotFoundError as error:
-                ctx.fail(f"'{cmd_name}' needs the Python module {error.name}, which is not installed")
+                ctx.fail(f"'{cmd_name}' requires the Python module {error.name}, which is not installed")
         return self.commands[cmd_name]
 
     def instead_of(self, ctx: Any, name: str) -> str:
@@ -167,7 +170,7 @@ class Verbs(ClusterGroup):
 app = typer.Typer(
     cls=Verbs,
     name=PROGRAM,
-    help="TCP/UDP flow state and keys, agreed by Raft, shared between load balancers, firewalls and data centres.",
+    help="Raft-replicated TCP/UDP flow state and keys, shared between load balancers, firewalls and datacenters.",
     context_settings={"help_option_names": _HELP},
     pretty_exceptions_enable=False,
     epilog=examples(
@@ -188,25 +191,26 @@ def _show_version(value: bool) -> None:
 @app.callback()
 def root(
     ctx: typer.Context,
-    version: Annotated[  # noqa: ARG001 - its callback does it
+    version: Annotated[  # noqa: ARG001  # handled by its callback
         bool, option("--version", "Show the version and exit.", callback=_show_version, is_eager=True)
     ] = False,
 ) -> None:
-    """The callbacks of the options before the verb store them in the context."""
+    """Ensures that the context has a `CliSettings` object. The callbacks of the global options store their values in
+    it."""
     if not isinstance(ctx.obj, Settings):
         ctx.obj = Settings()
 
 
 def named_completion(command: Any, arguments: Sequence[str]) -> None:
-    """Carries out --install-completion or --show-completion, if the line begins with one, and then raises SystemExit.
-    Raises BadParameter."""
+    """Handles a leading --install-completion or --show-completion and then raises SystemExit. Raises BadParameter for
+    an unknown shell."""
     option, equals, shell = arguments[0].partition("=") if arguments else ("", "", "")
     if option not in (_INSTALL, _SHOW):
         return
     words = [shell] if equals else arguments[1:2]
     shell = words[0] if words else _own_shell()
     if shell not in _SHELLS:
-        said = f"{shell!r} is not one of" if words else "which shell? Say one of"
+        said = f"{shell!r} is not one of" if words else "cannot detect the shell; specify one of"
         raise typer.BadParameter(f"{said} {', '.join(_SHELLS)}", param_hint=f"'{option}'")
     from typer.completion import install_callback, show_callback
 
@@ -216,7 +220,8 @@ def named_completion(command: Any, arguments: Sequence[str]) -> None:
 
 
 def _own_shell() -> str:
-    """The shell among this process's parents, otherwise the user's; "" when neither is known."""
+    """Returns the name of the nearest ancestor process that is a shell, falling back to $SHELL, or "" if neither is
+    known."""
     import psutil
 
     with suppress(psutil.Error):
@@ -227,7 +232,7 @@ def _own_shell() -> str:
 
 
 def run(args: Sequence[str] | None = None) -> int:
-    """Runs one command line and returns the exit status. Raises only exceptions that end the process itself."""
+    """Runs one command line and returns the exit status. Only exceptions that terminate the process propagate."""
     arguments = list(sys.argv[1:] if args is None else args)
     write_documents_as(Output.TABLE)
     command = typer.main.get_command(app)
@@ -236,12 +241,12 @@ def run(args: Sequence[str] | None = None) -> int:
         result = command.main(arguments or ["--help"], prog_name=PROGRAM, standalone_mode=False)
         sys.stdout.flush()
     except SystemExit as ended:
-        if isinstance(ended.__context__, BrokenPipeError):  # from rich, in the help
+        if isinstance(ended.__context__, BrokenPipeError):  # raised by rich while printing the help
             return errors.EXIT_OK
         return ended.code if isinstance(ended.code, int) else errors.EXIT_FAILED if ended.code else errors.EXIT_OK
     except BrokenPipeError:
         return _quiet_end()
-    except Exception as error:  # noqa: BLE001 - the top of the command: whatever it is, the user gets a line, not a stack
+    except Exception as error:  # noqa: BLE001  # top-level handler: the user gets a one-line error instead of a traceback
         return _failed(error)
     if not arguments:
         return errors.EXIT_USAGE
@@ -256,7 +261,8 @@ def _quiet_end() -> int:
 
 
 def _failed(error: Exception) -> int:
-    """Prints one line on standard error (for a configuration, one for each mistake) and returns the exit status."""
+    """Prints an error as one line on standard error (one line per problem for a ConfigError) and returns the exit
+    status."""
     if isinstance(error, typer.TyperException):
         return _wrong_use(error)
     if isinstance(error, errors.RocinanteError):
@@ -291,17 +297,18 @@ def _wrong_use(error: Any) -> int:
         write(f"{error.message}\n")
         error.message = ""
     if getattr(getattr(error, "param", None), "param_type_name", "") == "option" and not error.param_hint:
-        error.param_hint = f"'{error.param.opts[0]}'"  # without its old names
-    message = error.format_message().rstrip(".").replace("Value error, ", "") or "missing verb"
+        error.param_hint = f"'{error.param.opts[0]}'"  # omit the legacy aliases
+    message = error.format_message().rstrip(".").replace("Value error, ", "") or "missing command"
     if name := getattr(error, "option_name", "") if hasattr(error, "possibilities") else "":
-        message = f"no such option {name!r}{_similar_option(name, ctx.command.params if ctx is not None else ())}"
+        message = f"unknown option {name!r}{_similar_option(name, ctx.command.params if ctx is not None else ())}"
     message = message[:1].lower() + message[1:]
     complain(f"{verb + ': ' if verb else ''}{message}{_dashes(error, path)}; see `{path} --help`")
     return int(error.exit_code)
 
 
 def _similar_option(name: str, parameters: Sequence[Any]) -> str:
-    """Suggest the option that may be meant. Names are compared without their dashes, which all of them share."""
+    """Returns a "did you mean" suffix for an unknown option, or "". Leading dashes are ignored, because all options
+    share them."""
     typed, best, suggestion = _OPTIONS.get(name, name).lstrip("-"), 0.0, ""
     for parameter in parameters:
         least = _TYPO_SIMILARITY if getattr(parameter, "rich_help_panel", "") == COMMON else _OWN_SIMILARITY
@@ -313,29 +320,29 @@ def _similar_option(name: str, parameters: Sequence[Any]) -> str:
 
 
 def _dashes(error: Any, path: str) -> str:
-    """Explains how to give a command a key or a value that looks like an option."""
+    """Returns a hint on how to pass a key or value that looks like an option, or "" if it does not apply."""
     ctx = getattr(error, "ctx", None)
     if ctx is None or not hasattr(error, "possibilities") or error.option_name.startswith("--"):
         return ""
     names = [str(each.metavar or each.name) for each in ctx.command.params if each.param_type_name == "argument"]
     texts = " or ".join(name for name in names if name in _FREE_TEXT)
-    return f"; a {texts} that begins with - goes behind --: {path} -- {' '.join(names)}" if texts else ""
+    return f"; put -- before a {texts} that starts with a dash: {path} -- {' '.join(names)}" if texts else ""
 
 
 def _open_what_is_closed() -> None:
-    """Opens /dev/null for each standard stream that the shell has closed (`>&-`), where Python has None."""
+    """Opens /dev/null for each standard stream that the shell closed (`>&-`), which Python sets to None."""
     if sys.stdin is None:
-        sys.stdin = Path(os.devnull).open(encoding="utf-8")  # noqa: SIM115 - for the life of the process
+        sys.stdin = Path(os.devnull).open(encoding="utf-8")  # noqa: SIM115  # stays open until the process exits
     for name in ("stdout", "stderr"):
         if getattr(sys, name) is None:
             setattr(sys, name, Path(os.devnull).open("w", encoding="utf-8"))  # noqa: SIM115
 
 
 def main() -> None:
-    """The entry point. A second Ctrl-C during the end of a command ends the process at once."""
+    """Runs the CLI and exits with its status. A second Ctrl-C during shutdown terminates the process immediately."""
     _open_what_is_closed()
-    # gRPC's core logs to stderr in its own format, while commands and nodes report problems themselves. The variable is
-    # read when gRPC is imported.
+    # The gRPC core logs to stderr in its own format, but commands and nodes report problems themselves. This variable
+    # must be set before gRPC is imported.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     try:
         status = run()

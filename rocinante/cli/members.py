@@ -1,4 +1,4 @@
-"""`rocinante members` and `rocinante leader`: the membership of the cluster, who leads, and handing leadership over."""
+"""The `rocinante members` and `rocinante leader` commands, which manage cluster membership and leadership."""
 
 from __future__ import annotations
 
@@ -19,31 +19,31 @@ if TYPE_CHECKING:
 app = typer.Typer(cls=ClusterGroup, help="List, add, promote, move and remove nodes.")
 _names = from_cluster(lambda client, _: (member.name for member in client.cluster.members().members))
 NodeArgument = Annotated[
-    str, argument("NODE", "The node's name, its HOST:PORT, or its id (16 hex digits).", autocompletion=_names)
+    str, argument("NODE", "Node name, HOST:PORT, or ID (16 hex digits).", autocompletion=_names)
 ]
 _NAMES_RULES: Final = 3
-"""The rules from which on members may have host names (server/node/consensus/membership.py)."""
+"""Minimum cluster version that allows host names as member addresses (server/node/consensus/membership.py)."""
 _STEPS: Final = """
-On the host of {name}, now:
+Now run on the host of {name}:
   systemctl stop rocinante@{name}
   mv /var/lib/rocinante/{name} /var/lib/rocinante/{name}.before
-  # in /etc/rocinante/rocinante.yaml, here and on the other hosts: {place}
+  # in /etc/rocinante/rocinante.yaml on all hosts, set {place}
   echo ROCINANTE_OPTIONS=--join > /etc/rocinante/{name}.env
   systemctl start rocinante@{name}
-Then, and before the next node moves:
+Then, before moving another node:
   rocinante members promote {name}"""
 
 
 @app.callback(invoke_without_command=True)
 def members(ctx: typer.Context) -> None:
-    """List, add, promote, move and remove nodes. Without a verb of its own: list."""
+    """List, add, promote, move and remove nodes. The default subcommand is list."""
     if ctx.invoked_subcommand is None:
         list_(ctx)
 
 
 @verb(app, "list", "rocinante members list", "rocinante members -o json")
 def list_(ctx: typer.Context) -> None:
-    """List the nodes of the cluster."""
+    """List the members of the cluster."""
     with settings(ctx).client() as client:
         show_members(ctx, client.cluster.members())
 
@@ -57,19 +57,18 @@ def list_(ctx: typer.Context) -> None:
 )
 def add(
     ctx: typer.Context,
-    endpoint: Annotated[str, argument("ADDRESS:PORT", "The new node's gRPC address: an IP address or a host name.")],
+    endpoint: Annotated[str, argument("ADDRESS:PORT", "gRPC endpoint of the new node. ADDRESS is an IP address or a host name.")],
     name: Annotated[str, option("--name NAME", "Name of the new node (default: its address).")] = "",
     rest: Annotated[int, option("--rest PORT", "REST port of the new node.", min=0, max=65535)] = 0,
     voter: Annotated[
         bool,
         option(
             "--voter",
-            "Give the node a vote at once. If the leader dies before the new node has caught up, a small "
-            "cluster may not be able to elect another one.",
+            "Add the node as a voter immediately. If the leader fails before the new node has caught up, a small cluster may be unable to elect a new leader.",
         ),
     ] = False,
 ) -> None:
-    """Add a node as a learner: it gets all data, but has no vote until `members promote`."""
+    """Add a node as a learner, which receives all data but does not vote until `members promote`."""
     host, port = endpoint_parts(endpoint)
     with settings(ctx).client() as client:
         show_members(ctx, client.cluster.add(host, port, name=name, rest=rest, voter=voter))
@@ -77,18 +76,19 @@ def add(
 
 @verb(app, "promote", "rocinante members promote node4")
 def promote(ctx: typer.Context, node: NodeArgument) -> None:
-    """Give a learner that has caught up a vote."""
+    """Promote a learner that has caught up to a voter."""
     with settings(ctx).client() as client:
         show_members(ctx, client.cluster.promote(find_member(client, node).id))
 
 
 @verb(app, "remove", "rocinante members remove node4", "rocinante members remove 127.0.0.1:35004")
 def remove(ctx: typer.Context, node: NodeArgument, yes: YesOption = False) -> None:
-    """Remove a node. Its data must not be used for this cluster again. At a terminal the command asks first."""
+    """Remove a node from the cluster. Its data must not be reused in this cluster. On a terminal, the command prompts
+    for confirmation."""
     with settings(ctx).client() as client:
         member = find_member(client, node)
         make_sure(
-            f"this removes {member.name} ({member.endpoint}); before it can join again, its data must be deleted",
+            f"this removes {member.name} ({member.endpoint}); its data must be deleted before it can rejoin",
             yes=yes,
         )
         show_members(ctx, client.cluster.remove(member.id))
@@ -98,20 +98,21 @@ def remove(ctx: typer.Context, node: NodeArgument, yes: YesOption = False) -> No
 def move(
     ctx: typer.Context,
     node: NodeArgument,
-    to: Annotated[str, argument("ADDRESS:PORT", "Its new address: a host name or an IP address.")],
+    to: Annotated[str, argument("ADDRESS:PORT", "New gRPC endpoint. ADDRESS is an IP address or a host name.")],
     yes: YesOption = False,
 ) -> None:
-    """Give a node another address, such as its host name. One node at a time.
+    """Change the address of a node, for example to its host name. Move one node at a time.
 
-    The node is removed, and added again as a learner with the same name. The command prints the steps for its host.
-    Until the node is back, the other nodes need a majority. At a terminal the command asks first."""
-    # A node's id follows from its address, so with another one it is another member.
+    The node is removed and then added as a learner with the same name, and the command prints the steps to run on its
+    host. Until the node rejoins, a majority of the remaining nodes must be available. On a terminal, the command
+    prompts for confirmation."""
+    # A node's ID is derived from its address, so a new address makes it a different member.
     host, port = endpoint_parts(to)
     options = settings(ctx)
     with options.client() as client:
         member = find_member(client, node)
         _check(client, member, endpoint(host, port))
-        make_sure(f"this removes {member.name} ({member.endpoint}), until it is back as {to}", yes=yes)
+        make_sure(f"this removes {member.name} ({member.endpoint}) until it rejoins as {to}", yes=yes)
         if member.leader:
             client.cluster.transfer(timeout_s=options.timeout_s)
         client.cluster.remove(member.id)
@@ -120,7 +121,7 @@ def move(
         except RocinanteError as error:
             again = f"rocinante members add {endpoint(host, port)} --name {member.name} --rest {member.rest}"
             raise FailedPrecondition(
-                f"{member.name} was removed, and not added again: {error}. To add it: {again}"
+                f"{member.name} was removed but could not be added again: {error}. To add it, run: {again}"
             ) from None
         show_members(ctx, found)
     if not options.json:
@@ -128,18 +129,18 @@ def move(
 
 
 def steps(member: Member, host: str, port: int) -> str:
-    """The steps that are left to do on the member's host."""
+    """Returns the instructions for completing a move on the member's host."""
     place = f"address: {host}" + (f", port: {port}" if port != member.port else "")
     return _STEPS.format(name=shown(member.name), place=place)
 
 
 def _check(client: Client, member: Member, place: str) -> None:
-    """Raises FailedPrecondition where the cluster would stop, or could not take the node back."""
+    """Raises FailedPrecondition if moving the member would lose quorum or the cluster could not add it again."""
     status = client.cluster.status()
     if member.endpoint == place:
-        raise FailedPrecondition(f"{member.name} has the address {place} already")
+        raise FailedPrecondition(f"{member.name} already has the address {place}")
     if not is_ip(split_endpoint(place)[0]) and status.rules < _NAMES_RULES:
-        raise FailedPrecondition("some member takes only IP addresses: upgrade all nodes first")
+        raise FailedPrecondition("some members do not support host names as addresses: upgrade all nodes first")
     if member.learner:
         return
     others = [each for each in client.cluster.members().members if not each.learner and each.id != member.id]
@@ -148,21 +149,21 @@ def _check(client: Client, member: Member, place: str) -> None:
     reached = {status.id, *(peer.id for peer in status.peers if peer.connected)}
     away = [each.name for each in others if each.id not in reached]
     if 2 * len(away) >= len(others):
-        raise FailedPrecondition(f"without {member.name} there would be no majority (away: {', '.join(away)})")
+        raise FailedPrecondition(f"the cluster would have no majority without {member.name} (unreachable: {', '.join(away)})")
 
 
 def find_member(client: Client, node: str) -> Member:
-    """Finds a member by name, endpoint or id. Raises NotFound."""
+    """Finds a member by name, endpoint or ID. Raises NotFound."""
     members = client.cluster.members().members
     try:
-        node = endpoint(*split_endpoint(node))  # in the spelling of the members
+        node = endpoint(*split_endpoint(node))  # normalize to the form used in the member list
     except ValueError:
-        pass  # a name or an id
+        pass  # not an endpoint, so a name or an ID
     for member in members:
         if node in (member.name, member.endpoint, format_id(member.id)):
             return member
     known = ", ".join(f"{member.name} ({member.endpoint})" for member in members)
-    raise NotFound(f"no member is called {node!r}; there are {known}")
+    raise NotFound(f"member {node!r} not found; members: {known}")
 
 
 def show_members(ctx: typer.Context, members: Members) -> None:
@@ -179,12 +180,12 @@ def show_members(ctx: typer.Context, members: Members) -> None:
         "LEADER": lambda member: "yes" if member.leader else "",
         "ID": lambda member: format_id(member.id),
     }
-    notes = ["A membership change is under way."] if members.joint else []
-    answer(ctx, document, Table.of(members.members, columns, right=("REST",), notes=notes))
+    notes = ["A membership change is in progress."] if members.joint else []
+    answer(ctx, document, Table.of(members.members, columns, right_aligned=("REST",), notes=notes))
 
 
 def endpoint_parts(endpoint: str) -> tuple[str, int]:
-    """The address and the port, from the command line. Raises BadParameter."""
+    """Parses an ADDRESS:PORT argument into a normalized address and a port. Raises BadParameter."""
     from rocinante.client.endpoints import parse_endpoint
 
     try:
@@ -201,23 +202,23 @@ def member_json(member: Member) -> dict[str, Any]:
     return asdict(member) | {"id": format_id(member.id), "endpoint": member.endpoint}
 
 
-leader_app = typer.Typer(cls=ClusterGroup, help="Show the leader, or hand leadership over.")
+leader_app = typer.Typer(cls=ClusterGroup, help="Show the leader or transfer leadership.")
 
 
 @leader_app.callback(invoke_without_command=True)
 def leader(ctx: typer.Context) -> None:
-    """Show the leader, or hand leadership over. Without a verb of its own: show."""
+    """Show the leader or transfer leadership. The default subcommand is show."""
     if ctx.invoked_subcommand is None:
         show_leader(ctx)
 
 
 @verb(leader_app, "show", "rocinante leader", "rocinante leader show -o json")
 def show_leader(ctx: typer.Context) -> None:
-    """Show the leader. The exit status is 3 if none is known."""
+    """Show the current leader. The exit status is 3 if no leader is known."""
     with settings(ctx).client() as client:
         found = client.cluster.leader()
     if found is None:
-        raise Unavailable("no leader is known: a majority of the nodes must run and reach each other")
+        raise Unavailable("no leader is known: a majority of the nodes must be running and able to reach each other")
     answer(ctx, member_json(found), f"{found.name} ({found.endpoint})")
 
 
@@ -226,10 +227,11 @@ def transfer(
     ctx: typer.Context,
     to: Annotated[
         str | None,
-        argument("NODE", "The next leader: name, HOST:PORT or id (default: any voter).", autocompletion=_names),
+        argument("NODE", "Name, HOST:PORT or ID of the new leader (default: any voter).", autocompletion=_names),
     ] = None,
 ) -> None:
-    """Hand leadership over to another node. Clients notice nothing, and the command returns when that node leads."""
+    """Transfer leadership to another node. The transfer is transparent to clients, and the command returns once that
+    node is the leader."""
     options = settings(ctx)
     with options.client() as client:
         wanted = find_member(client, to).id if to is not None else 0
@@ -238,5 +240,5 @@ def transfer(
     answer(
         ctx,
         {"leader": format_id(identifier), "leader_endpoint": found.endpoint if found else None},
-        f"{found.name} ({found.endpoint}) leads" if found else f"{format_id(identifier)} leads",
+        f"{found.name} ({found.endpoint}) is now the leader" if found else f"{format_id(identifier)} is now the leader",
     )

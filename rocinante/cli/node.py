@@ -1,5 +1,7 @@
-"""`rocinante node` runs one node until it is told to stop, `rocinante config check` checks a cluster YAML and shows its
-content, and `rocinante version` shows the version."""
+"""The `rocinante node`, `rocinante config check` and `rocinante version` commands.
+
+`node` runs a node until it is stopped. `config check` validates a cluster configuration file and summarizes its
+content."""
 
 from __future__ import annotations
 
@@ -29,13 +31,12 @@ app = typer.Typer()
     cls=Command,
 )
 def node(
-    config: Annotated[Path, option("--config FILE", "The cluster YAML.", envvar="ROCINANTE_CONFIG")],
+    config: Annotated[Path, option("--config FILE", "Cluster configuration file.", envvar="ROCINANTE_CONFIG")],
     name: Annotated[
         str | None,
         option(
             "--name NAME",
-            "Name of this node's controller in the file. Default: the first one whose address is on this host"
-            " and whose ports are free. Needed for host names with `listen`.",
+            "Name of this node in the file's `controllers` list. Default: the first entry whose address is local and whose ports are free. Required if host names are used with `listen`.",
             envvar="ROCINANTE_NAME",
         ),
     ] = None,
@@ -43,7 +44,7 @@ def node(
         Path | None,
         option(
             "--data-dir DIR",
-            "Directory of the node's data. Default: one for this node below the file's storage.dataDir.",
+            "Data directory of the node. Default: a per-node subdirectory of storage.dataDir.",
             envvar="ROCINANTE_DATA_DIR",
             parser=some_path,
         ),
@@ -52,7 +53,7 @@ def node(
         bool,
         option(
             "--join",
-            "Join an existing cluster, to which `rocinante members add` adds this node. Only the first start needs it.",
+            "Join an existing cluster, to which this node is added with `rocinante members add`. Required only on the first start.",
             envvar="ROCINANTE_JOIN",
         ),
     ] = False,
@@ -60,23 +61,21 @@ def node(
         str,
         option(
             "--listen ADDRESS[,ADDRESS]",
-            "IP addresses on which the node listens; 0.0.0.0 or :: for all (default: those of `listen` in the"
-            " file, otherwise the node's own).",
+            "IP addresses to listen on; 0.0.0.0 or :: for all (default: `listen` from the configuration file, or else the node's own address).",
             envvar="ROCINANTE_LISTEN",
         ),
     ] = "",
 ) -> None:
-    """Run one node of a cluster.
+    """Run a cluster node.
 
-    The node is ready once it has replayed its log. SIGTERM and Ctrl-C stop it gracefully: it hands leadership over, and
-    finishes the requests in flight.
+    The node is ready once it has replayed its log. On SIGTERM or Ctrl-C it shuts down gracefully: it transfers
+    leadership and completes in-flight requests.
 
-    If its address is a host name, it waits until that name gives an address of this host, unless `listen` says where to
-    listen. Its data belongs to its address and port, so the controller may get another name.
+    If the node's address is a host name and `listen` is not set, the node waits until the name resolves to a local
+    address. Its data is tied to its address and port, so the node can be renamed in the configuration.
 
-    Exit status: 1 a port is taken, 2 the file is wrong, 65 the data is damaged or another node's, 74 the disk failed,
-    75 the data directory cannot be used now (another process has it, or there is no room).
-    """
+    Exit status: 1 port in use, 2 invalid configuration, 65 data is corrupt or belongs to another node, 74 disk failure,
+    75 data directory temporarily unavailable (in use by another process, or out of space)."""
     from rocinante.config.parsers import listen_addresses
     from rocinante.server.daemon.main import run
 
@@ -89,7 +88,7 @@ def node(
 
 @verb(app, "version", "rocinante version", "rocinante version -o json", cls=OutputCommand)
 def version(ctx: typer.Context) -> None:
-    """Show the version of this command, of the protocol between nodes and of the data format."""
+    """Show the versions of this program, the node-to-node protocol and the data format."""
     python = platform.python_version()
     document = {
         "version": __version__,
@@ -100,16 +99,16 @@ def version(ctx: typer.Context) -> None:
     }
     text = [f"rocinante {__version__} (protocol {PROTOCOL_VERSION}, data format {DATA_FORMAT}, Python {python})"]
     if not native.in_use:
-        text.append(f"Without its compiled module, so flows take longer: {native.why_not}")
+        text.append(f"The C extension is not in use, so flow processing is slower: {native.why_not}")
     answer(ctx, document, text)
 
 
-config_app = typer.Typer(cls=Group, help="Check a cluster YAML.", no_args_is_help=True)
+config_app = typer.Typer(cls=Group, help="Validate a cluster configuration file.", no_args_is_help=True)
 
 
 @config_app.callback()
 def config() -> None:
-    """Check a cluster YAML."""
+    """Validate a cluster configuration file."""
 
 
 @verb(
@@ -119,11 +118,11 @@ def config() -> None:
     "rocinante config check cluster.yaml -o json",
     cls=OutputCommand,
 )
-def check(ctx: typer.Context, file: Annotated[Path, argument("FILE", "The cluster YAML.")]) -> None:
-    """Check a cluster YAML: print a line for each mistake, with its line and key.
+def check(ctx: typer.Context, file: Annotated[Path, argument("FILE", "Cluster configuration file.")]) -> None:
+    """Validate a cluster configuration file. Print each error with its line number and key.
 
-    The exit status is 2 if there is one. On a host of the cluster, the access files and certificates are checked, too.
-    Host names are looked up, and a name without an address gives a warning."""
+    The exit status is 2 if there are errors. On a cluster host, the access files and certificates are also checked.
+    Host names are resolved, and a name that does not resolve produces a warning."""
     from rocinante.config import load_config
     from rocinante.config.external_checks import check_tls_files, look_names_up
     from rocinante.server.auth.access_file import check_access
@@ -154,6 +153,6 @@ def check(ctx: typer.Context, file: Annotated[Path, argument("FILE", "The cluste
     document |= {"cluster": found.name, "datacenter": found.datacenter, "controllers": controllers, "names": names}
     document["datacenters"] = [{"name": each.name, "endpoints": each.endpoints} for each in found.datacenters]
     linked = ", ".join(each.name for each in found.datacenters)
-    text = f"{file}: valid; cluster {found.name} in {found.datacenter}, {len(controllers)} controllers"
-    lines = [f"  {name}: {', '.join(addresses) or 'no address now'}" for name, addresses in names.items()]
+    text = f"{file}: valid; cluster {found.name} in {found.datacenter}, {len(controllers)} nodes"
+    lines = [f"  {name}: {', '.join(addresses) or 'does not resolve'}" for name, addresses in names.items()]
     answer(ctx, document, [text + (f", linked to {linked}" if linked else ""), *lines])

@@ -1,10 +1,15 @@
-"""The command's output: tables for people, JSON, YAML or CSV for programs, and errors as one line on standard error.
+"""CLI output: human-readable tables, JSON, YAML and CSV, and one-line errors on standard error.
 
-Contract: colours only on a terminal, and never with NO_COLOR (no-color.org). Without a terminal a table is plain text,
-one line a row, never cut or wrapped; a narrow terminal gets fewer columns of the wide tables. JSON is UTF-8 whatever
-the locale. Keys and values may have any bytes: unprintable ones are escaped, in tables and in JSON, so that no terminal
-takes them for a command. If the reader has gone away (`| head`), the command ends quietly with status 0. With
-`-o csv`, standard output has only the table, and all other text goes to standard error.
+All commands follow these rules:
+
+- Colors are used only on a terminal, and never if NO_COLOR is set (no-color.org).
+- Without a terminal, a table is plain text with one line per row, never truncated or wrapped. A narrow terminal hides
+  optional columns.
+- JSON is UTF-8 regardless of the locale.
+- Keys and values may contain any bytes. Unprintable characters are escaped in tables and in JSON so that a terminal
+  cannot interpret them as control sequences.
+- If the reader closes the pipe (`| head`), the command exits silently with status 0.
+- With `-o csv`, standard output contains only the table, and all other text goes to standard error.
 """
 
 from __future__ import annotations
@@ -34,15 +39,15 @@ from rocinante.errors import RocinanteError
 _PLAIN_WIDTH = 32_000
 _GAP = 2
 _WHOLE_WIDTH: Final = 47
-"""A cell up to this width is never folded: an IPv6 address with its port."""
+"""Cells up to this width are never wrapped. It fits an IPv6 address with a port."""
 _ROWS_AT_ONCE: Final = 500
-"""Rows of a table that are formatted together."""
+"""Number of table rows that are formatted and written as one batch."""
 _OBEYED: Final = frozenset({"Cc", "Cf", "Zl", "Zp"})
-"""Unicode's categories of invisible characters that control the output."""
+"""Unicode categories of invisible characters that affect terminal output."""
 
 
 class Output(StrEnum):
-    """`-o`."""
+    """The output formats that `-o` accepts."""
 
     TABLE = "table"
     WIDE = "wide"
@@ -55,7 +60,7 @@ _form = Output.TABLE
 
 
 def write_documents_as(output: Output) -> None:
-    """Sets the form of all documents and tables from now on. The command line calls it for each `-o`."""
+    """Sets the process-wide format for all subsequent documents and tables. Each `-o` option calls it."""
     global _form
     _form = output
 
@@ -65,8 +70,8 @@ def _is_terminal(stream: IO[str]) -> bool:
 
 
 def styled(text: str, code: str, stream: IO[str] | None = None) -> str:
-    """Text with a style of ANSI terminals: 1 bold, 2 grey, 31 red, 36 cyan. Plain without a terminal, and with NO_COLOR
-    where the style is a colour."""
+    """Wraps text in an ANSI style: 1 bold, 2 gray, 31 red, 36 cyan. Returns it unchanged if the stream is not a
+    terminal, or if the style is a color and NO_COLOR is set."""
     is_colour = code not in ("1", "2")
     if not _is_terminal(stream or sys.stdout) or (is_colour and os.environ.get("NO_COLOR")):
         return text
@@ -74,7 +79,7 @@ def styled(text: str, code: str, stream: IO[str] | None = None) -> str:
 
 
 def write(data: bytes | str) -> None:
-    """Writes bytes to standard output unchanged, and flushes them."""
+    """Writes data to standard output without escaping, and flushes it."""
     raw = data.encode("utf-8", "surrogateescape") if isinstance(data, str) else data
     try:
         sys.stdout.flush()
@@ -85,7 +90,8 @@ def write(data: bytes | str) -> None:
 
 
 def reader_gone() -> NoReturn:
-    """Ends quietly after the reader of standard output has gone away, and keeps the interpreter from flushing to it."""
+    """Exits silently after the reader closed standard output. Redirects the stream to /dev/null so that the
+    interpreter's final flush does not fail."""
     null = os.open(os.devnull, os.O_WRONLY)
     os.dup2(null, sys.stdout.fileno())
     os.close(null)
@@ -93,7 +99,8 @@ def reader_gone() -> NoReturn:
 
 
 def say_json(value: Any, *, line: bool = False) -> None:
-    """Prints one document, in JSON or, with `-o yaml`, in YAML. `line`: it is one of a stream, in JSON on one line."""
+    """Prints one document as JSON, or as YAML with `-o yaml`. If `line` is true, the document is part of a stream, and
+    JSON is printed on one line."""
     if _form is Output.YAML:
         write(("---\n" if line else "") + _yaml(value))
     else:
@@ -101,7 +108,7 @@ def say_json(value: Any, *, line: bool = False) -> None:
 
 
 def say_json_list(items: Iterable[Any]) -> None:
-    """Prints one list, with each item as soon as it comes."""
+    """Prints a JSON or YAML list, streaming each item as it becomes available."""
     if _form is Output.YAML:
         is_empty = True
         for item in items:
@@ -118,12 +125,14 @@ def say_json_list(items: Iterable[Any]) -> None:
 
 
 def _strange(text: str) -> set[str]:
-    """Characters that a terminal would obey or hide: controls, and marks that change the writing direction."""
+    """Returns the characters in `text` that a terminal would interpret or hide, such as control characters and
+    bidirectional marks."""
     return {c for c in set(text) if not c.isprintable() and unicodedata.category(c) in _OBEYED and c != "\n"}
 
 
 def _yaml(value: Any) -> str:
-    """The same values as in JSON. Text as it is, but all in ASCII where a character of it is strange."""
+    """Encodes a value as YAML with the same content as the JSON output. Non-ASCII text is kept, unless it contains
+    control characters, in which case the whole document is escaped to ASCII."""
     import yaml
 
     value = json.loads(_json(value, indent=None))
@@ -133,7 +142,8 @@ def _yaml(value: Any) -> str:
 
 
 def _json(value: Any, *, indent: int | None) -> str:
-    """Escapes only characters that a terminal would obey or hide; a JSON parser decodes them again."""
+    """Encodes a value as JSON, additionally escaping only the characters that a terminal would interpret or hide. A
+    JSON parser restores them."""
     text = json.dumps(value, ensure_ascii=False, indent=indent)
     if strange := _strange(text):
         text = text.translate({ord(c): json.dumps(c)[1:-1] if c != "\x7f" else "\\u007f" for c in strange})
@@ -141,43 +151,44 @@ def _json(value: Any, *, indent: int | None) -> str:
 
 
 Columns = Mapping[str, str | Callable[[Any], Any]]
-"""Title → an attribute of an item, or a function of it."""
+"""Maps a column title to the attribute name or function that produces the cell for an item."""
 
 
 class Table(NamedTuple):
-    """Rows for people. Cells are shown as text, with all unprintable characters escaped. Columns of numbers are aligned
-    to the right."""
+    """A human-readable table. Cells are printed as text with unprintable characters escaped, and numeric columns are
+    right-aligned."""
 
     columns: Sequence[str]
     rows: Iterable[Sequence[Any]]
     right: Collection[str] = ()
-    """Further columns that are aligned to the right."""
+    """Additional columns to right-align."""
     spare: Sequence[str] = ()
-    """Columns that a narrow terminal leaves out, the first one first."""
+    """Columns to hide on a narrow terminal, in this order."""
     empty: str = ""
-    """The text in place of an empty table; "": the titles."""
+    """Message to print instead of an empty table. If "", the header row is printed."""
     notes: Iterable[str] = ()
-    """Lines after the table."""
+    """Lines to print after the table."""
     export: Table | None = None
-    """The table for `-o csv`, with exact values instead of rounded or shortened ones. None: the cells as shown."""
+    """Table to print for `-o csv`, with exact instead of rounded or truncated values. If None, the displayed cells are
+    used."""
 
     @classmethod
     def of_documents(cls, documents: Iterable[Mapping[str, Any]], columns: Sequence[str]) -> Table:
-        """Make a row of each JSON object, with the members that `columns` names."""
+        """Builds a table with one row per JSON object, using `columns` as the member names."""
         return cls(columns, ([document.get(name) for name in columns] for document in documents))
 
     @classmethod
     def of(cls, items: Iterable[Any], columns: Columns, **more: Any) -> Table:
-        """A row for each item."""
+        """Builds a table with one row per item, computing each cell as `columns` specifies."""
         cells = [attrgetter(how) if isinstance(how, str) else how for how in columns.values()]
         return cls(tuple(columns), ([cell(item) for cell in cells] for item in items), **more)
 
 
 def show(table: Table, *before: str) -> None:
-    """Prints a table row by row as they come, below some lines.
+    """Prints `heading_lines` and then a table, streaming its rows.
 
-    The first rows determine the width of the columns; a wider cell later widens its column from there on.
-    """
+    The first batch of rows determines the column widths. A wider cell in a later row widens its column from that row
+    on."""
     say(*before)
     if _form is Output.CSV:
         print_csv(table.export or _without_placeholders(table))
@@ -208,12 +219,12 @@ def show(table: Table, *before: str) -> None:
         lines = []
         batch = list(islice(source, _ROWS_AT_ONCE))
     if is_terminal and (missing := [title for at, title in enumerate(columns) if at not in kept]):
-        write(styled(f"not shown: {', '.join(missing)} (-o wide)", "2") + "\n")
+        write(styled(f"hidden columns: {', '.join(missing)} (use -o wide)", "2") + "\n")
     say(*table.notes)
 
 
 def print_csv(table: Table) -> None:
-    """Print a header line, and then the rows as they arrive."""
+    """Prints a table as CSV: the header line, then the rows as they become available."""
     rows = iter(table.rows)
     text = csv_line(table.columns)
     while text := text + "".join(map(csv_line, islice(rows, _ROWS_AT_ONCE))):
@@ -222,7 +233,8 @@ def print_csv(table: Table) -> None:
 
 
 def _without_placeholders(table: Table) -> Table:
-    """Convert a table for people: titles become lowercase names, and the `-` of a missing value an empty field."""
+    """Converts a human-readable table for CSV output. Titles become lowercase names, and the `-` placeholder becomes an
+    empty field."""
     names = [title.lower().replace(" ", "_") for title in table.columns]
     return Table(names, ([None if cell == "-" else cell for cell in row] for row in table.rows))
 
@@ -236,8 +248,10 @@ def screen_table(
     last: int = 0,
     styles: Mapping[str, str] = MappingProxyType({}),
 ) -> list[str]:
-    """The lines of a table, none of them wider than the terminal. The last column is cut where it must be, but not to
-    less than `last` characters if there are spare columns. `styles`: the styles of cells with these texts."""
+    """Formats a table as lines that fit the terminal width.
+
+    The last column is truncated if necessary, but optional columns are hidden first to leave it `last_column_width`
+    characters. `styles` maps cell texts to ANSI styles."""
     width = shutil.get_terminal_size().columns
     widths = [max(map(_width, cells)) for cells in zip(columns, *rows, strict=True)]
     kept = _that_fit(columns, [*widths[:-1], min(widths[-1], last)], spare, width)
@@ -253,7 +267,7 @@ def screen_table(
 
 
 def redraw(lines: Iterable[str]) -> None:
-    """Draws a terminal's screen in place. Raises OSError when the terminal is gone."""
+    """Redraws the terminal screen in place. Raises OSError if the terminal has been closed."""
     sys.stdout.write("\x1b[H" + "".join(f"{line}\x1b[K\n" for line in lines).removesuffix("\n") + "\x1b[J")
     sys.stdout.flush()
 
@@ -263,14 +277,15 @@ def _cell(value: Any) -> str:
 
 
 def _fold(widths: list[int], room: int) -> None:
-    """Narrows columns of long texts until a line fits. Addresses are never folded, so a line may stay too long."""
+    """Narrows wide columns in place until a row fits the terminal. Addresses are never wrapped, so a row may remain too
+    wide."""
     while (excess := sum(widths) + _GAP * (len(widths) - 1) - room) > 0 and max(widths) > _WHOLE_WIDTH:
         at = widths.index(max(widths))
         widths[at] = max(_WHOLE_WIDTH, widths[at] - excess)
 
 
 def _folded(cells: Sequence[str], widths: list[int], numbers: Sequence[bool]) -> list[str]:
-    """The lines of a row on a terminal."""
+    """Formats a row for a terminal, wrapping long cells onto additional lines."""
     if all(len(cell) <= max(width, _WHOLE_WIDTH) for cell, width in zip(cells, widths, strict=True)):
         return [_line(cells, widths, numbers)]
     parts = [textwrap.wrap(cell, max(width, _WHOLE_WIDTH)) for cell, width in zip(cells, widths, strict=True)]
@@ -280,7 +295,7 @@ def _folded(cells: Sequence[str], widths: list[int], numbers: Sequence[bool]) ->
 def _line(
     cells: Sequence[str], widths: list[int], numbers: Sequence[bool], styles: Mapping[str, str] = MappingProxyType({})
 ) -> str:
-    """Widens the columns in which a cell does not fit."""
+    """Formats cells as one aligned line. Updates `widths` for any cell that does not fit its column."""
     padded = []
     for at, cell in enumerate(cells):
         width = _width(cell)
@@ -292,14 +307,14 @@ def _line(
 
 
 def _width(text: str) -> int:
-    """The width on a terminal, in characters."""
+    """Returns the number of terminal columns that `text` occupies."""
     if text.isascii():
         return len(text)
     return sum(0 if unicodedata.combining(c) else 1 + (unicodedata.east_asian_width(c) in "WF") for c in text)
 
 
 def _that_fit(columns: Sequence[str], widths: Sequence[int], spare: Sequence[str], width: int) -> list[int]:
-    """The numbers of the columns that fit."""
+    """Returns the indexes of the columns that remain after hiding optional ones to fit `width`."""
     kept = dict(enumerate(widths))
     for title in spare:
         if sum(kept.values()) + _GAP * (len(kept) - 1) <= width:
@@ -309,7 +324,7 @@ def _that_fit(columns: Sequence[str], widths: Sequence[int], spare: Sequence[str
 
 
 def say(*lines: str) -> None:
-    """Prints lines of text, with all unprintable characters escaped."""
+    """Prints lines of text with unprintable characters escaped. With `-o csv`, they go to standard error."""
     if _form is not Output.CSV:
         write("".join(f"{shown(line)}\n" for line in lines))
         return
@@ -318,14 +333,15 @@ def say(*lines: str) -> None:
 
 
 def complain(text: str) -> None:
-    """Prints one line on standard error, which begins with the command's name."""
+    """Prints a message as one line on standard error, prefixed with the program name."""
     line = " ".join(part.strip() for part in text.splitlines() if part.strip())
     with suppress(BrokenPipeError):
         print(styled("rocinante: ", "1;31", sys.stderr) + shown(line), file=sys.stderr, flush=True)
 
 
 def shown(value: bytes | str) -> str:
-    """Text for a terminal: UTF-8 with all unprintable characters escaped."""
+    """Returns text that is safe to print on a terminal: bytes are decoded as UTF-8, and unprintable characters are
+    escaped."""
     text = value.decode("utf-8", "backslashreplace") if isinstance(value, bytes) else value
     if text.isprintable():
         return text
@@ -336,13 +352,14 @@ _CELL_CHARACTERS_MAX: Final = 100
 
 
 def value_cell(value: bytes) -> str:
-    """The beginning of a value, on one line."""
+    """Formats a value as a single-line table cell, truncating it if it is long."""
     text = shown(value[: _CELL_CHARACTERS_MAX * 4])
     return text if len(text) <= _CELL_CHARACTERS_MAX else text[: _CELL_CHARACTERS_MAX - 1] + "…"
 
 
 def amount(number: float, step: int = 1000, units: Sequence[str] = ("", " k", " M", " G", " T", " P")) -> str:
-    """Three digits and a unit, each `step` times the one before: 0, 7.5, 980, 1.25 k, 43 M, …"""
+    """Formats a number with three significant digits and a unit, such as 7.5, 980, 1.25 k or 43 M. Each unit is `step`
+    times the previous one."""
     for unit in units[:-1]:
         if number < step - 0.5:
             return f"{number:.3g}{unit}"
@@ -351,7 +368,7 @@ def amount(number: float, step: int = 1000, units: Sequence[str] = ("", " k", " 
 
 
 def duration(milliseconds: int) -> str:
-    """An approximate duration for people; `-` for never."""
+    """Formats a duration as approximate human-readable text. A negative value means never and is shown as `-`."""
     if milliseconds < 0:
         return "-"
     if milliseconds < 1000:
@@ -365,8 +382,10 @@ def duration(milliseconds: int) -> str:
 
 @contextmanager
 def progress(what: str) -> Iterator[Callable[..., None]]:
-    """Shows a progress bar on standard error where that is a terminal. The function that it yields takes how much is
-    done, and all of it (0: not known). Both are bytes, unless it also gets the present activity and its rate."""
+    """Shows a progress bar on standard error if that is a terminal.
+
+    Yields an update function that takes the completed and total amounts (0 if the total is unknown). Both are in bytes,
+    unless the caller also passes the current activity and a rate text."""
     if not sys.stderr.isatty():
         yield lambda *_: None
         return
@@ -389,7 +408,8 @@ def progress(what: str) -> Iterator[Callable[..., None]]:
 
 @contextmanager
 def ending_by_signal() -> Iterator[None]:
-    """Lets SIGTERM end the command as Ctrl-C does: it says what was done."""
+    """Turns SIGTERM into SystemExit within the context, so that the command can report its progress as it does on
+    Ctrl-C."""
 
     def end(number: int, _frame: object) -> NoReturn:
         raise SystemExit(128 + number)
@@ -402,9 +422,9 @@ def ending_by_signal() -> Iterator[None]:
 
 
 def refuse_csv() -> None:
-    """Reject `-o csv` for output that continues until Ctrl-C. Raises BadParameter."""
+    """Raises BadParameter if the format is CSV, which cannot represent output that continues until Ctrl-C."""
     if _form is Output.CSV:
-        raise typer.BadParameter("csv is for a single table; use json to follow changes", param_hint="'--output'")
+        raise typer.BadParameter("csv supports only a single table; use json for continuous output", param_hint="'--output'")
 
 
 INTERVAL_S: Final = 2.0
@@ -418,12 +438,12 @@ def again_and_again(
     for_programs: bool = False,
     wait: Callable[[float], object] | None = None,
 ) -> None:
-    """Repeats an output until Ctrl-C. On a terminal it is redrawn in place, elsewhere each output follows the last.
+    """Refreshes a command's output periodically until Ctrl-C. On a terminal it is redrawn in place; otherwise each
+    update is appended.
 
-    `look` asks the cluster, and returns the function that shows the answer. An error is shown, and the loop continues,
-    because operators watch this when things go wrong. `for_programs`: the answers are documents, with nothing between
-    them. `wait` waits between two outputs, and may raise what ends the loop.
-    """
+    `poll` queries the cluster and returns a function that prints the result. Errors are printed and the loop continues,
+    because operators use this during outages. If `is_structured` is true, the updates are documents and no blank line
+    separates them. `wait` sleeps between updates and may raise an exception to end the loop."""
     refuse_csv()
     is_terminal = sys.stdout.isatty()
     with suppress(KeyboardInterrupt):

@@ -1,8 +1,7 @@
-"""Reads the declared type of a command's parameters, and converts simple values without Typer.
+"""Reads the declared types of command parameters and converts simple values without Typer.
 
-Typer's own conversion loads Pydantic, which takes half of a short command's time. Typer has no public accessor for a
-parameter's type, so it is read from the annotations of the command's function.
-"""
+Typer's own conversion imports Pydantic, which accounts for half the run time of a short command. Typer has no public
+accessor for a parameter's type, so the type is read from the annotations of the command function."""
 
 from __future__ import annotations
 
@@ -15,8 +14,9 @@ from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin, get_
 
 
 class Declaration(NamedTuple):
+    """The type, parser and range declared for a command parameter."""
     kind: Any = None
-    """The annotation without `| None`; None for a parameter that Typer added."""
+    """The annotated type without `| None`. It is None for a parameter that Typer added."""
     parser: Callable[[Any], Any] | None = None
     least: float | None = None
     most: float | None = None
@@ -27,13 +27,14 @@ class Declaration(NamedTuple):
 
 
 def declaration(parameter: Any) -> Declaration:
-    """Return how a parameter was declared."""
+    """Returns the type, parser and range declared for a Typer parameter."""
     function = getattr(parameter, "declared_by", None)
     return Declaration() if function is None else _declarations(function).get(parameter.name, Declaration())
 
 
 def adopt(parameters: Iterable[Any], function: Callable[..., Any] | None) -> None:
-    """Record the function that declares these parameters, unless another one did, and install the fast conversion."""
+    """Installs the fast value conversion on `parameters` and records `function` as their declaring function. Skips
+    parameters that already have one."""
     for parameter in parameters:
         if not hasattr(parameter, "declared_by"):
             parameter.declared_by = function and unwrap(function)
@@ -53,7 +54,8 @@ def _declarations(function: Callable[..., Any]) -> dict[str, Declaration]:
 
 
 def _process_value(parameter: Any, ctx: Any, value: Any) -> Any:
-    """Replace the parameter's `process_value`. Lists, ranges and missing values are left to Typer."""
+    """Converts a value in place of Typer's `process_value`. Lists, ranges and missing required values are delegated to
+    Typer."""
     declared = declaration(parameter)
     is_list = parameter.multiple or parameter.nargs == -1
     if value is None and not parameter.required:

@@ -1,12 +1,12 @@
-"""Durations, whole numbers and ports as people write them on a command line; for `typer.Option(parser=…)`.
+"""Parsers for durations, integers, ports and endpoints on the command line, for use with `typer.Option(parser=…)`.
 
-    duration()   5s  250ms  1h30m  2d  90 (seconds)
-    whole()      42  0x2a
-    ports        443  https  443,80
-    endpoint     192.0.2.1:443  192.0.2.1:https
+    duration_parser()      5s  250ms  1h30m  2d  90 (seconds)
+    integer_parser()       42  0x2a
+    parse_ports            443  https  443,80
+    resolve_service_port   192.0.2.1:443  192.0.2.1:https
 
-Each parser takes text (or a default, which is a number already) and raises BadParameter that names the right form.
-"""
+Each parser accepts text, or a default that is already a number. For invalid input it raises BadParameter with the
+expected format."""
 
 from __future__ import annotations
 
@@ -21,40 +21,41 @@ import typer
 from rocinante.formats.duration import EXAMPLES, parse_duration
 
 COUNT_MAX: Final = 2**63 - 1
-"""The largest value of a count, a limit or a log index."""
+"""Maximum value of a count, a limit or a log index."""
 DURATION: Final = "DURATION"
 """The metavar of an option that takes a duration."""
 _WHOLE: Final = re.compile(r"(0x[0-9a-f]+|[+-]?\d[\d_]*)(\.0*)?", re.IGNORECASE | re.ASCII)
 _DIGITS_MAX: Final = 40
-"""No option takes longer numbers, and parsing them would cost time."""
+"""Maximum length of a number. No option needs longer ones, and parsing them would be slow."""
 _PORT_MAX: Final = 65_535
 _WITH_SERVICE: Final = re.compile(
     r"(\d+(?:\.\d+){3}|\[[0-9a-f:.]+\]):([a-z0-9-]*[a-z][a-z0-9-]*)", re.IGNORECASE | re.ASCII
 )
-"""An address and a service's name."""
+"""Matches an IP address followed by a service name instead of a port number."""
 
 
 def duration(
     *, above_s: float | None = None, least_s: float = 0, most_s: float = math.inf, why: str = ""
 ) -> Callable[[object], float]:
-    """A parser of durations, in seconds, between `least_s` (or above `above_s`) and `most_s`. `why` explains the limits
-    in the error message."""
+    """Returns a parser that converts a duration to seconds. The value must be at least `min_s` (or greater than
+    `above_s`) and at most `max_s`. `reason` explains these limits in the error message."""
 
     def parse(value: object) -> float:
         seconds = float(value) if isinstance(value, int | float) else _seconds(str(value))
         low = seconds <= above_s if above_s is not None else seconds < least_s
         if low or seconds > most_s or math.isnan(seconds):
-            range_ = f"above {above_s:g}" if above_s is not None else f"at least {least_s:g}"
+            range_ = f"greater than {above_s:g}" if above_s is not None else f"at least {least_s:g}"
             if most_s < math.inf:
                 range_ += f" and at most {most_s:.0f}"
-            raise typer.BadParameter(f"{str(value).strip()} is not {range_} seconds" + (f": {why}" if why else ""))
+            raise typer.BadParameter(f"must be {range_} seconds, got {str(value).strip()}" + (f": {why}" if why else ""))
         return seconds
 
     return parse
 
 
 class Seconds(float):
-    """A default of an option that takes a duration. The help shows it as people write it: 1d, 1h30m, 500ms."""
+    """A duration in seconds that prints in command-line notation, such as 1d, 1h30m or 500ms. Used for option defaults
+    in the help."""
 
     def __str__(self) -> str:
         left_ms, parts = round(self * 1000), ""
@@ -66,34 +67,34 @@ class Seconds(float):
 
 def _seconds(text: str) -> float:
     if (seconds := parse_duration(text)) is None:
-        raise typer.BadParameter(f"{text.strip()[:_DIGITS_MAX]!r} is no duration: write it like {EXAMPLES}")
+        raise typer.BadParameter(f"{text.strip()[:_DIGITS_MAX]!r} is not a valid duration; examples: {EXAMPLES}")
     return seconds
 
 
 def whole(least: int = 0, most: int = COUNT_MAX) -> Callable[[object], int]:
-    """A parser of whole numbers from `least` to `most`, decimal or with 0x."""
+    """Returns a parser for decimal or hexadecimal (0x) integers from `minimum` to `maximum`."""
 
     def parse(value: object) -> int:
         text = str(value).strip()
         match = _WHOLE.fullmatch(text[:_DIGITS_MAX])
         if match is None:
-            raise typer.BadParameter(f"{text[:_DIGITS_MAX]!r} is not a whole number")
+            raise typer.BadParameter(f"{text[:_DIGITS_MAX]!r} is not an integer")
         number = int(match[1], 0 if "x" in match[1].lower() else 10)
         if len(text) > _DIGITS_MAX or not least <= number <= most:
-            raise typer.BadParameter(f"{text[:_DIGITS_MAX]} is not in {least} to {most}")
+            raise typer.BadParameter(f"{text[:_DIGITS_MAX]} is not in the range {least} to {most}")
         return number
 
     return parse
 
 
 def ports(value: object) -> tuple[int, ...]:
-    """One port or several with commas between them, as numbers or names of services."""
-    return tuple(_port(part.strip(), "; several are written 443,80") for part in str(value).split(","))
+    """Parses a comma-separated list of port numbers or service names."""
+    return tuple(_port(part.strip(), "; separate multiple ports with commas, as in 443,80") for part in str(value).split(","))
 
 
 def endpoint(value: object) -> str:
-    """An endpoint whose port may be the name of a service: `192.0.2.1:https` becomes `192.0.2.1:443`. Any other text
-    stays as it is, such as a backend's name with a colon."""
+    """Replaces a service name in an endpoint with its port: `192.0.2.1:https` becomes `192.0.2.1:443`. Any other text,
+    such as a backend name that contains a colon, is returned unchanged."""
     text = str(value).strip()
     match = _WITH_SERVICE.fullmatch(text)
     return f"{match[1]}:{_port(match[2])}" if match else text
@@ -102,11 +103,11 @@ def endpoint(value: object) -> str:
 def _port(text: str, hint: str = "") -> int:
     if text.isascii() and text.isdigit():
         if len(text) > _DIGITS_MAX or int(text) > _PORT_MAX:
-            raise typer.BadParameter(f"{text[:_DIGITS_MAX]} is not in 0 to {_PORT_MAX}")
+            raise typer.BadParameter(f"{text[:_DIGITS_MAX]} is not in the range 0 to {_PORT_MAX}")
         return int(text)
     try:
         return socket.getservbyname(text.lower())
     except (OSError, UnicodeError, ValueError):
         raise typer.BadParameter(
-            f"{text[:_DIGITS_MAX]!r} is neither a port, 0 to {_PORT_MAX}, nor a service that this host knows{hint}"
+            f"{text[:_DIGITS_MAX]!r} is neither a port number (0 to {_PORT_MAX}) nor a service name known to this host{hint}"
         ) from None

@@ -1,4 +1,4 @@
-"""`rocinante pod`: run one node as a pod of a Kubernetes StatefulSet."""
+"""The `rocinante pod` command, which runs a node as a pod of a Kubernetes StatefulSet."""
 
 from __future__ import annotations
 
@@ -27,36 +27,36 @@ def pod(
         Path,
         option(
             "--config FILE",
-            "The cluster YAML. It names the nodes with which the cluster begins.",
+            "Cluster configuration file. It lists the initial members of the cluster.",
             envvar="ROCINANTE_CONFIG",
         ),
     ],
-    name: Annotated[str, option("--name POD", "The pod's name, such as rocinante-3.", envvar="ROCINANTE_NAME")],
+    name: Annotated[str, option("--name POD", "Name of the pod, such as rocinante-3.", envvar="ROCINANTE_NAME")],
     address: Annotated[
         str,
         option(
             "--address HOST",
-            "The name by which the other nodes reach this pod. Needed where the YAML does not name the pod.",
+            "Host name that other nodes use to reach this pod. Required if the configuration does not list the pod.",
             envvar="ROCINANTE_ADDRESS",
         ),
     ] = "",
     data_dir: Annotated[
         Path | None,
-        option("--data-dir DIR", "As of `rocinante node`.", envvar="ROCINANTE_DATA_DIR", parser=some_path),
+        option("--data-dir DIR", "Data directory, as for `rocinante node`.", envvar="ROCINANTE_DATA_DIR", parser=some_path),
     ] = None,
 ) -> None:
-    """Run one node as a pod of a Kubernetes StatefulSet, and keep the members equal to its replicas.
+    """Run a node as a pod of a Kubernetes StatefulSet, and keep cluster membership in sync with its replicas.
 
-    A new pod adds itself to the cluster, and is promoted once it has caught up. A pod that is scaled away removes
-    itself before it stops; one that merely restarts stays a member. The exit status is that of `rocinante node`.
-    """
+    A new pod adds itself to the cluster and is promoted once it has caught up. A pod that is scaled down removes itself
+    before it stops, while a pod that only restarts remains a member. The exit status is the same as for `rocinante
+    node`."""
     from rocinante.config import StorageEngine, load_config
     from rocinante.kubernetes import StatefulSet
     from rocinante.log_queue import queued_output
 
     loaded, _ = load_config(config)
     if loaded.storage.engine is StorageEngine.MEMORY:
-        raise InvalidArgument("storage", "is memory, and a pod that restarts would have lost everything")
+        raise InvalidArgument("storage", "must not be memory, because a pod would lose all data when it restarts")
     with queued_output("stdout"):
         logging.basicConfig(
             level=loaded.log.level.upper(),
@@ -68,7 +68,7 @@ def pod(
 
 
 def _pod(config: Path, loaded: ClusterConfig, stateful_set: StatefulSet, address: str, data_dir: Path | None) -> Pod:
-    """Puts the parts of a pod together. Raises InvalidArgument, ConfigError."""
+    """Builds the pod supervisor and its dependencies. Raises InvalidArgument or ConfigError."""
     from rocinante.config import load_config
     from rocinante.identity import is_ip
     from rocinante.kubernetes import Asking, Pod, Seat
@@ -78,7 +78,7 @@ def _pod(config: Path, loaded: ClusterConfig, stateful_set: StatefulSet, address
     file = _file(config, loaded, stateful_set, address)
     described, _ = load_config(file)
     controller = described.controller(stateful_set.pod)
-    assert controller is not None, "its line was added"
+    assert controller is not None, "the pod was added to the configuration"
     asking = Asking(described, controller, os.environ.get("ROCINANTE_LISTEN", ""))
     own = (controller.address,) if is_ip(controller.address) else ()
     tls = Tls(described.tls.files) if described.tls.files else None
@@ -104,7 +104,8 @@ def _pod(config: Path, loaded: ClusterConfig, stateful_set: StatefulSet, address
 
 
 def _file(config: Path, loaded: ClusterConfig, stateful_set: StatefulSet, address: str) -> Path:
-    """The YAML that the node reads: the cluster's, or a copy that has this pod, too. Raises InvalidArgument."""
+    """Returns the configuration file for the node: the cluster's file if it lists this pod, otherwise a newly written
+    copy that includes the pod. Raises InvalidArgument."""
     from rocinante.identity import one_spelling
     from rocinante.kubernetes import further_pods, with_controllers
 
@@ -117,11 +118,11 @@ def _file(config: Path, loaded: ClusterConfig, stateful_set: StatefulSet, addres
     if known is not None:
         if address not in ("", known.address):
             raise InvalidArgument(
-                "address", f"this pod is {address}, and {config} has {known.address} for {name}: correct the file"
+                "address", f"this pod's address is {address}, but {config} lists {known.address} for {name}: correct the file"
             )
         return config
     if not address:
-        raise InvalidArgument("address", f"{config} does not name {name}: say its address (ROCINANTE_ADDRESS)")
+        raise InvalidArgument("address", f"{config} does not list {name}: specify its address (ROCINANTE_ADDRESS)")
     file = loaded.storage.data_dir / f"{name}.yaml"
     file.parent.mkdir(parents=True, exist_ok=True)
     names = {controller.name for controller in loaded.controllers}
@@ -130,17 +131,19 @@ def _file(config: Path, loaded: ClusterConfig, stateful_set: StatefulSet, addres
 
 
 def _renew(config: Path, stateful_set: StatefulSet, address: str) -> None:
-    """Makes the pod's copy of the YAML again. A wrong file is left to the node, which reports it."""
+    """Regenerates the pod's copy of the configuration. An invalid file only causes a warning, because the node reports
+    it."""
     from rocinante.config import load_config
 
     try:
         _file(config, load_config(config)[0], stateful_set, address)
     except (ConfigError, InvalidArgument, OSError) as error:
-        logging.getLogger(__name__).warning("%s is not adopted: %s", config, error)
+        logging.getLogger(__name__).warning("could not apply %s: %s", config, error)
 
 
 def _data(config: ClusterConfig, controller: Controller, asked: Path | None) -> Path | None:
-    """The directory with the node's data. Data that cannot be read counts, too: the node reports it."""
+    """Returns the directory that contains the node's data, or None. Unreadable data counts as present, so that the node
+    reports the error."""
     from rocinante.server.node.persistence.data_directory import find
 
     if asked is not None:

@@ -1,4 +1,4 @@
-"""`rocinante snapshot`: saves the whole state to a file, and makes a cluster from a file."""
+"""The `rocinante snapshot` commands, which save the cluster state to a file and restore a cluster from one."""
 
 from __future__ import annotations
 
@@ -44,14 +44,15 @@ if TYPE_CHECKING:
 
 app = typer.Typer(
     cls=ClusterGroup,
-    help="Save the state to a file, keep a series of backups, check a file, and restore a cluster from it.",
+    help="Save, verify and restore snapshots of the cluster state, and manage periodic backups.",
     no_args_is_help=True,
 )
 
 _LINEAGE: Final = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._:-]{{0,{LINEAGE_CHARACTERS_MAX - 1}}}")
 _SAVE_TIMEOUT_S: Final = 24 * 3600.0
-"""A node reads some ten thousand keys a second from its disk, twice. A dead one is noticed by the connection."""
-FileArgument = Annotated[Path, argument("FILE", "A file that `snapshot save` wrote.")]
+"""Timeout for saving a snapshot. It is long because a node reads its keys from disk twice, at about 10,000 per second.
+A dead node is detected by the connection instead."""
+FileArgument = Annotated[Path, argument("FILE", "Snapshot file written by `snapshot save`.")]
 
 
 @verb(
@@ -63,23 +64,21 @@ FileArgument = Annotated[Path, argument("FILE", "A file that `snapshot save` wro
 )
 def save(
     ctx: typer.Context,
-    file: Annotated[Path, argument("FILE", "The file to write.")],
+    file: Annotated[Path, argument("FILE", "File to write.")],
     data_dir: Annotated[
         Path | None,
         option(
             "--data-dir DIR",
-            "Read the data directory of a stopped node instead of a running cluster. For a cluster that has "
-            "lost its majority for good.",
+            "Read the data directory of a stopped node instead of a running cluster. Use this if the cluster has permanently lost its majority.",
             parser=some_path,
         ),
     ] = None,
-    force: Annotated[bool, option("--force", "Replace FILE if it exists.")] = False,
+    force: Annotated[bool, option("--force", "Overwrite FILE if it exists.")] = False,
 ) -> None:
-    """Save the whole state of a running cluster to a file.
+    """Save a snapshot of a running cluster's state to a file.
 
-    The state is read from the first node of --cluster that answers. The file gets its name only after it was checked
-    and loaded, so a file that exists can be restored.
-    """
+    The state is read from the first node in --cluster that responds. The file gets its final name only after it has
+    been verified and loaded, so a file that exists can be restored."""
     with SnapshotWriter(file, replace=force) as writer:
         if data_dir is None:
             state, (cluster, datacenter, lineage) = _save_online(ctx, file, writer)
@@ -90,11 +89,11 @@ def save(
 
 
 Names = tuple[str, str, str]
-"""The cluster, its datacenter, and its lineage."""
+"""The cluster name, datacenter and lineage that identify the source of a snapshot."""
 
 
 def _save_online(ctx: typer.Context, file: Path, writer: SnapshotWriter) -> tuple[StateMachine, Names]:
-    """Writes the state of a running node."""
+    """Downloads the state of a running node to `writer`. Returns the loaded state and its source."""
     options = settings(ctx)
     with options.client() as client:
         node, status = first_answer(client, options.endpoints())
@@ -105,7 +104,8 @@ def _save_online(ctx: typer.Context, file: Path, writer: SnapshotWriter) -> tupl
 def _download(
     client: Client, node: str, file: Path, writer: SnapshotWriter, check_space: Callable[[int], None] | None = None
 ) -> StateMachine:
-    """Writes a node's state and loads it. `check_space` gets the number of remaining bytes before each write."""
+    """Downloads a node's snapshot to `writer` and loads it. `check_space` is called with the number of remaining bytes
+    before each write."""
     backup = client.admin.save(endpoint=node, timeout_s=_SAVE_TIMEOUT_S)
     with progress("saving") as advance:
         for chunk in backup:
@@ -116,13 +116,13 @@ def _download(
     state = _checked(writer.content(), writer.size_bytes, str(file))
     if backup.index and (backup.index, backup.term) != state.position:
         raise FailedPrecondition(
-            f"the node announced the state after entry {backup.index} and sent that of {state.position.index}"
+            f"the node announced a snapshot at log index {backup.index} but sent one at index {state.position.index}"
         )
     return state
 
 
 def _save_left_behind(data_dir: Path, file: Path, writer: SnapshotWriter) -> tuple[StateMachine, Names]:
-    """Writes the state from the disk of a stopped node: its snapshot, and all of the log after it."""
+    """Writes the state of a stopped node to `writer`, built from its snapshot and all subsequent log entries."""
     from rocinante.server.node.restore import left_behind
 
     with ExitStack() as opened:
@@ -130,13 +130,11 @@ def _save_left_behind(data_dir: Path, file: Path, writer: SnapshotWriter) -> tup
             found = opened.enter_context(left_behind(data_dir, advance, file))
         if not found.caught_up:
             complain(
-                "this node had started without data and had not caught up when it stopped: later writes are missing;"
-                " save from another one if there is one"
+                "this node started without data and stopped before it caught up, so recent writes are missing; save from another node if possible"
             )
         if found.unconfirmed:
             complain(
-                f"the last {found.unconfirmed} entries were not known to be committed on this node; they are saved,"
-                " since a lost leader may have acknowledged them"
+                f"this node did not know whether the last {found.unconfirmed} entries were committed; they are included because the lost leader may have acknowledged them"
             )
         writer.write(found.head)
         with found.state.freeze() as frozen:
@@ -151,7 +149,7 @@ HistoryOption = Annotated[
     Path | None,
     option(
         "--history FILE",
-        "The file that lists the backups written by this command (default: history.json in DIRECTORY).",
+        "File that records the backups written by this command (default: history.json in DIRECTORY).",
         parser=some_path,
     ),
 ]
@@ -159,7 +157,7 @@ MaxAgeOption = Annotated[
     float,
     option(
         "--max-age DURATION",
-        "The age at which the last backup is overdue. It is recorded in the history, for the alert.",
+        "Age at which the latest backup counts as overdue. It is recorded in the history file for alerting.",
         parser=duration(above_s=0),
     ),
 ]
@@ -167,8 +165,7 @@ MinFreeOption = Annotated[
     int | None,
     option(
         "--min-free-mib N",
-        "Fail rather than leave less free space, in MiB (default: twice storage.diskReserveBytes of --config, and at "
-        f"least {BACKUP_MIN_FREE_MIB}).",
+        f"Minimum free space in MiB. The backup fails if it would leave less (default: twice storage.diskReserveBytes from --config, and at least {BACKUP_MIN_FREE_MIB}).",
         parser=whole(),
     ),
 ]
@@ -182,17 +179,16 @@ MinFreeOption = Annotated[
 )
 def backup(
     ctx: typer.Context,
-    directory: Annotated[Path, argument("DIRECTORY", "The directory of the backups.", parser=some_path)],
-    keep: Annotated[int, option("--keep N", "How many backups to keep.", parser=whole(1))] = BACKUP_KEEP,
+    directory: Annotated[Path, argument("DIRECTORY", "Directory that holds the backups.", parser=some_path)],
+    keep: Annotated[int, option("--keep N", "Number of backups to keep.", parser=whole(1))] = BACKUP_KEEP,
     history: HistoryOption = None,
     max_age: MaxAgeOption = MAX_AGE_S,
     min_free_mib: MinFreeOption = None,
 ) -> None:
-    """Save the state to a new file in a directory, verify it, and then delete old backups.
+    """Save a new snapshot to a directory, verify it, and then delete old backups.
 
-    rocinante-backup.timer runs this command. It needs a leader, and reads from a follower if one is up to date. It
-    deletes only files that it wrote itself, and none after a failure.
-    """
+    rocinante-backup.timer runs this command. It requires a leader, but reads from a follower if one is up to date. It
+    deletes only files that it wrote, and deletes no old backups after a failure."""
     options = settings(ctx)
     min_free_bytes = _default_min_free_bytes(options) if min_free_mib is None else min_free_mib * MIB
     with open_backups(directory, history, max_age, min_free_bytes) as backups:
@@ -211,7 +207,7 @@ def backup(
 
 
 def _default_min_free_bytes(options: Settings) -> int:
-    """Returns the free space that a node on the same disk needs, to accept writes and to take its own snapshots."""
+    """Returns the free space that a node on the same disk needs to accept writes and take its own snapshots."""
     from rocinante.config import load_config
 
     reserve = 0 if options.config is None else load_config(options.config)[0].storage.disk_reserve_bytes
@@ -219,8 +215,10 @@ def _default_min_free_bytes(options: Settings) -> int:
 
 
 def _current_node(client: Client, options: Settings) -> tuple[str, Status]:
-    """Chooses a node that has applied everything committed so far, a follower if possible. A node that is cut off or
-    catching up would return old data. Raises Unavailable if no leader responds in time."""
+    """Selects a node that has applied all committed entries, preferring a follower.
+
+    A node that is partitioned or catching up would return stale data. Raises Unavailable if no leader responds in
+    time."""
     endpoints, deadline = options.endpoints(), time.monotonic() + options.patience_s
     while True:
         _, seen = first_answer(client, endpoints)
@@ -239,7 +237,7 @@ def _current_node(client: Client, options: Settings) -> tuple[str, Status]:
 
 
 def _statuses(client: Client, endpoints: Sequence[str]) -> Iterator[tuple[str, Status]]:
-    """Yields the status of each node that responds."""
+    """Yields the endpoint and status of each node that responds."""
     for endpoint in endpoints:
         with suppress(Unavailable):
             yield endpoint, client.cluster.status(endpoint, timeout_s=CLIENT_TRY_TIMEOUT_S)
@@ -247,30 +245,28 @@ def _statuses(client: Client, endpoints: Sequence[str]) -> Iterator[tuple[str, S
 
 @verb(app, "verify", "rocinante snapshot verify backup.snap", cls=OutputCommand)
 def verify(ctx: typer.Context, file: FileArgument) -> None:
-    """Check whether a saved file is complete, and whether a cluster can be restored from it. This needs no cluster."""
+    """Verify that a snapshot file is complete and can be restored. No running cluster is required."""
     saved = read_header(file)
     state = _checked(read_content(file, saved), saved.bytes, str(file), saved)
-    _report(ctx, "whole:", file, saved, state)
+    _report(ctx, "verified", file, saved, state)
 
 
 OnlyOption = Annotated[
     str | None,
-    option("--name NAME", "Make only this controller's directory (default: one for each controller, on this host)."),
+    option("--name NAME", "Create only this node's data directory (default: one for every node, all on this host)."),
 ]
 LineageOption = Annotated[
     str | None,
     option(
         "--lineage WORD",
-        "A new word for this restore, the same on all hosts. It keeps nodes of the old cluster out. "
-        "Needed with --name.",
+        "New identifier for this restore, the same on all hosts. It prevents nodes of the old cluster from joining. Required with --name.",
     ),
 ]
 NewDirectoryOption = Annotated[
     Path | None,
     option(
         "--data-dir DIR",
-        "With --name, the directory to make; otherwise the directory in which all are made. Default: "
-        "where the nodes look for their data.",
+        "With --name, the data directory to create. Otherwise, the parent of all data directories. Default: the location where the nodes look for their data.",
         parser=some_path,
     ),
 ]
@@ -278,8 +274,7 @@ SkipOption = Annotated[
     int,
     option(
         "--skip N",
-        "How many revisions and log indexes to skip. Must be more than the old cluster made after the "
-        "save, so that none is used twice.",
+        "Number of revisions and log indexes to skip. Must exceed the number that the old cluster used after the snapshot was saved, so that none is reused.",
         min=0,
         max=2**62,
     ),
@@ -296,19 +291,18 @@ SkipOption = Annotated[
 def restore(
     ctx: typer.Context,
     file: FileArgument,
-    config: Annotated[Path, option("--config FILE", "The YAML of the new cluster.")],
+    config: Annotated[Path, option("--config FILE", "Configuration file of the new cluster.")],
     name: OnlyOption = None,
     lineage: LineageOption = None,
     data_dir: NewDirectoryOption = None,
     skip: SkipOption = RESTORE_SKIP,
     force: Annotated[bool, option("--force", "Move an existing data directory aside. It is never deleted.")] = False,
 ) -> None:
-    """Make the data directories of a new cluster from a saved file.
+    """Create the data directories of a new cluster from a snapshot file.
 
-    Run the same command, with the same --lineage, on each host, before you start any node. The new cluster has the
-    members of the YAML; they may differ from those of the old cluster. It refuses nodes with data of the old
-    cluster, or of a restore with another --lineage.
-    """
+    Run this command with the same --lineage on every host before starting any node. The new cluster has the members
+    listed in the configuration file, which may differ from those of the old cluster. It rejects nodes with data from
+    the old cluster or from a restore with a different --lineage."""
     from rocinante.server.node.restore import keys_beside, make_directories
 
     saved = read_header(file)
@@ -316,8 +310,7 @@ def restore(
     word = _check_lineage(lineage, saved, alone=name is None or len(found.controllers) == 1)
     if saved.datacenter != found.datacenter:
         raise FailedPrecondition(
-            f"{file} is of datacenter {saved.datacenter!r}, which owns its flows; {config} says {found.datacenter!r}:"
-            f" set datacenter: {saved.datacenter} there"
+            f"{file} belongs to datacenter {saved.datacenter!r}, which owns its flows, but {config} specifies {found.datacenter!r}: set datacenter: {saved.datacenter} in the configuration"
         )
     directories = {controller: _directory(found, controller, data_dir, name) for controller in chosen}
     if not force:
@@ -330,55 +323,55 @@ def restore(
     cluster_id = format_id(found.cluster_id(word))
     paths, asides = (list(map(os.fspath, some)) for some in (directories.values(), moved))
     document = {"paths": paths, "moved": asides, **asdict(saved), **counted, "lineage": word, "cluster_id": cluster_id}
-    lines = [f"the old directory was moved to {path}" for path in moved]
+    lines = [f"moved the old directory to {path}" for path in moved]
     lines += [f"restored to {_line(path, saved, counted)}" for path in directories.values()]
-    lines.append(f"the new cluster is {cluster_id}, lineage {word}: it refuses the nodes of other clusters")
+    lines.append(f"the new cluster has ID {cluster_id} and lineage {word}; it rejects nodes of other clusters")
     answer(ctx, document, lines)
 
 
 def _chosen(config: Path, name: str | None) -> tuple[ClusterConfig, tuple[Controller, ...]]:
-    """The cluster, and the controllers whose directories are to be made."""
+    """Loads the cluster configuration and returns it with the nodes whose data directories will be created."""
     from rocinante.config import StorageEngine, load_config
 
     found, _ = load_config(config)
     if found.storage.engine is StorageEngine.MEMORY:
         raise ConfigError(
-            [f"{config}: cluster.storage.engine: memory keeps nothing on disk, so nothing can be restored"]
+            [f"{config}: cluster.storage.engine: cannot restore to the memory engine, which stores nothing on disk"]
         )
     if name is None:
         return found, found.controllers
     controller = found.controller(name)
     if controller is None:
         known = ", ".join(str(controller.name) for controller in found.controllers)
-        raise NotFound(f"{config} has no controller {name!r}; there are {known}")
+        raise NotFound(f"{config} has no node {name!r}; nodes: {known}")
     return found, (controller,)
 
 
 def _check_lineage(lineage: str | None, saved: SavedSnapshot, *, alone: bool) -> str:
-    """The word that distinguishes the new cluster from earlier ones with its name. `alone`: all directories are made on
-    this host, so no other host needs the word."""
+    """Validates or generates the lineage, which distinguishes the new cluster from earlier ones with the same name.
+
+    A lineage is generated only if `is_single_host` is true, because then no other host needs to know it."""
     today = time.strftime("%Y-%m-%dT%H%M%SZ", time.gmtime())
     if lineage is None:
         if not alone:
             raise InvalidArgument(
                 "--lineage",
-                f"is missing: choose a word that this cluster never had, and use it for every node of it, such as"
-                f" --lineage {today}",
+                f"is required: choose a value that this cluster has never used and pass it for every node, such as --lineage {today}",
             )
         return f"{today}-{secrets.token_hex(2)}"
     if not _LINEAGE.fullmatch(lineage):
         raise InvalidArgument(
-            "--lineage", f"{lineage[:80]!r} is not 1 to {LINEAGE_CHARACTERS_MAX} letters, digits and . _ : -"
+            "--lineage", f"must be 1 to {LINEAGE_CHARACTERS_MAX} letters, digits or . _ : - characters, got {lineage[:80]!r}"
         )
     if lineage == saved.lineage:
         raise InvalidArgument(
-            "--lineage", f"{lineage!r} is that of the cluster that was saved: its nodes could mix in; choose another"
+            "--lineage", f"{lineage!r} is the lineage of the saved cluster, whose nodes could then join: choose a different value"
         )
     return lineage
 
 
 def _directory(config: ClusterConfig, controller: Controller, data_dir: Path | None, name: str | None) -> Path:
-    """The directory in which the node will look for its data."""
+    """Returns the directory in which a restored node will look for its data."""
     from rocinante.server.node.persistence.data_directory import place_to_restore
 
     if data_dir is not None and name is not None:
@@ -392,15 +385,16 @@ def _check_free(directories: Iterable[Path]) -> None:
     for directory in directories:
         if not is_free(directory):
             raise FailedPrecondition(
-                f"{directory} is not empty: a restore makes a new directory; say --force to have it moved aside"
+                f"{directory} is not empty, and a restore creates a new directory: use --force to move it aside"
             )
 
 
 def _checked(
     chunks: Iterable[bytes], total: int, where: str, saved: SavedSnapshot | None = None, keys: KeySource | None = None
 ) -> StateMachine:
-    """Loads the state from a snapshot's content, as a node would, and compares it with the header. `keys`: where its
-    keys go; None: they are only counted."""
+    """Loads a state machine from a snapshot's content, as a node would, and checks it against the header.
+
+    `keys` creates the backend that stores the keys. If it is None, the keys are only counted."""
     from rocinante.server.node.restore import state_of
     from rocinante.state.kv.backend import PASSING
 
@@ -408,8 +402,7 @@ def _checked(
         state = state_of(_counted(chunks, total, advance), where, keys or PASSING)
     if saved is not None and (saved.index, saved.term) != state.position:
         raise FailedPrecondition(
-            f"{where}: the header says entry {saved.index}, the state is that of {state.position.index}; use another"
-            " copy"
+            f"{where}: the header has log index {saved.index}, but the state is at index {state.position.index}; use another copy"
         )
     return state
 
@@ -432,10 +425,9 @@ def _counts(state: StateMachine) -> dict[str, int]:
 
 
 def _line(path: Path, saved: SavedSnapshot, counts: dict[str, int]) -> str:
-    sticks = f" {counts['sticks']} entries of stick tables," if counts["sticks"] else ""
+    sticks = f" {counts['sticks']} stick table entries," if counts["sticks"] else ""
     return (
-        f"{path}: entry {saved.index} of term {saved.term}, {counts['keys']} keys, {counts['flows']} flows,"
-        f"{sticks} {saved.bytes} bytes, digest {saved.digest[:16]}…"
+        f"{path}: index {saved.index}, term {saved.term}, {counts['keys']} keys, {counts['flows']} flows,{sticks} {saved.bytes} bytes, digest {saved.digest[:16]}…"
     )
 
 

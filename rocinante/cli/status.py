@@ -1,9 +1,8 @@
-"""What operators look at: `rocinante status`, `top`, `events` and `log`.
+"""The monitoring commands: `rocinante status`, `top`, `events` and `log`.
 
-`status` shows the status of every node; one that does not answer is shown as another one sees it. `top` shows the load
-of each node, from the same figures as the web interface. The nodes decide what is a problem; the command only shows it.
-JSON has the names of the REST API.
-"""
+`status` shows the status of every node, and falls back to a peer's view for a node that does not respond. `top` shows
+the load of each node, using the same metrics as the web UI. The nodes evaluate cluster health, and the CLI only
+displays the result. JSON output uses the field names of the REST API."""
 
 from __future__ import annotations
 
@@ -51,7 +50,7 @@ app = typer.Typer()
 
 _ASKED_AT_ONCE_MAX = 16
 _COLUMNS = (
-    "NODE ENDPOINT ROLE TERM COMMIT APPLIED LAG KEYS FLOWS STORAGE VERSION UP".split()  # noqa: SIM905 - as it looks
+    "NODE ENDPOINT ROLE TERM COMMIT APPLIED LAG KEYS FLOWS STORAGE VERSION UP".split()  # noqa: SIM905  # mirrors the printed header
 )
 _NUMBERS = ("TERM", "COMMIT", "APPLIED", "LAG", "KEYS", "FLOWS")
 
@@ -67,19 +66,18 @@ _NUMBERS = ("TERM", "COMMIT", "APPLIED", "LAG", "KEYS", "FLOWS")
 )
 def status(
     ctx: typer.Context,
-    watch: Annotated[bool, option("--watch -w", "Keep showing the state, until Ctrl-C.")] = False,
+    watch: Annotated[bool, option("--watch -w", "Refresh the status until Ctrl-C.")] = False,
     interval_s: Annotated[
         float,
-        option("--interval DURATION", "With --watch: time between two updates.", parser=parse_duration(least_s=0.1)),
+        option("--interval DURATION", "Refresh interval for --watch.", parser=parse_duration(least_s=0.1)),
     ] = INTERVAL_S,
     check: Annotated[
-        bool, option("--check", "For scripts: show only problems, and end with status 1 if there is one.")
+        bool, option("--check", "Show only problems, and exit with status 1 if there are any. Intended for scripts.")
     ] = False,
 ) -> None:
-    """Show the problems of all nodes, links and agents, each with a remedy, then the nodes.
+    """Show problems with nodes, links and agents, each with a suggested fix, followed by the status of each node.
 
-    The exit status is 3 if no leader is known or no node answers.
-    """
+    The exit status is 3 if no leader is known or no node responds."""
     options = settings(ctx)
     with options.client() as client:
         if watch:
@@ -99,7 +97,7 @@ def status(
         _tell(seen, nodes, as_json=options.json)
     if not (seen.leader or any(node is not None and node.leader for node in nodes.values())):
         complain(
-            f"no leader is known to {seen.name}: a majority of the {len(nodes)} nodes must run and reach each other"
+            f"no leader is known to {seen.name}: a majority of the {len(nodes)} nodes must be running and able to reach each other"
         )
         raise typer.Exit(EXIT_UNAVAILABLE)
     if check and not is_well:
@@ -119,7 +117,7 @@ def _tell(seen: Status, nodes: dict[str, Status | None], *, as_json: bool, is_on
 
 
 def _ask_all(client: Client, seen: Status) -> dict[str, Status | None]:
-    """Every member's own status by endpoint; None for those that did not answer."""
+    """Queries all members concurrently. Returns each member's status by endpoint, or None if it did not respond."""
 
     def ask(endpoint: str) -> Status | None:
         try:
@@ -160,11 +158,11 @@ def _as_json(seen: Status, nodes: dict[str, Status | None]) -> dict[str, Any]:
 def _print(seen: Status, nodes: dict[str, Status | None]) -> None:
     answered = sum(own is not None for own in nodes.values())
     leader = next((n.name for n in nodes.values() if n is not None and n.id == seen.leader), seen.leader_endpoint)
-    leads = f"{leader} leads in term {seen.term}" if seen.leader else "no leader"
-    say(f"Cluster {seen.cluster} in {seen.datacenter}: {leads}, {answered} of {len(nodes)} nodes answered")
+    leads = f"leader {leader}, term {seen.term}" if seen.leader else "no leader"
+    say(f"Cluster {seen.cluster} in {seen.datacenter}: {leads}, {answered} of {len(nodes)} nodes responded")
     say_headline(_best(seen, nodes))
     for own in nodes.values():
-        if own is not None and own.headline is None:  # of an older version, so its alarms are in no headline
+        if own is not None and own.headline is None:  # older versions report no health summary to include these alarms
             for alarm in own.alarms:
                 say(f"ALARM {own.name}: {alarm}")
     say("")
@@ -175,8 +173,8 @@ def _print(seen: Status, nodes: dict[str, Status | None]) -> None:
 
 
 def _best(seen: Status, nodes: dict[str, Status | None]) -> Status:
-    """The status with the most complete headline: the leader's, because the leader knows most of the others. If no
-    leader answers, that of the first node that did."""
+    """Returns the status with the most complete health summary. That is the leader's, because it knows the most about
+    the other nodes, or else that of the first node that responded."""
     return next((own for own in nodes.values() if own is not None and own.id == own.leader), seen)
 
 
@@ -188,14 +186,15 @@ def _own_row(own: Status, head: int) -> list[Any]:
 
 
 def _silent_row(peer: PeerStatus) -> list[Any]:
-    heard = "heard of" if peer.connected else "no answer"
-    role = f"{heard}, last {duration(peer.heard_ms)} ago" if peer.heard_ms >= 0 else "no answer"
+    heard = "seen by peer" if peer.connected else "no response"
+    role = f"{heard}, last contact {duration(peer.heard_ms)} ago" if peer.heard_ms >= 0 else "no response"
     known = [peer.name, peer.endpoint, role, peer.term, peer.commit, peer.applied, peer.lag]
     return known + ["-"] * (len(_COLUMNS) - len(known))
 
 
 def status_json(status: Status) -> dict[str, Any]:
-    """As GET /v1/status, without the fields that only the node itself has (log_bytes, snapshot_index)."""
+    """Converts a node's status to the JSON format of GET /v1/status, without the node-internal fields (log_bytes,
+    snapshot_index)."""
     value = asdict(status)
     value["id"] = format_id(status.id)
     value["leader"] = format_id(status.leader) if status.leader else None
@@ -208,7 +207,7 @@ def status_json(status: Status) -> dict[str, Any]:
 
 
 def figures_json(status: Status) -> dict[str, Any]:
-    """Node id in hex → the node's figures."""
+    """Returns the metrics of each node, keyed by node ID in hex."""
     return {format_id(node): dict(values) for node, values in status.figures.items()}
 
 
@@ -217,10 +216,10 @@ def peer_json(peer: PeerStatus) -> dict[str, Any]:
 
 
 def say_headline(status: Status) -> None:
-    """Prints the cluster's state, then its problems, the worst first, each with a remedy."""
+    """Prints the cluster's health summary, followed by its alerts, most severe first, each with a suggested fix."""
     headline = status.headline
     if headline is None:
-        say(f"The state is unknown: {status.name} runs version {status.version}, which does not report it.")
+        say(f"Health unknown: {status.name} runs version {status.version}, which does not report it.")
         return
     say(headline.text)
     docs = f"{'https' if os.environ.get(AUTHORITY) else 'http'}://{status.endpoint}/docs/operations.md"
@@ -248,7 +247,7 @@ def say_incidents(incidents: Iterable[Incident]) -> None:
 
 
 def _end(incident: Incident) -> str:
-    """The end of a problem; empty for something that happened at a moment."""
+    """Formats the end time of an incident: "now" if it is ongoing, or "" for an instantaneous event."""
     if not incident.to_ms:
         return "now"
     return "" if incident.from_ms == incident.to_ms else _moment(incident.to_ms)
@@ -292,11 +291,10 @@ _SPARE_FIGURES: Final = ("VERSION", "UP", "SYNC", "P99", "DISK FREE")
 def top(
     ctx: typer.Context,
     interval_s: Annotated[
-        float, option("--interval DURATION", "Time between two updates.", parser=parse_duration(least_s=0.1))
+        float, option("--interval DURATION", "Refresh interval.", parser=parse_duration(least_s=0.1))
     ] = INTERVAL_S,
 ) -> None:
-    """Show the load of all nodes, live, until Ctrl-C. With -o json, or if the output is not a terminal, the command
-    prints once."""
+    """Show a live view of the load on all nodes until Ctrl-C. With -o json or without a terminal, print once."""
     options = settings(ctx)
     with options.client() as client:
         if options.json:
@@ -314,7 +312,7 @@ def _look_at_load(client: Client) -> Callable[[], None]:
     status = client.cluster.status()
     try:
         incidents = client.cluster.incidents(limit=_LATEST)
-    except RocinanteError:  # nodes of version 0.2.0 keep no events
+    except RocinanteError:  # version 0.2.0 nodes do not store events
         incidents = ()
     return lambda: _show_load(status, incidents)
 
@@ -323,7 +321,7 @@ def _show_load(status: Status, incidents: tuple[Incident, ...]) -> None:
     say_headline(status)
     say("")
     nodes = [(status.id, status.name, status.role, status.version)]
-    nodes += [(peer.id, peer.name, peer.role if peer.connected else "no answer", peer.version) for peer in status.peers]
+    nodes += [(peer.id, peer.name, peer.role if peer.connected else "no response", peer.version) for peer in status.peers]
     rows = [
         [name, role, *_cells(status.figures.get(node, {})), version]
         for node, name, role, version in sorted(nodes, key=lambda each: (len(each[1]), each[1]))
@@ -341,7 +339,7 @@ def _cells(figures: Mapping[str, float | None]) -> list[str]:
 
 _DAY_S: Final = 86_400.0
 _FOLLOWED_S: Final = 600.0
-"""`events --follow` shows events that come late by up to this time: those of a node that was unreachable."""
+"""How far back `events --follow` looks for delayed events, such as those of a node that was unreachable."""
 
 
 @verb(
@@ -355,15 +353,16 @@ _FOLLOWED_S: Final = 600.0
 def events(
     ctx: typer.Context,
     since_s: Annotated[
-        float, option("--since DURATION", "How far back to show events: 2h, 30d.", parser=parse_duration(least_s=1))
+        float, option("--since DURATION", "Show events from this far back, such as 2h or 30d.", parser=parse_duration(least_s=1))
     ] = _DAY_S,
-    limit: Annotated[int, limit_option("Show at most this many, the newest.", least=1)] = 1_000,
-    follow: Annotated[bool, option("--follow -f", "Keep showing new events, until Ctrl-C.")] = False,
+    limit: Annotated[int, limit_option("Maximum number of events to show. The newest are kept.", least=1)] = 1_000,
+    follow: Annotated[bool, option("--follow -f", "Stream new events until Ctrl-C.")] = False,
 ) -> None:
-    """Show what happened: problems from their beginning to their end, elections, restarts, members, reloads.
+    """Show cluster events: problems with their start and end times, elections, restarts, membership changes and
+    reloads.
 
-    Each node stores the events of all nodes, also of removed ones. With --follow, new events follow, a line each.
-    """
+    Each node stores the events of all nodes, including removed ones. With --follow, each new event is printed on one
+    line."""
     is_json = settings(ctx).json
     if follow:
         refuse_csv()
@@ -378,7 +377,7 @@ def events(
         elif incidents or settings(ctx).csv:
             say_incidents(incidents)
         elif not follow:
-            say("nothing happened in this time")
+            say("no events in this period")
         while follow:
             for event in [each for each in found if each not in known]:
                 if is_json:
@@ -393,13 +392,12 @@ def events(
 @verb(app, "log", "rocinante log", "rocinante log -n 50 --committed", "rocinante log -c 127.0.0.1:35002 -o json")
 def log(
     ctx: typer.Context,
-    last: Annotated[int, limit_option("Show at most this many entries.", "--last", 1, LOG_LINES_MAX)] = 20,
+    last: Annotated[int, limit_option("Maximum number of entries to show.", "--last", 1, LOG_LINES_MAX)] = 20,
     committed: Annotated[bool, option("--committed", "Show only committed entries.")] = False,
 ) -> None:
-    """Show the last entries of a node's Raft log, the oldest first.
+    """Show the last entries of a node's Raft log, oldest first.
 
-    It is the log of the first node of --cluster that answers.
-    """
+    The log is read from the first node in --cluster that responds."""
     options = settings(ctx)
     with options.client() as client:
         node, _ = first_answer(client, options.endpoints())

@@ -1,4 +1,4 @@
-"""`rocinante stick`: HAProxy's stick tables."""
+"""The `rocinante stick` commands, which read and modify replicated HAProxy stick tables."""
 
 from __future__ import annotations
 
@@ -50,26 +50,26 @@ if TYPE_CHECKING:
     from rocinante.client import Client
 
 app = typer.Typer(
-    cls=ClusterGroup, help="List, get, put, watch and clear HAProxy's stick tables.", no_args_is_help=True
+    cls=ClusterGroup, help="List, get, put, watch and clear HAProxy stick tables.", no_args_is_help=True
 )
 
 _COUNT_MAX = 2**31
 _TTL_S_MAX: Final = (2**31 - 1) // 1000
-"""HAProxy's largest `expire`."""
+"""Maximum `expire` value that HAProxy accepts."""
 _NAMES_SHOWN_MAX: Final = 10
 
 _names = from_cluster(lambda client, _: (each.table.name for each in client.sticks.tables()))
-TableArgument = Annotated[str, argument("TABLE", "Name of the table, as in `stick list`.", autocompletion=_names)]
+TableArgument = Annotated[str, argument("TABLE", "Name of the table, as shown by `stick list`.", autocompletion=_names)]
 SourceOption = Annotated[
     str | None,
     option(
         "--source NAME",
-        "Only entries of this load balancer; - means the entries that all share.",
-        callback=lambda name: "" if name == "-" else name,  # as tables show the empty name
+        "Match only entries from this load balancer. Use - for shared entries.",
+        callback=lambda name: "" if name == "-" else name,  # tables display the empty name as "-"
     ),
 ]
-_KEY_HELP: Final = "The key: an address, a number, a text, or hex digits. A long key is truncated as by HAProxy."
-SumOption = Annotated[bool, option("--sum", "Add up the counts of all load balancers.")]
+_KEY_HELP: Final = "Key of the entry: an address, integer, string or hex digits. Long keys are truncated as in HAProxy."
+SumOption = Annotated[bool, option("--sum", "Sum the counters of all load balancers.")]
 
 
 @verb(
@@ -84,31 +84,31 @@ def list_(
     ctx: typer.Context,
     table: Annotated[
         str | None,
-        argument("TABLE", "Show the entries of this table, not the list of tables.", autocompletion=_names),
+        argument("TABLE", "Table whose entries to list. If omitted, list the tables.", autocompletion=_names),
     ] = None,
     source: SourceOption = None,
     is_sum: SumOption = False,
-    server: Annotated[str | None, option("--server NAME", "Only entries that send clients to this server.")] = None,
+    server: Annotated[str | None, option("--server NAME", "Show only entries that stick to this server.")] = None,
     above: Annotated[
         list[str] | None,
         option(
-            "--above COLUMN:N", "Only entries with more than N in this column. For a rate, N counts within its period."
+            "--above COLUMN:N", "Show only entries whose value in COLUMN exceeds N. For a rate, N is the count per period."
         ),
     ] = None,
     count: Annotated[int | None, limit_option(old="--count", least=1, most=_COUNT_MAX)] = None,
     stale: StaleOption = False,
 ) -> None:
-    """List the stick tables, or the entries of one table."""
+    """List the stick tables or the entries of one table."""
     if table is None:
         if source is not None or is_sum or server is not None or above or count is not None:
-            raise typer.BadParameter("these options are for the entries of a table: name it")
+            raise typer.BadParameter("these options apply to the entries of a table: specify TABLE")
         _list_tables(ctx, stale)
         return
     asked = _selection(server, above)
     _check_sum(is_sum, source)
     with settings(ctx).client() as client:
         tables = _tables(client, table, stale=stale)
-        # A sum has the server of the whole sum, not the entries' own.
+        # With --sum, the server filter applies to the summed entry, not to the individual entries.
         found = client.sticks.list(table, source=source, server=None if is_sum else server, stale=stale)
         entries = added_up(found) if is_sum else map(single, found)
         _show(ctx, islice((entry for entry in entries if entry.is_meant(asked)), count), tables, is_sum=is_sum)
@@ -117,7 +117,7 @@ def list_(
 def _list_tables(ctx: typer.Context, stale: bool) -> None:
     with settings(ctx).client() as client:
         tables = client.sticks.tables(stale=stale)
-    empty = "no stick tables: `rocinante agent haproxy` copies them from HAProxy"
+    empty = "no stick tables: run `rocinante agent haproxy` to replicate them from HAProxy"
     columns: Columns = {
         "TABLE": "table.name",
         "SOURCE": lambda each: each.source or "-",
@@ -128,7 +128,7 @@ def _list_tables(ctx: typer.Context, stale: bool) -> None:
     }
     documents = list(map(table_json, tables))
     export = Table.of_documents(documents, ("table", "source", "key_type", "entries", "expire_ms", "columns"))
-    answer(ctx, documents, Table.of(tables, columns, spare=("DATA", "EXPIRES"), empty=empty, export=export))
+    answer(ctx, documents, Table.of(tables, columns, optional_columns=("DATA", "EXPIRES"), empty_message=empty, csv_table=export))
 
 
 @verb(
@@ -140,15 +140,14 @@ def _list_tables(ctx: typer.Context, stale: bool) -> None:
 )
 def get(
     ctx: typer.Context,
-    table: Annotated[str, argument("TABLE|KEY", "A table, or a key to search in all tables.", autocompletion=_names)],
+    table: Annotated[str, argument("TABLE|KEY", "Name of the table, or a key to look up in all tables.", autocompletion=_names)],
     key: Annotated[str | None, argument("KEY", _KEY_HELP)] = None,
     is_sum: SumOption = False,
     stale: StaleOption = False,
 ) -> None:
-    """Show the entry of a key, for each load balancer that has its own.
+    """Show the entry for a key, with one row per load balancer that has its own entry.
 
-    With one argument, that is the key, and all tables are searched. The exit status is 1 if there is no entry.
-    """
+    A single argument is treated as a key and looked up in all tables. The exit status is 1 if no entry exists."""
     name, key = ("", table) if key is None else (table, key)
     found: list[FoundStick] = []
     with settings(ctx).client() as client:
@@ -156,11 +155,11 @@ def get(
             tables = _tables(client, name, stale=stale)
             found = _find(client, name, tables, key, stale=stale)
         elif tables := client.sticks.tables(stale=stale):
-            with suppress(InvalidArgument):  # no table has keys of this form
+            with suppress(InvalidArgument):  # the key is not valid for any table
                 found = _find(client, name, tables, key, stale=stale)
     if not found:
         is_table = not name and any(each.table.name == key for each in tables)
-        advice = f"; `rocinante stick list {quote(key)}` shows the table of that name" if is_table else ""
+        advice = f"; to show the table with that name, run `rocinante stick list {quote(key)}`" if is_table else ""
         raise NotFound(f"{f'{name} has no' if name else 'no stick table has an'} entry for {typed(key)}{advice}")
     tables = [each for each in tables if any(entry.table == each.table for entry in found)]
     _show(ctx, added_up(found) if is_sum else map(single, found), tables, is_sum=is_sum, with_names=not name)
@@ -178,13 +177,13 @@ def put(
     table: TableArgument,
     key: Annotated[str, argument("KEY", _KEY_HELP)],
     values: Annotated[
-        list[str] | None, argument("COLUMN=VALUE", "Columns to set: gpt0=1, gpc[2]=5, server_key=s1.")
+        list[str] | None, argument("COLUMN=VALUE", "Columns to set, such as gpt0=1, gpc[2]=5 or server_key=s1.")
     ] = None,
     ttl: Annotated[
         float | None,
         option(
             "--ttl DURATION",
-            "The entry expires after this time (default: the table's `expire`; 1h for a new table).",
+            "Time until the entry expires (default: the table's `expire`, or 1h for a new table).",
             parser=parse_duration(least_s=0.001, most_s=_TTL_S_MAX),
         ),
     ] = None,
@@ -192,17 +191,17 @@ def put(
         str | None,
         option(
             "--type ip|ipv6|integer|string[:LEN]|binary[:LEN]",
-            "The key type of HAProxy's table. The command then defines the table itself, from the columns and --ttl.",
+            "Key type of the HAProxy table. If set, the command builds the table definition from the columns and --ttl.",
         ),
     ] = None,
 ) -> None:
-    """Write an entry to all HAProxys that have the table, in all datacenters. Other columns keep their values.
+    """Write an entry to every HAProxy instance that has the table, in all datacenters. Columns that are not specified
+    keep their values.
 
-    The cluster knows a table only while it has entries. If it has none of this name, the command creates it, with
-    the key type of --type or of the address. That type must be the one in HAProxy's configuration.
-    """
+    The cluster knows a table only while it has entries. If the table is unknown, the command creates it, taking the key
+    type from --type or from the address. The type must match the HAProxy configuration."""
     if not table:
-        raise typer.BadParameter("is empty", param_hint="'TABLE'")
+        raise typer.BadParameter("must not be empty", param_hint="'TABLE'")
     assignments, ttl_ms = stick_input.parse_assignments(values or ()), round((ttl or 0) * 1000)
     with settings(ctx).client() as client:
         tables = client.sticks.tables(table)
@@ -218,15 +217,15 @@ def put(
             raise InvalidArgument(error.field, error.problem) from None
         index = client.sticks.put(definition, [StickEntry(packed, data, ttl_ms or None)]).index
     if not tables:
-        complain(f"created the table {table!r} with `{stick_input.describe(definition)}`; HAProxy's type must match")
+        complain(f"created table {table!r} with `{stick_input.describe(definition)}`; the type in HAProxy must match")
     text = definition.key_text(packed)
     answer(ctx, {"table": table, "key": text, "index": index}, f"wrote {text} to {table} at log index {index}")
 
 
 def _present_values(client: Client, table: StickTable, key: bytes) -> Mapping[str, Value]:
-    """Read the values of a shared entry as they are now. Missing ones are 0 or empty."""
+    """Returns the current values of a shared entry. Missing values are 0 or empty."""
     found: Sequence[FoundStick] = ()
-    with suppress(InvalidArgument, NotFound):  # the cluster's definitions have other keys, or have just expired
+    with suppress(InvalidArgument, NotFound):  # the stored definitions use another key type or have just expired
         found = client.sticks.get(table.name, table.key_text(key))
     entries = sorted((single(each) for each in found if not each.source and each.key == key), key=attrgetter("age_ms"))
     return add_up(table, [Counted(each.values, each.age_ms) for each in entries[:1] if each.values is not None])
@@ -235,10 +234,10 @@ def _present_values(client: Client, table: StickTable, key: bytes) -> Mapping[st
 @verb(app, "watch", "rocinante stick watch", "rocinante stick watch web -o json", "rocinante stick watch --snapshot")
 def watch(
     ctx: typer.Context,
-    table: Annotated[str, argument("TABLE", "Only this table.", autocompletion=_names)] = "",
-    snapshot: Annotated[bool, option("--snapshot", "Show the present entries first.")] = False,
+    table: Annotated[str, argument("TABLE", "Watch only this table.", autocompletion=_names)] = "",
+    snapshot: Annotated[bool, option("--snapshot", "Show the existing entries first.")] = False,
 ) -> None:
-    """Show writes to the stick tables as they happen, until Ctrl-C. Expired entries are not reported."""
+    """Watch stick tables and print writes until Ctrl-C. Expirations are not reported."""
     with (
         settings(ctx).client() as client,
         client.sticks.watch(table, snapshot=snapshot, timeout_s=settings(ctx).patience_s) as changes,
@@ -258,53 +257,54 @@ def clear(
     table: TableArgument,
     key: Annotated[str | None, argument("KEY", "Clear only this key (default: all entries).")] = None,
     server: Annotated[
-        str | None, option("--server NAME", "Clear only entries that send clients to this server, to drain it.")
+        str | None, option("--server NAME", "Clear only entries that stick to this server, in order to drain it.")
     ] = None,
     source: SourceOption = None,
     yes: YesOption = False,
 ) -> None:
-    """Clear a stick table, one key, or all entries of a server, in all datacenters and HAProxys.
+    """Clear a stick table, one key, or all entries of a server, in all datacenters and HAProxy instances.
 
-    If a HAProxy is using an entry, it writes the entry again. At a terminal the command asks before it clears a
-    whole table.
-    """
+    HAProxy recreates any entry that it is still using. On a terminal, the command prompts for confirmation before
+    clearing an entire table."""
     if key is not None and server is not None:
-        raise typer.BadParameter("give a KEY or --server, not both")
+        raise typer.BadParameter("KEY and --server are mutually exclusive")
     with settings(ctx).client() as client:
         if key is None and server is None:
             tables = _tables(client, table)
-            what = f"this clears all of {table}" + (f" that {source} has" if source else "")
+            what = f"this clears all entries in {table}" + (f" from {source}" if source else "")
             make_sure(what, yes=yes, how_much=lambda: _entries(tables, source))
         if key is not None:
-            # Of several definitions, the one with the longest keys decides: no other key is cleared by accident.
+            # If the table has several definitions, use the one with the longest keys so that no other key is cleared by
+            # accident.
             key = max(_key_texts(_tables(client, table), key), key=len)
         result = client.sticks.clear(table, key, server=server, source=source)
-    of_server = f" that stuck to {typed(server)}" if server is not None else ""
-    text = f"{_entries_text(result.cleared)} of {table}{of_server} cleared"
+    of_server = f" for server {typed(server)}" if server is not None else ""
+    text = f"cleared {_entries_text(result.cleared)} in {table}{of_server}"
     answer(ctx, {"cleared": result.cleared, "index": result.index}, text)
 
 
 def _tables(client: Client, name: str, *, stale: bool = False) -> Sequence[StickTableInfo]:
-    """The tables of this name. Raises NotFound where there is none."""
+    """Returns the stick tables with the given name. Raises NotFound if there are none."""
     if found := client.sticks.tables(name, stale=stale):
         return found
-    raise NotFound(f"there is no stick table {name!r}{_other_tables(client, stale)}")
+    raise NotFound(f"stick table {name!r} not found{_other_tables(client, stale)}")
 
 
 def _other_tables(client: Client, stale: bool) -> str:
-    """Name the tables that exist. The table of a sum is not among them: only the agents compute it."""
+    """Returns an error suffix that lists the existing tables. Sum tables are not listed, because only the agents
+    compute them."""
     tables = client.sticks.tables(stale=stale)
     if not (names := sorted({each.table.name for each in tables})):
         return ""
-    text = f"; there are: {', '.join(names[:_NAMES_SHOWN_MAX])}{', …' if len(names) > _NAMES_SHOWN_MAX else ''}"
+    text = f"; available tables: {', '.join(names[:_NAMES_SHOWN_MAX])}{', …' if len(names) > _NAMES_SHOWN_MAX else ''}"
     summed = sorted({each.table.name for each in tables if each.source})[:_NAMES_SHOWN_MAX]
     commands = " or ".join(f"`rocinante stick list {quote(name)} --sum`" for name in summed)
-    return text + (f"; for the table of a sum, use {commands}" if summed else "")
+    return text + (f"; to see a sum table, use {commands}" if summed else "")
 
 
 def _key_texts(tables: Sequence[StickTableInfo], key: str) -> dict[str, set[StickTable]]:
-    """Group the tables that can have this key by the text to look up, which is truncated for some of them. Raises
-    InvalidArgument if no table can have it."""
+    """Groups the tables for which `key` is valid by the text to look up, which some tables truncate. Raises
+    InvalidArgument if the key is not valid for any table."""
     texts: dict[str, set[StickTable]] = {}
     problem = ""
     for table in (each.table for each in tables):
@@ -320,7 +320,7 @@ def _key_texts(tables: Sequence[StickTableInfo], key: str) -> dict[str, set[Stic
 
 
 def _find(client: Client, name: str, tables: Sequence[StickTableInfo], key: str, *, stale: bool) -> list[FoundStick]:
-    """Look up a key in these tables, which have this name ("": any name)."""
+    """Looks up a key in `tables`, which are all called `name`. An empty name matches any table."""
     return [
         entry
         for text, group in _key_texts(tables, key).items()
@@ -345,7 +345,8 @@ def _show(
     is_sum: bool = False,
     with_names: bool = False,
 ) -> None:
-    """Print entries of these tables. `with_names`: each group of entries begins with the name of its table."""
+    """Prints stick table entries in the selected output format. If `with_names` is true, each group of entries is
+    preceded by its table name."""
     if settings(ctx).csv:
         print_csv(csv_table(entries, [each.table for each in tables], is_sum=is_sum))
         return
@@ -353,7 +354,7 @@ def _show(
         say_json_list(map(shown_json, entries))
         return
     has_some = False
-    # Entries of the same definition have the same columns.
+    # Entries with the same table definition have the same columns.
     for _, some in groupby(entries, key=lambda entry: (entry.table, entry.is_sum)):
         group = iter(some)
         first = next(group)
@@ -373,4 +374,4 @@ def _selection(server: str | None, above: list[str] | None) -> Selection:
 
 def _check_sum(is_sum: bool, source: str | None) -> None:
     if is_sum and source is not None:
-        raise typer.BadParameter("--sum is of all sources: leave --source out")
+        raise typer.BadParameter("--sum covers all sources and cannot be combined with --source")

@@ -1,4 +1,4 @@
-"""Tables, lines, JSON and CSV of stick table entries and their changes."""
+"""Formats stick table entries and watch events as tables, text lines, JSON and CSV."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _UNREADABLE: Final = "?"
 
 
 class Shown(NamedTuple):
-    """An entry, or the sum of several."""
+    """A stick table entry, or the sum of several entries, decoded for display."""
 
     table: StickTable
     key: bytes
@@ -25,9 +25,9 @@ class Shown(NamedTuple):
     left_ms: int | None
     written_ms: int
     values: Mapping[str, Value] | None
-    """Column → value; None: the data cannot be decoded."""
+    """Values by column name, or None if the data cannot be decoded."""
     data: bytes
-    """The encoded data; empty for a sum."""
+    """The encoded column data. It is empty for a sum."""
     age_ms: int
 
     def is_meant(self, selection: Selection) -> bool:
@@ -48,7 +48,7 @@ def single(found: FoundStick) -> Shown:
 
 
 def added_up(found: Iterable[FoundStick]) -> Iterator[Shown]:
-    """One sum for each key of a table, in the order of their first entries. Data that cannot be decoded counts
+    """Yields one sum per table and key, in order of first appearance. Entries that cannot be decoded contribute
     nothing."""
     together: dict[tuple[StickTable, bytes], list[FoundStick]] = {}
     for each in found:
@@ -79,7 +79,7 @@ def numbers_of(first: Shown) -> Sequence[str]:
 
 
 def row_of(entry: Shown) -> list[str]:
-    """Shows a rate as the number of events in its present period."""
+    """Formats an entry as a table row. A rate is shown as the number of events in its current period."""
     source = str(len(entry.sources)) if entry.is_sum else shown(entry.sources[0]) or "-"
     left = "never" if entry.left_ms is None else duration(entry.left_ms)
     return [shown(entry.table.key_text(entry.key)), source, *_cells(entry), left]
@@ -102,7 +102,8 @@ def _cell(column: Column, value: Value, age_ms: int) -> str:
 
 
 def csv_table(entries: Iterable[Shown], tables: Sequence[StickTable], *, is_sum: bool) -> Table:
-    """Make one table with the columns of all definitions. A rate is the number of events in its present period."""
+    """Builds one CSV table with the columns of all table definitions. A rate is the number of events in its current
+    period."""
     names = [kind.name for kind in sorted({column.type for table in tables for column in table.columns})]
 
     def flat(entry: Shown) -> dict[str, Any]:
@@ -121,7 +122,7 @@ def _csv_value(value: Any) -> Any:
 
 
 def shown_json(entry: Shown) -> dict[str, Any]:
-    """As in the REST API, with the table's name."""
+    """Converts an entry to the JSON format of the REST API, with the table name added."""
     table = entry.table
     head: dict[str, Any] = {"table": table.name, "key": table.key_text(entry.key)}
     head |= {"sources": list(entry.sources)} if entry.is_sum else {"source": entry.sources[0]}
@@ -141,8 +142,8 @@ def table_json(info: StickTableInfo) -> dict[str, Any]:
 
 
 def change_json(change: StickChange) -> dict[str, Any]:
-    """One change of a watch: {"type": PUT, DELETE, RESET or SYNCED, "index", …}. DELETE without keys: the whole table
-    was cleared."""
+    """Converts a watch event to JSON: {"type": PUT, DELETE, RESET or SYNCED, "index", …}. A DELETE without keys means
+    that the entire table was cleared."""
     value: dict[str, Any] = {"type": change.kind.name, "index": change.index}
     table = change.table
     if table is None:
@@ -161,13 +162,13 @@ def change_lines(change: StickChange) -> list[str]:
     table = change.table
     head = f"{change.index}  {change.kind.name:<6}"
     if table is None:
-        return [f"{head}  {'all that there is follows' if change.kind is EventKind.RESET else 'changes follow'}"]
+        return [f"{head}  {'snapshot follows' if change.kind is EventKind.RESET else 'changes follow'}"]
     head += f"  {shown(table.name)}" + (f" ({shown(change.source)})" if change.source else "")
     if change.kind is EventKind.PUT:
         return [
             f"{head}  {shown(table.key_text(entry.key))}  {_data_text(table, entry.data)}" for entry in change.entries
         ]
-    return [f"{head}  {shown(table.key_text(key))}" for key in change.keys] or [f"{head}  all of it"]
+    return [f"{head}  {shown(table.key_text(key))}" for key in change.keys] or [f"{head}  all entries"]
 
 
 def _data_text(table: StickTable, data: bytes) -> str:

@@ -1,4 +1,5 @@
-"""Parses the keys, table types and values of `rocinante stick`, and selects the table definition to write. PURE."""
+"""Parses the keys, table types and values of `rocinante stick`, and selects the table definition to write to. Performs
+no I/O."""
 
 from __future__ import annotations
 
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
     from rocinante.client import StickTableInfo
 
 NEW_TABLE_EXPIRE_MS: Final = 3_600_000
-"""The `expire` of a table that `stick put` creates without --ttl."""
+"""The `expire` value of a table that `stick put` creates without --ttl."""
 _KEY_TYPES: Final = {
     "ip": KeyType.IPV4,
     "ipv6": KeyType.IPV6,
@@ -26,25 +27,26 @@ _KEY_TYPES: Final = {
     "string": KeyType.STRING,
     "binary": KeyType.BINARY,
 }
-"""The types of keys by their names in HAProxy's configuration."""
+"""Maps the key type names in HAProxy's configuration to key types."""
 _DEFAULT_KEY_BYTES: Final = 32
-"""HAProxy's default for `len`."""
+"""HAProxy's default for the `len` of string and binary keys."""
 _TYPE: Final = re.compile(r"(ip|ipv6|integer)|(string|binary)(?::(\d{1,4}))?", re.ASCII)
 _ASSIGNMENT: Final = re.compile(r"([a-z0-9_]+)(?:\[(\d{1,3})\])?=(.*)", re.ASCII | re.DOTALL)
 _DATA_TYPES: Final = {each.name: each for each in TYPES.values()}
 _BITS: Final = {"bytes_in_cnt": 64, "bytes_out_cnt": 64, "server_id": 31}
-"""The width of HAProxy's columns that are not unsigned 32-bit numbers."""
+"""Bit widths of the HAProxy columns that are not unsigned 32-bit integers."""
 
 
 class Assignment(NamedTuple):
+    """A parsed COLUMN=VALUE argument of `stick put`."""
     column: str
     item: int | None
-    """The index in an array."""
+    """Index of the element in an array column, or None for a scalar column."""
     value: Item
 
 
 def table_key(table: StickTable, text: str) -> bytes:
-    """Convert text to the key under which HAProxy stores it: a long key is truncated, and a short binary key is padded
+    """Converts text to the key under which HAProxy stores it. A long key is truncated, and a short binary key is padded
     with zeros. Raises StickError."""
     try:
         return table.key(text)
@@ -54,7 +56,7 @@ def table_key(table: StickTable, text: str) -> bytes:
         try:
             key = read_keys(table.key_type, text)[0][: table.longest_key]
         except ValueError:
-            return table.key(text)  # raises with the expected form
+            return table.key(text)  # raises an error that describes the expected format
     if table.key_type is KeyType.BINARY and key:
         key = key.ljust(table.key_bytes, b"\0")
     table.check_key(key)
@@ -62,8 +64,8 @@ def table_key(table: StickTable, text: str) -> bytes:
 
 
 def lookup_text(table: StickTable, text: str) -> str:
-    """Return the text under which the cluster finds a key. A valid key stays as typed, because its escapes may stand
-    for several keys. Raises StickError."""
+    """Returns the text to use for looking up a key in the cluster. A valid key is returned as typed, because its
+    escapes may match several keys. Raises StickError."""
     try:
         table.key(text)
     except StickError:
@@ -72,16 +74,16 @@ def lookup_text(table: StickTable, text: str) -> str:
 
 
 def parse_assignments(texts: Sequence[str]) -> list[Assignment]:
-    """Parse `gpt0=1`, `gpc[2]=5` and `server_key=s1`. Raises InvalidArgument."""
+    """Parses assignments such as `gpt0=1`, `gpc[2]=5` and `server_key=s1`. Raises InvalidArgument."""
     assignments = []
     for text in texts:
         if (match := _ASSIGNMENT.fullmatch(text)) is None:
             raise InvalidArgument("value", f"{text[:80]!r}: expected COLUMN=VALUE, such as gpt0=1")
         name, index, value = match.groups()
         if (kind := _DATA_TYPES.get(name)) is None:
-            raise InvalidArgument(name, f"is not a column of stick tables: {', '.join(_DATA_TYPES)}")
+            raise InvalidArgument(name, f"is not a stick table column; valid columns: {', '.join(_DATA_TYPES)}")
         if kind.is_array != (index is not None):
-            raise InvalidArgument(name, f"is an array: write {name}[0]=N" if kind.is_array else "is not an array")
+            raise InvalidArgument(name, f"is an array: use {name}[0]=N" if kind.is_array else "is not an array")
         assignments.append(Assignment(name, None if index is None else int(index), _item(name, kind.shape, value)))
     return assignments
 
@@ -91,34 +93,34 @@ def _item(column: str, shape: Shape, text: str) -> Item:
         return text
     most = 2 ** _BITS.get(column, 32) - 1
     if not (text.isascii() and text.isdigit() and len(text) <= len(str(most)) and int(text) <= most):
-        raise InvalidArgument(column, f"{text[:40]!r} is not a number from 0 to {most}")
+        raise InvalidArgument(column, f"must be an integer from 0 to {most}, got {text[:40]!r}")
     return Rate(0, int(text), 0) if shape is Shape.RATE else int(text)
 
 
 def new_table(name: str, key_type: str | None, key: str, assignments: Sequence[Assignment], ttl_ms: int) -> StickTable:
-    """Define a table with the assigned columns. `key_type` may be None if the key is an address. Raises
+    """Builds a table definition with the assigned columns. `key_type` may be None if the key is an IP address. Raises
     InvalidArgument."""
     if key_type is None:
         if not is_ip(key):
-            problem = f"the cluster has no table {name!r} yet: give the type of its keys, such as --type string:32"
+            problem = f"is required because table {name!r} does not exist yet; for example, use --type string:32"
             raise InvalidArgument("--type", problem)
         key_type = "ipv6" if ":" in key else "ip"
     if (match := _TYPE.fullmatch(key_type)) is None:
-        raise InvalidArgument("--type", f"{key_type[:40]!r} is not ip, ipv6, integer, string[:LEN] or binary[:LEN]")
+        raise InvalidArgument("--type", f"must be ip, ipv6, integer, string[:LEN] or binary[:LEN], got {key_type[:40]!r}")
     kind, length = _KEY_TYPES[match[1] or match[2]], int(match[3] or _DEFAULT_KEY_BYTES)
     longest = bounds.KEY_BYTES_MAX - (kind is KeyType.STRING)
     if not 0 < length <= longest:
-        raise InvalidArgument("--type", f"the length {length} is not in 1 to {longest}")
+        raise InvalidArgument("--type", f"the length must be from 1 to {longest}, got {length}")
     types = sorted({_DATA_TYPES[each.column] for each in assignments})
     for each in types:
         if each.is_array or each.shape is Shape.RATE:
-            raise InvalidArgument(each.name, "is a rate or an array: it needs a table that HAProxy has written to")
+            raise InvalidArgument(each.name, "is a rate or an array, which requires a table that HAProxy has already written to")
     key_bytes = KEY_BYTES.get(kind, length + (kind is KeyType.STRING))
     return StickTable(name, kind, key_bytes, ttl_ms or NEW_TABLE_EXPIRE_MS, tuple(map(Column, types)))
 
 
 def describe(table: StickTable) -> str:
-    """Describe the keys and the expiry in the words of HAProxy's configuration."""
+    """Formats a table's key type and expiry in HAProxy configuration syntax."""
     kind = next(name for name, kind in _KEY_TYPES.items() if kind is table.key_type)
     length = "" if table.key_type in KEY_BYTES else f" len {table.longest_key}"
     return f"type {kind}{length} expire {Seconds(table.expire_ms / 1000)}"
@@ -127,8 +129,8 @@ def describe(table: StickTable) -> str:
 def existing_table(
     tables: Sequence[StickTableInfo], key: str, assignments: Sequence[Assignment], ttl_ms: int
 ) -> StickTable:
-    """Select the most recently written shared definition that can store the entry. Raises InvalidArgument."""
-    error = InvalidArgument("table", "is summed, so each load balancer owns its entries: write to a shared table")
+    """Returns the most recently written shared table definition that can store the entry. Raises InvalidArgument."""
+    error = InvalidArgument("table", "is summed, so its entries belong to individual load balancers: write to a shared table instead")
     for info in sorted((each for each in tables if not each.source), key=lambda each: -each.written_ms):
         try:
             _check_entry(info.table, key, assignments, ttl_ms)
@@ -144,18 +146,19 @@ def _check_entry(table: StickTable, key: str, assignments: Sequence[Assignment],
     items = {column.type.name: column.items for column in table.columns}
     for each in assignments:
         if each.column not in items:
-            raise StickError(each.column, f"is not a column of {table.name}, which has {', '.join(items) or 'none'}")
+            raise StickError(each.column, f"is not a column of {table.name}; its columns: {', '.join(items) or 'none'}")
         if (each.item or 0) >= items[each.column]:
-            raise StickError(each.column, f"has the indexes 0 to {items[each.column] - 1}")
+            raise StickError(each.column, f"index must be from 0 to {items[each.column] - 1}")
     if 0 < table.expire_ms < ttl_ms:
-        expire, advice = Seconds(table.expire_ms / 1000), "if HAProxy's `expire` is longer, add --type"
-        raise StickError("--ttl", f"exceeds the `expire` of {table.name}, {expire}; {advice}")
+        expire, advice = Seconds(table.expire_ms / 1000), "if the `expire` in HAProxy is longer, add --type"
+        raise StickError("--ttl", f"exceeds the `expire` of {table.name} ({expire}); {advice}")
     if ttl_ms and not table.expire_ms:
-        raise StickError("--ttl", f"{table.name} has no `expire`, so HAProxy would keep the entry")
+        raise StickError("--ttl", f"{table.name} has no `expire`, so HAProxy would never expire the entry")
 
 
 def assign(present: Mapping[str, Value], assignments: Sequence[Assignment]) -> dict[str, Value]:
-    """Return the values of an entry after the assignments. `present` has a value for each column of the table."""
+    """Returns an entry's values with the assignments applied. `current_values` must have a value for every column of
+    the table."""
     values = dict(present)
     for column, index, item in assignments:
         old = values[column]

@@ -1,3 +1,3 @@
-"""`rocinante agent` and its subcommands."""
+"""The `rocinante agent` command group."""
 
 __all__: list[str] = []

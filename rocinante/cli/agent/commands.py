@@ -1,5 +1,6 @@
-"""`rocinante agent …`: programs beside the cluster that write to it: `sniff`, `conntrack` (conntrack.py),
-`haproxy` (haproxy.py) and `ratelimit` (ratelimit.py)."""
+"""The `rocinante agent` command group, for processes that run outside the cluster and write to it.
+
+This module defines `list` and `sniff`. The `conntrack`, `haproxy` and `ratelimit` agents have their own modules."""
 
 from __future__ import annotations
 
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 
 app = typer.Typer(
     cls=Group,
-    help="Run an agent, which writes the flows or stick tables of this machine to the cluster, or list all agents.",
+    help="Run an agent that writes this host's flows or stick tables to the cluster, or list all agents.",
     no_args_is_help=True,
 )
 _COLUMNS: Columns = {
@@ -44,65 +45,64 @@ app.add_typer(ratelimit.app, name="ratelimit")
 
 @verb(app, "list", "rocinante agent list", "rocinante agent list -o json")
 def list_(ctx: typer.Context) -> None:
-    """List the agents of all hosts, and their state.
+    """List the agents on all hosts and their state.
 
-    COVERED is the share of a gateway's flows that another gateway could take over. WAITING counts the flows or entries
-    that the cluster does not have yet, and LAG is how far the cluster is behind the agent.
-    """
+    COVERED is the fraction of a gateway's flows that another gateway could take over. WAITING is the number of flows or
+    entries not yet written to the cluster. LAG is how far the cluster is behind the agent."""
     with settings(ctx).client() as client:
         agents = client.cluster.agents()
     document = {"agents": [agent_to_json(each) for each in agents]}
-    empty = "no agent has reported yet: each one reports within ten seconds of its start"
+    empty = "no agents have reported yet; an agent reports within ten seconds of starting"
     notes = filter(None, map(_problem, agents))
-    answer(ctx, document, Table.of(agents, _COLUMNS, right=("COVERED", "LAG"), spare=_SPARE, empty=empty, notes=notes))
+    answer(ctx, document, Table.of(agents, _COLUMNS, right_aligned=("COVERED", "LAG"), optional_columns=_SPARE, empty_message=empty, notes=notes))
 
 
 def _problem(each: AgentView) -> str:
     name = f"{each.kind} on {each.host}{f' ({each.place})' if each.place else ''}"
     if each.state is AgentState.SILENT:
-        return f"{name}: has not reported for {duration(each.heard_ms)}, it may have stopped"
+        return f"{name}: no report for {duration(each.heard_ms)}; it may have stopped"
     return f"{name}: {each.problem}" if each.problem else ""
 
 
-Interfaces = Annotated[list[str] | None, option("--interface -i NAME", "A network interface; may be repeated.")]
+Interfaces = Annotated[list[str] | None, option("--interface -i NAME", "Network interface to capture from. May be repeated.")]
 PcapFile = Annotated[
     str,
     option(
         "--pcap -r FILE",
-        "Read this pcap or pcapng file (may be compressed) instead of an interface; - is standard input.",
+        "Read packets from this pcap or pcapng file (optionally compressed) instead of an interface. Use - for standard input.",
     ),
 ]
-Filter = Annotated[str, option("--filter EXPR", "Use only packets that match this BPF expression (man pcap-filter).")]
+Filter = Annotated[str, option("--filter EXPR", "Capture only packets that match this BPF expression (see man pcap-filter).")]
 Follow = Annotated[
-    bool, option("--follow/--once", "At the end of the file, wait for more packets (like tail -f), or end.")
+    bool, option("--follow/--once", "At the end of the file, wait for more packets (like tail -f) or exit.")
 ]
-Idle = Annotated[float, typer.Option(min=0, metavar="SECONDS", help="End after this time without a packet; 0: never.")]
+Idle = Annotated[float, typer.Option(min=0, metavar="SECONDS", help="Exit after this many seconds without a packet (0 to never exit).")]
 Snaplen = Annotated[
     int,
     described(
-        "How many bytes of each packet to capture.",
+        "Number of bytes to capture per packet.",
         min=bounds.SNIFF_SNAPLEN_BYTES_MIN,
         max=bounds.SNIFF_SNAPLEN_BYTES_MAX,
     ),
 ]
-FlushMs = Annotated[int, described("How often new and changed flows are written.", min=10, max=10_000)]
+FlushMs = Annotated[int, described("Interval for writing new and changed flows, in milliseconds.", min=10, max=10_000)]
 RefreshMs = Annotated[
     int,
     described(
-        "How often a flow is written if only its counters have changed.", min=100, max=bounds.SNIFF_REFRESH_MS_MAX
+        "Interval for writing a flow if only its counters have changed, in milliseconds.", min=100, max=bounds.SNIFF_REFRESH_MS_MAX
     ),
 ]
 MaxFlows = Annotated[
     int,
     described(
-        "The most flows that the agent remembers. If there are more, it forgets those that expire next.",
+        "Maximum number of flows to track. Above this limit, the flows closest to expiry are evicted.",
         min=1,
         max=10_000_000,
     ),
 ]
-Zone = Annotated[int, described("The zone (VRF or tenant) that the flows get.", min=0, max=0xFFFF)]
+Zone = Annotated[int, described("Zone (VRF or tenant) to assign to the flows.", min=0, max=0xFFFF)]
 IncludeOwn = Annotated[
-    bool, option("--include-own/--exclude-own", "Whether to write the connections of the cluster itself, too.")
+    bool, option("--include-own/--exclude-own", "Include or exclude the cluster's own connections.")
 ]
 
 
@@ -128,12 +128,10 @@ def sniff(
     include_own: IncludeOwn = False,
     quiet: Quiet = False,
 ) -> None:
-    """Write the TCP and UDP connections that pass an interface, or that a capture file has, to the cluster's flow
-    table.
+    """Capture TCP and UDP connections from an interface or a capture file and write them to the cluster's flow table.
 
-    Only packet headers are read. Capturing from an interface needs root or CAP_NET_RAW. SIGINT and SIGTERM end the
-    agent after a last write; SIGHUP reads the access token and the cluster file again.
-    """
+    Only packet headers are read. Capturing from an interface requires root or CAP_NET_RAW. SIGINT and SIGTERM stop the
+    agent after a final write. SIGHUP reloads the access token and the cluster configuration."""
     from rocinante.cli.agent import sniff_run
 
     options = sniff_run.Chosen(

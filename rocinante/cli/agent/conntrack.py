@@ -1,5 +1,5 @@
-"""`rocinante agent conntrack`: shares this gateway's connections with the others. Further commands ask the running
-agent."""
+"""The `rocinante agent conntrack` command, which shares a gateway's connections with the other gateways. Its
+subcommands query or control the running agent."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from rocinante.cli.param_types import ports
 
 app = typer.Typer(
     cls=AgentGroup,
-    help="Share the connections of this gateway with the others, which take them over when it dies.",
+    help="Share this gateway's connections so that other gateways can take them over if it fails.",
     epilog=examples(
         "rocinante agent conntrack --virtual-address 192.0.2.1",
         "rocinante -c 192.0.2.11:35001 agent conntrack --install always --exclude 10.9.0.0/16",
@@ -29,36 +29,33 @@ VirtualAddresses = Annotated[
     list[str] | None,
     option(
         "--virtual-address IP",
-        "The address that the gateways pass on to each other. The gateway that has it takes over the "
-        "flows. May be repeated.",
+        "Virtual IP address that moves between the gateways. The gateway that holds it takes over the flows. May be repeated.",
     ),
 ]
 InstallOption = Annotated[
     Install,
     option(
         "--install",
-        "When the other gateways' flows go into this kernel: at a take-over, or always, if all gateways "
-        "forward at the same time.",
+        "When to install other gateways' flows in the local kernel: on takeover, or always (if all gateways forward traffic at the same time).",
     ),
 ]
 Addresses = Annotated[
-    list[str] | None, option("--address IP|NETWORK", "Share only flows with an end in this network. May be repeated.")
+    list[str] | None, option("--address IP|NETWORK", "Share only flows with an endpoint in this network. May be repeated.")
 ]
 Ports = Annotated[list[Any] | None, option("--port N|NAME[,…]", "Share only flows with this port.", parser=ports)]
 Protocols = Annotated[
     list[str] | None, option("--protocol NAME|NUMBER", "Share only flows of this protocol. May be repeated.")
 ]
-Zone = Annotated[int | None, option("--zone", "Share only flows of this conntrack zone.", min=0, max=0xFFFF)]
+Zone = Annotated[int | None, option("--zone", "Share only flows in this conntrack zone.", min=0, max=0xFFFF)]
 Group = Annotated[
     str,
     option(
         "--group NAME",
-        "The name of a group of gateways, such as a site. Only gateways of one group take over each "
-        "other's connections.",
+        "Name of the gateway group, such as a site. Only gateways in the same group take over each other's connections.",
     ),
 ]
 Exclude = Annotated[
-    list[str] | None, option("--exclude IP|NETWORK", "Do not share flows with an end in this network. May be repeated.")
+    list[str] | None, option("--exclude IP|NETWORK", "Do not share flows with an endpoint in this network. May be repeated.")
 ]
 ExcludePorts = Annotated[
     list[Any] | None, option("--exclude-port N|NAME[,…]", "Do not share flows with this port.", parser=ports)
@@ -67,8 +64,7 @@ Hold = Annotated[
     int | None,
     option(
         "--hold QUEUE",
-        "Hold back the first answer of a new connection until the cluster has its flow. The firewall puts"
-        " these answers into this nfqueue.",
+        "Delay the first reply packet of a new connection until its flow is stored in the cluster. The firewall must send these packets to this nfqueue.",
         min=0,
         max=0xFFFF,
     ),
@@ -92,12 +88,11 @@ def conntrack(
     metrics: Metrics = "",
     quiet: Quiet = False,
 ) -> None:
-    """Share the connections of this gateway with the others, which take them over when it dies.
+    """Share this gateway's connections so that other gateways can take them over if it fails.
 
-    The agent writes the flows that this machine forwards to the cluster, and puts the flows of the other gateways
-    into this machine's kernel. Needs root or CAP_NET_ADMIN. SIGINT and SIGTERM end the agent after a last write;
-    SIGHUP reads the access token and the cluster file again.
-    """
+    The agent writes the flows that this host forwards to the cluster, and installs the other gateways' flows in the
+    local kernel. It requires root or CAP_NET_ADMIN. SIGINT and SIGTERM stop the agent after a final write. SIGHUP
+    reloads the access token and the cluster configuration."""
     if ctx.invoked_subcommand is not None:
         return
     from rocinante.agents.conntrack.agent import Options
@@ -115,7 +110,7 @@ def _each(given: list[Any] | None) -> list[int]:
 
 @verb(app, "takeover", "rocinante agent conntrack takeover", cls=OutputCommand)
 def takeover(ctx: typer.Context, control: ControlSocket = None) -> None:
-    """Install the flows of the other gateways in this kernel, because this gateway has the traffic. For keepalived's
+    """Install the other gateways' flows in the local kernel when this gateway becomes active. Intended for keepalived's
     notify_master."""
     _, done = asked("conntrack", "POST", "/takeover", control, TAKE_OVER_S)
     answer(ctx, done, f"installed {done['installed']:,} flows in {done['seconds']:.2f} s")
@@ -123,7 +118,7 @@ def takeover(ctx: typer.Context, control: ControlSocket = None) -> None:
 
 @verb(app, "release", "rocinante agent conntrack release", cls=OutputCommand)
 def release(control: ControlSocket = None) -> None:
-    """Report to the agent that another gateway has the traffic. For keepalived's notify_backup; not needed with
+    """Notify the agent that another gateway is now active. Intended for keepalived's notify_backup, and not needed with
     --virtual-address."""
     asked("conntrack", "POST", "/release", control, TAKE_OVER_S)
 

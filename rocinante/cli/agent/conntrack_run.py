@@ -1,5 +1,5 @@
-"""Runs `rocinante agent conntrack`. Its imports take long, so they are not in conntrack.py, whose other commands
-only ask a running agent."""
+"""Runs the conntrack agent for `rocinante agent conntrack`. It is separate from conntrack.py because its imports are
+slow, and the other subcommands only query a running agent."""
 
 from __future__ import annotations
 
@@ -31,8 +31,10 @@ _LOOK_S: Final = 2.0
 
 
 def run(chosen: Settings, options: Options, group: str, *, quiet: bool) -> None:
-    """Runs until a signal ends it. `group` names the gateways that take over each other's connections; "": all without
-    a name. Raises typer.Exit when it cannot go on."""
+    """Runs the conntrack agent until a signal stops it. Raises typer.Exit on a fatal error.
+
+    `group` names the gateways that take over each other's connections. If it is empty, these are all gateways without a
+    group."""
     parts = [f"{_GROUP}{group}"] if group else []
     parts += [str(options.control)] if options.control != socket_of("conntrack") else []
     make: Callable[[Client, float], ClientCluster] = OutsideGroups
@@ -41,16 +43,17 @@ def run(chosen: Settings, options: Options, group: str, *, quiet: bool) -> None:
     with Link(chosen, make, "conntrack", _AND.join(parts), every_s=REPORT_S, quiet=quiet) as link:
         if group:
             _look_for_others(chosen, group)
-            link.report.say(f"group {group}: its flows have the zone {zone_of(group)} of the cluster")
+            link.report.say(f"group {group}: its flows are stored in cluster zone {zone_of(group)}")
         agent = ConntrackAgent(link.open(), options, link.report.say, HostClock())
-        title = f"connections of this kernel for {', '.join(chosen.endpoints())}"
+        title = f"sharing this host's connections through {', '.join(chosen.endpoints())}"
         link.run(agent, title, shortcomings(), control=options.control, metrics=options.metrics)
 
 
 def _look_for_others(chosen: Settings, group: str) -> None:
-    """Checks that no gateways of another group have the same zone, and raises AgentError if some have. If the cluster
-    does not answer, the agent starts all the same: names that share a zone are rare, and the next start checks
-    again."""
+    """Raises AgentError if gateways of a different group map to the same zone as `group`.
+
+    If the cluster does not respond, the agent starts anyway, because collisions are rare and the next start repeats the
+    check."""
     try:
         with closing(chosen.open()) as client:
             agents = client.cluster.agents(timeout_s=_LOOK_S)
@@ -60,8 +63,7 @@ def _look_for_others(chosen: Settings, group: str) -> None:
         other = place.partition(_AND)[0].removeprefix(_GROUP)
         if place.startswith(_GROUP) and other != group and zone_of(other) == zone_of(group):
             raise AgentError(
-                f'--group {group}: its flows would mix with those of the group "{other}" (both names stand for zone'
-                f" {zone_of(group)}): choose another name",
+                f'--group {group}: its flows would be mixed with those of group "{other}" (both names map to zone {zone_of(group)}): choose a different name',
                 EXIT_USAGE,
             )
 
@@ -69,7 +71,8 @@ def _look_for_others(chosen: Settings, group: str) -> None:
 def scope_of(
     virtual: list[str], only: dict[str, Any], exclude: list[str], exclude_ports: list[int], group: str = ""
 ) -> Scope:
-    """The connections that the options select. Raises InvalidArgument, which names the option."""
+    """Builds the scope of connections to share from the command's options. Raises InvalidArgument with the name of the
+    invalid option."""
     try:
         if group:
             zone_of(group)
@@ -82,6 +85,6 @@ def scope_of(
         without += [FlowFilter.parse(port=exclude_ports)] if exclude_ports else []
     except FlowError as error:
         raise InvalidArgument("--exclude", error.problem) from None
-    if group:  # in the cluster, the zone is the group's, so the agent shares only one zone of this kernel
+    if group:  # the group determines the zone in the cluster, so the agent can share only one kernel zone
         return Scope(addresses, replace(chosen, zone=None), without, zone=only.get("zone") or 0)
     return Scope(addresses, chosen, without)

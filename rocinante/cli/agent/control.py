@@ -1,4 +1,4 @@
-"""The parts that the agents' commands share: their options, and the verbs that ask the agent of this host."""
+"""Options shared by the agent commands, and the subcommands that query the local agent through its control socket."""
 
 from __future__ import annotations
 
@@ -23,18 +23,19 @@ ControlSocket = Annotated[
     Path | None,
     option(
         "--control PATH",
-        "The socket by which the other commands reach the agent (default: /run/rocinante-AGENT/control).",
+        "Path of the agent's control socket (default: /run/rocinante-AGENT/control).",
     ),
 ]
 Metrics = Annotated[
-    str, option("--metrics IP:PORT", "The address at which the agent serves /metrics for Prometheus (default: none).")
+    str, option("--metrics IP:PORT", "Address on which to serve /metrics for Prometheus (default: none).")
 ]
-Quiet = Annotated[bool, option("--quiet -q", "Print no statistics while it runs.")]
-Patience = Annotated[float, option("--wait SECONDS", "Wait until the agent is ready, for this time at most.", min=0.0)]
+Quiet = Annotated[bool, option("--quiet -q", "Do not print statistics while running.")]
+Patience = Annotated[float, option("--wait SECONDS", "Maximum time to wait for the agent to become ready.", min=0.0)]
 
 
 class AgentGroup(ClusterGroup):
-    """The commands of one agent. An option that the agent and one of its verbs have may also stand before the verb."""
+    """The command group of one agent. An option that both the agent and a subcommand accept may also precede the
+    subcommand."""
 
     def invoke(self, ctx: Any) -> Any:
         given = {name: ctx.params[name] for name in ctx.params if _is_given(ctx, name)}
@@ -48,13 +49,14 @@ def _is_given(ctx: Any, name: str) -> bool:
 
 
 def end_of(kind: str, error: AgentError) -> typer.Exit:
-    """Prints why the agent cannot go on, or does not answer. The caller raises the result, which ends the command."""
+    """Prints an agent error and returns the `typer.Exit` that the caller raises to end the command."""
     complain(f"agent {kind}: {error}")
     return typer.Exit(error.status)
 
 
 def asked(kind: str, method: str, what: str, control: Path | None, timeout_s: float = _ASK_S) -> tuple[int, Any]:
-    """The answer of the running agent, as `ask` returns it. Raises typer.Exit when none runs."""
+    """Sends a request to the running agent and returns the HTTP status and the response body. Raises typer.Exit if no
+    agent is running."""
     try:
         return ask(control or socket_of(kind), method, what, timeout_s)
     except AgentError as error:
@@ -62,22 +64,23 @@ def asked(kind: str, method: str, what: str, control: Path | None, timeout_s: fl
 
 
 def usual_socket(kind: str) -> Path | None:
-    """The control socket of an agent without --control: the default one, where this user may create it."""
+    """Returns the default control socket path for an agent, or None with a warning if this user cannot create it."""
     socket = socket_of(kind)
     directory = next(each for each in socket.parents if each.exists())
     if os.access(directory, os.W_OK):
         return socket
-    complain(f"agent {kind}: may not write {socket}, so `status` finds this agent only with another --control")
+    complain(f"agent {kind}: no permission to create {socket}; set --control to a writable path so that `status` can reach this agent")
     return None
 
 
 def add_questions(app: typer.Typer, kind: str) -> None:
-    """Adds the verbs `ready` and `status` to the commands of an agent."""
+    """Adds the `ready` and `status` subcommands to an agent's command group."""
     command = f"rocinante agent {kind}"
 
     @verb(app, "ready", f"{command} ready", f"{command} ready --wait 15", cls=OutputCommand)
     def ready(control: ControlSocket = None, wait: Patience = 0.0) -> None:
-        """Check whether the agent on this host is ready: exit status 0, or 3 and the reason."""
+        """Check whether the local agent is ready. Exit with status 0 if it is, or print the reason and exit with status
+        3."""
         until_s = time.monotonic() + wait
         while why := _not_ready(kind, control):
             if time.monotonic() >= until_s:
@@ -88,7 +91,7 @@ def add_questions(app: typer.Typer, kind: str) -> None:
 
     @verb(app, "status", f"{command} status -o json", cls=OutputCommand)
     def status(ctx: typer.Context, control: ControlSocket = None) -> None:
-        """Show the state of the agent on this host."""
+        """Show the status of the local agent."""
         _, figures = asked(kind, "GET", "/status", control)
         lines = (
             f"{name.replace('_', ' '):<14} {', '.join(value) if isinstance(value, list) else value}"
@@ -98,7 +101,7 @@ def add_questions(app: typer.Typer, kind: str) -> None:
 
 
 def _not_ready(kind: str, control: Path | None) -> str:
-    """The reason, or "" when it is ready."""
+    """Returns the reason why the agent is not ready, or "" if it is ready."""
     try:
         status, text = ask(control or socket_of(kind), "GET", "/ready", _ASK_S)
     except AgentError as error:

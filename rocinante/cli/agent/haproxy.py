@@ -1,4 +1,5 @@
-"""`rocinante agent haproxy`: shares stick tables between all load balancers. Further commands ask the running agent."""
+"""The `rocinante agent haproxy` command, which shares stick tables between load balancers. Its subcommands query the
+running agent."""
 
 from __future__ import annotations
 
@@ -14,7 +15,7 @@ from rocinante.errors import InvalidArgument
 
 app = typer.Typer(
     cls=AgentGroup,
-    help="Share HAProxy's stick tables among all load balancers, and keep them while HAProxy restarts.",
+    help="Share HAProxy stick tables between load balancers and preserve them across HAProxy restarts.",
     epilog=examples(
         "rocinante agent haproxy",
         "rocinante -c 192.0.2.11:35001 agent haproxy --sum per_lb=everywhere",
@@ -25,26 +26,25 @@ app = typer.Typer(
 Listen = Annotated[
     str,
     option(
-        "--listen IP:PORT", "The address that HAProxy connects to: `peer rocinante IP:PORT` in its `peers` section."
+        "--listen IP:PORT", "Address that HAProxy connects to, as in `peer rocinante IP:PORT` in its `peers` section."
     ),
 ]
 Name = Annotated[
     str,
-    option("--name NAME", "Accept only HAProxys that use this name for the agent in that line (default: any name)."),
+    option("--name NAME", "Accept only HAProxy instances that use this peer name for the agent (default: any name)."),
 ]
 Sums = Annotated[
     list[str] | None,
     option(
         "--sum TABLE=SUM",
-        "Add up what each load balancer counts in TABLE, and give HAProxy the sum in the table SUM. May be repeated.",
+        "Sum the counters in TABLE across all load balancers and send the totals to HAProxy in table SUM. May be repeated.",
     ),
 ]
 Wait = Annotated[
     float,
     option(
         "--wait SECONDS",
-        "Under systemd: the longest time for which the start of HAProxy waits until the agent has the "
-        "cluster's tables.",
+        "Under systemd, the maximum time to delay the start of HAProxy while the agent loads the cluster's tables.",
         min=0.0,
         max=WAIT_MAX_S,
     ),
@@ -62,15 +62,14 @@ def haproxy(
     wait: Wait = WAIT_S,
     quiet: Quiet = False,
 ) -> None:
-    """Share HAProxy's stick tables among all load balancers, and keep them while HAProxy restarts.
+    """Share HAProxy stick tables between load balancers and preserve them across HAProxy restarts.
 
-    Add a line to the `peers` section of HAProxy: `peer rocinante 127.0.0.1:35010`. Each change of a table then goes
-    to the cluster, and from there to the other HAProxys. SIGINT and SIGTERM end the agent after a last write;
-    SIGHUP reads the access token and the cluster file again.
-    """
+    Add `peer rocinante 127.0.0.1:35010` to HAProxy's `peers` section. Every table update is then replicated through the
+    cluster to the other HAProxy instances. SIGINT and SIGTERM stop the agent after a final write. SIGHUP reloads the
+    access token and the cluster configuration."""
     if ctx.invoked_subcommand is not None:
         return
-    # These take long to load, and the other commands only ask a running agent.
+    # Imported here because these modules are slow to load, and the subcommands only query a running agent.
     from rocinante.agents.haproxy.agent import HaproxyAgent, Options
     from rocinante.agents.haproxy.cluster import ClientCluster
     from rocinante.cli.agent.run import Link
@@ -78,24 +77,24 @@ def haproxy(
     options, chosen = Options(listen, name, _sums(sums or []), control or usual_socket("haproxy"), wait), settings(ctx)
     place = "" if listen == LISTEN else listen
     with Link(chosen, ClientCluster, "haproxy", place, every_s=REPORT_S, quiet=quiet) as link:
-        title = f"stick tables of the HAProxys that call {listen}, for {', '.join(chosen.endpoints())}"
+        title = f"sharing the stick tables of HAProxy peers on {listen} through {', '.join(chosen.endpoints())}"
         link.run(HaproxyAgent(link.open(), options), title, control=options.control, metrics=metrics)
 
 
 def _sums(texts: list[str]) -> dict[str, str]:
-    """The tables that are summed, and the tables that get their sums. Raises InvalidArgument."""
+    """Parses the --sum options into a mapping from source table to sum table. Raises InvalidArgument."""
     found: dict[str, str] = {}
     for text in texts:
         table, _, target = (part.strip() for part in text.partition("="))
         if not table or not target or table == target:
-            raise InvalidArgument("--sum", f"{text!r}: expected TABLE=SUM, the names of two tables")
+            raise InvalidArgument("--sum", f"{text!r}: expected TABLE=SUM with two different table names")
         if table in found:
-            raise InvalidArgument("--sum", f"{table} is summed twice")
+            raise InvalidArgument("--sum", f"{table} is summed more than once")
         if target in found.values():
-            raise InvalidArgument("--sum", f"{target} has the sum of another table already")
+            raise InvalidArgument("--sum", f"{target} already holds the sum of another table")
         found[table] = target
     if both := found.keys() & set(found.values()):
-        raise InvalidArgument("--sum", f"{min(both)} has a sum, and cannot be summed itself")
+        raise InvalidArgument("--sum", f"{min(both)} holds a sum and cannot itself be summed")
     return found
 
 

@@ -1,5 +1,5 @@
-"""`rocinante agent ratelimit`: limits over all front ends, for Envoy, nginx and others. Further commands ask the
-running agent, or check its files."""
+"""The `rocinante agent ratelimit` command, a global rate limit service for Envoy, nginx and other front ends. Its
+subcommands query the running agent or validate its files."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 app = typer.Typer(
     cls=AgentGroup,
-    help="Limits that hold over all front ends, for Envoy, nginx and others.",
+    help="Enforce global rate limits across Envoy, nginx and other front ends.",
     epilog=examples(
         "rocinante agent ratelimit --limits limits.yaml",
         "rocinante -c 192.0.2.11:35001 agent ratelimit --listen 127.0.0.1:8081 --limits /etc/rocinante/limits",
@@ -33,37 +33,36 @@ LimitsFile = Annotated[
     list[Path] | None,
     option(
         "--limits FILE",
-        f"The limits, in the form of envoyproxy/ratelimit; a directory means all *.yaml in its tree. May be repeated "
-        f"(default {LIMITS}).",
+        f"Limits file in envoyproxy/ratelimit format, or a directory to search recursively for *.yaml files. May be repeated (default {LIMITS}).",
     ),
 ]
 Listen = Annotated[
     list[str] | None,
     option(
         "--listen IP:PORT",
-        f"The address that Envoy (gRPC) and others (HTTP) connect to. May be repeated (default {LISTEN}).",
+        f"Address to listen on for Envoy (gRPC) and other front ends (HTTP). May be repeated (default {LISTEN}).",
     ),
 ]
-Name = Annotated[str, option("--name NAME", "This front end's name in `rocinante limit list` (default: host).")]
-TlsCertificate = Annotated[Path | None, option("--tls-cert FILE", "Use TLS, with this certificate.")]
-TlsKey = Annotated[Path | None, option("--tls-key FILE", "The key of --tls-cert.")]
+Name = Annotated[str, option("--name NAME", "Name of this front end in `rocinante limit list` (default: the host name).")]
+TlsCertificate = Annotated[Path | None, option("--tls-cert FILE", "Serve TLS with this certificate.")]
+TlsKey = Annotated[Path | None, option("--tls-key FILE", "Private key for --tls-cert.")]
 TlsAuthority = Annotated[
-    Path | None, option("--tls-ca FILE", "Accept only clients with a certificate of this authority.")
+    Path | None, option("--tls-ca FILE", "Accept only clients with a certificate signed by this CA.")
 ]
-Metrics = Annotated[str, option("--metrics IP:PORT", "A further address for /metrics (default: only at --listen).")]
+Metrics = Annotated[str, option("--metrics IP:PORT", "Additional address for /metrics (default: served only on --listen).")]
 Wait = Annotated[
     float,
     option(
         "--wait SECONDS",
-        "At the start, the longest time to wait for the counts of the other front ends before answering.",
+        "Maximum time to wait at startup for the other front ends' counters before serving requests.",
         min=0.0,
         max=WAIT_MAX_S,
     ),
 ]
 ResponseHeaders = Annotated[
-    bool, option("--response-headers", "Let Envoy add RateLimit-Limit, -Remaining and -Reset to its responses.")
+    bool, option("--response-headers", "Have Envoy add the RateLimit-Limit, -Remaining and -Reset headers to its responses.")
 ]
-Shadow = Annotated[bool, option("--shadow", "Count, and refuse nobody: to try limits out.")]
+Shadow = Annotated[bool, option("--shadow", "Count requests without rejecting any, to test limits.")]
 
 
 @app.callback(invoke_without_command=True)
@@ -82,15 +81,14 @@ def ratelimit(
     shadow: Shadow = False,
     quiet: Quiet = False,
 ) -> None:
-    """Limits that hold over all front ends, for Envoy, nginx and others.
+    """Enforce global rate limits across Envoy, nginx and other front ends.
 
-    The agent serves Envoy's rate limit service and HTTP on one port. It loads changed files at once; if one has a
-    mistake, the old limits stay in force. SIGINT and SIGTERM end the agent after it has written the last counts; SIGHUP
-    reads the limits, the access token and the cluster file again.
-    """
+    The agent serves Envoy's rate limit service and HTTP on the same port. It reloads changed files immediately, and
+    keeps the previous limits if a file is invalid. SIGINT and SIGTERM stop the agent after it has written its final
+    counts. SIGHUP reloads the limits, the access token and the cluster configuration."""
     if ctx.invoked_subcommand is not None:
         return
-    # These take long to load, and the other commands only ask a running agent.
+    # Imported here because these modules are slow to load, and the subcommands only query a running agent.
     from rocinante.agents.ratelimit.agent import Options, RatelimitAgent
     from rocinante.agents.ratelimit.metrics import limits_text
     from rocinante.cli.agent.run import Link
@@ -113,34 +111,36 @@ def ratelimit(
     with Link(chosen, lambda client, _: client, "ratelimit", place, every_s=REPORT_S, quiet=quiet) as link:
         agent = RatelimitAgent(link.open(), options, link.report.say)
         link.read_files = agent.read_again
-        title = f"{limits_text(agent.figures().limits)} at {', '.join(addresses)}, for {', '.join(chosen.endpoints())}"
+        title = f"enforcing {limits_text(agent.figures().limits)} on {', '.join(addresses)} with cluster {', '.join(chosen.endpoints())}"
         link.run(agent, title, control=options.control, metrics=metrics)
 
 
 def _tls_files(certificate: Path | None, key: Path | None, authority: Path | None) -> TlsFiles | None:
-    """The files of the port. Raises InvalidArgument, which names the option."""
+    """Returns the TLS files for the listener, or None without TLS. Raises InvalidArgument with the name of the invalid
+    option."""
     from rocinante.net.tls import TlsFiles
 
     if (certificate is None) != (key is None):
-        raise InvalidArgument("--tls-key" if key is None else "--tls-cert", "a certificate and its key go together")
+        raise InvalidArgument("--tls-key" if key is None else "--tls-cert", "is required, because a certificate and its key must be specified together")
     if authority is not None and certificate is None:
-        raise InvalidArgument("--tls-ca", "goes with --tls-cert and --tls-key")
+        raise InvalidArgument("--tls-ca", "requires --tls-cert and --tls-key")
     return TlsFiles(authority or certificate, certificate, key) if certificate is not None else None
 
 
-Files = Annotated[list[Path], argument("FILE…", "Files, or directories with *.yaml.")]
+Files = Annotated[list[Path], argument("FILE…", "Limits files, or directories that contain *.yaml files.")]
 
 
 @verb(app, "check", "rocinante agent ratelimit check limits.yaml", cls=OutputCommand)
 def check(ctx: typer.Context, files: Files) -> None:
-    """Check files with limits: exit status 0, or 2 and a line for each mistake."""
+    """Validate limits files. Exit with status 0 if they are valid, or print one line per error and exit with status
+    2."""
     from rocinante.agents.ratelimit.config import load_rules
     from rocinante.agents.ratelimit.metrics import limits_text
 
     rules = load_rules(files)
     domains = sorted(name.decode(errors="backslashreplace") for name in rules.domains)
     document = {"valid": True, "limits": rules.count, "domains": domains}
-    answer(ctx, document, f"{limits_text(rules.count)} of {', '.join(domains)}: right")
+    answer(ctx, document, f"valid; {limits_text(rules.count)} in {', '.join(domains)}")
 
 
 add_questions(app, "ratelimit")

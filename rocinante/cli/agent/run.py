@@ -1,8 +1,8 @@
-"""Runs an agent in the foreground. SIGINT and SIGTERM end it, and its log lines go where its report goes.
+"""Runs an agent in the foreground until SIGINT or SIGTERM, and sends its log messages to the same stream as its status
+report.
 
-On SIGHUP it reads the cluster file and the access token again, and replaces its client. A closing terminal sends
-SIGHUP, too. Then the agent ends, as by SIGTERM.
-"""
+On SIGHUP, the agent reloads the cluster configuration and the access token and replaces its client. A closing terminal
+also sends SIGHUP, in which case the agent stops as it does on SIGTERM."""
 
 from __future__ import annotations
 
@@ -35,11 +35,14 @@ Cluster = TypeVar("Cluster")
 
 
 class Link(Generic[Cluster]):
-    """An agent's connection to the cluster, and its report. As a context manager it handles SIGHUP, and raises
-    typer.Exit instead of AgentError. The caller closes what `open` and `renewed` return.
+    """Runs an agent and manages its cluster client and its status report.
 
-    `make(client, timeout_s)` turns a client into the object that the agent uses. `kind` and `place` describe the agent
-    (agents/health.py). It prints its figures `every_s` seconds, or with `quiet` only at its end."""
+    As a context manager, it handles SIGHUP and converts AgentError to typer.Exit. The caller must close the objects
+    returned by `open` and `reload_cluster`.
+
+    `make_cluster(client, timeout_s)` wraps a client in the interface that the agent uses. `kind` and `location`
+    identify the agent (agents/health.py). Statistics are printed every `report_interval_s` seconds, or only on exit if
+    `quiet` is true."""
 
     def __init__(
         self,
@@ -59,11 +62,11 @@ class Link(Generic[Cluster]):
         self._wanted = False
         self._client: Client | None = None
         self._known: tuple[object, ...] | None = None
-        """The endpoints, the token and the state of the TLS files with which the client was made."""
+        """The endpoints, token and TLS file state with which the current client was created."""
         self.read_files: Callable[[], None] = lambda: None
-        """Called at SIGHUP, for the files of the agent itself."""
+        """Callback that reloads the agent's own files on SIGHUP."""
         self._stop: Callable[[], None] = _end
-        """Called when the terminal has closed."""
+        """Callback that stops the agent when the terminal closes."""
 
     def __enter__(self) -> Self:
         self._before = signal.signal(signal.SIGHUP, self._signalled)
@@ -82,13 +85,15 @@ class Link(Generic[Cluster]):
         return self._client.endpoints if self._client is not None else ()
 
     def open(self) -> Cluster:
-        """The cluster that the options name. Raises InvalidArgument, ConfigError."""
+        """Creates a client for the configured cluster and returns the agent's wrapper for it. Raises InvalidArgument or
+        ConfigError."""
         self._known = self.chosen.endpoints(), own_token(None), _stamps()
         self._client = self.chosen.open()
         return self._cluster(self._client)
 
     def renewed(self) -> Cluster | None:
-        """The cluster as the files describe it after a SIGHUP; None when nothing has changed."""
+        """Reloads the configuration after a SIGHUP and returns a new cluster wrapper. Returns None if no reload is
+        pending, nothing changed, or the reload failed."""
         if not self._wanted:
             return None
         self._wanted = False
@@ -96,15 +101,15 @@ class Link(Generic[Cluster]):
             endpoints = self.chosen.read_again()
             known = endpoints, own_token(None), _stamps()
             if known == self._known:
-                self.report.say("read again: the cluster's nodes, the access token and the certificates are as before")
+                self.report.say("configuration reloaded: the cluster endpoints, access token and certificates are unchanged")
                 return None
             if files := own_files():
-                client_context(files)  # raises ConfigError where the files cannot be used
+                client_context(files)  # raises ConfigError if the files are unusable
             client = self.chosen.open()
         except (ConfigError, RocinanteError) as error:
-            self.report.say(f"not read again, it goes on as before: {error}")
+            self.report.say(f"reload failed, keeping the previous configuration: {error}")
             return None
-        self.report.say(f"read again: writes to {', '.join(endpoints)}")
+        self.report.say(f"configuration reloaded: writing to {', '.join(endpoints)}")
         self._client, self._known = client, known
         self._telling.exchange()
         return self._cluster(client)
@@ -119,8 +124,10 @@ class Link(Generic[Cluster]):
         metrics: str = "",
         is_listed: bool = True,
     ) -> None:
-        """Runs the agent until a signal ends it, or until it has no more work. `title` and `notes` are printed at the
-        start. `control` and `metrics`: see `Frame`. `is_listed`: the cluster's nodes get the agent's health."""
+        """Runs the agent until a signal stops it or it runs out of work.
+
+        `title` and `notes` are printed at startup. `control` and `metrics` are passed to `Frame`. If `reports_health`
+        is true, the agent reports its health to the cluster."""
         report, tell = self.report, self._telling.tell if is_listed else _nobody
         frame = Frame(agent, report, control, metrics, self.renewed, tell)
         self._stop = frame.stop
@@ -128,8 +135,8 @@ class Link(Generic[Cluster]):
             report.start(title)
             for line in notes:
                 report.say(line)
-            # Half a million entries are no garbage. If the collector looked at them again and again, a take-over would
-            # take a fifth longer, and HAProxys and limited requests would have to wait.
+            # The agent may hold half a million long-lived entries. Rescanning them in the garbage collector would make
+            # a takeover 20 % slower and delay HAProxy peers and rate limit requests.
             spare_present_objects()
             try:
                 frame.run()
@@ -152,13 +159,13 @@ class Link(Generic[Cluster]):
 
 
 def _stamps() -> tuple[object, ...]:
-    """Values that differ when a TLS file has changed."""
+    """Returns a fingerprint that changes whenever one of the client's TLS files changes."""
     files = own_files()
     return () if files is None else (files, *files.stamps())
 
 
 def _has_terminal() -> bool:
-    """Whether this process has a controlling terminal that is still open."""
+    """Returns whether this process has a controlling terminal that is still open."""
     try:
         os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY))
     except OSError:
@@ -171,12 +178,13 @@ def _end() -> None:
 
 
 def _nobody(_health: Health) -> None:
-    """Takes reports that no node gets."""
+    """Discards a health report, for agents that do not report to the cluster."""
 
 
 @contextmanager
 def told_to_stop(stop: Callable[[], None], report: Report) -> Iterator[None]:
-    """While the context lasts, a signal calls `stop`. Then the old handlers are restored."""
+    """Calls `stop` on SIGINT or SIGTERM and routes log messages to `report` within the context. Restores the previous
+    handlers on exit."""
     handler = _ConsoleHandler(report)
     logging.getLogger("rocinante").addHandler(handler)
     streams.logger.setLevel(logging.INFO)
@@ -195,8 +203,8 @@ def told_to_stop(stop: Callable[[], None], report: Report) -> Iterator[None]:
 
 
 class _ConsoleHandler(logging.Handler):
-    """Prints log lines through the report, so that they do not break its live line: warnings, and each change of the
-    node that a watch reads from."""
+    """A log handler that prints through the agent's status report so that messages do not corrupt its live status line.
+    It shows warnings and each switch of a watch to another node."""
 
     def __init__(self, report: Report) -> None:
         super().__init__(logging.INFO)

@@ -1,4 +1,5 @@
-"""Runs `rocinante agent sniff`. Its imports take long, so they are not in commands.py, which the other agents load too."""
+"""Runs the packet sniffer for `rocinante agent sniff`. It is separate from commands.py, which all agents load, because
+its imports are slow."""
 
 from __future__ import annotations
 
@@ -27,7 +28,7 @@ _KINDS_SHOWN: Final = 6
 
 @dataclass(frozen=True, slots=True)
 class Chosen:
-    """The options of the command (commands.py)."""
+    """The parsed command-line options of `rocinante agent sniff`."""
 
     interfaces: list[str]
     pcap: str
@@ -44,8 +45,10 @@ class Chosen:
 
 
 def run(chosen: Settings, given: Chosen) -> int:
-    """Runs until the capture ends. Returns the exit status: EXIT_UNAVAILABLE when not all flows of a file could be
-    written. Raises typer.Exit when it cannot go on."""
+    """Runs the sniffer until the capture ends and returns the exit status.
+
+    The status is EXIT_UNAVAILABLE if some flows from a capture file could not be written. Raises typer.Exit on a fatal
+    error."""
     clock, place, every_s = HostClock(), ", ".join(given.interfaces), bounds.SNIFF_REPORT_INTERVAL_S
     with Link(chosen, SnifferCluster, "sniff", place, every_s=every_s, quiet=given.quiet) as link:
         endpoints = chosen.endpoints()
@@ -55,17 +58,17 @@ def run(chosen: Settings, given: Chosen) -> int:
             options = Options(given.flush_ms, live=not given.pcap, idle_s=given.idle_s)
             own = None if given.include_own else link.endpoints
             sniffer = Sniffer(source, tracker, ClusterWriter[Flow](link.open()), options, clock, own)
-            link.run(sniffer, f"capturing from {title} for {', '.join(endpoints)}", is_listed=options.live)
+            link.run(sniffer, f"capturing from {title}, writing to {', '.join(endpoints)}", is_listed=options.live)
             if sniffer.others:
-                link.report.say(f"neither TCP nor UDP: {_most_of(sniffer.others)}")
+                link.report.say(f"ignored packets that are neither TCP nor UDP: {_most_of(sniffer.others)}")
             waiting = sniffer.figures().waiting
     if waiting:
-        complain(f"agent sniff: {waiting} flows are not written: the cluster did not take them")
+        complain(f"agent sniff: {waiting} flows were not written: the cluster did not accept them")
     return EXIT_UNAVAILABLE if waiting and given.pcap else EXIT_OK
 
 
 def _most_of(kinds: Mapping[str, int]) -> str:
-    """The most frequent kinds of packets, with their numbers."""
+    """Formats the most frequent packet types with their counts."""
     most = sorted(kinds.items(), key=lambda item: -item[1])
     shown = [f"{count:,} {kind}" for kind, count in most[:_KINDS_SHOWN]]
     return ", ".join(shown + ["…"] * (len(most) > _KINDS_SHOWN))
@@ -73,9 +76,9 @@ def _most_of(kinds: Mapping[str, int]) -> str:
 
 def _open(given: Chosen, clock: HostClock) -> tuple[Source, str]:
     if bool(given.interfaces) == bool(given.pcap):
-        raise AgentError("give either --interface (once or more) or --pcap", EXIT_USAGE)
+        raise AgentError("specify either --interface (one or more times) or --pcap", EXIT_USAGE)
     if given.follow and not given.pcap:
-        raise AgentError("--follow: only for --pcap; an interface is always followed", EXIT_USAGE)
+        raise AgentError("--follow requires --pcap; a capture from an interface is always continuous", EXIT_USAGE)
     if given.expression:
         check_filter(given.expression)
     if given.pcap:

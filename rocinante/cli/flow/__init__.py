@@ -1,3 +1,3 @@
-"""`rocinante flow` and its subcommands."""
+"""The `rocinante flow` command group."""
 
 __all__: list[str] = []

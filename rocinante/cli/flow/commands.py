@@ -1,4 +1,4 @@
-"""`rocinante flow`: the flow table."""
+"""The `rocinante flow` commands, which read and modify the flow table."""
 
 from __future__ import annotations
 
@@ -36,27 +36,29 @@ if TYPE_CHECKING:
 
 
 app = typer.Typer(
-    cls=ClusterGroup, help="Put, get, list, watch, rank and delete flows, cut connections off.", no_args_is_help=True
+    cls=ClusterGroup, help="Put, get, list, watch, rank and delete flows, and cut connections.", no_args_is_help=True
 )
 
 _TOP_ROWS: Final = 20
-"""Rows that `flow top` shows without a terminal and without --limit."""
+"""Number of rows that `flow top` shows without a terminal, unless --limit is set."""
 
 
 class Sort(StrEnum):
-    """The figure by which the busiest flows are chosen."""
+    """The metric by which `flow top` ranks flows."""
 
     BYTES = "bytes"
     PACKETS = "packets"
 
 
 class Grouping(StrEnum):
+    """The field by which `flow count` groups flows."""
     BACKEND = "backend"
     SOURCE = "source"
     DESTINATION = "destination"
 
 
 class Order(StrEnum):
+    """The sort order of `flow list`."""
     BYTES = "bytes"
     PACKETS = "packets"
     UPDATED = "updated"
@@ -82,7 +84,7 @@ def put(
         list[str] | None,
         argument(
             "FILE | PROTOCOL SOURCE DESTINATION",
-            "A file with flows, as JSON or the table of conntrack -L (- is standard input); or one flow.",
+            "File with flows in JSON or conntrack -L format (- for standard input), or a single flow.",
         ),
     ] = None,
     protocol: options.Protocol = None,
@@ -98,32 +100,31 @@ def put(
     mark: options.Mark = None,
     ttl: options.Ttl = None,
     forever: options.Forever = False,
-    if_absent: Annotated[bool, option("--if-absent", "Claim the flow: write only if it has no live record.")] = False,
+    if_absent: Annotated[bool, option("--if-absent", "Claim the flow: write it only if it has no live record.")] = False,
     if_backend: options.IfBackend = None,
     origin: options.Origin = "",
     until: options.Until = "committed",
 ) -> None:
-    """Write one flow, which the options describe, or the flows of a file.
+    """Write a single flow described by the options, or all flows in a file.
 
-    FILE has flows as JSON, as `flow list -o json` prints them, or the table of `conntrack -L`. Each flow needs
-    protocol, source and destination; the options give defaults for the other fields. One flow may also be a text
-    in quotes: 'tcp 192.0.2.1:41234 > 198.51.100.7:443'.
+    FILE contains JSON, as printed by `flow list -o json`, or the output of `conntrack -L`. Each flow requires a
+    protocol, source and destination. The options supply defaults for the other fields. A single flow can also be a
+    quoted string: 'tcp 192.0.2.1:41234 > 198.51.100.7:443'.
 
-    Flows are written in batches, while the file is read. A wrong flow ends the command; the flows before it are
-    written. If a flow occurs more than once, the last record counts.
+    Flows are written in batches as the file is read. An invalid flow aborts the command, but the flows before it are
+    written. If a flow appears more than once, the last record wins.
 
-    Deadlines in the file are kept; flows whose deadline has passed get --ttl or --forever. Ids and origins in the
-    file are ignored: use --origin.
+    Deadlines in the file are preserved. --ttl or --forever applies to flows whose deadline has passed. IDs and origins
+    in the file are ignored; use --origin instead.
 
-    With --if-absent or --if-backend (with both, either suffices), the command prints the record that won. The exit
-    status is 4 if that is not the given one.
-    """
+    With --if-absent or --if-backend, the command prints the winning record, and the exit status is 4 if that is not the
+    submitted one. If both are set, either condition is sufficient."""
     now_ms = int(time.time() * 1000)
     file = [word for text in file or () for word in (text.split() if " > " in text else [text]) if word != ">"]
     if len(file) == 3:
         protocol, source, destination = file[0], endpoint(file[1]), endpoint(file[2])
     elif len(file) > 1:
-        raise typer.BadParameter("give one FILE, or PROTOCOL SOURCE DESTINATION")
+        raise typer.BadParameter("specify either one FILE or PROTOCOL SOURCE DESTINATION")
     fields = {"protocol": protocol, "source": source, "destination": destination, "zone": zone, "mark": mark}
     fields |= {"tcp_state": state, "backend": backend, "backend_name": backend_name}
     given = options.record_fields(now_ms, ttl, forever, (reply_source, reply_destination), flags=flag or None, **fields)
@@ -160,10 +161,9 @@ def get(
     zone: options.Zone = None,
     stale: StaleOption = False,
 ) -> None:
-    """Show flows by their ids, or one flow by its protocol and ends, in either direction.
+    """Show flows by ID, or one flow by its protocol and endpoints in either direction.
 
-    The exit status is 1 if one does not exist.
-    """
+    The exit status is 1 if any of the flows does not exist."""
     named = options.named_flows(ids, protocol, source, destination, zone)
     with settings(ctx).client() as client:
         found = client.flows.get(named, stale=stale)
@@ -172,7 +172,7 @@ def get(
         _show(ctx, iter(there))
     missing = [str(name) for name, entry in zip(named, found, strict=True) if entry is None]
     if missing:
-        raise NotFound(f"there is no flow {', '.join(missing)}")
+        raise NotFound(f"flow not found: {', '.join(missing)}")
 
 
 @verb(
@@ -189,13 +189,13 @@ def get(
 )
 def list_(
     ctx: typer.Context,
-    limit: Annotated[int, limit_option("Show at most this many (0: all).")] = 0,
-    ids: Annotated[bool, option("--ids", "Show the ids in the table.")] = False,
-    lines: Annotated[bool, option("--lines", "Print a line of JSON for each flow, as `flow put` reads them.")] = False,
+    limit: Annotated[int, limit_option("Maximum number of flows to show (0 for no limit).")] = 0,
+    ids: Annotated[bool, option("--ids", "Include flow IDs in the table.")] = False,
+    lines: Annotated[bool, option("--lines", "Print one line of JSON per flow, suitable as input for `flow put`.")] = False,
     sort: Annotated[
         Order | None,
         option(
-            "--sort ORDER", "The order: bytes or packets (most first), updated (latest first) or expires (next first)."
+            "--sort ORDER", "Sort by bytes or packets (highest first), updated (newest first) or expires (soonest first)."
         ),
     ] = None,
     count: Annotated[bool, option("--count", "Show only the number of flows (see `flow count`).")] = False,
@@ -203,9 +203,8 @@ def list_(
 ) -> None:
     """List flows.
 
-    A flow must meet all given options; of an option that is repeated, one value is enough. --sort shows at most
-    10,000 flows.
-    """
+    A flow must match all specified filters. If a filter is repeated, any of its values may match. --sort shows at most
+    10,000 flows."""
     query = options.selected(ctx)
     with settings(ctx).client() as client:
         if count:
@@ -230,15 +229,14 @@ def list_(
 def count(
     ctx: typer.Context,
     by: Annotated[
-        Grouping, option("--by", "A row for each backend, client address, or destination with its port.")
+        Grouping, option("--by", "Group by backend, client address, or destination address and port.")
     ] = Grouping.BACKEND,
-    limit: Annotated[int, limit_option("Show at most this many rows (0: all).")] = 0,
+    limit: Annotated[int, limit_option("Maximum number of rows to show (0 for no limit).")] = 0,
     stale: StaleOption = False,
 ) -> None:
-    """Count flows by backend, source or destination, and by TCP state, beginning with the largest count.
+    """Count flows by backend, source or destination, and by TCP state, largest count first.
 
-    --by source and --by destination read all selected flows, which takes longer on a large table.
-    """
+    --by source and --by destination read all matching flows, which is slower on a large table."""
     query = options.selected(ctx)
     with settings(ctx).client() as client:
         if by is Grouping.BACKEND:
@@ -258,15 +256,14 @@ def count(
 )
 def watch(
     ctx: typer.Context,
-    from_index: Annotated[int, option("--from-index N", "Begin after this log index.", parser=whole())] = 0,
-    snapshot: Annotated[bool, option("--snapshot", "Show the present table first.")] = False,
-    count: Annotated[int, limit_option("End after this many events.", "--count")] = 0,
+    from_index: Annotated[int, option("--from-index N", "Start after this log index.", parser=whole())] = 0,
+    snapshot: Annotated[bool, option("--snapshot", "Show the existing flows first.")] = False,
+    count: Annotated[int, limit_option("Exit after this many events.", "--count")] = 0,
 ) -> None:
-    """Show changes as they happen, until Ctrl-C.
+    """Watch flows and print changes until Ctrl-C.
 
-    If the node dies, the command continues with another one, and no change is lost. With -o json it prints a line
-    for each event.
-    """
+    If the node fails, the watch resumes on another node without losing events. With -o json, each event is printed on
+    one line."""
     query = options.selected(ctx)
     with (
         settings(ctx).client() as client,
@@ -287,21 +284,20 @@ def watch(
 )
 def top(
     ctx: typer.Context,
-    sort: Annotated[Sort, option("--sort", "The order: by bytes or by packets per second.")] = Sort.BYTES,
+    sort: Annotated[Sort, option("--sort", "Rank by bytes or packets per second.")] = Sort.BYTES,
     count: Annotated[
         int | None,
-        limit_option("Show at most this many (default: as many as fit).", "--count", 1, CLI_TOP_ROWS_MAX),
+        limit_option("Maximum number of flows to show (default: as many as fit on the screen).", "--count", 1, CLI_TOP_ROWS_MAX),
     ] = None,
     interval: Annotated[
-        float, option("--interval DURATION", "Time between two updates.", parser=duration(least_s=0.1, most_s=3600))
+        float, option("--interval DURATION", "Refresh interval.", parser=duration(least_s=0.1, most_s=3600))
     ] = 2.0,
 ) -> None:
-    """Show the busiest flows, live, until Ctrl-C, with their bytes and packets per second in both directions
-    together.
+    """Show a live view of the busiest flows until Ctrl-C, with bytes and packets per second summed over both
+    directions.
 
-    The rates are computed from two updates of a flow, so a flow appears with its second one. With -o json, or if
-    the output is not a terminal, the command watches for one interval and prints once.
-    """
+    Rates are computed from two consecutive updates, so a flow appears after its second update. With -o json or without
+    a terminal, the command watches for one interval and prints once."""
     from rocinante.cli.flow.top import Top, show_live, show_once
 
     query = options.selected(ctx)
@@ -326,22 +322,21 @@ def top(
 )
 def delete(
     ctx: typer.Context,
-    everything: Annotated[bool, option("--all", "Delete all flows of the origin.")] = False,
+    everything: Annotated[bool, option("--all", "Delete all flows owned by the origin.")] = False,
     origin: Annotated[
-        str, option("--origin DC", "The datacenter that owns the flows (default: the cluster's own; *: all).")
+        str, option("--origin DC", "Datacenter that owns the flows, or * for all (default: the local datacenter).")
     ] = "",
     yes: YesOption = False,
 ) -> None:
-    """Delete flows by their ids, one flow by its protocol and ends, or all flows that meet the conditions
-    (--address, --port, --protocol, --state, --backend, --zone, --origin, --all).
+    """Delete flows by ID, one flow by its protocol and endpoints, or all flows that match the filters (--address,
+    --port, --protocol, --state, --backend, --zone, --origin, --all).
 
-    A flow that is named by its id or its ends is deleted in all linked datacenters, whichever of them wrote it.
-    Conditions match only this datacenter's flows, unless --origin names a linked one.
+    A flow specified by ID or endpoints is deleted in all linked datacenters, regardless of which one wrote it. Filters
+    match only the local datacenter's flows, unless --origin names a linked datacenter.
 
-    The command prints the number of deleted flows; a missing flow is no error. The exit status is 1 if matching
-    flows of another origin were skipped, except with --all. With conditions the table is searched in steps, so flows
-    that are written at the same time may remain.
-    """
+    Prints the number of deleted flows. A missing flow is not an error. The exit status is 1 if matching flows of
+    another origin were skipped, except with --all. With filters, the table is scanned incrementally, so flows that are
+    written concurrently may remain."""
     flows = options.named_or_selected(ctx, everything=everything, suffices=origin)
     with settings(ctx).client() as client:
         if isinstance(flows, list):
@@ -364,27 +359,27 @@ def delete(
 def cut(
     ctx: typer.Context,
     origin: options.Owner = "",
-    everything: Annotated[bool, option("--all", "Cut off all connections.")] = False,
+    everything: Annotated[bool, option("--all", "Cut all connections.")] = False,
     yes: YesOption = False,
 ) -> None:
-    """Cut connections off on all gateways: those named by id or by tuple, or all that meet the conditions.
+    """Cut connections on all gateways, selected by ID, by tuple or by filters.
 
-    The gateways' agents delete them from their kernels, and no gateway restores them. A gateway that is unreachable
-    deletes them when it reconnects within a day. New connections are not blocked: add a firewall rule first.
+    Each gateway's agent deletes the connections from its kernel, and no gateway restores them. An unreachable gateway
+    deletes them if it reconnects within a day. New connections are not blocked, so add a firewall rule first.
 
-    The exit status is 1 if no gateway is connected: the records are marked, but nothing closes the connections.
-    """
+    The exit status is 1 if no gateway is connected. In that case the records are marked, but the connections are not
+    closed."""
     flows = options.named_or_selected(ctx, everything=everything, origin=origin)
     with settings(ctx).client() as client:
         if isinstance(flows, list):
             done = client.flows.cut(flows)
         else:
             query = flows
-            which = "all connections" if everything else "the connections that meet the conditions"
+            which = "all connections" if everything else "the matching connections"
             make_sure(
-                f"this cuts off {which}, on all gateways",
+                f"this cuts {which} on all gateways",
                 yes=yes,
-                how_much=lambda: f"there are {query.total(client):,}",
+                how_much=lambda: f"{query.total(client):,} in total",
             )
             done = client.flows.cut(query.entries(client) if query.is_local else query.selection, everything=everything)
     report_cut(ctx, done)
@@ -392,7 +387,7 @@ def cut(
 
 verb(
     app, "delete", "rocinante flow delete 00000406c0000201c6336407a11201bb", cls=options.NamingCommand, hidden=True,
-    help="Delete flows: the same as `rocinante flow del`.",
+    help="Delete flows. This is an alias for `rocinante flow del`.",
 )(delete)  # fmt: skip
 
 

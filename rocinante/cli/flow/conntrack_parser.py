@@ -1,10 +1,10 @@
-"""Parses the lines of `conntrack -L`, plain or with `-o extended`, into flows in JSON's form.
+"""Parses the output of `conntrack -L`, with or without `-o extended`, into flows in their JSON representation.
 
     tcp      6 431999 ESTABLISHED src=192.0.2.1 dst=198.51.100.7 sport=41234 dport=443 packets=9 bytes=1200
         src=10.0.0.5 dst=192.0.2.1 sport=8443 dport=41234 packets=8 bytes=5000 [ASSURED] mark=0 zone=3 use=1
 
-(one line). The second tuple is that of the answers. If it is not the reverse of the first one, there is NAT.
-"""
+The example is a single line. The second tuple describes the reply direction. If it is not the reverse of the first, the
+flow uses NAT."""
 
 from __future__ import annotations
 
@@ -23,12 +23,13 @@ _LINE: Final = re.compile(r"(\[(NEW|UPDATE|DESTROY)\]\s+)?[a-z][a-z0-9-]*\s+\d.*
 
 
 def is_line(text: str) -> bool:
-    """Whether the line is from conntrack."""
+    """Returns whether a line looks like conntrack output."""
     return _LINE.match(text) is not None
 
 
 def flow_of_line(line: str, where: str, now_ms: int) -> dict[str, Any] | None:
-    """The flow in a line; None for conntrack's summary at the end. Raises InvalidArgument naming `where`."""
+    """Parses one line of conntrack output into a flow. Returns None for the final summary line. Raises InvalidArgument
+    with `location` as the field."""
     if line.startswith("conntrack v"):
         return None
     words = line.split()
@@ -37,9 +38,9 @@ def flow_of_line(line: str, where: str, now_ms: int) -> dict[str, Any] | None:
     if head and head[0] in _FAMILIES:
         head = head[2:]
     if len(head) < 2 or not head[1].isdigit():
-        raise InvalidArgument(where, "has no protocol number, as a line of `conntrack -L` has")
+        raise InvalidArgument(where, "is not valid `conntrack -L` output: the protocol number is missing")
     if "[DESTROY]" in words[:first]:
-        raise InvalidArgument(where, "is a flow that has ended: only those of a table can be put")
+        raise InvalidArgument(where, "is a DESTROY event: only flows that still exist can be written")
     ends: list[dict[str, str]] = []
     others: dict[str, str] = {}
     for name, equals, value in (word.partition("=") for word in words[first:]):
@@ -48,9 +49,9 @@ def flow_of_line(line: str, where: str, now_ms: int) -> dict[str, Any] | None:
         if equals:
             (ends[-1] if name in _TUPLE and name not in ends[-1] else others).setdefault(name, value)
     if len(ends) != 2 or any("dst" not in end for end in ends):
-        raise InvalidArgument(where, "has not the two tuples that a line of `conntrack -L` has")
+        raise InvalidArgument(where, "is not valid `conntrack -L` output: expected an original and a reply tuple")
     flow = _flow(head, ends[0], ends[1], set(words), where)
-    if len(head) > 2 and head[2].isdigit():  # a flow that is offloaded to hardware has no timeout
+    if len(head) > 2 and head[2].isdigit():  # flows offloaded to hardware have no timeout
         flow["deadline_ms"] = now_ms + _number(head[2], f"{where}.timeout") * 1000
     for name, field in (("mark", "mark"), ("zone", "zone"), ("zone-orig", "zone")):
         if name in others:
@@ -62,7 +63,7 @@ def _flow(
     head: list[str], original: dict[str, str], reply: dict[str, str], words: set[str], where: str
 ) -> dict[str, Any]:
     flow: dict[str, Any] = {"protocol": int(head[1]), **_ends(original, where)}
-    # The line of an offloaded flow has no TCP state, and has that mark in place of [ASSURED].
+    # An offloaded flow has no TCP state, and its offload marker replaces [ASSURED].
     is_offloaded = not _OFFLOADED.isdisjoint(words)
     has_reply = "[UNREPLIED]" not in words
     is_assured = "[ASSURED]" in words or (is_offloaded and has_reply)
@@ -94,7 +95,8 @@ def _ends(part: dict[str, str], where: str) -> dict[str, Any]:
 
 
 def _port(part: dict[str, str], port: str, key: str, where: str) -> int:
-    """Read the port of one end. For GRE it is the key, for ICMP the identifier; a protocol without ports has 0."""
+    """Returns the port of one endpoint. This is the key for GRE, the identifier for ICMP, and 0 for other protocols
+    without ports."""
     if key in part:
         if not _GRE_KEY.fullmatch(part[key]):
             raise InvalidArgument(f"{where}.{key}", f"{part[key][:40]!r} is not a GRE key from 0x0 to 0xffff")
@@ -105,5 +107,5 @@ def _port(part: dict[str, str], port: str, key: str, where: str) -> int:
 
 def _number(text: str, where: str) -> int:
     if not (text.isascii() and text.isdigit()) or len(text) > 20:
-        raise InvalidArgument(where, f"{text[:40]!r} is not a whole number")
+        raise InvalidArgument(where, f"{text[:40]!r} is not a non-negative integer")
     return int(text)

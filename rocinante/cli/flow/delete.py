@@ -1,4 +1,4 @@
-"""Carries out `rocinante flow del` and `flow cut`, and reports what they could not do."""
+"""Implements `rocinante flow del` and `flow cut`, and reports flows that were skipped or could not be cut."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ if TYPE_CHECKING:
     from rocinante.flows import FlowTuple
 
 _ORIGIN_SAMPLE_FLOWS: Final = 1_000
-"""Remaining flows that are read to find origins that are not linked datacenters."""
+"""Number of remaining flows to sample in order to find origins that are not linked datacenters."""
 
 
 def delete_named(ctx: typer.Context, client: Client, flows: list[str | FlowTuple], origin: str) -> None:
     done = client.flows.delete(flows, origin=origin)
     skipped: Counter[str] = Counter()
     if done.deleted < len(flows):
-        with suppress(PermissionDenied):  # a caller may have the right to write but not to read
+        with suppress(PermissionDenied):  # the caller may have permission to write but not to read
             for at in range(0, len(flows), FLOW_GET_KEYS_MAX):
                 remaining = client.flows.get(flows[at : at + FLOW_GET_KEYS_MAX])
                 skipped.update(entry.origin for entry in remaining if entry is not None)
@@ -38,7 +38,7 @@ def delete_named(ctx: typer.Context, client: Client, flows: list[str | FlowTuple
 
 def delete_selected(ctx: typer.Context, client: Client, query: FlowQuery, origin: str, *, everything: bool) -> None:
     if query.is_local:
-        # Without an explicit origin, a deletion by key would also end the flows of linked datacenters.
+        # Without an explicit origin, deleting by key would also delete flows owned by linked datacenters.
         owner = origin or client.cluster.status().datacenter
         ids = [entry.id for entry in query.of_origin("" if owner == "*" else owner).entries(client)]
         done = client.flows.delete(ids, origin=owner)
@@ -49,12 +49,12 @@ def delete_selected(ctx: typer.Context, client: Client, query: FlowQuery, origin
     if not origin:
         with suppress(PermissionDenied):
             skipped = _of_other_origins(client, query)
-    # --all is defined as all flows of one origin, so skipped flows are no failure.
+    # --all means all flows of one origin, so skipping other origins is not a failure.
     _report_deleted(ctx, done, skipped, is_failure=not everything)
 
 
 def _of_other_origins(client: Client, query: FlowQuery) -> Counter[str]:
-    """Count the matching flows of each origin except the cluster's own."""
+    """Counts the matching flows of each origin other than the local datacenter."""
     origins = {entry.origin for entry in islice(query.entries(client), _ORIGIN_SAMPLE_FLOWS)}
     if not origins:
         return Counter()
@@ -68,23 +68,24 @@ def _report_deleted(ctx: typer.Context, done: DeleteFlowsResult, skipped: Counte
     answer(ctx, document, f"deleted {done.deleted}")
     for origin, count in sorted(skipped.items()):
         flows, them = ("flow that belongs", "it") if count == 1 else ("flows that belong", "them")
-        complain(f"skipped {count:,} {flows} to {origin}: --origin {quote(origin)} deletes {them}")
+        complain(f"skipped {count:,} {flows} to {origin}: use --origin {quote(origin)} to delete {them}")
     if skipped and is_failure:
         raise typer.Exit(EXIT_FAILED)
 
 
 def _progress(done: DeleteProgress) -> None:
-    """Shown on a terminal, and only if there is more than one step."""
+    """Prints the progress of a deletion, but only on a terminal and only if it takes more than one step."""
     if sys.stderr.isatty() and done.looked_at < done.places:
-        print(f"deleted {done.deleted}, {done.looked_at * 100 // done.places} % of the table", file=sys.stderr)
+        print(f"deleted {done.deleted}, scanned {done.looked_at * 100 // done.places} % of the table", file=sys.stderr)
 
 
 def report_cut(ctx: typer.Context, done: CutFlowsResult) -> None:
-    """Print the result of a cut. Raises Exit if records were marked but no gateway can close their connections."""
+    """Prints the result of `flow cut`. Raises Exit if records were marked but no gateway is connected to close the
+    connections."""
     document = {"cut": done.cut, "index": done.index, "gateways": done.gateways}
     if done.cut and done.gateways == 0:
         answer(ctx, document, f"{done.cut} {'record' if done.cut == 1 else 'records'} marked")
-        complain("no gateway is connected to this cluster, so no connection was closed here")
+        complain("no gateway is connected to this cluster, so no connections were closed in this datacenter")
         raise typer.Exit(EXIT_FAILED)
     connected = f"; {done.gateways} {'gateway is' if done.gateways == 1 else 'gateways are'} connected"
-    answer(ctx, document, f"cut off {done.cut}{connected if done.cut and done.gateways else ''}")
+    answer(ctx, document, f"cut {done.cut}{connected if done.cut and done.gateways else ''}")

@@ -1,4 +1,4 @@
-"""Detects flows that `rocinante flow put` writes after their deadline, by the cluster's clock."""
+"""Detects flows that have already expired, according to the cluster time, when `rocinante flow put` writes them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ if TYPE_CHECKING:
     from rocinante.flows import FlowRecord
 
 _SKEW_MS_MAX: Final = 2_000
-"""A larger difference between the cluster's clock and this host's is reported as the cause."""
+"""If the cluster time is ahead of the local clock by more than this, clock skew is reported as the cause of the
+expiry."""
 
 
 def _now_ms() -> int:
@@ -24,18 +25,19 @@ def _now_ms() -> int:
 
 
 class ExpiryCheck:
-    """Counts expired records. It reads the cluster's time once, and only if a record has a deadline."""
+    """Counts written records that have already expired. Fetches the cluster time once, and only if a record has a
+    deadline."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
         self.expired = 0
         self.by_skew = 0
-        """Expired records whose deadline is still ahead by this host's clock."""
+        """Number of expired records whose deadline is still in the future according to the local clock."""
 
     @cached_property
     def _skew_ms(self) -> int:
-        """How far the cluster's clock is ahead of this host's; 0 if the node does not report its time."""
-        with suppress(RocinanteError):  # the write reports an unreachable cluster
+        """How far the cluster time is ahead of the local clock, or 0 if the node does not report its time."""
+        with suppress(RocinanteError):  # the write itself reports an unreachable cluster
             if cluster_ms := self._client.cluster.status().now_ms:
                 return cluster_ms - _now_ms()
         return 0
@@ -50,6 +52,5 @@ class ExpiryCheck:
     def skew_problem(self) -> str:
         flows = "1 flow" if self.by_skew == 1 else f"{self.by_skew:,} flows"
         return (
-            f"{flows} had already expired on arrival: the cluster's clock is {duration(self._skew_ms)} ahead of this"
-            " host's; see `rocinante status`"
+            f"{flows} had already expired on arrival: the cluster time is {duration(self._skew_ms)} ahead of the local clock; see `rocinante status`"
         )

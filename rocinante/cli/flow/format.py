@@ -1,4 +1,4 @@
-"""Tables, lines and JSON of flows, their changes and their counts."""
+"""Formats flows, watch events and flow counts as tables, text lines and JSON."""
 
 from __future__ import annotations
 
@@ -23,19 +23,20 @@ if TYPE_CHECKING:
 
 
 FLOW_COLUMNS: Final = (
-    "PROTO SOURCE DESTINATION STATE BACKEND PACKETS BYTES UPDATED EXPIRES ORIGIN".split()  # noqa: SIM905 - as it looks
+    "PROTO SOURCE DESTINATION STATE BACKEND PACKETS BYTES UPDATED EXPIRES ORIGIN".split()  # noqa: SIM905  # mirrors the printed header
 )
 _KNOWN_FROM_MS: Final = 86_400_000
-"""A record without a time has 0, and each takeover of it by another datacenter adds a millisecond."""
+"""Update times below this value are treated as unknown. A record without a time has 0, and each takeover by another
+datacenter adds a millisecond."""
 FLOW_NUMBERS: Final = ("PACKETS", "BYTES")
 FLOW_SPARE: Final = ("ORIGIN", "PACKETS", "UPDATED", "EXPIRES", "BYTES", "BACKEND", "STATE")
-"""Columns that a narrow terminal leaves out."""
+"""Columns to hide on a narrow terminal, in this order."""
 
 _CSV_NUMBERS: Final = (*COUNTERS, "updated_ms", "deadline_ms")
 CSV_COLUMNS: Final = (
     "protocol", "source", "destination", "tcp_state", "backend", "backend_name", *_CSV_NUMBERS, "origin", "id"
 )  # fmt: skip
-"""The same as in the web page's export."""
+"""Columns of the CSV output, identical to the web UI's export."""
 
 
 def csv_row(entry: FlowEntry) -> list[Any]:
@@ -86,8 +87,8 @@ def _in(moment_ms: int, now_ms: int) -> str:
 
 
 def change_json(change: FlowChange) -> dict[str, Any]:
-    """One event of a watch: {"type": PUT, DELETE, EXPIRE, RESET or SYNCED, "index", …}; flows as in `flow list`, keys
-    in hex."""
+    """Converts a watch event to JSON: {"type": PUT, DELETE, EXPIRE, RESET or SYNCED, "index", …}. Flows use the format
+    of `flow list`, and keys are in hex."""
     value: dict[str, Any] = {"type": change.kind.name, "index": change.index}
     if change.kind is EventKind.PUT:
         value |= {"origin": change.origin, "flows": [entry_to_json(entry) for entry in change.flows]}
@@ -102,7 +103,7 @@ def change_lines(change: FlowChange) -> list[str]:
         return [f"{head}  {_line(entry)}" for entry in change.flows]
     if change.kind in (EventKind.DELETE, EventKind.EXPIRE):
         return [f"{head}  {_key_text(key)}" for key in change.keys]
-    return [f"{head}  {'the whole table follows' if change.kind is EventKind.RESET else 'changes follow'}"]
+    return [f"{head}  {'snapshot follows' if change.kind is EventKind.RESET else 'changes follow'}"]
 
 
 def _line(entry: FlowEntry) -> str:
@@ -119,7 +120,8 @@ def _key_text(key: bytes) -> str:
 
 
 def backend_counts(found: FlowCounts, limit: int) -> tuple[dict[str, Any], Table]:
-    """Format counts by backend as JSON, as in the REST API, and as a table. `limit`: the most backends (0: all)."""
+    """Formats flow counts by backend as a REST API document and as a table. `limit` is the maximum number of backends,
+    or 0 for all."""
     groups: defaultdict[str, Counter[TcpState]] = defaultdict(Counter)
     for one in found.counts:
         groups[_backend(one)][one.tcp_state or TcpState.NONE] += one.flows
@@ -134,7 +136,7 @@ def backend_counts(found: FlowCounts, limit: int) -> tuple[dict[str, Any], Table
 
 
 def endpoint_counts(entries: Iterable[FlowEntry], end: str, limit: int) -> tuple[dict[str, Any], Table]:
-    """Count flows by the address of their `source`, or by the address and port of their `destination`."""
+    """Counts flows by `source` address or by `destination` address and port. Returns a JSON document and a table."""
     groups: defaultdict[str, Counter[TcpState]] = defaultdict(Counter)
     for entry in entries:
         flow = entry.record.original
@@ -154,7 +156,7 @@ def _largest(groups: Mapping[str, Counter[TcpState]], limit: int) -> list[str]:
 
 
 def _counts_table(title: str, groups: Mapping[str, Counter[TcpState]], names: Sequence[str]) -> Table:
-    """Make a row for each of `names`. The last row has the sums of all groups."""
+    """Builds a table with one row per name in `names`, followed by a row with the totals of all groups."""
     sums: Counter[TcpState] = Counter()
     for counts in groups.values():
         sums.update(counts)
@@ -162,6 +164,6 @@ def _counts_table(title: str, groups: Mapping[str, Counter[TcpState]], names: Se
     columns = [title, "FLOWS", *(state.name for state in states)]
     rows = [*((name, groups[name]) for name in names), ("total", sums)]
     cells: list[list[Any]] = [[name, counts.total(), *(counts[state] for state in states)] for name, counts in rows]
-    # A spreadsheet that sorts or adds up the rows must not get the sums as one of them.
+    # CSV omits the totals row, which would distort sorting and summing in a spreadsheet.
     exported = [[None if name == "-" else name, *numbers] for name, *numbers in cells[:-1]]
     return Table(columns, cells, export=Table([column.lower() for column in columns], exported))

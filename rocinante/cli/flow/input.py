@@ -1,11 +1,12 @@
-"""The input of `rocinante flow put`: the flow of its options, or those of a file or standard input, for which the
-options are defaults. They are read while they arrive: the output of this program and its REST API, JSON from other
-programs, and the table of `conntrack -L`.
+"""Reads and writes the input of `rocinante flow put`: one flow from the options, or flows from a file or standard
+input, for which the options supply defaults.
 
-JSON may be one flow a line, a list of flows, or an object with such a list as `flows` (an answer of `GET /v1/flows`, an
-event of `flow watch`). It may be indented, and several values may follow each other. The text is UTF-8 or, with a
-byte-order mark, UTF-16, with any line ends.
-"""
+Input is parsed as a stream. It may be the output of this CLI or the REST API, JSON from other programs, or the output
+of `conntrack -L`.
+
+JSON input may be one flow per line, a list of flows, or an object with a `flows` list (a `GET /v1/flows` response or a
+`flow watch` event). It may be indented and may contain several consecutive values. The encoding is UTF-8, or UTF-16
+with a byte-order mark, with any line endings."""
 
 from __future__ import annotations
 
@@ -36,24 +37,24 @@ if TYPE_CHECKING:
 
 
 _VALUE_CHARS_MAX: Final = 64 * MIB
-"""The most characters of one JSON value that is no list of flows across lines. An answer with FLOW_LIST_RECORDS_MAX
-flows has some 10 MB."""
+"""Maximum length of one JSON value, except for a multi-line list of flows. A response with FLOW_LIST_RECORDS_MAX flows
+is about 10 MB."""
 assert _VALUE_CHARS_MAX // FLOW_LIST_RECORDS_MAX > 4096
 _STRING: Final = re.compile(r'"(?:[^"\\]|\\.)*"')
 _MARKS: Final = {b"\xff\xfe": "utf-16", b"\xfe\xff": "utf-16"}
 _RECORD_SEPARATOR: Final = "\x1e"
-"""Begins each value of a JSON text sequence (RFC 7464)."""
+"""The character that starts each value in a JSON text sequence (RFC 7464)."""
 _SHOWN_CHARS: Final = 60
 _RECORDS_AT_ONCE: Final = 4096
-"""Flows of a file that go to the cluster together."""
+"""Number of flows from a file that are sent to the cluster in one batch."""
 _LINGER_S: Final = 0.1
-"""How long a flow of a pipe waits for others that go with it."""
+"""How long a flow read from a pipe waits to be batched with later flows."""
 
 
 @contextmanager
 def opened(file: str) -> Iterator[tuple[IO[bytes], str, int]]:
-    """A file, or standard input for `-`: its content, its name, and its size in bytes (0: not known). Raises
-    OSError."""
+    """Opens a file, or standard input for `-`. Yields the stream, its display name and its size in bytes (0 if
+    unknown). Raises OSError."""
     if file == "-":
         yield sys.stdin.buffer, "standard input", _size(sys.stdin.buffer)
         return
@@ -69,12 +70,12 @@ def _size(source: IO[bytes]) -> int:
 
 
 def record_of(given: dict[str, Any], now_ms: int) -> FlowRecord:
-    """The flow that the options describe, in JSON's form. Raises BadParameter, InvalidArgument."""
+    """Builds a flow record from option values in their JSON representation. Raises BadParameter or InvalidArgument."""
     from rocinante.flows.key import BACKEND_NAME_HINT
     from rocinante.formats.flow_json import record_from_json
 
     if "source" not in given:
-        raise typer.BadParameter("describe a flow by --protocol, --source and --destination, or give FILE (or -)")
+        raise typer.BadParameter("specify a flow with --protocol, --source and --destination, or specify FILE (- for standard input)")
     try:
         return record_from_json(given, "", now_ms)
     except InvalidArgument as error:
@@ -84,7 +85,8 @@ def record_of(given: dict[str, Any], now_ms: int) -> FlowRecord:
 
 
 def records_of(source: IO[bytes], name: str, given: dict[str, Any], now_ms: int) -> Iterator[FlowRecord]:
-    """The flows of a file. `given` has the options in JSON's form. Raises InvalidArgument, OSError."""
+    """Yields the flow records in a file. `option_fields` supplies defaults in their JSON representation. Raises
+    InvalidArgument or OSError."""
     from rocinante.formats.flow_json import record_from_json
 
     for where, flow in flows_of(source, name, now_ms):
@@ -92,7 +94,7 @@ def records_of(source: IO[bytes], name: str, given: dict[str, Any], now_ms: int)
 
 
 def _with_defaults(flow: dict[str, Any], given: dict[str, Any], now_ms: int) -> dict[str, Any]:
-    """Uses the options for fields that the flow leaves out, and for a deadline that has passed."""
+    """Returns a flow with option values filled in for missing fields and for a deadline that has passed."""
     said = {name: value for name, value in flow.items() if value is not None}
     deadline_ms = said.get("deadline_ms")
     if "deadline_ms" in given and isinstance(deadline_ms, int) and deadline_ms <= now_ms:
@@ -109,14 +111,15 @@ def write_one(ctx: typer.Context, record: FlowRecord, origin: str, until: str) -
 
 
 def write_file(ctx: typer.Context, file: str, given: dict[str, Any], origin: str, until: str, now_ms: int) -> None:
-    """Writes the flows of a file and prints their number, also when the command is ended or fails half-way."""
+    """Writes the flows in a file to the cluster and prints their count, even if the command is interrupted or fails
+    partway."""
     from rocinante.client.flow_barrier import check_until
 
     check_until(until)
     written = 0
     with opened(file) as (source, name, size), settings(ctx).client() as client, ending_by_signal():
         expiry = ExpiryCheck(client)
-        # A pipe may be slow, so each of its flows is sent within the time, whether another one follows or not.
+        # A pipe may be slow, so each flow is sent within the linger time even if no other flow follows.
         at_once, linger_s = (_RECORDS_AT_ONCE, 0.0) if size else (1, _LINGER_S)
         writer = client.flows.writer(origin=origin, linger_s=linger_s, when_unavailable="fail")
         try:
@@ -130,13 +133,13 @@ def write_file(ctx: typer.Context, file: str, given: dict[str, Any], origin: str
                 index = finish(writer, until).index
         except BaseException:
             if acknowledged := writer.counters.acknowledged:
-                complain(f"ended early: at least {acknowledged:,} flows are written")
+                complain(f"aborted: at least {acknowledged:,} flows were written")
             raise
     _report(ctx, written, index, expiry)
 
 
 def groups_of(records: Iterator[FlowRecord], size: int) -> Iterator[list[FlowRecord]]:
-    """Lists of so many records. Where the input has a mistake, those before it come first."""
+    """Yields lists of up to `size` records. On invalid input, yields the preceding records before raising the error."""
     some: list[FlowRecord] = []
     try:
         for record in records:
@@ -153,13 +156,15 @@ def groups_of(records: Iterator[FlowRecord], size: int) -> Iterator[list[FlowRec
 
 
 def _report(ctx: typer.Context, written: int, index: int, expiry: ExpiryCheck) -> None:
-    """Print the result. Expired flows are counted separately, since no reader sees them. Raises Exit if the cluster's
-    clock is the cause; old deadlines in a file are expected."""
+    """Prints the result of `flow put`.
+
+    Expired flows are counted separately, because readers never see them. Raises Exit only if clock skew caused the
+    expiry, since past deadlines in a file are expected."""
     ended = expiry.expired
-    past = f"; of {ended} the deadline was past, so they are not shown" if ended else ""
+    past = f"; {ended} had already expired and will not be listed" if ended else ""
     if ended and not expiry.by_skew:
-        past += " (--ttl gives them another)"
-    text = f"wrote {written} at log index {index}{past}" if written else "there was no flow to write"
+        past += " (use --ttl to set a new deadline)"
+    text = f"wrote {written} at log index {index}{past}" if written else "no flows to write"
     answer(ctx, {"records": written, "index": index} | ({"ended": ended} if ended else {}), text)
     if expiry.by_skew:
         complain(expiry.skew_problem())
@@ -167,7 +172,8 @@ def _report(ctx: typer.Context, written: int, index: int, expiry: ExpiryCheck) -
 
 
 def finish(writer: FlowWriter, until: str) -> PutFlowsResult:
-    """Waits until all flows are written, as long as the writer makes progress. Raises as `FlowWriter.barrier`."""
+    """Waits until all flows are written, retrying as long as the writer makes progress. Raises the same errors as
+    `FlowWriter.barrier`."""
     while True:
         before = writer.counters.acknowledged
         try:
@@ -178,11 +184,12 @@ def finish(writer: FlowWriter, until: str) -> PutFlowsResult:
 
 
 def flows_of(source: IO[bytes], name: str, now_ms: int) -> Iterator[tuple[str, dict[str, Any]]]:
-    """(place, flow in JSON's form) of each flow. Raises InvalidArgument naming the line, OSError."""
+    """Yields the location and JSON representation of each flow in the input. Raises OSError, or InvalidArgument with
+    the line number."""
     values = _Values(name)
     for number, line in _lines(source, name):
         if line.startswith("<"):
-            problem = "is neither JSON nor what `conntrack -L` prints without -o xml (that has no identifiers of ICMP)"
+            problem = "must be JSON or `conntrack -L` output without -o xml (XML lacks ICMP identifiers)"
             raise InvalidArgument(f"{name}:{number}", problem)
         if not values.is_open and line.startswith("{") and (value := _value(line)) is not None:
             yield from values.flows(value, f"{name}:{number}")
@@ -194,7 +201,7 @@ def flows_of(source: IO[bytes], name: str, now_ms: int) -> Iterator[tuple[str, d
 
 
 def _lines(source: IO[bytes], name: str) -> Iterator[tuple[int, str]]:
-    """(number, stripped text) of each line that is not empty."""
+    """Yields the line number and stripped text of each non-empty line."""
     begin = source.peek(2)[:2] if isinstance(source, io.BufferedReader) else b""
     text = io.TextIOWrapper(source, _MARKS.get(begin, "utf-8-sig"))
     number = 0
@@ -205,28 +212,29 @@ def _lines(source: IO[bytes], name: str) -> Iterator[tuple[int, str]]:
                 raise InvalidArgument(f"{name}:{number}", f"the line is longer than {_VALUE_CHARS_MAX} characters")
             if line := line.strip().lstrip(_RECORD_SEPARATOR):
                 yield number, line
-    except UnicodeDecodeError as error:  # `object` has the bytes that were read ahead
+    except UnicodeDecodeError as error:  # `object` holds the bytes that were read ahead
         number += 1 + error.object.count(b"\n", 0, error.start)
         raise InvalidArgument(f"{name}:{number}", "is neither UTF-8 nor UTF-16 with a byte-order mark") from None
     except UnicodeError as error:
-        raise InvalidArgument(name, f"is no UTF-16 ({error})") from None
+        raise InvalidArgument(name, f"is not valid UTF-16 ({error})") from None
     finally:
         text.detach()
 
 
 class _Values:
-    """Joins JSON values that span several lines. The elements of a list are returned as soon as each is complete."""
+    """An incremental parser for JSON values that span several lines. It yields each element of a list as soon as it is
+    complete."""
 
     def __init__(self, name: str) -> None:
         self._name = name
         self._lists = 0
-        """1 within a list that began on an earlier line."""
+        """1 while inside a list that started on an earlier line, otherwise 0."""
         self._parts: list[str] = []
         self._chars = self._depth = self._first = 0
 
     @property
     def is_open(self) -> bool:
-        """Whether a value has begun and not ended."""
+        """Whether a JSON value has started but is not yet complete."""
         return bool(self._lists or self._parts)
 
     def take(self, number: int, line: str) -> Iterator[tuple[str, dict[str, Any]]]:
@@ -243,14 +251,14 @@ class _Values:
         self._chars += len(line)
         self._depth += _depth(line)
         if self._chars > _VALUE_CHARS_MAX:
-            raise InvalidArgument(self._where, f"is a value of more than {_VALUE_CHARS_MAX} characters")
+            raise InvalidArgument(self._where, f"is a JSON value longer than {_VALUE_CHARS_MAX} characters")
         if self._depth <= 0:
             yield from self._finish()
 
     def end(self) -> None:
-        """Ends the input. Raises InvalidArgument when a value is cut off."""
+        """Marks the end of the input. Raises InvalidArgument if a value is incomplete."""
         if self.is_open:
-            raise InvalidArgument(self._where, "is not JSON (what begins here does not end)")
+            raise InvalidArgument(self._where, "is not valid JSON (the value that starts here is incomplete)")
 
     @property
     def _where(self) -> str:
@@ -259,18 +267,19 @@ class _Values:
     def _finish(self) -> Iterator[tuple[str, dict[str, Any]]]:
         text = "\n".join(self._parts)
         if self._lists:
-            if self._depth < 0:  # the list's end is on the last line, too
+            if self._depth < 0:  # the list also ends on this line
                 self._lists, text = 0, text.rstrip(",").rstrip().removesuffix("]")
             text = f"[{text.strip().strip(',')}]"
         self._parts, self._chars, self._depth = [], 0, 0
         try:
             value = json.loads(text)
         except (ValueError, RecursionError) as error:
-            raise InvalidArgument(self._where, f"is not JSON ({_problem(error)}): {text[:_SHOWN_CHARS]!r}") from None
+            raise InvalidArgument(self._where, f"is not valid JSON ({_problem(error)}): {text[:_SHOWN_CHARS]!r}") from None
         yield from self.flows(value, self._where)
 
     def flows(self, value: Any, where: str) -> Iterator[tuple[str, dict[str, Any]]]:
-        """The flows in a JSON value. Raises InvalidArgument, also for an event of a watch that has no flow."""
+        """Yields the flows in a JSON value. Raises InvalidArgument for other content, including DELETE and EXPIRE watch
+        events."""
         if isinstance(value, list):
             for number, one in enumerate(value):
                 yield from self.flows(one, f"{where}[{number}]" if len(value) > 1 else where)
@@ -280,13 +289,13 @@ class _Values:
             yield from self.flows(value["flows"], where)
         elif "type" in value and "protocol" not in value:
             if value["type"] not in ("RESET", "SYNCED"):
-                raise InvalidArgument(where, f"is an event {value['type']} of a watch: only flows can be put")
+                raise InvalidArgument(where, f"is a {value['type']} watch event: only flows can be written")
         else:
             yield where, value
 
 
 def _value(line: str) -> Any:
-    """The value of a line that is whole; None: it is incomplete or wrong."""
+    """Parses a line that holds a complete JSON value. Returns None if it is incomplete or invalid."""
     try:
         return json.loads(line)
     except (ValueError, RecursionError):
@@ -294,7 +303,7 @@ def _value(line: str) -> Any:
 
 
 def _depth(line: str) -> int:
-    """Opening brackets in a line, less the closing ones."""
+    """Returns the number of opening minus closing brackets in a line, ignoring those in strings."""
     bare = _STRING.sub("", line)
     return bare.count("{") + bare.count("[") - bare.count("}") - bare.count("]")
 

@@ -1,4 +1,4 @@
-"""The options of `rocinante flow` that name a flow, describe one, or select several."""
+"""Options of the `rocinante flow` commands that identify a flow, set its fields, or filter flows."""
 
 from __future__ import annotations
 
@@ -23,24 +23,24 @@ if TYPE_CHECKING:
 
 _TTL_S_MAX: Final = 100 * 366 * 86_400.0
 _PROTOCOL: Final = re.compile(r"[a-z][a-z0-9-]{,15}|[0-9]{1,3}", re.IGNORECASE)
-"""The first word of a flow's text. An id is longer."""
+"""Matches the protocol that starts a flow in text form. A flow ID is too long to match."""
 _LIKE_ADDRESS: Final = re.compile(r"[0-9.:/]+")
 _SELECTED: Final = "rocinante.selected"
-"""The conditions in the context of a SelectingCommand."""
+"""Key in `ctx.meta` under which a `FlowFilterCommand` stores the values of its filter options."""
 
-Ids = Annotated[list[str] | None, argument("ID", "Ids of flows, in hex.", show_default=False)]
-Protocol = Annotated[str | None, option("--protocol NAME|NUMBER", "Protocol: tcp, udp, icmp, sctp, … or its number.")]
+Ids = Annotated[list[str] | None, argument("ID", "Flow IDs in hex.", show_default=False)]
+Protocol = Annotated[str | None, option("--protocol NAME|NUMBER", "Protocol name (tcp, udp, icmp, sctp, …) or number.")]
 Source = Annotated[
-    str | None, option("--source IP:PORT", "The flow's source: IP:PORT or [IPv6]:PORT.", parser=endpoint)
+    str | None, option("--source IP:PORT", "Source of the flow: IP:PORT or [IPv6]:PORT.", parser=endpoint)
 ]
 Destination = Annotated[
     str | None,
-    option("--destination IP:PORT", "The flow's destination, as the client addressed it, before NAT.", parser=endpoint),
+    option("--destination IP:PORT", "Destination of the flow as addressed by the client, before NAT.", parser=endpoint),
 ]
 
 
 def _zone(text: str) -> int:
-    """A number, or the name of a group of gateways, whose flows are in a zone of their own."""
+    """Parses a zone number, or the name of a gateway group, which maps to its own zone."""
     if not text[:1].isalpha():
         return _zone_number(text)
     from rocinante.flows import FlowError
@@ -55,34 +55,33 @@ def _zone(text: str) -> int:
 _zone_number: Final = whole(0, 65_535)
 Zone = Annotated[
     int | None,
-    option("--zone N|GROUP", "The zone (VRF or tenant; default 0), or the name of a group of gateways.", parser=_zone),
+    option("--zone N|GROUP", "Zone number (VRF or tenant; default 0), or the name of a gateway group.", parser=_zone),
 ]
-Origin = Annotated[str, option("--origin DC", "The datacenter that owns the flow (default: the cluster's own).")]
+Origin = Annotated[str, option("--origin DC", "Datacenter that owns the flow (default: the local datacenter).")]
 Until = Annotated[
     str,
     option(
         "--until WHERE",
-        "When the command returns: `committed` (the default), `applied:NAME` (that node, or that other datacenter,"
-        " has the write), or `all` (all nodes have it).",
+        "When to return: `committed` (default), `applied:NAME` (once that node or remote datacenter has the write), or `all` (once all nodes have it).",
     ),
 ]
 Address = Annotated[
     list[str] | None,
-    option("--address IP[:PORT]|NETWORK[,…]", "An address or network of either end; separate several by commas."),
+    option("--address IP[:PORT]|NETWORK[,…]", "Match this address or network at either endpoint. Separate multiple values with commas."),
 ]
-Sources = Annotated[list[str] | None, option("--source IP[:PORT]|NETWORK[,…]", "As --address, for the source only.")]
+Sources = Annotated[list[str] | None, option("--source IP[:PORT]|NETWORK[,…]", "Like --address, but match only the source.")]
 Destinations = Annotated[
-    list[str] | None, option("--destination IP[:PORT]|NETWORK[,…]", "As --address, for the destination only.")
+    list[str] | None, option("--destination IP[:PORT]|NETWORK[,…]", "Like --address, but match only the destination.")
 ]
-Ends = Annotated[list[str] | None, argument("IP[:PORT]|NETWORK", "As --address.")]
+Ends = Annotated[list[str] | None, argument("IP[:PORT]|NETWORK", "Same as --address.")]
 Port = Annotated[
-    list[Any] | None, option("--port N|NAME[,…]", "A port of either end: 443, https, or several: 80,443.", parser=ports)
+    list[Any] | None, option("--port N|NAME[,…]", "Match this port at either endpoint, such as 443, https or 80,443.", parser=ports)
 ]
-Protocols = Annotated[list[str] | None, option("--protocol NAME|NUMBER[,…]", "A protocol, or several: tcp,udp.")]
+Protocols = Annotated[list[str] | None, option("--protocol NAME|NUMBER[,…]", "Match one or more protocols, such as tcp,udp.")]
 
 
 def _states(incomplete: str) -> list[str]:
-    """Completes a state, also the last of several."""
+    """Returns shell completions for a TCP state, including the last item of a comma-separated list."""
     from rocinante.flows import TcpState
 
     before, comma, last = incomplete.rpartition(",")
@@ -91,69 +90,70 @@ def _states(incomplete: str) -> list[str]:
 
 States = Annotated[
     list[str] | None,
-    option("--state NAME[,…]", "A TCP state, or several: ESTABLISHED,SYN_SENT.", autocompletion=_states),
+    option("--state NAME[,…]", "Match one or more TCP states, such as ESTABLISHED,SYN_SENT.", autocompletion=_states),
 ]
 StateName = Annotated[
     str | None,
-    option("--state NAME", "TCP state by conntrack's name, such as ESTABLISHED.", autocompletion=_states),
+    option("--state NAME", "TCP state as named by conntrack, such as ESTABLISHED.", autocompletion=_states),
 ]
-Flag = Annotated[list[str] | None, option("--flag NAME", "A flag, such as SEEN_REPLY or ASSURED. May be repeated.")]
+Flag = Annotated[list[str] | None, option("--flag NAME", "Flag to set, such as SEEN_REPLY or ASSURED. May be repeated.")]
 
 
 def _with_port(value: object) -> str:
     text = endpoint(value)
     if is_ip(text.strip("[]")):
-        raise typer.BadParameter(f"{text!r} has no port: write {f'[{text}]' if ':' in text.strip('[]') else text}:PORT")
+        raise typer.BadParameter(f"{text!r} has no port: use {f'[{text}]' if ':' in text.strip('[]') else text}:PORT")
     return text
 
 
-SentTo = Annotated[str | None, option("--backend IP:PORT", "The backend that the flow was sent to.", parser=_with_port)]
-SentToName = Annotated[str | None, option("--backend-name NAME", "The name of that backend.")]
+SentTo = Annotated[str | None, option("--backend IP:PORT", "Backend that the flow is routed to.", parser=_with_port)]
+SentToName = Annotated[str | None, option("--backend-name NAME", "Name of the backend.")]
 ReplySource = Annotated[
-    str | None, option("--reply-source IP:PORT", "With NAT: the source of the answers.", parser=endpoint)
+    str | None, option("--reply-source IP:PORT", "Source of reply packets, for flows with NAT.", parser=endpoint)
 ]
 ReplyDestination = Annotated[
-    str | None, option("--reply-destination IP:PORT", "With NAT: the destination of the answers.", parser=endpoint)
+    str | None, option("--reply-destination IP:PORT", "Destination of reply packets, for flows with NAT.", parser=endpoint)
 ]
-Mark = Annotated[int | None, option("--mark N", "The packet mark: 7, 0x1f.", parser=whole(0, 2**32 - 1))]
-_ttl: Final = duration(above_s=0, most_s=_TTL_S_MAX, why="it would be gone at once, or never (--forever)")
+Mark = Annotated[int | None, option("--mark N", "Packet mark, such as 7 or 0x1f.", parser=whole(0, 2**32 - 1))]
+_ttl: Final = duration(above_s=0, most_s=_TTL_S_MAX, why="the flow would expire immediately or never (see --forever)")
 Ttl = Annotated[
     float | None,
     option(
         "--ttl DURATION",
-        "The flow expires after this time: 90s, 1h, 2d (default: the cluster's timeout for it).",
+        "Time until the flow expires, such as 90s, 1h or 2d (default: the cluster's timeout for this kind of flow).",
         parser=_ttl,
     ),
 ]
-NewTtl = Annotated[float | None, option("--ttl DURATION", "The flow expires after this time: 90s, 1h.", parser=_ttl)]
-Forever = Annotated[bool, option("--forever", "The flow stays until it is deleted.")]
+NewTtl = Annotated[float | None, option("--ttl DURATION", "Time until the flow expires, such as 90s or 1h.", parser=_ttl)]
+Forever = Annotated[bool, option("--forever", "Keep the flow until it is deleted.")]
 
 
 def _said(value: object) -> str:
-    """Refuses an empty condition. It would select all flows, and may come from a variable that is not set."""
+    """Parses a backend filter. Rejects an empty value, which would match all flows and may come from an unset shell
+    variable."""
     if not str(value).strip():
-        raise typer.BadParameter("is empty (is a variable not set?)")
+        raise typer.BadParameter("must not be empty (is a shell variable unset?)")
     return endpoint(value)
 
 
 Backend = Annotated[
-    str | None, option("--backend IP[:PORT]|NETWORK|NAME", "Only flows that were sent to this backend.", parser=_said)
+    str | None, option("--backend IP[:PORT]|NETWORK|NAME", "Match only flows routed to this backend.", parser=_said)
 ]
 IfBackend = Annotated[
-    str | None, option("--if-backend IP:PORT|NAME", "Write only if the flow has this backend now.", parser=_said)
+    str | None, option("--if-backend IP:PORT|NAME", "Write only if the flow currently has this backend.", parser=_said)
 ]
-Owner = Annotated[str, option("--origin DC", "Only flows that this datacenter owns.")]
+Owner = Annotated[str, option("--origin DC", "Match only flows owned by this datacenter.")]
 _OPTIONS: Final = {
     "tcp_state": "state",
     "flags": "flag",
     "reply.source": "reply-source",
     "reply.destination": "reply-destination",
 }
-"""Fields whose option has a different name."""
+"""Maps flow fields to their options where the names differ."""
 
 
 def option_of(field: str) -> str:
-    """The option for a field of a flow or a condition: `--source` for `source.port`."""
+    """Returns the option that corresponds to a flow or filter field, such as `--source` for `source.port`."""
     for known in (field, field.partition(".")[0].partition("[")[0]):
         if known in _OPTIONS:
             return f"--{_OPTIONS[known]}"
@@ -163,32 +163,35 @@ def option_of(field: str) -> str:
 def record_fields(
     now_ms: int, ttl_s: float | None, forever: bool, reply: tuple[str | None, str | None], **fields: Any
 ) -> dict[str, Any]:
-    """Collect the fields that the options give, in JSON's form. Raises BadParameter."""
+    """Returns the flow fields set by the options, in their JSON representation. Raises BadParameter."""
     from rocinante.flows.timeouts import NO_DEADLINE
 
     if forever and ttl_s is not None:
-        raise typer.BadParameter("--ttl and --forever exclude each other")
+        raise typer.BadParameter("--ttl and --forever are mutually exclusive")
     if reply.count(None) == 1:
-        raise typer.BadParameter("--reply-source and --reply-destination go together")
+        raise typer.BadParameter("--reply-source and --reply-destination must be used together")
     fields["deadline_ms"] = NO_DEADLINE if forever else None if ttl_s is None else now_ms + int(ttl_s * 1000)
     fields["reply"] = None if None in reply else {"source": reply[0], "destination": reply[1]}
     return {name: value for name, value in fields.items() if value is not None}
 
 
 def _joined(ids: list[str]) -> list[str]:
-    """The flows that the arguments name. A shell splits `tcp 192.0.2.1:41234 > 198.51.100.7:443` into words unless it
-    has quotes, and takes the > for the name of a file. Raises BadParameter."""
+    """Rejoins a flow in text form that the shell split into several arguments. Raises BadParameter.
+
+    Without quotes, a shell splits `tcp 192.0.2.1:41234 > 198.51.100.7:443` into words and treats the > as a
+    redirection."""
     if len(ids) < 2 or not _PROTOCOL.fullmatch(ids[0]):
         return ids
     if len(ids) == 2:
-        raise typer.BadParameter("put quotes around a flow: 'tcp 192.0.2.1:41234 > 198.51.100.7:443'")
+        raise typer.BadParameter("enclose the flow in quotes: 'tcp 192.0.2.1:41234 > 198.51.100.7:443'")
     return [" ".join(ids)]
 
 
 def named_flows(
     ids: list[str] | None, protocol: str | None, source: str | None, destination: str | None, zone: int | None
 ) -> list[str | FlowTuple]:
-    """The flows that a command line names: by ids, by one tuple, or both. Raises BadParameter when it names none."""
+    """Returns the flows specified on the command line by ID, by tuple, or both. Raises BadParameter if there are
+    none."""
     from rocinante.flows import FlowError, FlowTuple
 
     found: list[str | FlowTuple] = [*_joined(ids or [])]
@@ -199,9 +202,9 @@ def named_flows(
         except FlowError as error:
             raise InvalidArgument(option_of(error.field), error.problem) from None
     elif any(end is not None for end in ends):
-        raise typer.BadParameter("a tuple needs all of --protocol, --source and --destination")
+        raise typer.BadParameter("a tuple requires all of --protocol, --source and --destination")
     if not found:
-        raise typer.BadParameter("name a flow: its ID, or --protocol, --source and --destination")
+        raise typer.BadParameter("specify a flow by ID, or with --protocol, --source and --destination")
     return found
 
 
@@ -233,7 +236,7 @@ def _names_or_conditions(
 
 
 class SelectingCommand(ClusterCommand):
-    """A command with the options that select flows. Its function gets them by `selected(ctx)`."""
+    """A command that accepts the flow filter options. Its function reads them with `get_flow_query(ctx)`."""
 
     options: Callable[..., None] = staticmethod(_conditions)
 
@@ -246,8 +249,8 @@ class SelectingCommand(ClusterCommand):
 
 
 class NamingCommand(SelectingCommand):
-    """A command with the options that name flows, or select them. Its function gets them by
-    `named_or_selected(ctx)`."""
+    """A command that accepts either specific flows or flow filters. Its function reads them with
+    `get_flows_or_query(ctx)`."""
 
     options = staticmethod(_names_or_conditions)
 
@@ -255,29 +258,33 @@ class NamingCommand(SelectingCommand):
 def named_or_selected(
     ctx: typer.Context, *, everything: bool, suffices: str = "", origin: str = ""
 ) -> list[str | FlowTuple] | FlowQuery:
-    """The flows that a command line names, or else those that meet its conditions. Raises BadParameter where it does
-    both or neither. `suffices` is an option that is no condition, but with which there need not be one."""
+    """Returns the flows specified on the command line, or else a query built from its filters.
+
+    Raises BadParameter if the command line has both or neither. `standalone_option` is the value of an option that is
+    not a filter but makes filters optional when set."""
     ids, protocol, source, destination, zone, *rest = ctx.meta[_SELECTED].values()
     conditions = dict(zip(("address", "port", "tcp_state", "backend"), rest, strict=True), origin=origin)
     has_conditions = everything or any(conditions.values())
     if ids or source is not None or destination is not None:
         if has_conditions:
-            raise typer.BadParameter("name flows (ID, or --source and --destination), or give conditions, not both")
+            raise typer.BadParameter("specify either flows (ID, or --source and --destination) or filters, not both")
         return named_flows(ids, protocol, source, destination, zone)
     if not (has_conditions or protocol or zone is not None or suffices):
-        raise typer.BadParameter("name flows, give a condition, or --all")
+        raise typer.BadParameter("specify flows, a filter or --all")
     return selection(**conditions, protocol=[protocol] if protocol else None, zone=zone)
 
 
 def selected(ctx: typer.Context) -> FlowQuery:
-    """The flows that the options of a SelectingCommand select. Raises InvalidArgument, which names the option."""
+    """Returns the query built from the filter options of a `FlowFilterCommand`. Raises InvalidArgument with the name of
+    the invalid option."""
     conditions = dict(ctx.meta[_SELECTED])
     conditions["address"] = [*(conditions.pop("ends") or ()), *(conditions["address"] or ())]
     return selection(tcp_state=conditions.pop("state"), **conditions)
 
 
 def selection(**conditions: Any) -> FlowQuery:
-    """The query for the given conditions; `port` as Port parses it. Raises InvalidArgument, which names the option."""
+    """Builds a flow query from filter values, where `port` is the parsed value of `PortsOption`. Raises InvalidArgument
+    with the name of the invalid option."""
     from rocinante.cli.flow.query import FlowQuery
     from rocinante.client import FlowSelection
     from rocinante.flows import FlowError, FlowFilter
@@ -285,7 +292,8 @@ def selection(**conditions: Any) -> FlowQuery:
     either, sources, destinations = (
         _endpoint_filters(name, conditions.pop(name, None)) for name in ("address", "source", "destination")
     )
-    # The cluster's filter has one list of addresses and one of ports. Any group of filters gives a superset.
+    # The server-side filter has only one list of addresses and one of ports. Any one group of filters yields a superset
+    # of the result.
     conditions["address"] = [each.address for each in either or sources or destinations]
     conditions["port"] = [number for some in conditions.get("port") or () for number in some]
     for group in (either, sources, destinations):
@@ -299,7 +307,7 @@ def selection(**conditions: Any) -> FlowQuery:
     except FlowError as error:
         raise InvalidArgument(option_of(error.field), error.problem) from None
     if found.backend is not None and _LIKE_ADDRESS.fullmatch(name := found.backend.name.decode()):
-        complain(f"--backend: {name!r} is no address, so it is taken for a backend's name")
+        complain(f"--backend: {name!r} is not a valid address, so it is treated as a backend name")
     has_ports = any(each.port is not None for each in either)
     return FlowQuery(FlowSelection(**given), sources, destinations, either if has_ports else ())
 

@@ -1,8 +1,8 @@
-"""Reads the flows that a command line selects.
+"""Queries the flows that match the filters on a command line.
 
-The cluster's filter matches addresses and ports at either end of a flow, independently of each other. `--source`,
-`--destination` and `--address IP:PORT` are stricter. For these, the cluster returns a superset, which is filtered here.
-"""
+The server-side filter matches addresses and ports independently, at either endpoint of a flow. `--source`,
+`--destination` and `--address IP:PORT` are stricter, so for these the cluster returns a superset that is then filtered
+on the client."""
 
 from __future__ import annotations
 
@@ -25,20 +25,20 @@ _RANKS: Final[Mapping[str, Callable[[FlowRecord], int]]] = {
     "updated": lambda record: -record.updated_ms,
     "expires": lambda record: record.deadline_ms or NO_DEADLINE,
 }
-"""The orders of `flows.first`, as sort keys."""
+"""Client-side sort keys for the orders that `flows.first` supports."""
 
 
 class EndpointFilter(NamedTuple):
-    """An address, a network, or an address with a port."""
+    """A filter for one endpoint of a flow: an address, a network, or an address with a port."""
 
     address: str
-    """The address or network, for the cluster's filter."""
+    """The address or network to use in the server-side filter."""
     networks: tuple[Network, ...]
     port: int | None
 
     @classmethod
     def parse(cls, text: str, field: str) -> EndpointFilter:
-        """Parse IP, NETWORK, IP:PORT or [IPv6]:PORT. Raises FlowError."""
+        """Parses IP, NETWORK, IP:PORT or [IPv6]:PORT into a filter. Raises FlowError."""
         try:
             return cls(text, networks_of(text, field), None)
         except FlowError:
@@ -53,7 +53,8 @@ class EndpointFilter(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class FlowQuery:
-    """A filter for the cluster, and the filters that are applied here. A flow must match one of each nonempty group."""
+    """A server-side flow filter combined with client-side endpoint filters. A flow must match at least one filter in
+    each non-empty group."""
 
     selection: FlowSelection
     sources: Sequence[EndpointFilter] = ()
@@ -62,7 +63,7 @@ class FlowQuery:
 
     @property
     def is_local(self) -> bool:
-        """Whether `selection` alone selects too much."""
+        """Whether `selection` alone matches too many flows, so that the results must be filtered on the client."""
         return bool(self.sources or self.destinations or self.either)
 
     def of_origin(self, origin: str) -> FlowQuery:
@@ -83,7 +84,7 @@ class FlowQuery:
         return client.flows.count(self.selection, stale=stale).flows
 
     def counts(self, client: Client, *, stale: bool = False) -> FlowCounts:
-        """Count the flows by backend and TCP state."""
+        """Counts the matching flows by backend and TCP state."""
         if not self.is_local:
             return client.flows.count(self.selection, by_backend=True, by_tcp_state=True, stale=stale)
         records = (entry.record for entry in self.entries(client, stale=stale))
@@ -97,7 +98,8 @@ class FlowQuery:
         return heapq.nsmallest(limit, self.entries(client, stale=stale), key=lambda entry: _RANKS[order](entry.record))
 
     def changes(self, watch: Iterable[FlowChange]) -> Iterator[FlowChange]:
-        """Filter the events of a watch. The key of a removed flow has no direction, so either direction matches."""
+        """Yields the watch events that match the query. The key of a removed flow has no direction, so it may match in
+        either direction."""
         for change in watch:
             if not (self.is_local and (change.flows or change.keys)):
                 yield change

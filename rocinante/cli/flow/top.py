@@ -1,12 +1,13 @@
-"""`rocinante flow top`: the busiest flows, live, by packets and bytes per second.
+"""Implements `rocinante flow top`, a live view of the busiest flows by packets and bytes per second.
 
-A flow's rate comes from the counters and the times of its last two updates; where these times are equal, the times of
-arrival count. It is valid until the next update, or until RATE_STALE_FACTOR times as long has passed without one. The
-first update of an unknown flow gives no rate, nor do counters that went back because the flow began anew.
+A flow's rate is computed from the counters and timestamps of its last two updates, or from their arrival times if the
+timestamps are equal. The rate stays valid until the next update, or until RATE_STALE_FACTOR times that interval has
+passed without one. No rate is computed from a flow's first update, or from counters that decreased because the flow
+restarted.
 
-One thread reads a watch and computes the rates; the main thread shows them regularly. On a terminal the table is
-redrawn in place until Ctrl-C. Elsewhere, and with `-o json`, the flows are watched for one interval and shown once.
-"""
+A background thread reads a watch and computes the rates, and the main thread displays them periodically. On a terminal
+the table is redrawn in place until Ctrl-C. Otherwise, and with `-o json`, the flows are watched for one interval and
+printed once."""
 
 from __future__ import annotations
 
@@ -42,13 +43,13 @@ if TYPE_CHECKING:
 TOP_COLUMNS: Final = ("BYTES/S", "PACKETS/S", "PROTO", "SOURCE", "DESTINATION", "STATE", "BACKEND", "ORIGIN")
 _TOP_NUMBERS: Final = ("BYTES/S", "PACKETS/S")
 _HEAD_LINES: Final = 4
-"""Lines of the screen beside the flows: the summary, the titles, the cursor's line, and a spare one."""
+"""Screen lines not available for flows: the summary, the header row, the cursor line and one spare line."""
 _COUNTED: Final = struct.Struct(">8xQ8xQQQQ")
-"""The update time and the counters at the beginning of each value (flows/value.py)."""
+"""Layout of the update time and the counters at the start of each flow value (flows/value.py)."""
 
 
 class _Update(NamedTuple):
-    """The last update of a flow, and its rates since the one before. Both directions count together."""
+    """The latest update of a flow and its rates since the previous update, summed over both directions."""
 
     value: bytes
     packets: int
@@ -83,27 +84,27 @@ class FlowRate(NamedTuple):
 
 
 class FlowRates:
-    """PURE: time is an argument, from any clock that does not jump. Not thread-safe."""
+    """Tracks the packet and byte rates of flows. Performs no I/O: callers pass the time from any monotonic clock. Not
+    thread-safe."""
 
     def __init__(self, flows_max: int = bounds.RATE_FLOWS_MAX) -> None:
-        """`flows_max`: the number of flows that are remembered. Beyond it, the half that has been quiet for longest is
-        forgotten."""
+        """Creates a tracker for up to `flows_max` flows. At that limit, the least recently updated half is evicted."""
         self._flows_max = flows_max
         self._flows: dict[tuple[str, bytes], _Update] = {}
-        """By origin and key, in the order of their last updates."""
+        """Latest sample by origin and key, ordered from least to most recently updated."""
         self.updates = self.forgotten = 0
 
     def __len__(self) -> int:
         return len(self._flows)
 
     def clear(self) -> None:
-        """The whole table follows anew: its counters are not compared with old ones."""
+        """Discards all samples before a full sync, so that its counters are not compared with old ones."""
         self._flows.clear()
 
     def put(
         self, origin: str, batch: bytes, info: BatchInfo, now_ms: int, only: Callable[[FlowTuple], bool] | None = None
     ) -> None:
-        """Takes a valid batch, or those of its flows that `only` accepts."""
+        """Updates the rates from a validated batch. If `predicate` is set, only the flows that it accepts are used."""
         pairs = [pair for pair in iter_pairs(batch, info) if only is None or only(unpack_record(*pair).original)]
         self.updates += len(pairs)
         for key, value in dict(pairs).items():
@@ -123,13 +124,13 @@ class FlowRates:
             del self._flows[name]
 
     def totals(self, now_ms: int) -> tuple[float, float]:
-        """(packets/s, bytes/s) of all flows together."""
+        """Returns the total packets per second and bytes per second of all flows."""
         valid = [update for update in self._flows.values() if update.is_valid(now_ms)]
         return sum(update.packets_s for update in valid), sum(update.bytes_s for update in valid)
 
     def top(self, count: int, now_ms: int, *, by_packets: bool = False) -> list[FlowRate]:
-        """The busiest flows, the busiest first, without those that have no rate."""
-        rate = attrgetter("packets_s" if by_packets else "bytes_s")
+        """Returns up to `count` flows with the highest rates, in descending order. Flows without a rate are omitted."""
+        rate = attrgetter("packets_per_s" if by_packets else "bytes_per_s")
         busy = ((rate(each), name, each) for name, each in self._flows.items() if rate(each) and each.is_valid(now_ms))
         best = nlargest(count, busy, key=itemgetter(0))
         return [
@@ -143,10 +144,10 @@ def _now_ms() -> int:
 
 
 class Top:
-    """Rates computed from a watch. `error` is set when the watch has ended."""
+    """Computes flow rates from a watch in a background thread. `error` is set if the watch fails."""
 
     def __init__(self, client: Client, query: FlowQuery, *, by_packets: bool, timeout_s: float) -> None:
-        """`timeout_s`: how long it waits for a cluster that does not answer."""
+        """Starts a watch for `query`. `timeout_s` is how long the watch waits for an unresponsive cluster."""
         self._client, self._timeout_s = client, timeout_s
         self._selection = selection = query.selection
         self._only = query.matches if query.is_local else None
@@ -172,7 +173,7 @@ class Top:
             self._thread.join(limits.THREAD_JOIN_TIMEOUT_S)
 
     def wait(self, seconds: float) -> None:
-        """Waits, but not longer than the watch lasts. Raises the error that ended it."""
+        """Waits for `seconds` or until the watch ends. Raises the error that ended the watch, if any."""
         self._ended.wait(seconds)
         if self.error is not None:
             raise self.error
@@ -194,7 +195,7 @@ class Top:
                     for change in self._watch:
                         self._take(change)
                     return
-                except OutOfRange:  # the watch fell behind, but the next updates' counters include the missed ones
+                except OutOfRange:  # the watch fell behind, but later counters include the missed updates
                     self._watch = self._client.flows.watch(self._selection, batches=True, timeout_s=self._timeout_s)
         except RocinanteError as error:
             if not self._stopping:
@@ -215,7 +216,7 @@ class Top:
 
 
 def show_once(top: Top, count: int, seconds: float, *, json: bool) -> None:
-    """Watches for some time, then shows the busiest flows."""
+    """Watches for `seconds` and then prints the busiest flows once."""
     with top.running():
         top.wait(seconds)
         busiest = top.busiest(count)
@@ -227,7 +228,7 @@ def show_once(top: Top, count: int, seconds: float, *, json: bool) -> None:
 
 
 def show_live(top: Top, count: int | None, seconds: float) -> None:
-    """Shows the busiest flows until Ctrl-C, as many as fit the terminal."""
+    """Refreshes a table of the busiest flows until Ctrl-C, showing as many as fit on the terminal."""
 
     def look() -> Callable[[], None]:
         room = max(1, get_terminal_size().lines - _HEAD_LINES)

@@ -1,4 +1,5 @@
-"""Conditional and partial writes of `rocinante flow put`, `flow update` and `flow renew`, and their results."""
+"""Implements conditional and partial writes for `rocinante flow put`, `flow update` and `flow renew`, and prints their
+results."""
 
 from __future__ import annotations
 
@@ -26,15 +27,15 @@ if TYPE_CHECKING:
 
 Flows = Annotated[
     list[str] | None,
-    argument("ID... | PROTOCOL SOURCE DESTINATION", "Ids of flows in hex, or one flow.", show_default=False),
+    argument("ID... | PROTOCOL SOURCE DESTINATION", "Flow IDs in hex, or a single flow.", show_default=False),
 ]
 
 
 def put_conditionally(
     ctx: typer.Context, file: str | None, given: dict[str, Any], ttl_s: float | None, **conditions: Any
 ) -> None:
-    """Write the flow in `given`, or the flows of a file, for which `given` has defaults. `conditions` are arguments of
-    `flows.put`."""
+    """Conditionally writes the flow in `option_fields`, or the flows in `file` with `option_fields` as defaults.
+    `conditions` are passed to `flows.put`."""
     now_ms = int(time.time() * 1000)
     results: list[Sequence[FlowOutcome]] = []
     if file is None:
@@ -48,9 +49,9 @@ def put_conditionally(
                     outcomes = client.flows.put(records, **conditions)
                     results.append(outcomes)
             except BaseException:
-                if results:  # the caller needs the winners of the flows that were processed
+                if results:  # the caller needs the winning records of the flows processed so far
                     _show(ctx, results)
-                    complain(f"ended early: the output has the first {sum(map(len, results)):,} flows")
+                    complain(f"aborted: the output covers only the first {sum(map(len, results)):,} flows")
                 raise
     _report(ctx, results)
 
@@ -74,11 +75,10 @@ def update(
     if_backend: options.IfBackend = None,
     until: options.Until = "committed",
 ) -> None:
-    """Change the given fields of existing flows, and keep all others. --flag adds a flag.
+    """Update the specified fields of existing flows and keep the others. --flag adds a flag.
 
-    The command prints each flow's record after the write. The exit status is 4 if a flow does not exist, or has
-    another backend than --if-backend.
-    """
+    Prints each flow's record after the write. The exit status is 4 if a flow does not exist or its backend does not
+    match --if-backend."""
     now_ms = int(time.time() * 1000)
     given = options.record_fields(
         now_ms,
@@ -92,7 +92,7 @@ def update(
         mark=mark,
     )
     if not given:
-        raise typer.BadParameter("give a field to change, such as --backend, --state, --mark or --ttl")
+        raise typer.BadParameter("specify a field to update, such as --backend, --state, --mark or --ttl")
     tuples = _named_tuples(flows, protocol, source, destination, zone, needs_direction="reply" in given)
     records = [record_of(given | _tuple_fields(each), now_ms) for each in tuples]
     fields = [*(name for name in given if name != "flags"), *(f"flags.{name.lower()}" for name in flag or ())]
@@ -112,11 +112,10 @@ def renew(
     if_backend: options.IfBackend = None,
     until: options.Until = "committed",
 ) -> None:
-    """Set the deadline of existing flows to --ttl from now, by the cluster's clock.
+    """Set the deadline of existing flows to the current cluster time plus --ttl.
 
-    The command prints each flow's record after the write. The exit status is 4 if a flow does not exist, or has
-    another backend than --if-backend.
-    """
+    Prints each flow's record after the write. The exit status is 4 if a flow does not exist or its backend does not
+    match --if-backend."""
     assert ttl is not None, "the option is required"
     tuples = _named_tuples(flows, protocol, source, destination, zone)
     with settings(ctx).client() as client:
@@ -133,7 +132,8 @@ def _named_tuples(
     *,
     needs_direction: bool = False,
 ) -> list[FlowTuple]:
-    """Parse the flows that a command line names. An id has no direction."""
+    """Parses the flows on the command line into tuples. An ID has no direction, so it is rejected if `needs_direction`
+    is true."""
     tuples = []
     for flow in options.named_flows(flows, protocol, source, destination, zone):
         if isinstance(flow, FlowTuple):
@@ -145,7 +145,7 @@ def _named_tuples(
                 raise InvalidArgument(error.field, error.problem) from None
             tuples.append(parsed if zone is None else parsed._replace(zone=zone))
         elif needs_direction:
-            raise typer.BadParameter("--reply-source depends on the direction: name the flow by its ends, not its id")
+            raise typer.BadParameter("--reply-source depends on the flow's direction: specify the flow by its endpoints instead of its ID")
         else:
             tuples.append(unpack_key(key_of(flow)))
     return tuples
@@ -161,7 +161,7 @@ def _tuple_fields(flow: FlowTuple) -> dict[str, Any]:
 
 
 def _report(ctx: typer.Context, results: Sequence[Sequence[FlowOutcome]]) -> None:
-    """Print the live records. Raises Exit unless every flow was written and is live."""
+    """Prints the live records of a write. Raises Exit unless every flow was written and is still live."""
     _show(ctx, results)
     total = failed = missing = expired = 0
     for outcome in chain.from_iterable(results):
@@ -170,7 +170,7 @@ def _report(ctx: typer.Context, results: Sequence[Sequence[FlowOutcome]]) -> Non
         missing += not outcome.applied and outcome.entry is None
         expired += outcome.applied and outcome.entry is None
     if expired:
-        complain(f"{expired:,} of {total:,} flows had already expired on arrival, by the cluster's clock")
+        complain(f"{expired:,} of {total:,} flows had already expired on arrival, according to the cluster time")
     if failed:
         reasons = [f"{failed - missing:,} failed the condition"] if failed > missing else []
         reasons += [f"{missing:,} not found"] if missing else []
@@ -188,14 +188,14 @@ def _show(ctx: typer.Context, results: Sequence[Sequence[FlowOutcome]]) -> None:
         (["yes" if applied else "no", *views.flow_row(entry, now_ms)] for applied, entry in live),
         right=views.FLOW_NUMBERS,
         spare=[name for name in views.FLOW_SPARE if name != "BACKEND"],
-        empty="no live record",
+        empty="no live records",
         export=Table(["applied", *views.CSV_COLUMNS], ([applied, *views.csv_row(entry)] for applied, entry in live)),
     )
     answer(ctx, _document(outcomes) if settings(ctx).json else None, table)
 
 
 def _document(outcomes: Sequence[FlowOutcome]) -> dict[str, Any]:
-    """Format the outcomes as the REST API does."""
+    """Converts write outcomes to the JSON format of the REST API."""
     results = [
         {"applied": each.applied} | ({} if each.entry is None else {"flow": entry_to_json(each.entry)})
         for each in outcomes
