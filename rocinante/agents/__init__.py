@@ -1,4 +1,4 @@
-"""Programs that exchange flows, stick tables or counts between the cluster and a host. They use only
-`rocinante.client`."""
+"""Agents that synchronize flows, stick tables or rate limit counters between a host and the cluster. They access the
+cluster only through `rocinante.client`."""
 
 __all__: list[str] = []

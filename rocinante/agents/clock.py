@@ -1,15 +1,13 @@
-"""The times of packets and of records. Somebody may set a host's wall clock back or ahead while connections live on. So
-no time here relies on a wall clock that runs evenly.
+"""Clocks for packet and record timestamps that tolerate steps of the host's wall clock while connections are open.
 
-- A live capture adds the time since its start to the clock's time at its start (`HostClock.now_ms`). The time in which
-  the host slept counts, too.
-- A file has only the times of its packets (`PacketClock`). If they jump back, the clock continues from the last one.
-- A record's deadline is in the cluster's time (`HostClock.cluster_ms`), which a node sends with the answer to each
-  look-up. If the nodes do not send it, this host's clock is used. If that was set back, it is not used, because flows
-  would end at once.
+- A live capture uses the wall clock at startup plus the time elapsed since, including time in suspend
+  (`HostClock.now_ms`).
+- A capture file has only its packet timestamps (`PacketClock`). If they jump backward, the clock continues from the
+  latest one.
+- Record deadlines use the cluster time (`HostClock.cluster_ms`), which nodes include in every lookup response. If they
+  do not, the host's clock is used, ignoring backward steps, which would make flows expire immediately.
 
-PURE but for the defaults.
-"""
+Performs no I/O, except that the default time sources read the system clocks."""
 
 from __future__ import annotations
 
@@ -18,11 +16,12 @@ from collections.abc import Callable
 from typing import Final
 
 _REORDERED_MS: Final = 1_000
-"""Packets of several interfaces or queues may be out of order by this much in a file, although nobody set the clock."""
+"""Maximum reordering of packet timestamps in a capture file, caused by multiple interfaces or queues, that is not
+treated as a clock step."""
 
 
 def _passed_ms() -> int:
-    """The time since the host booted, including the time in which it slept. Nobody can set this clock."""
+    """Returns the milliseconds since boot, including time in suspend. This clock cannot be set."""
     return time.clock_gettime_ns(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)) // 1_000_000
 
 
@@ -31,20 +30,23 @@ def _wall_ms() -> int:
 
 
 class HostClock:
-    """The clock of a live capture. `passed_ms` never jumps; `wall_ms` is the host's wall clock, in unix ms."""
+    """Provides a steady host time and an estimate of the cluster time.
+
+    `boottime_ms` must never jump. `wall_ms` returns the host's wall clock in Unix milliseconds."""
 
     def __init__(self, passed_ms: Callable[[], int] = _passed_ms, wall_ms: Callable[[], int] = _wall_ms) -> None:
         self._passed_ms, self._wall_ms = passed_ms, wall_ms
         self._began_ms = wall_ms() - passed_ms()
         self._ahead_ms: int | None = None
-        """How far the cluster's time is ahead of `now_ms`; None: no node has sent it yet."""
+        """Offset of the cluster time from `now_ms`, or None if no node has reported it yet."""
 
     def now_ms(self) -> int:
-        """The host's wall clock at the start, plus the time that has passed since then."""
+        """Returns the wall clock time at startup plus the time elapsed since, in Unix milliseconds."""
         return self._began_ms + self._passed_ms()
 
     def heard(self, cluster_ms: int) -> None:
-        """Sets the cluster's time. `cluster_ms` 0: the node did not send it."""
+        """Synchronizes with the cluster time that a node reported. A value of 0 means that the node sent none, and is
+        ignored."""
         if cluster_ms:
             self._ahead_ms = cluster_ms - self.now_ms()
 
@@ -55,16 +57,17 @@ class HostClock:
 
 
 class PacketClock:
-    """Turns the time stamps of a file's packets, given in their order, into a time that never goes back."""
+    """Converts the packet timestamps of a capture file, in file order, to a time that never decreases."""
 
     def __init__(self) -> None:
         self._last_ms = 0
         self._behind_ms = 0
-        """How far the file's clock was set back."""
+        """Total amount by which the timestamps in the file have stepped backward."""
 
     def at(self, packet_ms: int | None) -> int:
-        """The time of a packet. `packet_ms` None: the file has no time for it, so the previous packet's time is
-        returned, or the present time."""
+        """Advances the clock to a packet's timestamp and returns the corrected time.
+
+        If `packet_ms` is None, returns the previous packet's time, or the current time for the first packet."""
         if packet_ms is None:
             self._last_ms = self._last_ms or _wall_ms()
             return self._last_ms
@@ -72,8 +75,8 @@ class PacketClock:
         if now_ms < self._last_ms - _REORDERED_MS:
             self._behind_ms += self._last_ms - now_ms
         elif now_ms > self._last_ms + _REORDERED_MS and self._behind_ms:
-            # The packet's time has jumped ahead again: the clock was corrected, or some packets had the time of another
-            # clock.
+            # The timestamps jumped forward again: either the clock was corrected, or some packets were stamped by a
+            # different clock.
             came_back_ms = min(self._behind_ms, now_ms - self._last_ms)
             self._behind_ms -= came_back_ms
             now_ms -= came_back_ms

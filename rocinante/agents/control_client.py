@@ -1,5 +1,5 @@
-"""Sends requests to the agent that runs on this host, over its control socket (control_server.py). Scripts do so often, so
-this module imports as little as possible."""
+"""Client for the control socket of an agent on this host (control_server.py). Scripts run it frequently, so it keeps
+its imports to a minimum."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from rocinante.errors import EXIT_UNAVAILABLE
 
 
 def socket_of(agent: str) -> Path:
-    """The path of the control socket of an agent that runs as a service."""
+    """Returns the default control socket path of an agent that runs as a service."""
     return Path(f"/run/rocinante-{agent}/control")
 
 
@@ -31,8 +31,8 @@ class _Connection(http.client.HTTPConnection):
 
 
 def ask(path: Path, method: str, what: str, timeout_s: float) -> tuple[int, Any]:
-    """Sends one request to the running agent. Returns HTTP's status and the answer: decoded JSON, or text. Raises
-    AgentError when no agent runs."""
+    """Sends an HTTP request to an agent's control socket, and returns the status code and the body, decoded as JSON if
+    possible. Raises `AgentError` if the agent is unreachable."""
     connection = _Connection(path, timeout_s)
     try:
         connection.request(method, what)
@@ -40,7 +40,7 @@ def ask(path: Path, method: str, what: str, timeout_s: float) -> tuple[int, Any]
         text = answer.read().decode()
     except (OSError, http.client.HTTPException) as error:
         why = getattr(error, "strerror", None) or str(error)
-        raise AgentError(f"no agent answers at {path} ({why}): does it run?", EXIT_UNAVAILABLE) from None
+        raise AgentError(f"cannot reach an agent at {path} ({why}): check that it is running", EXIT_UNAVAILABLE) from None
     finally:
         connection.close()
     try:

@@ -1,8 +1,7 @@
-"""An agent's HTTP server: health and commands on a Unix socket, metrics on a TCP port.
+"""The HTTP server of an agent, which serves health checks and commands on a Unix socket and metrics on a TCP port.
 
-Each connection carries one request. So keepalived's scripts can use `curl --unix-socket`, and the command's client
-(control_client.py) is simple.
-"""
+Each connection carries one request, so keepalived scripts can use `curl --unix-socket` and the CLI client
+(control_client.py) stays simple."""
 
 from __future__ import annotations
 
@@ -25,8 +24,8 @@ Answer = HttpReply | asyncio.Future[HttpReply]
 
 
 class Control:
-    """Answers requests on one listening socket. `answers` has a function for each method and path, such as `GET
-    /health`."""
+    """Serves an agent's HTTP endpoints on one listening socket. `handlers` maps a method and path, such as `GET
+    /health`, to its handler."""
 
     def __init__(self, listening: socket.socket, answers: Mapping[str, Callable[[], Answer]]) -> None:
         self._listening, self._answers = listening, answers
@@ -52,19 +51,19 @@ class Control:
                 Path(name).unlink()
 
     def _session(self) -> HttpSession:
-        if len(self._http.sessions) >= ASKING_MAX:  # clients that send nothing, since each request is answered at once
+        if len(self._http.sessions) >= ASKING_MAX:  # requests are answered immediately, so these are idle clients
             self._http.close()
         return self._http.session()
 
     def _answer(self, request: HttpRequest) -> Answer:
         if (answer := self._answers.get(f"{request.method} {request.path}")) is None:
-            return HttpReply(404, f"there are: {', '.join(self._answers)}\n")
+            return HttpReply(404, f"not found; available endpoints: {', '.join(self._answers)}\n")
         return answer()
 
 
 def listening_at(path: Path) -> socket.socket:
-    """Listens on a Unix socket. Replaces the socket file of an agent that has ended, but not that of one that still
-    runs. Raises AgentError."""
+    """Returns a listening Unix socket at `path`. Replaces a stale socket file, but not that of a running agent. Raises
+    `AgentError`."""
     made = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
     try:
         path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
@@ -79,11 +78,11 @@ def listening_at(path: Path) -> socket.socket:
 
 
 def listening_on(text: str) -> socket.socket:
-    """Listens on a TCP port, given as IP:PORT. Raises AgentError."""
+    """Returns a listening TCP socket for an IP:PORT string. Raises `AgentError`."""
     host, port = address_of(text, "--metrics")
     try:
         made = socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
-    except OSError as error:  # the address or the port may be free later
+    except OSError as error:  # the address or port may become available later
         raise AgentError(f"--metrics {text}: {error.strerror or error}") from None
     enable_keepalive(made)
     made.setblocking(False)
@@ -91,7 +90,7 @@ def listening_on(text: str) -> socket.socket:
 
 
 def address_of(text: str, option: str) -> tuple[str, int]:
-    """Splits the IP:PORT of an option. Raises AgentError."""
+    """Parses the IP:PORT value of a command-line option. Raises `AgentError`."""
     try:
         address, port = parse_endpoint(text, option, PROTOCOL_TCP)
     except FlowError as error:
@@ -102,7 +101,7 @@ def address_of(text: str, option: str) -> tuple[str, int]:
 def _make_room(path: Path) -> None:
     try:
         if not stat.S_ISSOCK(path.stat().st_mode):
-            raise AgentError(f"--control {path}: there is a file, and it is no socket")
+            raise AgentError(f"--control {path}: the file exists and is not a socket")
     except FileNotFoundError:
         return
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as other:
@@ -111,4 +110,4 @@ def _make_room(path: Path) -> None:
         except ConnectionRefusedError:
             path.unlink()
             return
-    raise AgentError(f"another agent has {path}: end it, or give this one another --control")
+    raise AgentError(f"control socket {path} is in use by another agent: stop that agent or choose a different --control path")

@@ -1,4 +1,4 @@
-"""The error that ends an agent: a line for a person, and an exit status."""
+"""The fatal error type of the agents, which carries a one-line message and an exit status."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from rocinante.errors import EXIT_FAILED
 
 
 class AgentError(Exception):
-    """The agent cannot start or continue. The message is one line that says what to do."""
+    """Raised when an agent cannot start or continue. The message is one line that tells the operator what to do."""
 
     def __init__(self, message: str, status: int = EXIT_FAILED) -> None:
         super().__init__(message)

@@ -1,13 +1,11 @@
-"""Reports an agent's health to every node of the cluster, every few seconds. `rocinante agent list` and the web
-interface show it.
+"""Reports an agent's health to every node of the cluster every few seconds, for `rocinante agent list` and the web UI.
 
-    health = Telling("conntrack", "", make_client)
-    health.tell(Health(...)) # as often as the caller likes; it never blocks
-    health.close()                 # the agent ends, and the nodes forget it
+    reporter = HealthReporter("conntrack", "", make_client)
+    reporter.report(AgentHealth(...))  # rate-limited; never blocks
+    reporter.close()                   # removes the agent from the nodes' lists
 
-A thread (`agent-health`) sends the reports with a client of its own, so the agent's work never waits for a node that
-does not answer.
-"""
+A background thread (`agent-health`) sends the reports with its own client, so an unresponsive node never delays the
+agent."""
 
 from __future__ import annotations
 
@@ -28,7 +26,7 @@ log = logging.getLogger(__name__)
 
 
 class Health(NamedTuple):
-    """An agent's health at this moment. The fields are those of `AgentView`."""
+    """A snapshot of an agent's health. The fields correspond to those of `AgentView`."""
 
     ready: bool
     problem: str
@@ -39,8 +37,10 @@ class Health(NamedTuple):
 
 
 class Telling:
-    """Sends health reports. `place` is the address or interface at which the agent works, "" for the default.
-    `make_client` makes a client for the reports alone."""
+    """Sends an agent's health reports to the cluster from a background thread.
+
+    `location` is the address or interface that the agent serves, or "" for the default. `make_client` creates a client
+    that is used only for the reports."""
 
     def __init__(self, kind: str, place: str, make_client: Callable[[], Client]) -> None:
         self._kind, self._place, self._make_client = kind, place, make_client
@@ -51,13 +51,12 @@ class Telling:
         self._told: Health | None = None
         self._told_s = 0.0
         self._is_other = False
-        """Whether the reports need a new client, because the cluster's address or credentials have changed."""
+        """Whether the next report needs a new client because the cluster's address or credentials have changed."""
         self._closed = False
         self._thread: threading.Thread | None = None
 
     def tell(self, health: Health) -> None:
-        """Sends a report if the last one is old enough, and at once when the agent has become ready or is no longer
-        ready."""
+        """Queues a health report if the previous one is old enough or the agent's readiness has changed."""
         told = self._told
         if told is not None and told.ready == health.ready and time.monotonic() - self._told_s < HEALTH_S:
             return
@@ -69,11 +68,11 @@ class Telling:
             self._thread.start()
 
     def exchange(self) -> None:
-        """Makes a new client for the next report, because the cluster's address or credentials have changed."""
+        """Makes the next report use a new client, because the cluster's address or credentials have changed."""
         self._is_other = True
 
     def close(self) -> None:
-        """Reports the agent's end to the nodes, if they have received a report before. It can be called twice."""
+        """Notifies the nodes that the agent is stopping, if any report was sent before. Safe to call more than once."""
         with self._changed:
             self._closed = True
             self._changed.notify()
@@ -96,7 +95,7 @@ class Telling:
                 client.close()
 
     def _next(self) -> Health | None:
-        """Waits for the next report. Returns None when the agent ends."""
+        """Waits for the next report to send. Returns None when the reporter is closed."""
         with self._changed:
             self._changed.wait_for(lambda: self._closed or self._news is not None)
             news, self._news = self._news, None
@@ -109,8 +108,8 @@ class Telling:
             client.cluster.tell_agent(
                 self._view(health), ends=ends, timeout_s=HEALTH_END_S if ends else HEALTH_ANSWER_S
             )
-        except (ConfigError, RocinanteError) as error:  # the agent's other client logs the errors of the cluster
-            log.debug("no node receives this agent's health reports: %s", error)
+        except (ConfigError, RocinanteError) as error:  # the agent's main client logs cluster errors
+            log.debug("cannot send the agent's health report to any node: %s", error)
         return client
 
     def _view(self, health: Health) -> AgentView:
@@ -131,4 +130,4 @@ class Telling:
 
 
 _TEXT_MAX = 200
-"""The greatest number of characters of a text in a health report."""
+"""Maximum number of characters in a text field of a health report."""

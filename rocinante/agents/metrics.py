@@ -1,4 +1,5 @@
-"""An agent's figures: for people, as JSON, for Prometheus, and as its health for the cluster's nodes."""
+"""Base class for agent metrics, which are rendered as a progress line, JSON, Prometheus text, and a health report for
+the nodes."""
 
 from __future__ import annotations
 
@@ -18,41 +19,45 @@ from rocinante.log_queue import dropped_lines
 
 
 class Gauge(NamedTuple):
-    """Marks a figure with a present value, for `Annotated`."""
+    """`Annotated` marker that exports a field as a Prometheus gauge."""
 
     help: str
 
 
 class Counter(NamedTuple):
-    """Marks a figure with a total since the start, for `Annotated`."""
+    """`Annotated` marker that exports a field as a Prometheus counter."""
 
     help: str
 
 
 @dataclass(frozen=True, slots=True)
 class Figures(ABC):
-    """The figures of an agent at one moment. Each agent has a subclass with a field for each figure. Prometheus gets
-    those that are marked as `Gauge` or `Counter`. Fields that end in `_s` are seconds."""
+    """A snapshot of an agent's metrics.
+
+    Each agent defines a subclass with one field per metric. Fields marked as `Gauge` or `Counter` are exported to
+    Prometheus. Fields that end in `_s` are in seconds."""
 
     agent: ClassVar[str]
-    """The part of the metrics' names that identifies the agent."""
+    """The component of the metric names that identifies the agent."""
 
     @property
     @abstractmethod
     def counted(self) -> tuple[int, ...]:
-        """The totals for which rates are shown."""
+        """The counters whose per-second rates are shown in the progress line."""
 
     @abstractmethod
     def line(self, *per_s: float) -> str:
-        """All figures in one line; `per_s` are the rates of `counted`."""
+        """Formats the metrics as one progress line. `rates` are the per-second rates of `rate_counters`."""
 
     @abstractmethod
     def health(self) -> Health:
-        """Returns the health that `/ready` reports to programs on this host."""
+        """Returns the health that the `/ready` endpoint reports to local processes."""
 
     def reported_health(self) -> Health:
-        """Returns the health for the cluster's nodes and systemd. It also has the problems that must not fail `/ready`,
-        because HAProxy waits for that to start, and keepalived moves the traffic by it."""
+        """Returns the health to report to the cluster's nodes and to systemd.
+
+        It also includes problems that must not fail `/ready`, which HAProxy waits for at startup and keepalived uses to
+        move traffic."""
         return self.health()
 
     def summary(self) -> str:
@@ -63,20 +68,20 @@ class Figures(ABC):
         return text if health.ready else f"{text}; not ready: {health.problem}"
 
     def totals(self) -> dict[str, int]:
-        """The totals of the whole run, which are printed at its end."""
+        """Returns the values of all counters, which are printed when the agent exits."""
         return {name: getattr(self, name) for name, mark in _marked(type(self)) if isinstance(mark, Counter)}
 
     def json(self) -> str:
         return json.dumps(asdict(self)) + "\n"
 
     def metrics(self) -> str:
-        """Returns the figures in Prometheus' text format."""
+        """Formats the metrics in the Prometheus text exposition format."""
         registry = CollectorRegistry()
         registry.register(_Collector(self))
         return generate_latest(registry).decode()
 
     def but_zeros(self, *names: str) -> str:
-        """Returns the rest of a line with these figures, without those that are 0."""
+        """Formats the named metrics as a suffix for the progress line, omitting those that are 0."""
         return "".join(f" · {value:,} {name}" for name in names if (value := getattr(self, name)))
 
 
@@ -96,5 +101,5 @@ class _Collector(Collector):
             kind = GaugeMetricFamily if isinstance(mark, Gauge) else CounterMetricFamily
             shown = name.removesuffix("_s") + "_seconds" if name.endswith("_s") else name
             yield kind(f"rocinante_{figures.agent}_{shown}", mark.help, value=float(getattr(figures, name)))
-        about = "Log lines dropped because standard error did not accept them."
+        about = "Log lines dropped because they could not be written to standard error."
         yield CounterMetricFamily(f"rocinante_{figures.agent}_log_lines_dropped", about, value=dropped_lines())

@@ -1,4 +1,4 @@
-"""Prints an agent's progress for people. On a terminal it rewrites one line; elsewhere it prints a line every few
+"""Prints an agent's progress. On a terminal it updates a single line in place; otherwise it prints a new line every few
 seconds."""
 
 from __future__ import annotations
@@ -15,8 +15,10 @@ from rocinante.agents.metrics import Figures
 
 
 class Report:
-    """Prints `Figures` to a stream (standard error); on a terminal it rewrites one line. With an infinite `interval_s`
-    it prints only the start and the end."""
+    """Prints `AgentMetrics` periodically to a stream, normally standard error.
+
+    On a terminal it updates a single line in place. With an infinite `interval_s` it prints only at startup and
+    exit."""
 
     def __init__(self, stream: TextIO, *, interval_s: float, live_interval_s: float = 0.5) -> None:
         self.console = Console(file=stream, highlight=False)
@@ -30,7 +32,7 @@ class Report:
         self._due_s = 0.0
 
     def say(self, line: str) -> None:
-        """Prints a separate line, above the one that is rewritten."""
+        """Prints a message on its own line, above the live progress line."""
         self.console.print(line, soft_wrap=True, markup=False)
 
     def start(self, what: str) -> None:
@@ -57,7 +59,7 @@ class Report:
         self._due_s = now_s + self._interval_s
 
     def end(self, figures: Figures | None) -> None:
-        """Leaves the terminal as it was, and prints the totals."""
+        """Restores the terminal and prints the final totals."""
         if self._live:
             self._live.stop()
             self._live = None

@@ -1,12 +1,11 @@
-"""Runs any agent: one loop that does the agent's work, and the tasks that all agents have in common.
+"""Runs an agent's main loop together with the periodic tasks that all agents share.
 
-    frame = Frame(agent, report, control=path)
-    frame.run()
+    driver = AgentDriver(agent, progress, control_path=path)
+    driver.run()
 
-An agent (`Agent`) works in turns. Between two turns the frame prints the agent's figures, and reports its health to
-systemd and to the cluster's nodes. If the cluster's address or credentials have changed, it gives the agent a new
-connection. The same figures are served on a Unix socket and on a TCP port (control_server.py).
-"""
+An `Agent` does its work in iterations. Between iterations, the driver prints the agent's metrics and reports its health
+to systemd and the cluster's nodes. If the cluster's address or credentials have changed, it gives the agent a new
+connection. The metrics are also served on a Unix socket and a TCP port (control_server.py)."""
 
 from __future__ import annotations
 
@@ -31,40 +30,47 @@ Cluster_contra = TypeVar("Cluster_contra", contravariant=True)
 
 
 class Agent(Protocol[Cluster_contra]):
-    """An agent's own work. While one of its coroutines blocks, no request is answered on its control socket."""
+    """The interface that an agent implements for `AgentDriver`. While one of its coroutines blocks, the control socket
+    serves no requests."""
 
     @property
     def is_up(self) -> bool:
-        """Whether systemd may start the units that wait for this agent."""
+        """Whether startup is complete, so that systemd may start the units that depend on this agent."""
         return True
 
     @property
     def commands(self) -> Mapping[str, Callable[[], Answer]]:
-        """The requests that only this agent answers on its control socket, such as `POST /takeover`."""
+        """Handlers for the control socket requests that are specific to this agent, such as `POST /takeover`."""
         return {}
 
     async def start(self) -> None:
-        """Opens the agent's sockets and files. Raises AgentError."""
+        """Opens the agent's sockets and files. Raises `AgentError`."""
 
     async def turn(self) -> bool:
-        """Waits briefly for work, and does it. Returns False when no more work can arrive, such as at the end of a
-        file."""
+        """Waits briefly for work and performs it. Returns False when no more work can arrive, for example at the end of
+        a capture file."""
 
     async def stop(self, is_urgent: Callable[[], bool]) -> None:
-        """Writes the waiting changes, in bounded time, and stops when `is_urgent()`. Closes everything, also the
-        connection to the cluster. The frame also calls it after a failed start."""
+        """Flushes pending changes and closes all resources, including the cluster connection.
+
+        The flush has a time limit and ends early when `should_abort()` returns True. `AgentDriver` also calls this
+        method after a failed start."""
 
     def exchange(self, cluster: Cluster_contra, /) -> None:
-        """Replaces the connection to the cluster, and closes the previous one."""
+        """Switches to a new cluster connection and closes the previous one."""
 
     def figures(self) -> Figures:
-        """Returns the present figures."""
+        """Returns a snapshot of the agent's metrics."""
 
 
 class Frame(Generic[Cluster]):
-    """Runs an agent until `stop`, or until it has no more work. `control` is the path of its Unix socket, `metrics` the
-    IP:PORT for Prometheus. `renewed()` returns a new connection to the cluster if its address or credentials have
-    changed, or else None. `tell` receives the agent's health every few seconds. `clock`: seconds, monotonic."""
+    """Runs an agent until `stop` is called or the agent has no more work.
+
+    - `control_path` is the path of the control socket, and `metrics_address` is the IP:PORT for Prometheus.
+    - `poll_new_cluster()` returns a new cluster connection if the address or credentials have changed, otherwise None.
+    - `report_health` receives the agent's health every few seconds.
+    - `clock` returns monotonic seconds.
+    """
 
     def __init__(
         self,
@@ -80,22 +86,22 @@ class Frame(Generic[Cluster]):
         self._renewed, self._tell, self._clock = renewed, tell, clock
         self._systemd = SystemdNotifier()
         self._is_up = self._was_ready = False
-        """The state that the agent reports to systemd and to the cluster's nodes."""
+        """The startup and readiness state last reported to systemd and the cluster's nodes."""
         self._look_at = self._status_at = 0.0
         self._is_stopping = self._writes_last = self._is_urgent = False
 
     def stop(self) -> None:
-        """Makes the agent write its waiting changes, and `run` return. A second call ends the agent without the
-        remaining writes. For signal handlers."""
+        """Requests a graceful shutdown, in which the agent flushes pending changes and `run` returns. A second call
+        abandons the flush. Intended for signal handlers."""
         self._is_urgent = self._writes_last
         self._is_stopping = True
 
     def run(self) -> None:
-        """Runs the agent until it ends. Raises AgentError."""
+        """Runs the agent on a new event loop until it stops. Raises `AgentError`."""
         uvloop.run(self.serve())
 
     async def serve(self) -> None:
-        """Runs the agent until it ends, on the caller's event loop. Raises AgentError."""
+        """Runs the agent on the caller's event loop until it stops. Raises `AgentError`."""
         controls: list[Control] = []
         try:
             self._open(controls)
@@ -115,11 +121,11 @@ class Frame(Generic[Cluster]):
                     control.close()
 
     def figures(self) -> Figures:
-        """Returns the agent's present figures."""
+        """Returns a snapshot of the agent's metrics."""
         return self.agent.figures()
 
     def _open(self, controls: list[Control]) -> None:
-        """Opens the control socket and the port for Prometheus, if they are configured."""
+        """Opens the control socket and the Prometheus port, if they are configured."""
         answers: dict[str, Callable[[], Answer]] = {
             "GET /status": lambda: HttpReply(200, self.figures().json(), JSON),
             "GET /ready": self._ready,
@@ -135,7 +141,8 @@ class Frame(Generic[Cluster]):
         return HttpReply(200, "ready\n") if health.ready else HttpReply(503, f"{health.problem}\n")
 
     def _show_metrics(self) -> Answer:
-        """Writes the text on another thread, because those of thousands of rules must not delay decisions."""
+        """Serves `/metrics`. The text is rendered on a worker thread, so that the metrics of thousands of rate limit
+        rules do not delay decisions."""
         figures = self.figures()
 
         def make() -> HttpReply:
@@ -144,7 +151,8 @@ class Frame(Generic[Cluster]):
         return asyncio.get_running_loop().run_in_executor(None, make)
 
     def _do_common_tasks(self) -> None:
-        """Does the common tasks that are due: figures, health, and a changed connection."""
+        """Runs the periodic tasks that are due: printing progress, reporting health, and replacing the cluster
+        connection."""
         now_s = self._clock()
         if now_s < self._look_at:
             return

@@ -1,4 +1,4 @@
-"""Notes that an agent stores for the next agent process on this host, in a small file beside its control socket."""
+"""A small file next to the control socket in which an agent saves state for the next agent process on the same host."""
 
 from __future__ import annotations
 
@@ -9,16 +9,18 @@ from typing import Any, Protocol
 
 
 class Notes(Protocol):
+    """Storage for state that an agent keeps across restarts."""
     def read(self) -> dict[str, Any]:
-        """The notes of the last agent; empty if there are none."""
+        """Returns the state saved by the previous agent, or an empty dict if there is none."""
 
     def write(self, notes: Mapping[str, object]) -> None:
-        """Replaces the stored notes."""
+        """Replaces the saved state."""
 
 
 class NotesFile:
-    """Notes as JSON. The file is replaced atomically, but not synced, because it has to survive only the agent, not the
-    host."""
+    """Stores an agent's state in a JSON file.
+
+    The file is replaced atomically but not synced, because it must survive only an agent restart, not a host crash."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -31,7 +33,8 @@ class NotesFile:
         return notes if isinstance(notes, dict) else {}
 
     def write(self, notes: Mapping[str, object]) -> None:
-        """If the file cannot be written, the next agent starts without notes, as on its first start."""
+        """Saves the state, ignoring I/O errors. If the file cannot be written, the next agent starts without state, as
+        on its first start."""
         made = self._path.with_suffix(".new")
         try:
             made.write_text(json.dumps(notes))

@@ -1,15 +1,15 @@
-"""Writes batches of flows to the cluster, a few at a time, and returns the flows that were not written.
+"""Writes batches of flows to the cluster with bounded concurrency, and hands back the flows that could not be written.
 
-All agents share it; each has its own class for a flow (`Noted`).
+The agents share this module, each with its own flow class (`WritableFlow`).
 
-An agent that knows all fields of a flow calls `put` with a batch. Other agents merge the cluster's records first: `ask`
-looks up all flows of a batch, `answered` returns the batch with the answers, and `write` sends it. None of these calls
-blocks.
+An agent that knows all fields of a flow calls `write_encoded`. Other agents first merge the cluster's records:
+`start_lookup` looks up all flows of a batch, `completed_lookups` yields the batch with the results, and `write` sends
+it. None of these calls blocks.
 
-The writer has no queue. While too many batches are in flight, or the cluster is unreachable, `idle` is false, and the
-agent keeps collecting. So the next batch has the latest state of each flow. `collect` returns the flows that could not
-be written. The client's writer keeps the order of a flow's updates (client/writer/writer.py).
-"""
+The writer has no queue. While too many batches are in flight or the cluster is unreachable, `can_write` is False and
+the agent keeps accumulating changes, so the next batch has the latest state of each flow. `take_failed` returns the
+flows that could not be written. The client's writer preserves the order of updates to a flow
+(client/writer/writer.py)."""
 
 from __future__ import annotations
 
@@ -32,58 +32,59 @@ log = logging.getLogger(__name__)
 
 CLOSE_S: Final = 1.0
 _AWAY_SHARE: Final = 0.9
-"""The share of the timeout after which the cluster counts as unreachable. It is below 1 because a batch may be given up
-a little earlier."""
+"""Fraction of the timeout after which the cluster counts as unreachable. It is below 1 because a batch may fail
+slightly before its timeout."""
 
 
 class Noted(Protocol):
-    """The writer's view of an agent's flow."""
+    """The attributes of an agent's flow that `ClusterWriter` needs."""
 
     @property
     def written_ms(self) -> int:
-        """`updated_ms` of the record that was written last; -1: none was written."""
+        """`updated_ms` of the last record written for the flow, or -1 if none was written."""
 
 
 Flow = TypeVar("Flow", bound=Noted)
 
 
 class Cluster(Protocol):
-    """The cluster as this module uses it: a client and its writer."""
+    """The cluster operations that `ClusterWriter` needs: flow lookups and writes."""
 
     timeout_s: float
-    """The cluster counts as unreachable when it has accepted nothing for this time."""
+    """Time without a successful write after which the cluster counts as unreachable."""
 
     def look_up(self, keys: Sequence[bytes], /) -> Future[FlowsFound]:
-        """Looks up flows of one address family. Raises RocinanteError, and so does the future."""
+        """Looks up flows of one address family. Both the call and the future can raise `RocinanteError`."""
 
     def submit(self, flows: Iterable[FlowRecord] | bytes, /) -> Future[PutFlowsResult]:
-        """Writes all records, or one encoded batch. A retry does not apply them twice. Raises RocinanteError, and so
-        does the future."""
+        """Writes a set of records or one encoded batch. Retries are idempotent. Both the call and the future can raise
+        `RocinanteError`."""
 
     def close(self) -> None:
-        """Closes the connection to the cluster. Writes in flight have only a moment to finish."""
+        """Closes the cluster connection, after waiting briefly for writes in flight."""
 
 
 class Changes(Protocol):
-    """The changes of the cluster's flows."""
+    """A closable stream of changes to the cluster's flows."""
 
     def __iter__(self) -> Iterator[FlowChange]:
-        """Yields each change. A RocinanteError ends it."""
+        """Yields each change, and raises `RocinanteError` if the watch fails."""
 
     def close(self) -> None:
-        """Ends the iteration; from any thread."""
+        """Ends the iteration. May be called from any thread."""
 
 
 class ClientCluster:
-    """A `Cluster` through a client, which it closes with itself. `timeout_s` is the limit for one batch with all its
+    """A `FlowCluster` backed by a `Client`, which it owns and closes. `timeout_s` limits one batch, including its
     retries."""
 
     is_early = False
-    """Whether flows are sent to watches, and received, before they are committed."""
+    """Whether flows are published to watches, and received from them, before they are committed."""
 
     def __init__(self, client: Client, timeout_s: float) -> None:
         self._client, self.timeout_s = client, timeout_s
-        # An agent takes failed flows back and writes their latest state after the outage.
+        # Fail instead of waiting out an outage: the agent requeues failed flows and writes their latest state
+        # afterward.
         self._writer = client.flows.writer(
             timeout_s=timeout_s, linger_s=0, early=self.is_early, when_unavailable="fail"
         )
@@ -93,11 +94,11 @@ class ClientCluster:
 
     def submit(self, flows: Iterable[FlowRecord] | bytes, /) -> Future[PutFlowsResult]:
         future = self._writer.submit(flows)
-        give_way()  # to the writer's thread, because other gateways need its batch
+        give_way()  # let the writer thread run, because other gateways need this batch
         return future
 
     def watch(self) -> Changes:
-        """Watches the flows: the whole table first, then its changes, as encoded batches."""
+        """Starts a watch that delivers a snapshot of all flows and then their changes, as encoded batches."""
         return self._watch()
 
     def _watch(self, selection: FlowSelection | None = None) -> Changes:
@@ -109,32 +110,31 @@ class ClientCluster:
         try:
             self._writer.close(timeout_s=CLOSE_S)
         except RocinanteError as error:
-            log.debug("at the end: %s", error.message)
+            log.debug("cannot flush the flow writer while closing: %s", error.message)
         self._client.close()
 
 
 @dataclass(slots=True, eq=False)
 class Batch(Generic[Flow]):
-    """A batch of flows in flight."""
+    """A batch of flows that is being looked up or written."""
 
     flows: list[Flow]
     began_s: float
     asked: list[tuple[list[Flow], Future[FlowsFound]]] = field(default_factory=list)
-    """The flows with their look-ups, one for each address family, until `read`."""
+    """The flows and their lookup future for each address family, until `read_lookups` consumes them."""
     known: list[tuple[Flow, FlowRecord | None]] = field(default_factory=list)
-    """The flows with the cluster's records. Flows whose record is still the one that this agent wrote last are left
-    out."""
+    """Each flow with its record in the cluster. Flows whose record is still this agent's last write are omitted."""
     cluster_ms: int = 0
-    """The cluster's time at the answer; 0: its nodes do not send it."""
+    """Cluster time in the lookup response, or 0 if the nodes do not report it."""
     records: int = 0
 
     @property
     def is_answered(self) -> bool:
-        """Whether all look-ups have an answer to `read`."""
+        """Whether all lookups have completed, so that `read_lookups` can be called."""
         return bool(self.asked) and all(answer.done() for _, answer in self.asked)
 
     def read(self) -> None:
-        """Reads the answers, once all have arrived. Raises RocinanteError."""
+        """Reads the results of the completed lookups into `remote_records`. Raises `RocinanteError`."""
         asked, self.asked = self.asked, []
         for flows, answer in asked:
             found = answer.result()
@@ -153,74 +153,77 @@ class Batch(Generic[Flow]):
 
 @dataclass(slots=True)
 class WriteTotals:
-    """Figures of an agent's writes."""
+    """Statistics of an agent's writes to the cluster."""
 
     batches: int = 0
     records: int = 0
     failures: int = 0
     refused: int = 0
-    """Records that the cluster will never accept."""
+    """Number of records that the cluster rejected as invalid. They are not retried."""
     last_s: float = 0.0
-    """The duration of the last write."""
+    """Latency of the last successful write, in seconds."""
 
 
 class ClusterWriter(Generic[Flow]):
-    """Writes the flows of one agent. One thread uses it. The client's answers arrive on other threads. `clock`:
-    seconds, monotonic."""
+    """Writes an agent's flows to the cluster without blocking.
+
+    Only one thread may call it, but the client's responses arrive on other threads. `clock` returns monotonic
+    seconds."""
 
     def __init__(
-        self, cluster: Cluster, clock: Callable[[], float] = time.monotonic, goes_on: str = "the capture goes on"
+        self, cluster: Cluster, clock: Callable[[], float] = time.monotonic, goes_on: str = "the capture continues"
     ) -> None:
         self._cluster = cluster
         self._clock = clock
         self._goes_on = goes_on
-        """The part of the warning about an unreachable cluster that says what the agent does during the outage."""
+        """The part of the outage warning that says what the agent does while the cluster is unavailable."""
         self._changed = threading.Condition()
         self._under_way: list[Batch[Flow]] = []
         self._returned: list[Flow] = []
         self._pause_s = 0.0
         self._resume_at = 0.0
         self._away_since: float | None = None
-        """The time since which the cluster has accepted nothing. None: it accepts batches."""
+        """Time since which writes have been failing, or None if the cluster accepts them."""
         self._said = False
         self.written = WriteTotals()
         self.full = False
-        """Whether the cluster rejected the last batch because it has no room."""
+        """Whether the cluster rejected the last batch because it is out of capacity."""
 
     @property
     def idle(self) -> bool:
-        """Whether the writer accepts a batch now."""
+        """Whether the writer can accept another batch now."""
         with self._changed:
             return len(self._under_way) < AGENT_BATCHES_MAX and not self._returned and self._clock() >= self._resume_at
 
     @property
     def away(self) -> bool:
-        """Whether the cluster did not accept the last batch."""
+        """Whether the last write to the cluster failed."""
         return self._away_since is not None
 
     @property
     def lag_s(self) -> float:
-        """How far the cluster is behind: the duration of the last write, or the time since it accepts nothing."""
+        """Replication lag in seconds: the latency of the last write, or how long writes have been failing."""
         since = self._away_since
         return self.written.last_s if since is None else self._clock() - since
 
     @property
     def outstanding(self) -> int:
-        """The number of flows in batches that are not confirmed."""
+        """Number of flows whose write has not been acknowledged."""
         with self._changed:
             return sum(len(batch.flows) for batch in self._under_way) + len(self._returned)
 
     @property
     def asking(self) -> bool:
-        """Whether look-ups of a batch are in progress."""
+        """Whether any batch has lookups in progress."""
         return any(batch.asked for batch in self._under_way)
 
     def look_up(self, keys: Sequence[bytes]) -> Future[FlowsFound]:
-        """Looks up flows of one address family, for callers that do not write them. Raises RocinanteError."""
+        """Looks up flows of one address family without writing them. Raises `RocinanteError`."""
         return self._cluster.look_up(keys)
 
     def ask(self, flows: list[Flow], keys: Sequence[bytes]) -> None:
-        """Looks up the cluster's records of flows, before they are written. Call it only when `idle`."""
+        """Starts looking up the cluster's records of `flows`, in preparation for writing them. Call it only while
+        `can_write` is True."""
         batch = Batch(flows, self._clock())
         with self._changed:
             self._under_way.append(batch)
@@ -238,7 +241,7 @@ class ClusterWriter(Generic[Flow]):
             answer.add_done_callback(self._wake)
 
     def answered(self) -> Iterator[Batch[Flow]]:
-        """Yields the batches whose look-ups are answered. The caller must `write` each of them."""
+        """Yields the batches whose lookups have completed. The caller must pass each of them to `write`."""
         with self._changed:
             batches = [batch for batch in self._under_way if batch.is_answered]
         for batch in batches:
@@ -250,7 +253,7 @@ class ClusterWriter(Generic[Flow]):
                 yield batch
 
     def write(self, batch: Batch[Flow], records: list[FlowRecord]) -> None:
-        """Writes a batch of `answered`. Some of its flows may have no record."""
+        """Writes the records for a batch from `completed_lookups`. Some of its flows may have no record."""
         batch.records = len(records)
         if records:
             self._submit(batch, records)
@@ -258,8 +261,8 @@ class ClusterWriter(Generic[Flow]):
             self._complete(batch, None)
 
     def put(self, flows: list[Flow], encoded: bytes) -> None:
-        """Writes an encoded batch with one record for each of these flows, without a look-up. Call it only when
-        `idle`."""
+        """Writes an encoded batch that has one record per flow, without a prior lookup. Call it only while `can_write`
+        is True."""
         batch = Batch(flows, self._clock(), records=len(flows))
         with self._changed:
             self._under_way.append(batch)
@@ -274,13 +277,13 @@ class ClusterWriter(Generic[Flow]):
             future.add_done_callback(lambda done: self._complete(batch, done.exception()))
 
     def collect(self) -> list[Flow]:
-        """Returns the flows that could not be written."""
+        """Returns the flows whose writes have failed since the last call."""
         with self._changed:
             returned, self._returned = self._returned, []
             return returned
 
     def wait(self, timeout_s: float) -> None:
-        """Waits until a look-up is answered, a batch is done, or the pause after a failure is over."""
+        """Blocks until a lookup or batch completes, the backoff after a failure ends, or the timeout expires."""
         with self._changed:
             if self._under_way:
                 count = len(self._under_way)
@@ -291,7 +294,8 @@ class ClusterWriter(Generic[Flow]):
                 self._changed.wait(min(pause, timeout_s))
 
     def exchange(self, cluster: Cluster) -> None:
-        """Replaces the cluster. `collect` returns the flows that the previous one has not confirmed after a moment."""
+        """Switches to a new cluster connection. `take_failed` returns the flows that the previous one does not
+        acknowledge within a short grace period."""
         before, self._cluster = self._cluster, cluster
         before.close()
 
@@ -299,12 +303,12 @@ class ClusterWriter(Generic[Flow]):
         self._cluster.close()
 
     def _wake(self, _answer: Future[FlowsFound]) -> None:
-        """Ends `wait`. (Runs on a thread of the client.)"""
+        """Wakes up `wait` when a lookup completes. Runs on a client thread."""
         with self._changed:
             self._changed.notify_all()
 
     def _complete(self, batch: Batch[Flow], error: BaseException | None) -> None:
-        """Completes a batch. (May run on the thread of the client's writer.)"""
+        """Records the outcome of a batch and wakes up `wait`. May run on the client's writer thread."""
         with self._changed:
             self._under_way.remove(batch)
             self.full = isinstance(error, ResourceExhausted)
@@ -315,7 +319,7 @@ class ClusterWriter(Generic[Flow]):
                 self._came_back()
             elif isinstance(error, InvalidArgument):
                 self.written.refused += len(batch.flows)
-                log.warning("the cluster refuses %d flows: %s", len(batch.flows), error.message)
+                log.warning("the cluster rejected %d flows: %s", len(batch.flows), error.message)
             else:
                 self.written.failures += 1
                 self._returned += batch.flows
@@ -323,8 +327,7 @@ class ClusterWriter(Generic[Flow]):
             self._changed.notify_all()
 
     def _note_failure(self, batch: Batch[Flow], error: BaseException) -> None:
-        """Lengthens the pause between two attempts, and logs an outage once. A short change of the leader is not
-        logged."""
+        """Increases the retry backoff and logs an outage once. A brief leader change is not logged."""
         now = self._clock()
         self._pause_s = min(max(2 * self._pause_s, AGENT_RETRY_PAUSE_S), AGENT_RETRY_PAUSE_S_MAX)
         self._resume_at = now + self._pause_s
@@ -333,10 +336,10 @@ class ClusterWriter(Generic[Flow]):
         passes = isinstance(error, Unavailable | OutcomeUnknown | ResourceExhausted)
         if not self._said and (not passes or now - self._away_since >= _AWAY_SHARE * self._cluster.timeout_s):
             self._said = True
-            log.warning("the cluster takes no flows now, %s: %s", self._goes_on, error)
+            log.warning("cannot write flows to the cluster (%s): %s", self._goes_on, error)
 
     def _came_back(self) -> None:
         self._pause_s = self._resume_at = 0.0
         if self._said and self._away_since is not None:
-            log.warning("the cluster takes flows again after %.1f s", self._clock() - self._away_since)
+            log.warning("flow writes to the cluster resumed after %.1f s", self._clock() - self._away_since)
         self._away_since, self._said = None, False

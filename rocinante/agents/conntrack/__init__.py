@@ -1,16 +1,18 @@
-"""`rocinante agent conntrack`: shares the connections of a Linux gateway with the other gateways.
+"""`rocinante agent conntrack`: replicates the connection tracking table of a Linux gateway to the other gateways.
 
-agent              the process; gateway: one turn after the other
-rights, scope      which connections a gateway may install, replace and end, and which it exchanges at all
-table, news, flow  this kernel's connections, and those that the cluster still lacks
-others, view       the other gateways' connections, as the cluster has them; following: the watch that brings them
-installing         puts them into this kernel; keeping: with the timeouts of a policy
-holding            holds a first answer until the cluster has the connection
-records            a kernel's entry as a record of the cluster, and back
-audit              whether the cluster answers, and has what this kernel has (coverage); figures: what the agent reports
-memory             notes for the next agent on this host
-kernel             the kernel's table; netlink, entry, orders: its messages
-addresses          the host's own addresses; settings: those of the kernel
+| Modules | Purpose |
+| --- | --- |
+| agent, gateway | the process and its event loop; the replication logic |
+| roles, scope | which connections a gateway may install, replace and end; which are replicated at all |
+| local_flows, dirty_flows, flow | the local kernel's connections, and those not yet written to the cluster |
+| remote_flows, cluster_view, watcher | the other gateways' connections, and the watch that delivers them |
+| installer, timeout_refresh | installing remote flows in the kernel, and maintaining their policy timeouts |
+| packet_hold | delaying a connection's first reply until its flow is committed |
+| convert | conversion between conntrack entries and flow records |
+| audit, metrics | cluster liveness and replication coverage; the agent's metrics |
+| saved_state | state that survives an agent restart |
+| ctnetlink, netlink, netlink_requests, entry | access to the conntrack table, and its netlink messages |
+| addresses, sysctl | the host's IP addresses; kernel settings |
 """
 
 __all__: list[str] = []

@@ -1,5 +1,5 @@
-"""The addresses of this host's interfaces, kept up to date by rtnetlink. They show which connections end at the host
-itself, and whether it has the virtual address."""
+"""Tracks the IP addresses of this host's interfaces through rtnetlink. The agent uses them to recognize connections
+that terminate locally and to detect whether the host holds a virtual address."""
 
 from __future__ import annotations
 
@@ -16,25 +16,28 @@ _NEW: Final = 20
 _DELETED: Final = 21
 _GET: Final = 22
 _GROUPS: Final = 0x110
-"""The netlink groups for changes of addresses: RTMGRP_IPV4_IFADDR, RTMGRP_IPV6_IFADDR."""
+"""Netlink multicast groups for address changes: RTMGRP_IPV4_IFADDR and RTMGRP_IPV6_IFADDR."""
 _INTERFACE: Final = struct.Struct("=4xI")
 _ATTRIBUTES_AT: Final = netlink.HEADER_BYTES + 8
 _ADDRESS, _LOCAL, _BROADCAST, _TIMES = 0, 1, 2, 3
 _TREE: Final = {1: _ADDRESS, 2: _LOCAL, 4: _BROADCAST, 6: _TIMES}
 _CAME: Final = struct.Struct("=8xI4x")
-"""In IFA_CACHEINFO: when the address was added, in hundredths of seconds since the host booted. The number has 32 bits,
-so it starts again from 0 after `_AGAIN_S`."""
+"""The field of IFA_CACHEINFO that holds the time at which the address was added, in hundredths of a second since boot.
+It has 32 bits, so it wraps around after `_TIMESTAMP_WRAP_S`."""
 _AGAIN_S: Final = 2**32 / 100
-"""The time after which the kernel's number of an address's time starts again from 0: 497 days."""
+"""Period after which the kernel's 32-bit address timestamps wrap around: 497 days."""
 _LATE_S: Final = 1.0
-"""The kernel's clock for these times begins up to this much later than the monotonic clock."""
+"""Maximum offset by which the kernel's clock for address timestamps starts later than the monotonic clock."""
 _TRIES: Final = 10
-"""Attempts to read all addresses. An attempt fails if answers are lost, or if an earlier answer has not ended."""
+"""Maximum number of attempts to dump all addresses. An attempt fails if messages are lost or an earlier dump is still
+in progress."""
 
 
 class Addresses:
-    """The present addresses of this host. `here`: all addresses, with the broadcast addresses of their networks.
-    `went`: addresses that were removed between the last two calls of `read`, even if the host has them again."""
+    """Tracks the current IP addresses of this host.
+
+    `current` contains all addresses, including the broadcast addresses of their networks. `removed` contains those that
+    were removed between the last two calls of `read`, even if they have since been added again."""
 
     def __init__(self) -> None:
         self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, socket.NETLINK_ROUTE)
@@ -50,7 +53,7 @@ class Addresses:
         return self._socket.fileno()
 
     def read(self) -> None:
-        """Applies the changes of this host's addresses that have arrived."""
+        """Applies pending address notifications from the kernel to `current` and `removed`."""
         before, self._gone = self.here, set()
         while True:
             try:
@@ -58,13 +61,13 @@ class Addresses:
                 self.here = self._all()
             except BlockingIOError:
                 break
-            except OSError:  # ENOBUFS: some were lost
+            except OSError:  # ENOBUFS: notifications were lost
                 self._read_all()
                 break
         self.went = frozenset(self._gone | (before - self.here))
 
     def had_for_s(self, addresses: frozenset[bytes]) -> float:
-        """Returns the seconds since the host got the last one of these addresses."""
+        """Returns the number of seconds since the newest of `addresses` was added to the host."""
         came_s = [self._came_s[address] for address in addresses & self.here if address in self._came_s]
         return time.monotonic() - max(came_s, default=0.0) - _LATE_S
 
@@ -75,7 +78,7 @@ class Addresses:
         return frozenset(address for _, address in self._of_interfaces)
 
     def _read_all(self) -> None:
-        """Reads all addresses. If the kernel does not answer, the known ones are kept."""
+        """Reloads all addresses from the kernel. Keeps the known addresses if every attempt fails."""
         before = self._of_interfaces.copy()
         if any(self._read_once() for _ in range(_TRIES)):
             self.here = self._all()
@@ -83,8 +86,10 @@ class Addresses:
             self._of_interfaces = before
 
     def _read_once(self) -> bool:
-        """Reads all addresses once. Returns False if an answer was lost. Older messages are dropped first: one may say
-        that an address was added, while the message about its removal was lost."""
+        """Makes one attempt to dump all addresses, and returns False if a message was lost.
+
+        Queued notifications are discarded first, because one may report an added address whose removal notification was
+        lost."""
         self._socket.setblocking(False)
         try:
             while self._socket.recv(DATAGRAM_BYTES):
@@ -106,7 +111,8 @@ class Addresses:
         return end == netlink.DONE
 
     def _apply(self, datagram: bytes) -> int:
-        """Applies the messages of a datagram. Returns DONE or ERROR if it ended a dump, otherwise 0."""
+        """Applies the address messages in a datagram. Returns `DONE` or `ERROR` if the datagram ended a dump, otherwise
+        0."""
         for header in netlink.split(datagram):
             if header.kind in (netlink.DONE, netlink.ERROR):
                 return header.kind
@@ -125,9 +131,9 @@ class Addresses:
 
 
 def _own_addresses(message: bytes) -> tuple[list[bytes], float]:
-    """Returns this host's address in a message with the broadcast address of its network, and the time at which they
-    were added. On a point-to-point link IFA_ADDRESS is the host at the other end. On other links IPv6 has no
-    IFA_LOCAL."""
+    """Returns the local and broadcast addresses in an rtnetlink message, and the time at which they were added.
+
+    On a point-to-point link, IFA_ADDRESS is the peer's address. On other links, IPv6 messages have no IFA_LOCAL."""
     found = values_of(message, _ATTRIBUTES_AT, _TREE)
     came_s = _CAME.unpack(found.pop(_TIMES))[0] / 100 if _TIMES in found else 0.0
     if _LOCAL in found:
@@ -136,6 +142,6 @@ def _own_addresses(message: bytes) -> tuple[list[bytes], float]:
 
 
 def _last_time_s(said_s: float, now_s: float) -> float:
-    """Converts a time of the kernel, which has only 32 bits, into seconds since the host booted."""
+    """Converts a 32-bit kernel timestamp, which may have wrapped around, to seconds since boot."""
     latest_s = now_s + _LATE_S
     return latest_s - (latest_s - said_s) % _AGAIN_S

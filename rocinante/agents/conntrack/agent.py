@@ -1,9 +1,9 @@
-"""The conntrack agent: writes the kernel's flows to the cluster, and installs those of other gateways in the kernel.
+"""The conntrack agent, which writes the kernel's flows to the cluster and installs those of other gateways in the
+kernel.
 
-Its turn waits for events, addresses, a dump, and the changes of other gateways. It never waits for the cluster, and
-traffic never waits for the agent. The client's threads write, and the thread `conntrack-watch` follows the
-cluster (`watcher.py`). `gateway.py` makes all decisions.
-"""
+Each loop iteration waits for conntrack events, address changes, table dump data or changes from other gateways. The
+loop never blocks on the cluster, and traffic never blocks on the agent. Writes run on the client's threads, and the
+`conntrack-watch` thread watches the cluster (`watcher.py`). All replication logic is in `gateway.py`."""
 
 from __future__ import annotations
 
@@ -33,25 +33,27 @@ from rocinante.net.http1 import JSON, HttpReply
 
 @dataclass(frozen=True, slots=True)
 class Options:
+    """Command-line settings of the conntrack agent."""
     scope: Scope
     install: Install
     control: Path
-    """The control socket. The notes for the next agent process are stored beside it."""
+    """Path of the control socket. The agent's state file is stored next to it."""
     metrics: str = ""
-    """IP:PORT of the metrics for Prometheus."""
+    """IP:PORT on which Prometheus metrics are served."""
     hold: int | None = None
-    """The number of the firewall's queue for `--hold`. In it, first answers wait until the cluster has their flows."""
+    """NFQUEUE number for `--hold`. A connection's first reply waits in this queue until its flow is committed."""
 
 
 class ConntrackAgent(Agent[ClientCluster]):
-    """The conntrack agent for `frame.Frame`. `say` receives lines for the operator."""
+    """Connects a `Gateway` to the real kernel and cluster, to be run by `AgentDriver`. `log_line` receives messages for
+    the operator."""
 
     def __init__(self, cluster: ClientCluster, options: Options, say: Callable[[str], None], clock: HostClock) -> None:
-        self._writer = ClusterWriter[Flow](cluster, goes_on="traffic and the agent go on")
+        self._writer = ClusterWriter[Flow](cluster, goes_on="traffic is not affected")
         self._following = Following(cluster.watch)
         self._sources: list[int] = []
         self._ready: dict[Callable[[], None], None] = {}
-        """The functions of the sources that are ready."""
+        """Read callbacks of the file descriptors that have become readable."""
         self._woken = asyncio.Event()
         self.gateway = Gateway(
             options.scope,
@@ -112,10 +114,10 @@ class ConntrackAgent(Agent[ClientCluster]):
 
     def _take_over(self) -> Answer:
         began = time.monotonic()
-        installed = self.gateway.take_over_now("command `takeover`")
+        installed = self.gateway.take_over_now("received the `takeover` command")
         done = f'{{"installed": {installed}, "seconds": {time.monotonic() - began:.3f}}}\n'
         return HttpReply(200, done, JSON)
 
     def _release(self) -> Answer:
-        self.gateway.release("command `release`")
+        self.gateway.release("received the `release` command")
         return HttpReply(200, "{}\n", JSON)

@@ -1,10 +1,10 @@
-"""Checks whether the cluster answers, and its time (`Pulse`), and whether it has this kernel's flows (`Audit`).
+"""Checks that the cluster is reachable (`ClusterProbe`) and that it has the local kernel's flows (`FlowAuditor`).
 
-The agent's own notes would not show that somebody deleted records, that a datacenter lost its data, or that there is a
-bug. So the audit compares some flows with the cluster's own answer. Records that differ are written again.
+The agent's own bookkeeping cannot reveal deleted records, data loss in a datacenter, or a bug. The audit therefore
+looks up a sample of flows in the cluster and rewrites the records that differ.
 
-A watch whose node has become unreachable ends only after several seconds. A standby gateway writes little, so its
-writes do not show the outage either. So it also looks up a flow that does not exist, every second."""
+A watch takes several seconds to fail after its node becomes unreachable, and a standby gateway writes too rarely to
+notice an outage. The probe therefore looks up a nonexistent flow every second, which also yields the cluster time."""
 
 from __future__ import annotations
 
@@ -30,23 +30,22 @@ from rocinante.limits import FLOW_LOOKUP_KEYS_MAX, GRPC_MESSAGE_BYTES_MAX
 
 @dataclass(slots=True)
 class Found:
-    """The result of the last comparison of this kernel's flows with the cluster's."""
+    """Result of the last comparison of sampled local flows with their records in the cluster."""
 
     asked: int = 0
     missing: int = 0
-    """Flows that the cluster does not have."""
+    """Number of sampled flows that have no record in the cluster."""
     differing: int = 0
-    """Flows for which the cluster has another translation or mark, or a record that has ended."""
+    """Number of sampled flows whose record has a different NAT mapping or mark, or shows the connection as closed."""
 
     @property
     def share(self) -> float:
-        """Returns the share of the compared flows that another gateway could continue."""
+        """Fraction of the compared flows that would survive a failover to another gateway."""
         return 1 - (self.missing + self.differing) / self.asked if self.asked else 1.0
 
 
 class Audit:
-    """Compares a sample of this kernel's flows with the cluster's. Only one thread may use it. `look_up` is that of a
-    cluster (agents/writer.py)."""
+    """Compares a random sample of the local kernel's flows with their records in the cluster. Not thread-safe."""
 
     def __init__(self, table: Table) -> None:
         self._table = table
@@ -55,16 +54,16 @@ class Audit:
 
     @property
     def is_asking(self) -> bool:
-        """Whether a look-up is in flight, or its answer is not compared yet."""
+        """Whether an audit lookup is in flight or its response has not been compared yet."""
         return bool(self._asked)
 
     @property
     def answered(self) -> bool:
-        """Whether all answers have arrived, so that `end` can compare them."""
+        """Whether all lookup responses have arrived, so that `finish` can compare them."""
         return bool(self._asked) and all(answer.done() for _, answer in self._asked)
 
     def begin(self, look_up: Callable[[Sequence[bytes]], Future[FlowsFound]]) -> None:
-        """Looks up a random selection of flows."""
+        """Starts an audit by looking up a random sample of flows with `look_up` (see `FlowCluster`)."""
         if self._asked:
             return
         settled_ms = self._table.now_ms - int(1000 * AUDIT_SETTLED_S)
@@ -76,11 +75,11 @@ class Audit:
                 try:
                     self._asked.append((chosen, look_up([flow.key for flow, _ in chosen])))
                 except RocinanteError:
-                    self._asked = []  # the cluster cannot be reached, which other parts report
+                    self._asked = []  # the cluster is unreachable, which is reported elsewhere
                     return
 
     def end(self) -> None:
-        """Compares the answers."""
+        """Compares the lookup responses with the local flows, and marks missing or differing flows dirty."""
         found = Found()
         asked, self._asked = self._asked, []
         for chosen, answer in asked:
@@ -91,12 +90,12 @@ class Audit:
             there = dict(_pairs(told))
             for flow, value in chosen:
                 if self._table.get(flow.key) is not flow or flow.value is not value:
-                    continue  # the flow has changed since
+                    continue  # the flow changed after it was sampled
                 known = there.get(flow.key)
                 if self._table.was_deleted(flow.key) or (known is not None and _is_cut(flow, known)):
-                    continue  # the surveys decide it, or the watch will report it
+                    continue  # left to the table scans or the watch
                 if known is not None and begins_anew(known, value):
-                    continue  # it is of a new connection with the same ports
+                    continue  # the record belongs to a new connection that reuses the tuple
                 found.asked += 1
                 if known is None:
                     found.missing += 1
@@ -109,7 +108,7 @@ class Audit:
 
 
 def _is_cut(flow: Flow, known: bytes) -> bool:
-    """Whether somebody has cut this connection off, and not an earlier one with the same addresses and ports."""
+    """Returns whether `record` cuts this connection, as opposed to an earlier one with the same tuple."""
     cut_ms = cut_ms_of(known)
     return cut_ms is not None and not flow.began_after(cut_ms) and flow.written_ms < times_ms(known)[1]
 
@@ -121,12 +120,14 @@ def _pairs(told: FlowsFound) -> Iterator[tuple[bytes, bytes]]:
 
 
 _NO_FLOW: Final = FlowTuple.from_text("tcp", "0.0.0.0:0", "0.0.0.0:0").key()
-"""The key of a flow that does not exist."""
+"""Key of a flow that never exists, which the liveness probe looks up."""
 
 
 class Pulse:
-    """Looks up a flow that does not exist, every second. An answer shows that the cluster can be reached, and its time,
-    to which this sets the `clock`. `look_up` is that of a cluster (agents/writer.py). `now_s` is monotonic."""
+    """Checks that the cluster is reachable by looking up a nonexistent flow every second.
+
+    Each response also synchronizes `clock` with the cluster time. `look_up` is the method of a `FlowCluster`, and
+    `now_s` is monotonic time."""
 
     def __init__(
         self, look_up: Callable[[Sequence[bytes]], Future[FlowsFound]], clock: HostClock, now_s: float
@@ -135,18 +136,18 @@ class Pulse:
         self._answer: Future[FlowsFound] | None = None
         self._due_s = self._heard_s = now_s
         self._asked_ms = 0
-        """The time of the last look-up, by this gateway's estimate of the cluster's time."""
+        """Estimated cluster time at which the last probe was sent."""
         self.has_heard = False
-        """Whether the cluster has answered at least once. An error that a node sends is an answer, too."""
+        """Whether the cluster has responded at least once. An error returned by a node counts as a response."""
 
     @property
     def is_asking(self) -> bool:
-        """Whether a look-up is in flight."""
+        """Whether a probe lookup is in flight."""
         return self._answer is not None
 
     def go_on(self, now_s: float) -> int:
-        """Handles an answer that has arrived, and sends the next look-up if it is due. Returns by how many ms the clock
-        was moved."""
+        """Processes the probe response, if any, and sends the next probe when it is due. Returns the clock adjustment
+        in milliseconds."""
         moved_ms = 0
         if self._answer is not None and self._answer.done():
             answer, self._answer = self._answer, None
@@ -156,18 +157,20 @@ class Pulse:
             self.has_heard = self.has_heard or not isinstance(error, Unavailable | OutcomeUnknown)
         if self._answer is None and now_s >= self._due_s:
             self._due_s, self._asked_ms = now_s + PULSE_S, self._clock.cluster_ms()
-            with suppress(RocinanteError):  # the cluster cannot be reached
+            with suppress(RocinanteError):  # the cluster is unreachable
                 self._answer = self._look_up([_NO_FLOW])
         return moved_ms
 
     def _set_clock(self, told_ms: int) -> int:
-        """Sets the clock to the time of an answer, unless that fits. A slow answer must not set it back behind this
-        agent's own records."""
+        """Sets the clock to the cluster time in a response, unless the current estimate is consistent with it. Returns
+        the adjustment in milliseconds.
+
+        A slow response must not set the clock back behind this agent's own records."""
         before_ms = self._clock.cluster_ms()
         if not self.has_heard or not self._asked_ms <= told_ms <= before_ms:
             self._clock.heard(told_ms)
         return self._clock.cluster_ms() - before_ms
 
     def is_silent(self, now_s: float) -> bool:
-        """Whether no answer has arrived for so long that this gateway may lack new flows."""
+        """Returns whether the cluster has been unresponsive for so long that this gateway may be missing new flows."""
         return now_s - self._heard_s > SILENT_S

@@ -1,4 +1,4 @@
-"""Limits of the conntrack agent, each with its unit; rocinante/limits.py has those that several parts share."""
+"""Limits and intervals of the conntrack agent. Limits that several components share are in rocinante/limits.py."""
 
 from __future__ import annotations
 
@@ -7,83 +7,82 @@ from typing import Final
 from rocinante.limits import MIB
 
 EVENTS_BUFFER_BYTES: Final = 64 * MIB
-"""The kernel's buffer for events; a new connection takes about 1 KiB. Events that do not fit are lost, and the agent
-then reads the whole table."""
+"""Size of the socket receive buffer for conntrack events; a new connection uses about 1 KiB. On overflow, events are
+lost and the agent rescans the table."""
 DATAGRAM_BYTES: Final = 64 * 1024
-"""The kernel answers a dump in pieces of 32 KiB at most."""
+"""Read size for netlink sockets. The kernel sends a dump in datagrams of at most 32 KiB."""
 READ_EVENTS_MAX: Final = 1_000
-"""Events that are handled before the agent does other work."""
+"""Maximum number of conntrack events processed before the agent turns to other work."""
 READ_DUMP_MAX: Final = 8
-"""Pieces of a dump that are handled before the agent does other work."""
+"""Maximum number of dump datagrams processed before the agent turns to other work."""
 INSTALL_TOGETHER: Final = 64
-"""Entries that are handed to the kernel with one call."""
+"""Maximum number of netlink requests passed to the kernel in one system call."""
 INSTALL_BEFORE_EVENTS: Final = 1_024
-"""Entries that are installed before the agent does other work."""
+"""Number of conntrack entries installed before the agent turns to other work."""
 BATCH_RECORDS_MAX: Final = 8_192
-"""Records that are written with one call."""
+"""Maximum number of records written to the cluster in one flush."""
 ENDED_MAX: Final = 200_000
-"""Flows whose end is still to be written. Beyond it the oldest one is dropped, and ends in the cluster by its
-deadline."""
+"""Maximum number of ended flows that wait for their final write. Beyond it, the oldest is dropped and its record
+expires at its deadline."""
 FOLLOWED_CHANGES_MAX: Final = 256
-"""Changes of the cluster that wait for the agent's loop. Beyond it the watch stops reading."""
+"""Maximum number of watch events queued for the agent's loop. The watch stops reading while the queue is full."""
 FLUSH_S: Final = 0.002
-"""The shortest pause between two batches."""
+"""Minimum delay between two write batches."""
 FLUSH_RECORD_S: Final = 0.000_5
-"""The pause after a batch grows by this for each of its records. So batches become larger with the load, which needs
-less time for each record."""
+"""Additional delay after a write batch, per record. This makes batches grow with the load, which lowers the cost per
+record."""
 FLUSH_BUSY_S: Final = 0.05
-"""The longest pause between two batches."""
+"""Maximum delay between two write batches."""
 LOOK_S: Final = 0.005
-"""Interval at which the agent checks whether the cluster accepts another batch."""
+"""Interval at which the agent checks whether the writer can accept another batch."""
 NO_ROOM_S: Final = 10.0
-"""After a refusal because the cluster's flow table is full, only updates of known flows are written for this long. Then
-the agent tries new flows again."""
+"""How long the agent writes only updates to existing flows after the cluster rejects a batch because its flow table is
+full. It then retries new flows."""
 SURVEY_S: Final = 10.0
-"""Interval at which the agent reads the whole table. It finds timeouts, which the kernel changes without an event, and
-missed changes."""
+"""Interval between full scans of the conntrack table. A scan finds missed changes and timeout updates, for which the
+kernel sends no events."""
 SURVEY_SHARE: Final = 10
-"""The interval between two readings of the table is at least this many times as long as a reading."""
+"""Minimum ratio of the interval between table scans to the duration of a scan."""
 AFTER_OVERRUN_S: Final = 1.0
-"""After lost events the table is read again, once no more were lost for this long."""
+"""Delay between the last event overrun and the table scan that recovers the lost events."""
 AUDIT_FLOWS: Final = 2_048
-"""Flows that the audit looks up and compares after each reading of the table."""
+"""Number of flows that the audit looks up and compares after each table scan."""
 AUDIT_SETTLED_S: Final = 2.0
-"""Records of flows that changed within this time may still be on their way to the cluster."""
+"""The audit skips flows that changed within this period, because their writes may still be in flight."""
 SHORT_S: Final = 3_600
-"""An entry with less time left may outlive the record that another gateway has written."""
+"""Timeout below which a conntrack entry may outlive the record that another gateway wrote for it."""
 REFRESH_S: Final = 60.0
-"""The greatest age of counters in the cluster, where the kernel counts."""
+"""Maximum age of the packet and byte counters in the cluster, if conntrack accounting is enabled."""
 TOGETHER_S: Final = 10.0
-"""Addresses that were added within this time of each other may move together."""
+"""Addresses that were added within this period of each other may belong to the same failover group."""
 PULSE_S: Final = 1.0
-"""Interval at which a standby gateway checks whether the cluster answers."""
+"""Interval at which a standby gateway checks that the cluster is reachable."""
 SILENT_S: Final = 4.0
-"""The time without an answer of the cluster after which a standby gateway is not ready."""
+"""Time without a response from the cluster after which a standby gateway reports that it is not ready."""
 PAUSED_S: Final = 2.0
-"""If the agent did nothing for this long, its process was paused, for example because its host slept."""
+"""A gap between loop iterations longer than this means that the process was paused, for example by a host suspend."""
 AFTER_PAUSE_S: Final = 1.0
-"""After a pause the agent waits so long for the other gateways' changes before it reads the table."""
+"""After a process pause, how long the agent waits for changes from other gateways before it scans the table."""
 REMEMBER_S: Final = 1.0
-"""Interval at which the agent stores notes for the next agent on this host."""
+"""Interval at which the agent saves its state for the next agent process on this host."""
 FOLLOWED_S: Final = 6.0
-"""While the watch is live, the agent has seen all writes that are older than this, because one batch takes 5 s at
-most."""
+"""Maximum delay before a live watch delivers a write. It follows from the 5 s limit on writing one batch."""
 RECENT_FLOWS_MAX: Final = 65_536
-"""The greatest number of recent records in these notes."""
+"""Maximum number of recent record IDs in the saved state."""
 LAST_S: Final = 30
-"""The time that an entry has left once its flow has ended elsewhere."""
+"""Timeout set on a local conntrack entry after its flow has ended on another gateway."""
 FOLLOW_PAUSE_S: Final = 1.0
-"""The pause before the agent repeats a watch that has ended."""
+"""Delay before the agent restarts a watch that has ended."""
 FINAL_FLUSH_S: Final = 5.0
 REPORT_S: Final = 5.0
 TAKE_OVER_S: Final = 120.0
-"""How long the command waits for a take-over, which may install millions of flows."""
+"""Timeout of the `takeover` command, which may have to install millions of flows."""
 HELD_PACKETS_MAX: Final = 8_192
-"""First answers that wait until the cluster has their flows. Further ones pass at once."""
+"""Maximum number of first replies held until their flows are committed. Further packets pass immediately."""
 HELD_S: Final = 0.3
-"""The longest wait of a held answer: well below the second after which the other end retransmits."""
+"""Maximum time that a first reply is held. It is well below the peer's retransmission timeout of one second."""
 KEEP_TOGETHER: Final = 256
-"""Entries with a policy's timeout that are checked before the agent does other work."""
+"""Number of entries with a policy timeout that are checked before the agent turns to other work."""
 KEEP_S_MIN: Final = 1.0
 KEEP_S_MAX: Final = 10.0
-"""The longest and the shortest interval between two checks of an entry with a policy's timeout."""
+"""Upper and lower limits of the interval between checks of an entry that has a policy timeout."""

@@ -1,9 +1,9 @@
-"""A gateway's view of the cluster: the flows of its group, with the zone that they have in this kernel.
+"""Restricts a gateway's view of the cluster to the flows of its group, and maps the group's zone to the kernel's
+conntrack zone.
 
-No other part of the agent uses groups. Records that the agent writes get the group's zone, records that it reads get
-the kernel's zone, and flows of other groups are hidden. A gateway without a group has all zones of the cluster except
-those of groups.
-"""
+The rest of the agent is unaware of groups. Written records get the group's zone, received records get the kernel's
+zone, and the flows of other groups are hidden. A gateway without a group sees all zones except those reserved for
+groups."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from rocinante.pb.v1 import flow_pb2
 
 _ZONE_BYTES: Final = 2
 _GROUPS_FROM: Final = GROUP_ZONES[0] >> 8
-"""The smallest first byte of a group's zone."""
+"""Lowest value of the high byte of a zone that is reserved for groups."""
 
 
 class OutsideGroups(ClientCluster):
-    """The cluster for a gateway without a group."""
+    """Cluster connection of a gateway without a group. Its watch hides the flows of all groups."""
 
     is_early = True
 
@@ -36,8 +36,10 @@ class OutsideGroups(ClientCluster):
 
 
 class GroupView(ClientCluster):
-    """The cluster for a gateway of a group. `group_zone`: the zone of the group's flows in the cluster
-    (flows/key.py). `kernel_zone`: the zone of these connections in this kernel."""
+    """Cluster connection of a gateway that belongs to a group.
+
+    `group_zone` is the zone of the group's flows in the cluster (flows/key.py), and `kernel_zone` is their conntrack
+    zone in the local kernel."""
 
     is_early = True
 
@@ -54,7 +56,7 @@ class GroupView(ClientCluster):
 
     def submit(self, flows: Iterable[FlowRecord] | bytes, /) -> Future[PutFlowsResult]:
         if not isinstance(flows, bytes):
-            raise TypeError("a gateway writes encoded batches")
+            raise TypeError("flows must be an encoded batch (bytes)")
         return super().submit(zoned(flows, self._group_zone))
 
     def watch(self) -> Changes:
@@ -78,7 +80,7 @@ class GroupView(ClientCluster):
 
 
 class _View:
-    """A watch whose changes pass through `view`, which returns None for a change that has to be hidden."""
+    """Wraps a watch and passes each change through `transform`, which returns None to hide the change."""
 
     def __init__(self, watch: Changes, view: Callable[[FlowChange], FlowChange | None]) -> None:
         self._watch, self._view = watch, view
@@ -108,20 +110,20 @@ def _is_groups(key: bytes) -> bool:
 
 
 def _may_have_groups(batch: bytes) -> bool:
-    """Whether the batch may have flows of groups. This cheap check is False for nearly all batches."""
+    """Returns whether the batch may contain flows in a group zone. This cheap check is False for almost all batches."""
     kind = claim_of(batch).kind
     return kind not in PAIRS or max(batch[HEADER_BYTES :: PAIRS[kind].size]) >= _GROUPS_FROM
 
 
 def zoned(batch: bytes, zone: int) -> bytes:
-    """Returns the batch with all of its flows in this zone."""
+    """Returns a copy of the batch in which every flow has the zone `zone`."""
     made, (kind, count) = bytearray(batch), claim_of(batch)
     if kind in PAIRS:
         for at, byte in enumerate(zone.to_bytes(_ZONE_BYTES)):
             made[HEADER_BYTES + at :: PAIRS[kind].size] = bytes((byte,)) * count
         return bytes(made)
     if kind != BatchKind.VARIABLE:
-        raise FlowError("kind", f"{kind} is not a kind that gateways write or receive")
+        raise FlowError("kind", f"{kind} is not a batch kind that gateways use")
     at = HEADER_BYTES
     while at < len(made):
         key_bytes, value_bytes = FRAME.unpack_from(made, at)

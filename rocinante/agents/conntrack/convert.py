@@ -1,12 +1,13 @@
-"""Converts entries of the kernel into records of the cluster, and back, and compares records. PURE.
+"""Converts between conntrack entries and flow records, and compares records. Performs no I/O.
 
-A record has everything that another gateway needs (docs/conntrack.md). It always has the tuple of the answers, even
-without translation. This distinguishes records of gateways from those of a sniffer or a load balancer.
+A record contains everything that another gateway needs to continue the connection (docs/conntrack.md). It always
+includes the reply tuple, even without NAT, which distinguishes gateway records from those of a sniffer or load
+balancer.
 
-Records are made as bytes at once (docs/internals/flow-format.md), because an object in between would cost more than
-both ends. A few entries have facts that no field can hold (`extensions.py`), so their records have the variable layout.
-Records with different layouts may mean the same, so they are compared by the functions here, and never by their
-bytes."""
+Records are encoded directly as bytes (docs/internals/flow-format.md), because an intermediate object would cost more
+than decoding and encoding together. The few entries that have extension fields (*extras*, see `extensions.py`) use the
+variable layout. Equivalent records can have different layouts, so always compare records with the functions in this
+module, never bytewise."""
 
 from __future__ import annotations
 
@@ -33,24 +34,24 @@ from rocinante.flows.value import (
 )
 
 _V4: Final = REPLY_V4 | BACKEND_V4
-"""Flags for IPv4 addresses in a wide value. Each is two bits above the flag for the presence of the field."""
+"""Flags that mark IPv4 addresses in a wide value. Each is two bits above the presence flag of its field."""
 SEEN: Final = int(FlowFlag.SEEN_REPLY | FlowFlag.ASSURED)
-"""Flags that the kernel never removes. These bits are the same in its status."""
+"""Flags that the kernel never clears once they are set. They have the same bit positions in the conntrack status."""
 FLAGS_AT: Final = FLAGS_OFFSET + 1
-"""The offset of the byte of a value that has these flags."""
+"""Offset of the byte in a record's value that holds the SEEN_REPLY and ASSURED flags."""
 _TRANSLATED: Final = int(FlowFlag.NAT_SRC | FlowFlag.NAT_DST)
-"""These bits are one lower than in the kernel's status."""
+"""The NAT flags of a record, which are one bit lower than in the conntrack status."""
 ENDED: Final = frozenset({int(TcpState.TIME_WAIT), int(TcpState.CLOSE)})
-"""TCP states after which no packets follow that another gateway would have to let through. Plain numbers are compared
-much faster than members of TcpState."""
+"""TCP states after which another gateway would have no more packets to forward. They are stored as ints, which compare
+much faster than `TcpState` members."""
 HALF_OPEN: Final = frozenset(map(int, (TcpState.SYN_SENT, TcpState.SYN_RECV, TcpState.SYN_SENT2)))
 _NONE, _ESTABLISHED = int(TcpState.NONE), int(TcpState.ESTABLISHED)
 _SEEN_REPLY, _ASSURED = int(FlowFlag.SEEN_REPLY), int(FlowFlag.ASSURED)
 OPEN_AT: Final = usual_at(6, int(FlowFlag.ASSURED))
-"""The place of an open TCP connection's timeout among the kernel's own ones (entry.py)."""
+"""Index of the timeout for established TCP connections in the kernel's default timeouts (entry.py)."""
 _UNKNOWN_S: Final = UNLIMITED[0]
 _SAID: Final = slice(16, 24)
-"""The bytes of a value that hold mark, flags and TCP state."""
+"""Byte range of a record's value that holds the mark, flags and TCP state."""
 _MARK: Final = slice(16, 20)
 _COUNTED: Final = slice(24, 56)
 _COUNTERS: Final = struct.Struct(">QQQQ")
@@ -59,12 +60,14 @@ _COUNTER_MAX: Final = 2**64 - 1
 _TUPLE: Final = slice(56, None)
 _FLAGS: Final = slice(20, 22)
 _MEANT: Final = ~_V4
-"""The flags that describe the flow, not the layout of its record."""
+"""Mask of the flags that describe the flow itself rather than the layout of its record."""
 
 
 def is_carried(entry: Entry) -> bool:
-    """Whether another gateway could continue the connection. Not SCTP and DCCP, whose states no record has; of ICMP
-    only echo; and no zones that apply to one direction."""
+    """Returns whether another gateway could continue the connection.
+
+    This excludes SCTP and DCCP, whose states a record cannot represent, ICMP other than echo, and entries with a
+    directional zone."""
     protocol = entry.protocol
     if protocol in (6, 17):
         return not entry.one_way_zone
@@ -74,9 +77,10 @@ def is_carried(entry: Entry) -> bool:
 
 
 def record_of(entry: Entry, now_ms: int, longer_ms: int) -> tuple[bytes, bytes]:
-    """Returns the key and value for an entry at `now_ms`. If no packet arrives, the record lives `longer_ms` longer
-    than the entry. If the entry has no TCP state, the value has NO_STATE, which `said_before` replaces with the
-    previous state."""
+    """Encodes a conntrack entry, observed at `now_ms`, as a record key and value.
+
+    The record's deadline is `grace_ms` later than the entry's. If the entry has no TCP state, the value contains
+    `NO_STATE`, which `inherit_from_previous` replaces."""
     (
         source, destination, source_port, destination_port, reply_source, reply_destination, reply_source_port,
         reply_destination_port, protocol, zone, status, timeout_s, mark, tcp_state, packets_original, bytes_original,
@@ -118,11 +122,13 @@ def record_of(entry: Entry, now_ms: int, longer_ms: int) -> tuple[bytes, bytes]:
 
 
 def said_before(value: bytes, before: bytes) -> bytes:
-    """Completes a value from the previous one. An event has the TCP state and the extra facts only when they change,
-    and counters only at the end of a connection. Counters never decrease."""
+    """Fills in the fields that an event omitted from the flow's previous value.
+
+    Events carry the TCP state and extension fields only when these change, and counters only when the connection ends.
+    Counters never decrease."""
     if value[STATE_OFFSET] == NO_STATE:
         state = before[STATE_OFFSET] if before else _NONE
-        if value[FLAGS_AT] & _ASSURED and (state == _NONE or state in HALF_OPEN):  # only an open one becomes assured
+        if value[FLAGS_AT] & _ASSURED and (state == _NONE or state in HALF_OPEN):  # ASSURED implies an established connection
             state = _ESTABLISHED
         value = value[:STATE_OFFSET] + bytes((state,)) + value[STATE_OFFSET + 1 :]
     if not before or (before[_COUNTED] == _UNCOUNTED and len(before) <= WIDE_BYTES):
@@ -132,9 +138,11 @@ def said_before(value: bytes, before: bytes) -> bytes:
 
 
 def merged(value: bytes, known: bytes) -> bytes:
-    """Completes a value from another gateway's record of the same flow: the TCP state, if no event had one, higher
-    counters, and extra facts. With a policy's timeout it does not end before the other record. A new connection
-    inherits nothing from an ended one with the same ports."""
+    """Merges another gateway's record of the same flow into `value`.
+
+    Takes the TCP state if no event reported one, higher counters, and extension fields. With a policy timeout, the
+    result expires no earlier than `remote_value`. A new connection inherits nothing from a closed one with the same
+    tuple."""
     if known[STATE_OFFSET] in ENDED and 0 < value[STATE_OFFSET] <= _ESTABLISHED:
         return value
     if not value[STATE_OFFSET]:
@@ -143,18 +151,22 @@ def merged(value: bytes, known: bytes) -> bytes:
 
 
 def with_facts_of(value: bytes, before: bytes) -> bytes:
-    """Adds the facts that only the previous value has. Gateways of version 0.2.0 write no facts. If facts were dropped
-    here, such a gateway and this one would write the flow again and again, each because of the other's record."""
+    """Copies the extension fields that only the previous value has into `value`.
+
+    Version 0.2.0 gateways write no extension fields. If they were dropped here, such a gateway and this one would
+    overwrite each other's record indefinitely."""
     if len(before) <= WIDE_BYTES or not (known := extras_of(before)):
         return value
-    known.pop(Extra.CUT_OFF, None)  # that belongs to an earlier connection
+    known.pop(Extra.CUT_OFF, None)  # belongs to an earlier connection
     return with_extras(value, {**known, **_longer(extras_of(value), known)})
 
 
 def with_policy(value: bytes, before: bytes, packet_ms: int = 0) -> bytes:
-    """Keeps a policy's timeout of the previous record. After a packet the entry has the kernel's own timeout, until
-    timeout_refresh.py sets the longer one again. `packet_ms`: the time of the last packet; 0: unknown, so the deadline is not
-    earlier than the previous one."""
+    """Carries the policy timeout of the previous record over to `value`.
+
+    A packet resets the entry to the kernel's default timeout until timeout_refresh.py restores the longer one.
+    `packet_ms` is the time of the last packet, or 0 if unknown. The resulting deadline is never earlier than the
+    previous one."""
     if len(before) <= WIDE_BYTES or value[STATE_OFFSET] not in (_NONE, _ESTABLISHED):
         return value
     facts, known = extras_of(value), extras_of(before)
@@ -166,9 +178,11 @@ def with_policy(value: bytes, before: bytes, packet_ms: int = 0) -> bytes:
 
 
 def while_open(value: bytes, before: bytes, usual_s: Sequence[int], packet_ms: int = 0) -> bytes:
-    """Gives an open TCP connection the deadline that its next acknowledgement sets. While data is not acknowledged, the
-    kernel's timeout is only some minutes, and an event can have this short timeout. `before`: the last record.
-    `usual_s`: the kernel's own timeouts (entry.py). `packet_ms`: as for `with_policy`."""
+    """Extends the deadline of an established TCP connection to the one that its next ACK will set.
+
+    While data is unacknowledged, the kernel uses a timeout of only a few minutes, and an event may report that timeout.
+    `previous` is the last record, `default_timeouts_s` are the kernel's default timeouts (entry.py), and `packet_ms` is
+    the time of the last packet, or 0 if unknown."""
     if value[STATE_OFFSET] != _ESTABLISHED or not value[FLAGS_AT] & _SEEN_REPLY:
         return value
     deadline = value[:8]
@@ -180,15 +194,15 @@ def while_open(value: bytes, before: bytes, usual_s: Sequence[int], packet_ms: i
 
 
 def _longer(facts: Extras, known: Extras) -> Extras:
-    """Returns `facts` with the longer one of both timeouts. The kernel reports only the remaining time of a policy's
-    timeout, so the greater value is more accurate."""
+    """Returns `extras` with the longer of the two policy timeouts. The kernel reports only the remaining time, so the
+    larger value is more accurate."""
     if Extra.TIMEOUT not in facts or Extra.TIMEOUT not in known:
         return facts
     return {**facts, Extra.TIMEOUT: max(facts[Extra.TIMEOUT], known[Extra.TIMEOUT])}
 
 
 def with_extras(value: bytes, extras: Extras) -> bytes:
-    """Returns the same record with exactly these facts, in the layout that they need."""
+    """Returns the value with its extension fields replaced by `extras`, in the layout that they require."""
     data = pack_extras(extras)
     if not data:
         fields = list(WIDE.unpack_from(value)) if len(value) > NARROW_BYTES else []
@@ -204,12 +218,13 @@ def _counted(value: bytes, counters: Iterable[int]) -> bytes:
 
 
 def counters_of(value: bytes) -> tuple[int, ...] | None:
-    """Returns packets and bytes in both directions. None: the kernel does not count them."""
+    """Returns the packet and byte counters of both directions, or None if the kernel does not count them."""
     return None if value[_COUNTED] == _UNCOUNTED else _COUNTERS.unpack_from(value, 24)
 
 
 def counted_on(value: bytes, base: tuple[int, ...] | None) -> bytes:
-    """Adds the counts that another gateway had when this kernel began to count."""
+    """Adds `base`, the counters that another gateway had reached when the local entry was created, to the value's
+    counters."""
     if base is None:
         return value
     counted = _COUNTERS.unpack_from(value, 24)
@@ -217,8 +232,8 @@ def counted_on(value: bytes, base: tuple[int, ...] | None) -> bytes:
 
 
 def tells_more(value: bytes, before: bytes) -> bool:
-    """Whether the two records differ in more than times and counters, so that a gateway with `before` needs this
-    one."""
+    """Returns whether two records differ in more than timestamps and counters, so that a gateway that has `previous`
+    needs `value`."""
     if value[_SAID] == before[_SAID] and value[_TUPLE] == before[_TUPLE]:
         return False
     if len(value) == len(before) <= WIDE_BYTES:
@@ -227,15 +242,16 @@ def tells_more(value: bytes, before: bytes) -> bool:
 
 
 def same_way(value: bytes, other: bytes) -> bool:
-    """Whether a gateway with the record `other` would treat the packets in the same way: mark, translation, and shifted
-    sequence numbers are equal."""
+    """Returns whether two records make a gateway handle packets identically, with the same mark, NAT mapping and
+    sequence number adjustments."""
     if value[_MARK] == other[_MARK] and value[_TUPLE] == other[_TUPLE]:
         return True
     return len(value) != len(other) and not _is_news(value, other)
 
 
 def _is_news(value: bytes, before: bytes) -> bool:
-    """Whether mark, translation or a fact differs. The values may have different layouts."""
+    """Returns whether the mark, NAT mapping or an extension field differs between two values, which may have different
+    layouts."""
     if value[_MARK] != before[_MARK] or _way(value) != _way(before):
         return True
     known = extras_of(before)
@@ -248,8 +264,8 @@ def _flags(value: bytes) -> int:
 
 
 def _way(value: bytes) -> tuple[object, ...]:
-    """Returns backend and reply tuple in a form that does not depend on the layout. IPv4 addresses in wide fields end
-    with zeros."""
+    """Returns the backend and reply tuple in a layout-independent form, without the zeros that pad IPv4 addresses in
+    wide fields."""
     fields = (NARROW if len(value) == NARROW_BYTES else WIDE).unpack_from(value)
     return tuple(each.rstrip(b"\0") if isinstance(each, bytes) else each for each in fields[10:])
 
@@ -259,18 +275,18 @@ def counts_more(value: bytes, before: bytes) -> bool:
 
 
 def again(value: bytes, now_ms: int) -> bytes:
-    """Returns the same record with a new update time."""
+    """Returns the value with its update time set to `now_ms`."""
     return value[:8] + now_ms.to_bytes(8) + value[16:]
 
 
 def past(value: bytes, now_ms: int) -> bytes:
-    """Returns the last record of a flow that ends at `now_ms`."""
+    """Returns the final record of a flow, with its deadline and update time both set to `now_ms`."""
     return 2 * now_ms.to_bytes(8) + value[16:]
 
 
 def entry_of(key: bytes, value: bytes, now_ms: int) -> Entry | None:
-    """Returns the kernel's entry for another gateway's record. None: no gateway wrote the record, or its deadline has
-    passed."""
+    """Decodes another gateway's record into a conntrack entry. Returns None if the record has expired or was not
+    written by a gateway."""
     narrow = len(value) == NARROW_BYTES
     (
         deadline_ms, _, mark, flags, tcp_state, _, packets_original, bytes_original, packets_reply, bytes_reply, _, _,
@@ -295,7 +311,7 @@ def entry_of(key: bytes, value: bytes, now_ms: int) -> Entry | None:
 
 
 def kind_of(key: bytes, value: bytes) -> BatchKind:
-    """Returns the kind of batch for a record with this key and value."""
+    """Returns the batch kind that can hold a record with this key and value."""
     if len(value) == NARROW_BYTES:
         return BatchKind.V4
     return BatchKind.V6 if len(value) == WIDE_BYTES and len(key) == KEY_V6.size else BatchKind.VARIABLE
@@ -305,14 +321,14 @@ Keyed = TypeVar("Keyed", bound="_Keyed")
 
 
 class _Keyed(Protocol):
-    """Anything with a key and a value, such as a `Flow`."""
+    """Any object with a record key and value, such as a `LocalFlow`."""
 
     key: bytes
     value: bytes
 
 
 def batches_of(flows: Iterable[Keyed]) -> Iterator[tuple[list[Keyed], bytes]]:
-    """Yields the flows with the batch of their records, for each kind of batch."""
+    """Groups flows by batch kind, and yields each group with its encoded batch."""
     kinds: dict[BatchKind, list[Keyed]] = {}
     for flow in flows:
         kinds.setdefault(kind_of(flow.key, flow.value), []).append(flow)
@@ -321,14 +337,14 @@ def batches_of(flows: Iterable[Keyed]) -> Iterator[tuple[list[Keyed], bytes]]:
 
 
 def batch_of(kind: BatchKind, records: Sequence[tuple[bytes, bytes]]) -> bytes:
-    """Returns a batch of records of this kind."""
+    """Encodes (key, value) pairs as a batch of the given kind."""
     if kind is BatchKind.VARIABLE:
         return variable_batch(records)
     return joined(kind, len(records), [part for record in records for part in record])
 
 
 _LONGEST_MS: Final = 1000 * (0x7FFF_FFFF // 1000)
-"""The longest timeout that the kernel accepts, because it counts in ticks of its clock."""
+"""Longest timeout that the kernel accepts, because it stores timeouts in jiffies."""
 
 
 _PROGRESS: Final = (
@@ -339,8 +355,9 @@ _RANK: Final = {int(state): rank for rank, state in enumerate(_PROGRESS)}
 
 
 def is_behind(value: bytes, other: bytes) -> bool:
-    """Whether a record is from an earlier stage of the connection than the other one. TCP's states are compared first;
-    if they are equal, or there are none, the flags for answered and assured."""
+    """Returns whether `value` shows an earlier stage of the connection than `other`.
+
+    TCP states are compared first. If they are equal or absent, the SEEN_REPLY and ASSURED flags decide."""
     rank, its_rank = _RANK[value[STATE_OFFSET]], _RANK[other[STATE_OFFSET]]
     if rank != its_rank:
         return rank < its_rank
@@ -348,21 +365,24 @@ def is_behind(value: bytes, other: bytes) -> bool:
 
 
 def is_newer(known: bytes | None, value: bytes, longer_ms: int) -> bool:
-    """Whether the cluster's record is from a later stage of the connection than the entry of `value`, which is then
-    updated. `longer_ms`: how much longer a record lives than its entry."""
+    """Returns whether the cluster's record is more recent than the local entry encoded in `value`, so that the entry
+    needs an update. `grace_ms` is the time by which a record outlives its entry."""
     if known is None or is_behind(known, value):
         return False
     return tells_more(known, value) or times_ms(known)[0] - times_ms(value)[0] > longer_ms // 2
 
 
 def begins_anew(value: bytes, before: bytes) -> bool:
-    """Whether a record is of a new connection that has the ports of an earlier one, which has ended."""
+    """Returns whether `value` belongs to a new connection that reuses the tuple of the closed connection in
+    `previous`."""
     return before[STATE_OFFSET] in ENDED and 0 < value[STATE_OFFSET] <= _ESTABLISHED
 
 
 def shifts_later(value: bytes, other: bytes) -> bool:
-    """Whether a record has a shift of sequence numbers that the other one lacks. The kernel never removes a shift, so
-    the record with the later shift is right, whenever it was written. A connection that has ended needs none."""
+    """Returns whether `value` has a TCP sequence number adjustment that `other` lacks.
+
+    The kernel never removes an adjustment, so the record with the later one is correct regardless of when it was
+    written. A closed connection needs no adjustment."""
     if (
         len(value) <= WIDE_BYTES
         or value[STATE_OFFSET] in ENDED
@@ -377,6 +397,7 @@ def shifts_later(value: bytes, other: bytes) -> bool:
 
 
 _SHIFT: Final = struct.Struct(">III")
-"""A shift of one direction: the sequence number at which it begins, and the offsets before and after it."""
+"""Sequence number adjustment of one direction: the position at which it starts, and the offsets before and after that
+position."""
 _WORD: Final = 0xFFFF_FFFF
 _HALF: Final = 0x8000_0000

@@ -1,9 +1,9 @@
-"""The kernel's connection table, through netlink: its events, dumps of its entries, and changes of entries.
+"""Access to the kernel's conntrack table over ctnetlink: events, table dumps, and changes to entries.
 
-There are three sockets, because a long dump must not delay events, nor contain the errors of installing. A filter in
-the kernel (classic BPF, linux/filter.h) drops the events that the agent causes by installing: half a million entries at
-a take-over would fill the buffer. It may also drop the events of handshakes. These are two thirds of a new connection's
-events, and all events of a SYN flood."""
+Each of the three uses its own socket, so that a long dump neither delays events nor gets mixed with installation
+errors. A classic BPF socket filter (linux/filter.h) drops the events that the agent itself causes, because installing
+half a million entries during a takeover would overflow the buffer. The filter can also drop TCP handshake events, which
+make up two thirds of a new connection's events and all events of a SYN flood."""
 
 from __future__ import annotations
 
@@ -32,65 +32,69 @@ from rocinante.flows.extensions import Extra, unpack_extras
 
 _NETFILTER: Final = 12
 _GROUPS: Final = 0b111
-"""The groups of events: new entries, changed ones, and removed ones."""
+"""Netlink multicast groups for the conntrack events NEW, UPDATE and DESTROY."""
 _CAP_ACK: Final = 10
-"""NETLINK_CAP_ACK, a socket option: errors do not include the whole request."""
+"""Socket option that omits the original request from error messages."""
 _RCVBUFFORCE: Final = 33
 _ATTACH_FILTER: Final = 26
 _TUPLES: Final = Entry._fields.index("zone") + 1
-"""The number of fields that identify an entry."""
+"""Number of leading `ConntrackEntry` fields that identify an entry."""
 _ENDING_S: Final = 30
-"""With a timeout up to this an entry would soon end. It is set only if the kernel accepts the rest of the change,
-too."""
+"""A timeout up to this value makes an entry expire soon, so it is set only if the kernel also accepts the rest of the
+update."""
 _LEFT: Final = errno.ENOENT, errno.EBUSY, errno.ENOSPC
-"""Errors that do not count as failures of a change: the entry has left the table, a helper of this kernel made it, or
-it has no room for labels, because no rule of this kernel uses them. The kernel changes these last."""
+"""Errors of an update that do not count as failures: the entry no longer exists, a local conntrack helper created it,
+or it has no space for labels because no local rule uses them. The kernel applies labels last."""
 _LOOK_TOGETHER: Final = 16
-"""Entries that are looked up at once. Each answer takes some KiB of the socket's buffer."""
+"""Number of entries looked up per system call. Each response uses a few KiB of the socket buffer."""
 _SEQUENCE: Final = struct.Struct(">8xI")
 
 
 class Socket(Protocol):
-    """A netlink socket as the agent uses it. It never blocks."""
+    """The interface of a non-blocking netlink socket that the agent uses."""
 
     def fileno(self) -> int: ...
 
     def send(self, data: bytes, /) -> int: ...
 
     def recv(self, size: int, /) -> bytes:
-        """One datagram. Raises BlockingIOError when there is none, and OSError with ENOBUFS when some were lost."""
+        """Receives one datagram. Raises `BlockingIOError` if none is queued, and `OSError` with ENOBUFS if messages
+        were lost."""
 
     def getsockname(self) -> tuple[int, int]:
-        """Returns the port and the groups of the socket."""
+        """Returns the socket's netlink port ID and multicast groups."""
 
     def close(self) -> None: ...
 
 
 class Open(Protocol):
-    """Opens a socket to netfilter: `opened` for the real kernel, or a function of a simulated one."""
+    """A function that opens a netfilter netlink socket: `open_netfilter_socket`, or its equivalent for a simulated
+    kernel."""
 
     def __call__(self, groups: int = 0, *, leave_out: bytes = b"", buffer_bytes: int = 0) -> Socket:
-        """`groups`: the groups of events to receive. `leave_out`: a filter program for messages.
-        `buffer_bytes`: the buffer for waiting messages; 0: the default size. Raises AgentError."""
+        """Opens a socket that is subscribed to the multicast `groups`. Raises `AgentError`.
+
+        `bpf_filter` is a socket filter program. `buffer_bytes` is the size of the receive buffer, or 0 for the
+        default."""
 
 
 def opened(groups: int = 0, *, leave_out: bytes = b"", buffer_bytes: int = 0) -> socket.socket:
-    """Opens a socket to netfilter in this kernel (see `Open`)."""
+    """Opens a netfilter netlink socket to the running kernel. `SocketFactory` describes the arguments."""
     try:
         made = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, _NETFILTER)
     except OSError as error:
-        raise AgentError(f"this kernel has no netfilter's netlink interface: {error.strerror}") from None
+        raise AgentError(f"cannot open a netfilter netlink socket (the kernel may lack nfnetlink): {error.strerror}") from None
     try:
         made.setblocking(False)
         made.bind((0, groups))
         made.setsockopt(netlink.SOL_NETLINK, _CAP_ACK, 1)
     except PermissionError:
         made.close()
-        raise AgentError("may not read the kernel's connections: run it as root, or with CAP_NET_ADMIN") from None
+        raise AgentError("no permission to read the conntrack table: run the agent as root or with CAP_NET_ADMIN") from None
     if buffer_bytes:
         try:
             made.setsockopt(socket.SOL_SOCKET, _RCVBUFFORCE, buffer_bytes)
-        except PermissionError:  # in a container with its own users; then net.core.rmem_max limits the buffer
+        except PermissionError:  # in a user namespace, where net.core.rmem_max limits the buffer
             made.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, buffer_bytes)
     if leave_out:
         program = ctypes.create_string_buffer(leave_out, len(leave_out))
@@ -100,8 +104,10 @@ def opened(groups: int = 0, *, leave_out: bytes = b"", buffer_bytes: int = 0) ->
 
 
 class Events:
-    """The events of the table, without those that the socket with the port `without` causes, and without TCP's
-    handshakes unless `half_open`. `overrun`: events were lost; the caller clears it when it reads the table again."""
+    """Receives conntrack events from the kernel.
+
+    Events caused by the socket with the port ID `ignored_port` are filtered out, as are TCP handshake events unless
+    `half_open` is set. `overrun` is set when events were lost, and the caller clears it when it rescans the table."""
 
     def __init__(
         self,
@@ -121,8 +127,10 @@ class Events:
         return self._socket.fileno()
 
     def read(self, seen: Callable[[Entry], None], gone: Callable[[Entry, int], None]) -> int:
-        """Passes events to `seen` and `gone`. Returns their number; 0: none are left. `gone` also gets the port of the
-        socket through which a program deleted the entry; 0: the kernel removed it by itself."""
+        """Passes pending events to `on_update` and `on_destroy`, and returns how many were read (0 if none were
+        pending).
+
+        `on_destroy` also receives the port ID of the socket that deleted the entry, or 0 if the kernel removed it."""
         receive, read = self._socket.recv, self._reader.read
         for count in range(READ_EVENTS_MAX):
             try:
@@ -141,7 +149,7 @@ class Events:
                     seen(read(datagram))
                 elif kind == DELETED:
                     gone(read(datagram), netlink.port_of(datagram))
-            except MalformedMessage:  # counts as lost, so the whole table will be read
+            except MalformedMessage:  # treat the event as lost, which triggers a table scan
                 self.overrun = True
         return READ_EVENTS_MAX
 
@@ -150,14 +158,14 @@ class Events:
 
 
 class Dump:
-    """Reads all entries of the table, piece by piece."""
+    """Dumps the conntrack table incrementally, a few datagrams at a time."""
 
     def __init__(self, open_socket: Open = opened, usual_s: Sequence[int] = UNLIMITED) -> None:
         self._socket = open_socket()
         self._reader = Reader(usual_s)
         self.running = False
         self.whole = True
-        """Whether the last dump had every entry that existed during the whole dump."""
+        """Whether the last dump included every entry that existed throughout the dump."""
 
     def fileno(self) -> int:
         return self._socket.fileno()
@@ -167,23 +175,24 @@ class Dump:
         self.running = self.whole = True
 
     def read(self, seen: Callable[[Entry], None], most: int = READ_DUMP_MAX) -> None:
-        """Passes entries to `seen`, from at most `most` pieces. After the last piece `running` is False."""
+        """Reads up to `limit` datagrams of the dump and passes each entry to `on_entry`. Clears `running` when the dump
+        ends."""
         for _ in range(most):
             try:
                 for header in netlink.split(self._socket.recv(DATAGRAM_BYTES)):
                     self._take(header, seen)
             except BlockingIOError:
                 return
-            except MalformedMessage:  # other pieces follow
+            except MalformedMessage:  # the dump continues
                 self.whole = False
-            except OSError:  # no more pieces follow
+            except OSError:  # the dump has ended
                 self.whole = self.running = False
             if not self.running:
                 return
 
     def _take(self, header: netlink.Header, seen: Callable[[Entry], None]) -> None:
-        """Handles one message of a dump. If the kernel broke the dump off, it is not `whole`: entries that are missing
-        in it may still exist."""
+        """Handles one message of a dump. Clears `is_complete` if the kernel aborted the dump, because entries that it
+        omitted may still exist."""
         if header.kind == NEW:
             seen(self._reader.read(header.message))
         elif header.kind in (netlink.DONE, netlink.ERROR):
@@ -196,8 +205,10 @@ class Dump:
 
 
 class Installer:
-    """Changes the table. `failed` counts unexpected refusals by errno, or by a special number of `sysctl.py`.
-    `usual_s`: this kernel's own timeouts (entry.py)."""
+    """Creates, updates, deletes and looks up entries in the kernel's conntrack table.
+
+    `failed` counts unexpected rejections by errno or by a pseudo error code from `sysctl.py`. `default_timeouts_s` are
+    the kernel's default timeouts (entry.py)."""
 
     def __init__(self, open_socket: Open = opened, usual_s: Sequence[int] = UNLIMITED) -> None:
         self._socket = open_socket()
@@ -209,21 +220,23 @@ class Installer:
         self.failed: Counter[int] = Counter()
 
     def create(self, entries: Sequence[Entry]) -> dict[int, int]:
-        """Creates entries. Returns position → errno for those that the kernel refused. EEXIST: another entry has one of
-        the tuples."""
+        """Creates conntrack entries, and returns the errno of each rejected entry by index. EEXIST means that another
+        entry uses one of its tuples."""
         return self._put(dict(enumerate(entries)), self._creating, errno.EEXIST)
 
     def replace(self, entries: Sequence[Entry]) -> dict[int, int]:
-        """As `create`, but first deletes all entries that have one of the tuples. Connections of this gateway that use
-        these tuples break."""
+        """Deletes all entries that conflict with either tuple of `entries`, then creates `entries` as `create` does.
+        This breaks local connections that use those tuples."""
         self.delete(entries)
         self.send([netlink_requests.DELETE_BY_ANSWER(entry, 0) for entry in entries if entry.protocol in PORTS])
         return self._put(dict(enumerate(entries)), self._creating)
 
     def change(self, entries: Sequence[Entry]) -> dict[int, int]:
-        """Changes state, timeout and mark of existing entries. Returns position → errno for those that were refused.
-        ENOENT: there is no such entry. EBUSY: a helper of this kernel made the entry (FTP, SIP), and its timeout is not
-        shortened so much that it would soon end."""
+        """Updates the state, timeout and mark of existing entries, and returns the errno of each rejected entry by
+        index.
+
+        ENOENT means that the entry does not exist. EBUSY means that a local conntrack helper (FTP, SIP) created the
+        entry, in which case its timeout is not shortened to the point where it would soon expire."""
         ending = {at: entry for at, entry in enumerate(entries) if entry.timeout_s <= _ENDING_S}
         refused = self._put(ending, netlink_requests.marking_seen, *_LEFT)
         rest = {at: entry for at, entry in enumerate(entries) if at not in refused}
@@ -238,12 +251,13 @@ class Installer:
         return {at: error for at, error in refused.items() if error != errno.ENOSPC}
 
     def take_lasting(self) -> list[Entry]:
-        """Entries with a policy's timeout that were created or changed since the last call (timeout_refresh.py)."""
+        """Returns the entries with a policy timeout that were created or updated since the last call (see
+        timeout_refresh.py)."""
         lasting, self._lasting = self._lasting, []
         return lasting
 
     def look(self, entries: Sequence[Entry]) -> dict[int, Entry]:
-        """Returns position → the present entry of the kernel."""
+        """Looks up entries in the kernel, and returns the current state of those that exist, by index."""
         found: dict[int, Entry] = {}
         for begin in range(0, len(entries), _LOOK_TOGETHER):
             some = entries[begin : begin + _LOOK_TOGETHER]
@@ -251,7 +265,7 @@ class Installer:
         return found
 
     def _ask(self, questions: Sequence[bytes]) -> dict[int, Entry]:
-        """Sends requests for entries. Returns sequence → the kernel's entry."""
+        """Sends lookup requests, and returns the entries that were found, by sequence number."""
         self._socket.send(b"".join(questions))
         return {
             _SEQUENCE.unpack_from(header.message)[0]: self._reader.read(header.message)
@@ -261,18 +275,18 @@ class Installer:
         }
 
     def prolong(self, entries: Sequence[tuple[Entry, int]]) -> None:
-        """Sets only the timeouts of existing entries, in seconds."""
+        """Sets the timeout of existing entries, given as (entry, seconds) pairs, and changes nothing else."""
         self.send([netlink_requests.PROLONG(entry, 0, timeout_s) for entry, timeout_s in entries])
 
     def loosen(self, entries: Sequence[Entry]) -> None:
-        """Removes only the limits of TCP's windows of existing entries."""
+        """Disables TCP window checks for existing entries (liberal mode), and changes nothing else."""
         self.send([netlink_requests.LOOSEN(entry, 0) for entry in entries])
 
     def delete(self, entries: Sequence[Entry]) -> None:
         self.send([netlink_requests.DELETE(entry, 0) for entry in entries])
 
     def find(self, entry: Entry) -> list[Entry]:
-        """Returns the kernel's entries that have one of this entry's tuples."""
+        """Returns the kernel's entries that use the original or the reply tuple of `entry`."""
         found = self._ask([netlink_requests.FIND(entry, 0), netlink_requests.FIND_BY_ANSWER(entry, 1)])
         return list({one[:_TUPLES]: one for one in found.values()}.values())
 
@@ -288,8 +302,8 @@ class Installer:
     def _put(
         self, entries: Mapping[int, Entry], order: Callable[[Entry, int], bytes], *expected: int
     ) -> dict[int, int]:
-        """Sends an order for each entry, given by position. Returns position → errno for those that were refused.
-        `expected`: errnos that do not count as failures."""
+        """Sends one request per entry, and returns the errno of each rejected entry by index. The errnos in `expected`
+        do not count as failures."""
         refused = self.send([order(entry, at) for at, entry in entries.items()])
         if errno.EOPNOTSUPP in refused.values():
             refused = self._without_helpers(entries, refused, order)
@@ -303,8 +317,8 @@ class Installer:
         return refused
 
     def _why(self, entry: Entry, error: int) -> int:
-        """The errno, or NO_ZONES if the kernel has no zones. The kernel has the same errno for everything that it was
-        built without."""
+        """Returns `NO_ZONES` if the error is caused by missing conntrack zone support, otherwise the errno. The kernel
+        returns the same errno for every feature that it was built without."""
         if error != errno.EOPNOTSUPP or not entry.zone:
             return error
         return NO_ZONES if self.send([netlink_requests.FIND(entry, 0)]).get(0) == error else error
@@ -312,7 +326,8 @@ class Installer:
     def _without_helpers(
         self, entries: Mapping[int, Entry], errors: dict[int, int], order: Callable[[Entry, int], bytes]
     ) -> dict[int, int]:
-        """Repeats orders without the helper, which this kernel may lack. The connection itself works without it."""
+        """Retries rejected requests without their conntrack helper, which this kernel may lack. The connection itself
+        works without the helper."""
         again = {
             number: entry
             for number, error in errors.items()
@@ -322,8 +337,8 @@ class Installer:
         return left | (self.send([order(entry, number) for number, entry in again.items()]) if again else {})
 
     def send(self, requests: Sequence[bytes]) -> dict[int, int]:
-        """Sends requests, which the kernel executes before this call returns. Returns sequence → errno for those that
-        it refused."""
+        """Sends requests, and returns the errno of each rejected request by sequence number. The kernel executes them
+        synchronously."""
         refused: dict[int, int] = {}
         for at in range(0, len(requests), INSTALL_TOGETHER):
             self._socket.send(b"".join(requests[at : at + INSTALL_TOGETHER]))
@@ -332,7 +347,7 @@ class Installer:
         return refused
 
     def _answers(self) -> Iterator[bytes]:
-        """Yields all answers to the last orders. The kernel has already sent them."""
+        """Yields all responses to the last requests, which the kernel has already queued."""
         while True:
             try:
                 yield self._socket.recv(DATAGRAM_BYTES)
@@ -340,7 +355,7 @@ class Installer:
                 return
             except OSError as error:
                 if error.errno != errno.ENOBUFS:
-                    raise  # else some answers were lost; the next survey finds entries that are missing
+                    raise  # ENOBUFS only loses responses; the next table scan finds any missing entries
 
 
 _STEP: Final = struct.Struct("=HBBI")
@@ -348,9 +363,10 @@ STEP_BYTES: Final = _STEP.size
 _LOAD_WORD, _LOAD_BYTE, _LOAD_BYTE_AT_X, _LOAD, _LOAD_X, _TO_X = 0x20, 0x30, 0x50, 0x00, 0x01, 0x07
 _IS, _RETURN = 0x15, 0x06
 _FIND: Final = 0xFFFF_F000 + 12
-"""SKF_AD_NLATTR: the offset of the first attribute of the kind X, searched from A on; 0: there is none."""
+"""BPF extension that returns the offset of the first attribute of type X, searching from offset A, or 0 if there is
+none."""
 _FIND_INSIDE: Final = 0xFFFF_F000 + 16
-"""SKF_AD_NLATTR_NEST: the same, inside the attribute at A."""
+"""BPF extension that returns the offset of the first attribute of type X nested in the attribute at offset A, or 0."""
 _PORT_AT: Final = 12
 _ATTRIBUTES_AT: Final = 20
 _PROTOINFO, _TCP, _STATE = 4, 1, 1
@@ -359,8 +375,8 @@ _TAKE, _DROP = "take", "drop"
 
 
 def event_filter(without: int, *, half_open: bool) -> bytes:
-    """The program. It drops events that the socket with the port `without` caused, and, unless `half_open`, those of
-    TCP handshakes."""
+    """Builds the BPF program that drops events caused by the socket with the port ID `ignored_port` and, unless
+    `half_open` is set, TCP handshake events."""
     steps: list[tuple[int, int, str]] = [
         (_LOAD_WORD, _PORT_AT, ""),
         (_IS, int.from_bytes(struct.pack("=I", without), "big"), _DROP),

@@ -1,6 +1,5 @@
-"""Entries of the kernel's connection table, read from messages of nf_conntrack's netlink interface
-(linux/netfilter/nfnetlink_conntrack.h). PURE.
-"""
+"""Conntrack entries and their decoding from ctnetlink messages (linux/netfilter/nfnetlink_conntrack.h). Performs no
+I/O."""
 
 from __future__ import annotations
 
@@ -19,13 +18,13 @@ DELETED: Final = 0x102
 GET: Final = 0x101
 NO_STATE: Final = 0xFF
 ICMP: Final = {1: 8, 58: 128}
-"""Protocol → the type of an echo request."""
+"""ICMP type of an echo request, by IP protocol number (ICMP and ICMPv6)."""
 PORTS: Final = frozenset({6, 17, 33, 47, 132, 136})
-"""Protocols whose tuples have ports (GRE: the keys)."""
+"""IP protocols whose tuples contain ports (keys in the case of GRE)."""
 
 
 class Status(IntFlag):
-    """The status bits of an entry, as in the kernel's enum ip_conntrack_status."""
+    """Status bits of a conntrack entry, as in the kernel's `enum ip_conntrack_status`."""
 
     EXPECTED = 0x1
     SEEN_REPLY = 0x2
@@ -35,11 +34,11 @@ class Status(IntFlag):
     DST_NAT = 0x20
     SEQ_ADJUST = 0x40
     OFFLOAD = 0x4000
-    """A flowtable forwards the packets, so the table does not see them."""
+    """The connection is offloaded to a flowtable, so its packets bypass conntrack."""
 
 
 class Entry(NamedTuple):
-    """An entry of the kernel's table. Fields that a message does not have keep their defaults."""
+    """An entry in the kernel's conntrack table. Fields that are absent from a message keep their defaults."""
 
     source: bytes = b""
     destination: bytes = b""
@@ -61,16 +60,16 @@ class Entry(NamedTuple):
     bytes_reply: int = 0
     icmp_type: int = 0
     one_way_zone: int = 0
-    """The conntrack zone of an entry whose zone applies to only one direction."""
+    """The conntrack zone, if it applies to only one direction of the connection."""
     extras: bytes = b""
-    """Facts that few entries have, encoded (flows/extensions.py)."""
+    """Encoded extension fields, which few entries have (flows/extensions.py)."""
 
 
 _NUMBER: Final = {name: number for number, name in enumerate(Entry._fields)}
 _DEFAULTS: Final = tuple(Entry._field_defaults.values())
 _MORE: Final = len(_DEFAULTS)
-"""The number of the first value that is stored in `extras`: six for sequence numbers, three for SYNPROXY, a helper's
-name, labels."""
+"""Index of the first decoded value that is stored in `extras`. These values are six for sequence number adjustment,
+three for SYNPROXY, the helper name, and the labels."""
 _MORE_DEFAULTS: Final = (*(bytes(4),) * 9, b"", b"")
 _FORMATS: Final = (
     "", "", "H", "H", "", "", "H", "H", "B", "H", "I", "I", "I", "B", "Q", "Q", "Q", "Q", "B", "H", TEXT,
@@ -81,13 +80,13 @@ _FORMATS: Final = (
 def _tuple_tree(prefix: str) -> Tree:
     source, destination = _NUMBER[f"{prefix}source"], _NUMBER[f"{prefix}destination"]
     ports = {2: _NUMBER[f"{prefix}source_port"], 3: _NUMBER[f"{prefix}destination_port"]}
-    ports |= {4: ports[2], 7: ports[2]}  # the identifier of ICMP and ICMPv6
+    ports |= {4: ports[2], 7: ports[2]}  # the ICMP and ICMPv6 identifier
     if not prefix:
         ports |= {1: _NUMBER["protocol"], 5: _NUMBER["icmp_type"], 8: _NUMBER["icmp_type"]}
     return {
         1: {1: source, 2: destination, 3: source, 4: destination},
         2: ports,
-        3: _NUMBER["one_way_zone"],
+        3: _NUMBER["directional_zone"],
     }
 
 
@@ -107,13 +106,13 @@ _TREE: Final[Tree] = {
     5: {1: _MORE + 9},
     22: _MORE + 10,
 }
-"""The attributes are CTA_TUPLE_ORIG, CTA_TUPLE_REPLY, CTA_STATUS, CTA_PROTOINFO, CTA_TIMEOUT, CTA_MARK,
-CTA_COUNTERS_ORIG, CTA_COUNTERS_REPLY, CTA_ZONE; CTA_SEQ_ADJ_ORIG, CTA_SEQ_ADJ_REPLY, CTA_SYNPROXY, CTA_HELP,
-CTA_LABELS."""
+"""Maps ctnetlink attributes to field indexes. In order: CTA_TUPLE_ORIG, CTA_TUPLE_REPLY, CTA_STATUS, CTA_PROTOINFO,
+CTA_TIMEOUT, CTA_MARK, CTA_COUNTERS_ORIG, CTA_COUNTERS_REPLY, CTA_ZONE, CTA_SEQ_ADJ_ORIG, CTA_SEQ_ADJ_REPLY,
+CTA_SYNPROXY, CTA_HELP and CTA_LABELS."""
 _ATTRIBUTES_AT: Final = netlink.HEADER_BYTES + 4
-"""The first attribute comes after the headers of netlink and nfnetlink (family, version, resource)."""
+"""Offset of the first attribute, after the netlink header and the nfnetlink header (family, version, resource ID)."""
 _LAYOUTS_MAX: Final = 64
-"""The greatest number of layouts for messages of one length. The kernel has a handful."""
+"""Maximum number of cached layouts per message length. The kernel produces only a few."""
 
 
 _PROTOCOL, _STATUS, _TIMEOUT = _NUMBER["protocol"], _NUMBER["status"], _NUMBER["timeout_s"]
@@ -122,32 +121,34 @@ _TCP: Final = 6
 _UDP: Final = 17
 _ESTABLISHED: Final = int(TcpState.ESTABLISHED)
 _OFFLOADED_S: Final = 86_400
-"""The kernel's timeout for offloaded entries, if its settings are unknown."""
+"""Timeout assumed for offloaded entries when the kernel's timeout settings are unknown."""
 
 
 def usual_at(protocol: int, status: int) -> int:
-    """The index of an entry's timeout in a list of the kernel's own timeouts. The kernel has a second one for assured
-    entries."""
+    """Returns the index of an entry's timeout in the list of the kernel's default timeouts. Assured entries have a
+    separate timeout."""
     return protocol | (status & _ASSURED) << 6
 
 
 UNLIMITED: Final = (0xFFFF_FFFF,) * 512
-"""The list for a kernel whose own timeouts are unknown."""
+"""Placeholder list of default timeouts for a kernel whose settings are unknown."""
 
 
 class Reader:
-    """Decodes entries, and caches the layouts of their messages. `usual_s`: the timeouts of this kernel's settings,
-    indexed by `usual_at`. A longer timeout comes from a policy, and is stored in the entry's `extras`."""
+    """Decodes ctnetlink messages into entries, and caches the message layouts.
+
+    `default_timeouts_s` holds the kernel's timeout settings, indexed by `timeout_index`. A longer timeout must come
+    from a timeout policy, and is stored in the entry's `extras`."""
 
     def __init__(self, usual_s: Sequence[int] = UNLIMITED) -> None:
         self._layouts: dict[int, list[Layout]] = {}
         self._usual_s = usual_s
 
     def read(self, message: bytes) -> Entry:
-        """Decodes a message of the kind NEW or DELETED, with its header. Raises MalformedMessage."""
+        """Decodes a CT_NEW or CT_DELETE message, including its header. Raises `MalformedMessage`."""
         for layout in self._layouts.get(len(message), ()):
             if (values := layout.read(message)) is not None:
-                # This runs for each event. So `usual_at` is written out here, and the entry is made without a check.
+                # Hot path: `timeout_index` is inlined, and the entry is constructed without validation.
                 usual_s = self._usual_s[values[_PROTOCOL] | (values[_STATUS] & 4) << 6]
                 if layout.more is None and values[_TIMEOUT] <= usual_s and values[_STATUS] < _OFFLOAD:
                     return tuple.__new__(Entry, values)
@@ -160,12 +161,14 @@ class Reader:
         return self.read(message)
 
     def _followed(self, entry: Entry) -> Entry:
-        """Completes an offloaded entry. The kernel reports neither its timeout nor its state, or a timeout of one day
-        for all of them. Only open connections are offloaded, and only while packets arrive. So the entry has the
-        timeout that the last packet would have set.
+        """Fills in the timeout and state of an entry that is offloaded to a flowtable.
 
-        Offloaded packets bypass conntrack, so a UDP flow with replies never becomes assured. The kernel gives it the
-        timeout of an assured flow when it leaves the flowtable."""
+        For such entries the kernel reports either no timeout and state, or a fixed timeout of one day. Only established
+        connections are offloaded, and only while packets arrive, so the entry gets the timeout that the last packet
+        would have set.
+
+        Offloaded packets bypass conntrack, so a UDP flow with replies never becomes assured. The kernel still gives it
+        the timeout of an assured flow when it leaves the flowtable."""
         if not entry.status & _OFFLOAD:
             return entry
         if entry.protocol == _UDP and entry.status & Status.SEEN_REPLY:
@@ -188,8 +191,8 @@ class Reader:
 
 
 _STEP_S: Final = 5
-"""The kernel reports only the remaining time of a policy's timeout. The agent rounds it up to a multiple of this,
-because otherwise each survey would find another timeout."""
+"""Policy timeouts are rounded up to a multiple of this value. The kernel reports only the remaining time, so each scan
+would otherwise see a different timeout."""
 
 
 def _learn(message: bytes) -> Layout:
@@ -197,7 +200,7 @@ def _learn(message: bytes) -> Layout:
     compared = bytearray(len(message))
     for at in headers:
         compared[at : at + ATTRIBUTE.size] = b"\xff" * ATTRIBUTE.size
-    places = list({place.value: place for place in places}.values())  # of repeated attributes the last one counts
+    places = list({place.value: place for place in places}.values())  # if an attribute repeats, the last one wins
     more = []
     for place in places:
         if place.value < _MORE:
@@ -205,7 +208,7 @@ def _learn(message: bytes) -> Layout:
         value = slice(place.offset, place.offset + struct.calcsize(place.format))
         if any(message[value]):
             more.append(place._replace(value=place.value - _MORE))
-        else:  # zeros, such as SYNPROXY's in all entries that a program created, need not be decoded
+        else:  # skip decoding all-zero values, such as the SYNPROXY fields of entries created from user space
             compared[value] = b"\xff" * len(message[value])
     constant = bytes(one & other for one, other in zip(message, compared, strict=True))
     layout = Layout(constant, [place for place in places if place.value < _MORE], bytes(compared), _DEFAULTS)

@@ -1,8 +1,8 @@
-"""Decides which of this kernel's flows are written to the cluster, and which flows of other gateways are installed.
+"""The replication logic of the conntrack agent: decides which local flows are written to the cluster and which remote
+flows are installed in the kernel.
 
-`ConntrackAgent` (agent.py) gives it the real kernel, clocks and cluster. A simulation can run the same code with its
-own.
-"""
+`ConntrackAgent` (agent.py) supplies the real kernel, clocks and cluster. Simulations run the same code with their
+own."""
 
 from __future__ import annotations
 
@@ -32,16 +32,20 @@ from rocinante.client import EventKind, FlowChange
 
 
 class Gateway:
-    """One gateway's part in the cluster. One thread uses it. Its loop calls the functions of `sources` that are ready,
-    then `go_on`, and waits no longer than `patience_s` before the next round.
+    """Replicates one gateway's conntrack table to and from the cluster. Not thread-safe.
 
-    At the start the gateway first reads the other gateways' flows (`Followed`), then this kernel's table (a *survey*),
-    and only then installs flows. So it never creates an entry that the kernel already has.
+    In each iteration, the caller's loop runs the callbacks from `get_sources` whose descriptors are readable, calls
+    `run_due_work`, and then waits for at most `get_poll_timeout_s`. At startup the gateway first receives the remote
+    flows (`FlowChangeSource`), then scans the local table, and only then installs flows, so it never creates an entry
+    that the kernel already has.
 
-    `say` gets lines for the operator. `open_socket` connects to the kernel, and `read_usual_s` reads the kernel's own
-    timeouts (entry.py). `clock` has the cluster's time. `monotonic` and `worked` are in seconds: elapsed time, and
-    processor time of this thread. The caller closes `writer` and `following`; this class closes `addresses` and
-    `queue`. `memory` has the notes of the last agent on this host. `read_free` returns the table's free entries.
+    - `log_line` receives messages for the operator.
+    - `open_socket` connects to the kernel, `read_default_timeouts` reads its default timeouts (entry.py), and
+      `read_free_entries` returns the free capacity of its table.
+    - `clock` provides the cluster time. `monotonic` and `cpu_time` return the elapsed time and this thread's CPU time
+      in seconds.
+    - `state_store` holds the state saved by the previous agent on this host.
+    - The caller closes `writer` and `watcher`. This class closes `addresses` and `queue`.
     """
 
     def __init__(
@@ -69,11 +73,11 @@ class Gateway:
         usual_s, longest_s = self._timeouts.usual_s, self._timeouts.longest_s
         self._memory, self._read_free, self._free = memory, read_free, inf
         self._past = memory.recall() if memory is not None else None
-        """The notes of the last agent. None after the first survey, or if another gateway has had the traffic since
-        that agent ended."""
+        """State saved by the previous agent. None after the first table scan, or if another gateway has carried the
+        traffic since that agent exited."""
         self._installer, self._cutter = Installer(open_socket, usual_s), Installer(open_socket)
-        # After a take-over a client may repeat its handshake, so half-open connections are not needed. Gateways that
-        # forward at the same time each see half of a handshake.
+        # Half-open connections need not survive a takeover, because the client can repeat the handshake. Active-active
+        # gateways do need them, because each may see only half of a handshake.
         is_shared = install is Install.ALWAYS
         self._events = Events(self._installer.port, half_open=is_shared, open_socket=open_socket, usual_s=longest_s)
         self._keeper = Keeper(self._installer, usual_s)
@@ -93,21 +97,21 @@ class Gateway:
         self._troubles = Troubles(say)
         self._moving = Moving(scope, addresses, self._past.staying if self._past is not None else frozenset())
         self._passive = Role.READY if is_shared else Role.STANDBY
-        """The role while other gateways have the virtual addresses."""
+        """Role to assume while other gateways hold the virtual addresses."""
         self._is_surveyed = False
-        """Whether the kernel's table has been read once."""
+        """Whether the first scan of the conntrack table has finished."""
         self._busy = False
-        """Whether more events wait."""
+        """Whether more conntrack events are waiting to be read."""
         self._round_at = monotonic()
         self._flush_at = self._no_room_until = self._survey_at = self._survey_cost_s = 0.0
         self._remember_at = 0.0
         self._is_in_step = False
-        """Whether this gateway has all of the cluster's flows, without a gap since the last outage."""
+        """Whether this gateway has received all of the cluster's flows, with no gap since the last outage."""
         self._known_ms = 0
-        """The cluster's time up to which the other gateways' flows are known."""
+        """Cluster time up to which all writes of other gateways have been received."""
 
     def sources(self) -> list[tuple[Source, Callable[[], None]]]:
-        """Pairs of a source to wait for and the function to call when it is ready."""
+        """Returns the file descriptors to poll, each with the callback to run when it is readable."""
         sources: list[tuple[Source, Callable[[], None]]] = [
             (self._events, self._read_events),
             (self._addresses, self._update_addresses),
@@ -119,13 +123,13 @@ class Gateway:
         return sources
 
     def begin(self) -> None:
-        """Determines the first role of this gateway, by the host's addresses and the last agent's notes. Call it once,
-        before the first round."""
+        """Determines the gateway's initial role from the host's addresses and the saved state. Call it once, before the
+        first loop iteration."""
         if self._past is not None:
             self._table.watched_ms, self._table.had_cut = self._past.alive_ms, self._past.had_cut
             self._others.home = self._past.home
             if self._past.told_active and not self._scope.virtual:
-                self.take_over("a command had made it active before its restart", told=True)
+                self.take_over("restoring the active role set by the `takeover` command before the restart", told=True)
         if self._scope.virtual:
             self._table.take_role(self._passive)
         self._update_addresses()
@@ -133,33 +137,34 @@ class Gateway:
         if self._scope.held:
             came_s = self._monotonic() - self._moving.had_for_s()
             if self._past is not None and came_s > self._past.alive_s:
-                self._past = None  # other gateways had the traffic while no agent ran here
+                self._past = None  # other gateways carried the traffic while no agent was running
             self._table.carried = self._past is not None and self._past.has_all and self._scope.has_all
-            self.take_over("has the virtual address")
+            self.take_over("this gateway holds the virtual address")
         elif self._scope.virtual:
             self._past = None
 
     def go_on(self) -> None:
-        """Does the work that is due: role changes, writes, surveys, and installing flows."""
+        """Performs the work that is due: role changes, writes to the cluster, table scans and flow installation."""
         now = self._update_clock()
-        if now - self._round_at > bounds.PAUSED_S:  # the other gateways' changes must arrive first
+        if now - self._round_at > bounds.PAUSED_S:  # receive the remote changes before scanning
             self._survey_at = max(self._survey_at, now + bounds.AFTER_PAUSE_S)
         self._round_at = now
-        # all events from before the address was added have been read
+        # Take over only after reading all events from before the address was added.
         if self._scope.held and not self._active and not self._busy:
-            self.take_over("has the virtual address")
-        if now >= self._flush_at:  # first, because other gateways need it
+            self.take_over("this gateway holds the virtual address")
+        if now >= self._flush_at:  # flush first, because other gateways depend on it
             self._flush(now)
         self._installing.go_on()
         self._keeper.go_on(now)
         if self._holding is not None:
             self._holding.go_on(passes=self._is_away)
             if len(self._table) and self._holding.doubts():
-                self._say("--hold: no first answer has come so far: has the firewall a rule for this queue?")
+                self._say("--hold: no reply packet has been queued yet: check that the firewall has a rule for this queue")
         if self._is_time_to_survey(now):
             self._begin_survey()
-        if self._following.live:  # otherwise the records may still arrive
-            # If all packets pass here now, this gateway writes them at once: their first gateway may have died.
+        if self._following.live:  # without a live watch, the committed records may still arrive
+            # A gateway that now carries all traffic writes the uncommitted flows immediately, because their original
+            # gateway may have died.
             is_heir = self._table.is_alone and not self._installing.under_way
             self._installing.end_lost(self._others.take_lost(inf if is_heir else now))
         if self._audit.answered:
@@ -174,7 +179,7 @@ class Gateway:
             self._free = self._read_free()
 
     def patience_s(self) -> float:
-        """The time until `go_on` is due, if no source is ready before."""
+        """Returns the number of seconds that the loop may wait for input before it must call `run_due_work`."""
         if self._installing.is_busy:
             return 0.0
         if not self._pulse.has_heard or self._table.waiting:
@@ -189,7 +194,8 @@ class Gateway:
         return patience_s if self._holding is None else min(patience_s, self._holding.patience_s)
 
     def drain(self, is_urgent: Callable[[], bool] = lambda: False) -> None:
-        """Writes the waiting flows, in bounded time, and stops when `is_urgent()`. It releases all held packets."""
+        """Releases all held packets and flushes pending flows to the cluster before shutdown. Stops after a time limit,
+        or as soon as `should_abort()` returns True."""
         if self._holding is not None:
             self._holding.close()
         deadline = self._monotonic() + bounds.FINAL_FLUSH_S
@@ -202,7 +208,7 @@ class Gateway:
         self._remember(is_end=True)
 
     def _remember(self, *, is_end: bool = False) -> None:
-        """Stores notes for the next agent on this host."""
+        """Saves the state for the next agent process on this host."""
         if self._memory is None or not self._is_surveyed:
             return
         if self._following.live and not self._pulse.is_silent(self._monotonic()):
@@ -226,7 +232,7 @@ class Gateway:
             each.close()
 
     def take_over_now(self, why: str) -> int:
-        """Takes over, and waits until all flows are installed. Returns their number."""
+        """Forces a takeover and blocks until all remote flows are installed. Returns the number of flows installed."""
         self._update_clock()
         before = self._installer.installed
         self.take_over(why, told=True)
@@ -234,60 +240,65 @@ class Gateway:
             self._survey_now()
         while self._installing.under_way:
             self._installing.go_on()
-            if self._holding is not None:  # a take-over does not wait for the cluster
+            if self._holding is not None:  # a takeover must not wait for the cluster
                 self._holding.read(passes=True)
         return self._installer.installed - before
 
     def take_over(self, why: str, *, told: bool = False) -> None:
-        """Makes this gateway active, because it has the traffic. `go_on` installs the other gateways' flows. `told`:
-        the cause was a command, not an address."""
+        """Makes this gateway active because it now carries the traffic. `run_due_work` then installs the remote flows.
+
+        `forced` means that a command, rather than a virtual address, triggered the takeover."""
         self._table.take_role(Role.TOLD if told else Role.WHOLE if self._scope.has_all else Role.PARTLY)
         self._timeouts.look()
         if self._is_surveyed:
-            self._say(f"{why}: installs {len(self._others):,} flows of the other gateways")
+            self._say(f"{why}: taking over, installing {len(self._others):,} flows from other gateways")
             self._install_all()
-            self._survey_at = 0.0  # entries may have left the kernel without an event
+            self._survey_at = 0.0  # entries may have been removed without an event
         else:
-            self._say(f"{why}: installs the flows of the other gateways that this kernel lacks, once they are known")
+            self._say(f"{why}: taking over, flows from other gateways will be installed after the initial sync")
 
     def release(self, why: str) -> None:
-        """Makes this gateway passive, because another one has the traffic."""
+        """Switches this gateway to standby because another gateway carries the traffic."""
         self._table.take_role(self._passive, is_behind=self._busy)
         self._past = None
-        self._say(f"{why}: other gateways have the traffic")
+        self._say(f"{why}: switching to standby")
         if self._install is Install.ON_TAKEOVER:
             self._installing.stop()
         self._installing.loosen()
 
     def _install_all(self) -> None:
-        """Installs the flows that this kernel lacks. Other gateways may have forwarded packets of its existing
-        connections, so the limits of their windows are removed first."""
+        """Starts installing the remote flows that the kernel lacks.
+
+        TCP window checks are first disabled for existing entries, because other gateways may have forwarded some of
+        their packets."""
         self._installing.loosen()
         self._installing.begin()
 
     def not_ready(self) -> str:
-        """Returns the reason why another gateway should have the traffic, or "". The active gateway is ready unless
-        its table lacks flows, and always while the cluster fails: no other gateway has its connections then."""
+        """Returns the reason why this gateway should not carry the traffic, or "" if it is ready.
+
+        An active gateway is ready unless flows are missing because its table is full. It is always ready during a
+        cluster outage, because no other gateway has its connections then."""
         if (missing := self._installing.missing_count) and not self._is_away:
-            return f"{TABLE_FULL}, and lacks {missing:,} flows of other gateways: {RAISE_MAX}"
+            return f"{TABLE_FULL}, so {missing:,} flows from other gateways are not installed: {RAISE_MAX}"
         if self._active:
             return ""
         if not self._others.complete:
-            return f"the other gateways' flows have not arrived yet: {self._following.problem or 'they are being sent'}"
+            return f"the initial sync of remote flows is incomplete: {self._following.problem or 'still receiving'}"
         if not self._following.live:
-            return f"the cluster is away: {self._following.problem}"
+            return f"the cluster is unavailable: {self._following.problem}"
         if self._pulse.is_silent(self._monotonic()):
-            return "the cluster does not answer"
-        if not self._is_surveyed:  # until then it writes and installs nothing
-            return "this kernel's table is still to be read"
+            return "the cluster is not responding"
+        if not self._is_surveyed:  # nothing is written or installed before the first scan
+            return "the first scan of the conntrack table has not finished"
         if self._installing.under_way:
-            return "the other gateways' flows are being installed"
-        if self._free < max(len(self._others) - len(self._table), 1):  # or the traffic would return to a full table
-            return f"the kernel's table of connections is too small for a take-over: {RAISE_MAX}"
+            return "flows from other gateways are still being installed"
+        if self._free < max(len(self._others) - len(self._table), 1):  # prevent failback to a full table
+            return f"the conntrack table has too few free entries for a takeover: {RAISE_MAX}"
         return ""
 
     def figures(self) -> ConntrackFigures:
-        """Returns the agent's present state and counts."""
+        """Returns a snapshot of the agent's state and counters."""
         found, written, tally, holding = self._audit.found, self._writer.written, self._table.tally, self._holding
         flows, waiting, why = len(self._table), self._table.waiting + self._writer.outstanding, self.not_ready()
         missing = self._installing.missing_count
@@ -319,13 +330,15 @@ class Gateway:
         )
 
     def _update_clock(self) -> float:
-        """Sets the table to the cluster's present time. Returns the monotonic time."""
+        """Updates the cluster time of the local flow table, and returns the current monotonic time."""
         self._table.now_ms = self._clock.cluster_ms()
         return self._monotonic()
 
     def _flush(self, now: float) -> None:
-        """Writes waiting flows, if the cluster accepts them. While other gateways' records may be missing here, only
-        new connections are written: a later record of an older one could replace the news that it was cut off."""
+        """Writes pending flows to the cluster if the writer can accept a batch.
+
+        While remote records may be missing locally, only new connections are written, because rewriting an older one
+        could overwrite the record that cut it."""
         self._table.give_back(self._writer.collect())
         if not self._table.waiting or not self._writer.idle or not self._pulse.has_heard:
             return
@@ -343,7 +356,7 @@ class Gateway:
             min(bounds.FLUSH_S + taken * bounds.FLUSH_RECORD_S, bounds.FLUSH_BUSY_S) if taken else bounds.FLUSH_BUSY_S
         )
 
-    # --- the kernel
+    # --- Local kernel
 
     def _hold(self) -> None:
         assert self._holding is not None
@@ -352,14 +365,14 @@ class Gateway:
 
     @property
     def _is_away(self) -> bool:
-        """Whether the cluster accepts no flows, or its watch is lost."""
+        """Whether writes to the cluster are failing or the watch is down."""
         return self._writer.away or not self._following.live
 
     def _read_events(self) -> None:
         self._busy = True
-        self._update_addresses()  # the meaning of an event depends on whether this gateway has the traffic
+        self._update_addresses()  # event handling depends on the gateway's role
         if self._monotonic() - self._round_at > bounds.PAUSED_S:
-            self._table.is_late = True  # this process was paused, and other gateways may have newer records by now
+            self._table.is_late = True  # the process was paused, so other gateways may have newer records
         seen = self._table.seen_late if self._table.is_late else self._table.seen
         self._busy = self._events.read(seen, self._table.gone) == bounds.READ_EVENTS_MAX
         if not self._busy:
@@ -367,11 +380,13 @@ class Gateway:
         self._table.is_late = self._table.is_late and self._busy
         if self._events.overrun:
             self._events.overrun = False
-            self._survey_at = self._monotonic() + bounds.AFTER_OVERRUN_S  # waits until fewer events arrive
+            self._survey_at = self._monotonic() + bounds.AFTER_OVERRUN_S  # wait for the event rate to drop
 
     def _is_time_to_survey(self, now: float) -> bool:
-        """Whether to read the whole table. The first survey waits for the other gateways' flows, because these need not
-        be written. There is no survey while flows are installed."""
+        """Returns whether a table scan should start now.
+
+        The first scan waits for the remote flows, because entries that match them need not be written. No scan starts
+        while flows are being installed."""
         if self._dump.running or self._installing.under_way or not self._others.complete or not self._pulse.has_heard:
             return False
         return now >= self._survey_at
@@ -421,8 +436,8 @@ class Gateway:
         self._audit.begin(self._writer.look_up)
 
     def _end_missing_flows(self) -> None:
-        """Ends the flows of connections that ended while no agent ran here: this kernel had them then, and no longer
-        has them."""
+        """Ends the flows whose connections closed while no agent was running, that is, those that the kernel had when
+        the previous agent exited and no longer has."""
         past, self._past = self._past, None
         role = self._table.role
         if past is None or not (past.has_all and role.installs and role.ends and self._dump.whole):
@@ -437,36 +452,36 @@ class Gateway:
         moving = self._moving
         moving.look(self._monotonic())
         if moving.went and not self._active:
-            self._table.take_role(Role.PARTLY)  # the host had the address for a moment, so packets may have arrived
-            self.release("the virtual address was here for a moment")
+            self._table.take_role(Role.PARTLY)  # packets may have arrived while the address was here
+            self.release("the virtual address was added and removed again")
         elif not self._scope.virtual or not self._active:
             return
         elif not self._scope.held:
-            self.release("the virtual address has gone")
+            self.release("the virtual address was removed")
         elif moving.went:
-            self.release("the virtual address went away for a moment")
+            self.release("the virtual address was removed and added again")
         elif self._scope.has_all and not self._table.is_alone:
             self._table.take_role(Role.WHOLE)
             if self._is_surveyed:
                 self._install_all()
 
-    # --- the others
+    # --- Remote flows
 
     def _follow(self) -> None:
         self._update_clock()
         create = self._table.role.installs and self._is_surveyed
         for change in self._following.changes(bounds.FOLLOWED_CHANGES_MAX):
             keys = self._apply_change(change)
-            if not self._is_surveyed:  # the first survey compares the entries that it has not found yet
+            if not self._is_surveyed:  # the first scan compares the entries that it has not reached yet
                 keys = [key for key in keys if self._table.get(key) is not None]
             if keys:
                 self._installing.follow(keys, create=create)
 
     def _apply_change(self, change: FlowChange) -> list[bytes]:
-        """Applies a change. Returns the keys of flows that other gateways changed."""
+        """Applies a watch event to the remote flows, and returns the keys of the flows that other gateways changed."""
         if change.kind is EventKind.PUT:
             now_ms = self._table.now_ms if self._pulse.has_heard else 0
-            if change.is_early:  # while all packets pass here, no other gateway has a new flow
+            if change.is_early:  # while all traffic passes here, no other gateway has new flows
                 until_s = self._monotonic() + bounds.FOLLOWED_S
                 return [] if self._table.is_alone else self._others.put_early(change.batch, now_ms, until_s)
             return self._others.put(change.origin, change.batch, now_ms)
@@ -484,6 +499,6 @@ class Gateway:
                     self._installing.begin()
         else:
             self._others.drop(change.origin, change.keys)
-            if change.kind is EventKind.DELETE:  # the entry of an expired record expires, too
+            if change.kind is EventKind.DELETE:  # on expiry, the local entry times out by itself
                 self._table.deleted(change.keys)
         return []

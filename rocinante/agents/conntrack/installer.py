@@ -1,12 +1,12 @@
-"""Installs the other gateways' flows in this kernel: all at once at a take-over, or each as it changes.
+"""Installs the flows of other gateways in the local conntrack table, either in bulk during a takeover or individually
+as they change.
 
-An existing entry of the kernel has more than any record: windows, sequence numbers, counters. So the agent may change
-it, but does not replace it while its translation is right. While other gateways had the traffic, the entry's windows
-were not updated, and would now block the connection. So the agent removes their limits.
+An existing entry holds more state than any record (TCP windows, sequence numbers, counters), so it is updated rather
+than replaced as long as its NAT mapping is correct. Its TCP windows become stale while other gateways carry the traffic
+and would block the connection, so the agent disables window checks for it (liberal mode).
 
-If another gateway reports the end of a connection, this kernel keeps the entry with a short timeout. If packets still
-pass, the next one restores the long timeout. The entry of a connection that was cut off is deleted.
-"""
+When another gateway reports the end of a connection, the local entry is kept with a short timeout. If packets still
+arrive, the next one restores the long timeout. The entry of a connection that was cut is deleted."""
 
 from __future__ import annotations
 
@@ -39,61 +39,66 @@ from rocinante.flows.value import STATE_OFFSET, WIDE_BYTES, times_ms
 
 _TCP: Final = 6
 _PROTOCOL_AT: Final = 3
-"""The offset of the protocol in a flow's key."""
+"""Offset of the IP protocol number in a flow key."""
 _UNANSWERED: Final = frozenset({int(TcpState.SYN_SENT), int(TcpState.SYN_SENT2)})
-"""TCP states in which the kernel drops the packets of an open connection."""
+"""TCP states in which conntrack drops the packets of an established connection."""
 _TABLE_FULL: Final = frozenset({errno.ENOMEM, errno.ENOSPC})
-"""The kernel's errors for a full table, and for a full bucket of its hash table."""
+"""Errors that the kernel returns when the conntrack table or one of its hash buckets is full."""
 _SOON_MS: Final = 3_600_000
 _TUPLES: Final = slice(0, Entry._fields.index("zone") + 1)
-"""The fields of an entry that identify it, and its translation."""
+"""The fields of a conntrack entry that identify it and define its NAT mapping."""
 Change = tuple[bytes, bytes, Entry]
 
 
 class Installing:
-    """Applies the other gateways' flows to this kernel's entries. `cutter` deletes entries. It has its own socket, so
-    the agent receives events of these deletions, as of those by any other program."""
+    """Applies the flows of other gateways to the local conntrack table.
+
+    `deleter` removes entries through a separate socket, so that the agent receives events for these deletions as it
+    does for those of any other process."""
 
     def __init__(self, table: Table, others: Others, scope: Scope, installer: Installer, cutter: Installer) -> None:
         self._table, self._others, self._scope = table, others, scope
         self._installer, self._cutter = installer, cutter
         self._missing: Iterator[Change] | None = None
         self._strict: Iterator[Flow] | None = None
-        """Connections whose windows are still limited and must not be."""
+        """Connections whose TCP window checks still have to be disabled."""
         self._outdated: list[Entry] = []
-        """Entries of earlier connections, which are deleted before others are created."""
+        """Entries of earlier connections with a reused tuple, to be deleted before new entries are created."""
         self.lacks = False
-        """Whether the kernel has rejected entries since `begin`, for example because its table was full."""
+        """Whether the kernel has rejected entries since `start_bulk_install`, for example because its table was
+        full."""
         self.missing_count = 0
-        """Flows that are missing because the table is full. They are counted again after each round of `begin`."""
+        """Number of flows that are not installed because the table is full. It is recomputed by each bulk install."""
         self._rejected = 0
-        """Entries that a full table has rejected since `begin`."""
+        """Number of entries rejected by a full table since `start_bulk_install`."""
         self._untried: Iterator[tuple[bytes, bytes]] | None = None
-        """The missing flows, while they are counted after a round that a full table has ended early."""
+        """Missing flows that remain to be counted after a full table aborted a bulk install."""
 
     @property
     def under_way(self) -> bool:
-        """Whether flows of other gateways still have to be installed."""
+        """Whether a bulk install of remote flows is in progress."""
         return self._missing is not None
 
     @property
     def is_busy(self) -> bool:
-        """Whether `go_on` has work."""
+        """Whether `run_step` has work to do."""
         return bool(self._missing or self._strict or self._untried or self._table.to_cut or self._table.doubtful)
 
     def begin(self) -> None:
-        """Begins to install all flows that the kernel lacks; `go_on` does the work."""
+        """Starts installing all remote flows that the kernel lacks. `run_step` does the work incrementally."""
         self._missing, self.lacks = self._find_missing(), False
         self._rejected, self._untried = 0, None
 
     def stop(self) -> None:
-        """Stops installing: the flows that are still missing can wait."""
+        """Cancels the bulk install, leaving the remaining flows uninstalled."""
         self._missing = self._untried = None
         self._rejected = self.missing_count = 0
 
     def loosen(self) -> None:
-        """Begins to remove the limits of TCP's windows. Call it when other gateways have or had the traffic, because
-        they may have forwarded packets of these connections."""
+        """Starts disabling TCP window checks for all local connections.
+
+        Call it when other gateways carry or have carried the traffic, because they may have forwarded packets of these
+        connections."""
         self._strict = (
             flow
             for flow in self._table.flows()
@@ -101,7 +106,7 @@ class Installing:
         )
 
     def go_on(self) -> None:
-        """Does a part of the work: loosening windows, and installing flows."""
+        """Performs one batch of pending kernel updates, such as disabling TCP window checks or installing flows."""
         self._cut()
         if self._table.strict:
             flows, self._table.strict = self._table.strict, []
@@ -118,7 +123,7 @@ class Installing:
             without_room = self._installer.failed[errno.ENOMEM]
             self._put(some)
             is_full = self._installer.failed[errno.ENOMEM] - without_room == len(some)
-            # a full table would reject the others, too, so they wait for the next survey
+            # A full table would also reject the remaining entries, so they wait for the next scan.
             if len(some) < INSTALL_BEFORE_EVENTS:
                 self._missing, self.missing_count = None, self._rejected
             elif is_full:
@@ -130,8 +135,8 @@ class Installing:
                 self._untried, self.missing_count = None, self._rejected
 
     def follow(self, keys: Iterable[bytes], *, create: bool) -> None:
-        """Applies changes by other gateways. Entries that this kernel has are updated or ended. With `create`, missing
-        ones are installed."""
+        """Applies remote changes to the flows in `keys` by updating or ending their local entries. With `create`, also
+        installs missing entries."""
         changes: list[Change] = []
         for key in keys:
             value = self._others.get(key)
@@ -151,15 +156,16 @@ class Installing:
         self._cut()
 
     def _here(self, key: bytes, value: bytes | None) -> Flow | None:
-        """Returns this kernel's flow. `value`: the other gateways' record. If that belongs to a new connection with the
-        same ports, the old entry is deleted, because it would soon end the new connection, or shift its sequence
-        numbers."""
+        """Returns the local flow for a key, or None if there is none or it is outdated.
+
+        If the remote record `value` belongs to a new connection that reuses the tuple, the old entry is queued for
+        deletion. It would otherwise soon end the new connection or adjust its sequence numbers."""
         here = self._table.get(key)
         if here is None or value is None:
             return here
         if not begins_anew(value, here.value) and here.written_ms != ENDED_ELSEWHERE:
             return here
-        is_older = here.epoch != NEVER and times_ms(value)[1] <= times_ms(here.value)[1]  # else its time is a survey's
+        is_older = here.epoch != NEVER and times_ms(value)[1] <= times_ms(here.value)[1]  # otherwise its time comes from a scan
         if is_older or (entry := entry_of(key, here.value, 0)) is None:
             return here
         self._outdated.append(entry)
@@ -167,8 +173,8 @@ class Installing:
         return None
 
     def end_lost(self, keys: Iterable[bytes]) -> None:
-        """Ends flows of other gateways whose writes have failed. If their packets pass here now, this gateway writes
-        them instead."""
+        """Ends remote flows whose uncommitted writes have failed. If their packets now pass through this gateway,
+        queues them for writing instead."""
         for key in keys:
             if (here := self._table.get(key)) is None or self._table.replaces(here):
                 continue
@@ -178,7 +184,7 @@ class Installing:
                 self.follow([key], create=False)
 
     def lacking(self) -> Iterator[tuple[bytes, bytes]]:
-        """Flows of other gateways that this kernel should have, and lacks."""
+        """Yields the key and record of each remote flow that the kernel should have but lacks."""
         for key, value in self._others.items():
             if self._table.get(key) is None and self._wanted(key, value):
                 yield key, value
@@ -197,13 +203,13 @@ class Installing:
                 yield change
 
     def _ends_early(self, here: bytes, value: bytes) -> bool:
-        """Whether an entry will soon expire although another gateway still forwards its connection. An open TCP
-        connection has days left, so its entry needs no update."""
+        """Returns whether the local entry will soon expire although another gateway still forwards the connection. An
+        established TCP connection has days left, so its entry needs no update."""
         deadline_ms = times_ms(here)[0]
         return deadline_ms < self._table.now_ms + _SOON_MS and times_ms(value)[0] > deadline_ms
 
     def _wanted(self, key: bytes, value: bytes) -> Change | None:
-        """Returns the entry to create for a flow that the kernel lacks, or None."""
+        """Returns the change that creates the entry for a missing flow, or None if the flow should not be installed."""
         if value[STATE_OFFSET] in ENDED or self._table.is_ending(key) or not self._scope.chooses(key):
             return None
         if (entry := entry_of(key, value, self._table.now_ms)) is None or not self._scope.exchanges(entry):
@@ -211,8 +217,8 @@ class Installing:
         return key, value, self._passing(entry)
 
     def _change(self, key: bytes, here: bytes, value: bytes | None) -> Change | None:
-        """Returns the change for an existing entry, or None. `value`: the other gateways' record of the flow; None: it
-        has ended."""
+        """Returns the change that updates an existing entry from the remote record `value`, or None if no update is
+        needed. A `value` of None means that the flow has ended."""
         now_ms = self._table.now_ms
         if value is None:
             if (last := entry_of(key, here, now_ms)) is None:
@@ -223,7 +229,7 @@ class Installing:
         lives_longer = times_ms(value)[0] > times_ms(here)[0]
         if not (tells_more(value, here) or lives_longer) or is_behind(value, here):
             return None
-        # an older record must not shorten the connection's life
+        # An older record must not shorten the entry's timeout.
         if not lives_longer and value[STATE_OFFSET] == here[STATE_OFFSET]:
             value = here[:8] + value[8:]
         if (entry := entry_of(key, value, now_ms)) is None:
@@ -231,22 +237,25 @@ class Installing:
         return key, value, self._passing(entry._replace(status=entry.status | here[FLAGS_AT] & SEEN))
 
     def _passing(self, entry: Entry) -> Entry:
-        """Returns the entry in a state in which the kernel lets its connection's packets pass. If the traffic has moved
-        here during a handshake, another gateway may have forwarded the answer. The kernel lets a SYN and its answer
-        pass in an established connection, too."""
+        """Returns the entry with an unanswered SYN state promoted to ESTABLISHED if this gateway is active, so that
+        conntrack accepts the connection's packets.
+
+        If traffic moved here during a handshake, another gateway may have forwarded the SYN-ACK. Conntrack also accepts
+        a SYN and its reply in the ESTABLISHED state."""
         if entry.tcp_state in _UNANSWERED and self._table.role.is_active:
             return entry._replace(tcp_state=TcpState.ESTABLISHED)
         return entry
 
     def _put(self, changes: list[Change]) -> None:
-        """Creates, changes or replaces entries, depending on what the kernel has."""
+        """Applies changes to the kernel by creating, updating or replacing entries, depending on which already
+        exist."""
         if self._outdated:
             self._installer.delete(self._outdated)
             self._outdated = []
         new: list[Change] = []
         same: list[Change] = []
         otherwise: list[Change] = []
-        """Entries that the kernel has with another translation."""
+        """Changes for entries that exist in the kernel with a different NAT mapping."""
         for change in changes:
             key, value, _ = change
             if (here := self._table.get(key)) is None:
@@ -254,14 +263,15 @@ class Installing:
             elif _fits(here.value, change):
                 same.append(change)
             else:
-                # a later shift is right, except for one of an earlier connection with the same ports
+                # The later sequence number adjustment wins, unless it belongs to an earlier connection with the same
+                # tuple.
                 since_ms = here.began_ms if shifts_later(value, here.value) else times_ms(here.value)[1]
                 if not self._table.forwards(here) or times_ms(value)[1] > since_ms:
                     otherwise.append(change)
         if same:
             refused = self._installer.change([entry for _, _, entry in same])
             self._note(same, refused, created=False)
-            if self.under_way and errno.ENOENT in refused.values():  # the entry has expired a moment ago
+            if self.under_way and errno.ENOENT in refused.values():  # the entry has just expired
                 self.lacks = True
         if new:
             refused = self._installer.create([entry for _, _, entry in new])
@@ -277,9 +287,10 @@ class Installing:
             self.lacks = self.lacks or bool(refused)
 
     def _may_replace(self, change: Change) -> bool:
-        """Called when the kernel has an entry with one of the tuples that the table does not know. Returns whether that
-        entry is outdated and may be replaced. If it is the same connection, whose handshake another gateway has
-        completed, it is updated instead."""
+        """Resolves a conflict with an untracked kernel entry that uses one of the new entry's tuples. Returns whether
+        the existing entry is outdated and may be replaced.
+
+        If it belongs to the same connection, whose handshake another gateway has completed, it is updated instead."""
         key, value, entry = change
         for there in self._installer.find(entry):
             its_key, its_value = record_of(there, self._table.now_ms, 0)
@@ -287,18 +298,18 @@ class Installing:
                 if not is_behind(its_value, value):
                     return False
                 if not _fits(its_value, change):
-                    return True  # it lacks a shift of sequence numbers, which no change can add
+                    return True  # an update cannot add the missing sequence number adjustment
                 self._note([change], self._installer.change([entry]), created=False)
                 return False
             here = self._table.get(its_key)
             if its_key != key and here is not None and self._table.forwards(here):
                 return False
-        # an early record may arrive late, and the entry may be of a newer connection
+        # An uncommitted record may arrive late, when the entry already belongs to a newer connection.
         return self._others.committed(key) is not None
 
     def _takes_own(self, entry: Entry) -> bool:
-        """Whether a connection that gateways do not exchange, such as this host's own, has one of the entry's tuples:
-        it would break if the entry took its place."""
+        """Returns whether a connection that is not replicated, such as one of this host's own, uses one of the entry's
+        tuples. Replacing it would break that connection."""
         return any(not self._scope.exchanges(there) for there in self._installer.find(entry))
 
     def _cut(self) -> None:
@@ -319,8 +330,8 @@ class Installing:
             self._open([flow for flow in flows if flow.value[STATE_OFFSET] in _UNANSWERED])
 
     def _open(self, flows: list[Flow]) -> None:
-        """Marks half-open connections as established (see `_passing`), whose handshakes began before this gateway had
-        the traffic."""
+        """Marks half-open connections as established if their handshake started before this gateway took over the
+        traffic (see `_promote_half_open`)."""
         entries = [
             entry_of(flow.key, flow.value, self._table.now_ms)
             for flow in flows
@@ -338,13 +349,15 @@ class Installing:
 
 
 def _is_earlier(value: bytes, here: Flow) -> bool:
-    """Whether a record reports the end of an earlier connection with the same ports."""
+    """Returns whether a record reports the end of an earlier connection with the same tuple as the local flow."""
     return begins_anew(here.value, value) and here.began_ms > times_ms(value)[1]
 
 
 def _fits(here: bytes, change: Change) -> bool:
-    """Whether an existing entry can be changed in this way. Its translation cannot be changed. Shifts of sequence
-    numbers cannot be added to an entry that this kernel created without them."""
+    """Returns whether a change can be applied to the existing entry in place.
+
+    The NAT mapping cannot be changed, and sequence number adjustments cannot be added to an entry that was created
+    without them."""
     key, value, entry = change
     known = entry_of(key, here, 0)
     if known is None or known[_TUPLES] != entry[_TUPLES]:

@@ -1,4 +1,4 @@
-"""The figures of the conntrack agent: for people, as JSON, and for Prometheus."""
+"""Metrics of the conntrack agent, available as a progress line, as JSON and for Prometheus."""
 
 from __future__ import annotations
 
@@ -8,44 +8,44 @@ from typing import Annotated, ClassVar, Final
 from rocinante.agents.health import Health
 from rocinante.agents.metrics import Counter, Figures, Gauge
 
-TABLE_FULL: Final = "the kernel's table of connections is full"
+TABLE_FULL: Final = "the conntrack table is full"
 RAISE_MAX: Final = "raise net.netfilter.nf_conntrack_max"
 
 
 @dataclass(frozen=True, slots=True)
 class ConntrackFigures(Figures):
-    """The state of the agent now, and its counts since the start."""
+    """A snapshot of the conntrack agent's state, and its counters since startup."""
 
     agent: ClassVar = "conntrack"
 
-    active: Annotated[bool, Gauge("1 while this gateway has the virtual address, or after the command `takeover`")]
-    ready: Annotated[bool, Gauge("1 while this gateway could take over the flows of the others")]
+    active: Annotated[bool, Gauge("1 if this gateway is active (it holds the virtual address or received the `takeover` command)")]
+    ready: Annotated[bool, Gauge("1 if this gateway is ready to take over the flows of other gateways")]
     why: str
-    """The reason why the gateway is not ready."""
-    flows: Annotated[int, Gauge("Flows of this kernel that belong in the cluster")]
-    others: Annotated[int, Gauge("Flows of other gateways that are ready to be installed")]
-    waiting: Annotated[int, Gauge("Flows whose latest state the cluster does not have yet")]
+    """The reason why the gateway is not ready, or "" if it is."""
+    flows: Annotated[int, Gauge("Local connections that are subject to replication")]
+    others: Annotated[int, Gauge("Flows of other gateways that are available for installation")]
+    waiting: Annotated[int, Gauge("Flows whose latest state has not been written to the cluster yet")]
     coverage: Annotated[
-        float, Gauge("Share of this kernel's flows that another gateway could continue now, from 0 to 1")
+        float, Gauge("Fraction of local flows that would survive a failover now, from 0 to 1")
     ]
-    differing: Annotated[int, Gauge("Flows of the last comparison that were missing or different in the cluster")]
-    write_s: Annotated[float, Gauge("Duration of the last batch")]
+    differing: Annotated[int, Gauge("Sampled flows that were missing or different in the cluster at the last audit")]
+    write_s: Annotated[float, Gauge("Latency of the last batch write to the cluster")]
     lag_s: Annotated[
-        float, Gauge("Lag of the cluster: the duration of the last batch, or the time since the cluster accepts none")
+        float, Gauge("Replication lag: the latency of the last batch write, or how long writes have been failing")
     ]
-    events: Annotated[int, Counter("Events of the kernel's connection table")]
+    events: Annotated[int, Counter("Conntrack events processed")]
     records: Annotated[int, Counter("Records written to the cluster")]
     batches: Annotated[int, Counter("Batches written to the cluster")]
-    failures: Annotated[int, Counter("Batches that the cluster did not accept; their flows are written again")]
-    installed: Annotated[int, Counter("Flows of other gateways that were installed in this kernel")]
-    refused: Annotated[int, Counter("Flows of other gateways that this kernel refused")]
-    overruns: Annotated[int, Counter("Times that the kernel had more events than there was room for")]
-    missed: Annotated[int, Counter("Changes that a survey of the table found, but no event reported")]
-    held: Annotated[int, Counter("First answers that waited until the cluster had their flow (--hold)")]
-    held_in_vain: Annotated[int, Counter("First answers that passed before the cluster had their flow (--hold)")]
-    cut: Annotated[int, Counter("Connections that this gateway deleted because they were cut off")]
-    missing: Annotated[int, Gauge("Flows of other gateways that are not installed because the table is full")] = 0
-    table_full: Annotated[bool, Gauge("1 while the kernel's table has no free entries")] = False
+    failures: Annotated[int, Counter("Batch writes that failed and whose flows were requeued")]
+    installed: Annotated[int, Counter("Flows of other gateways installed in the conntrack table")]
+    refused: Annotated[int, Counter("Flows of other gateways that the kernel rejected")]
+    overruns: Annotated[int, Counter("Overflows of the conntrack event buffer")]
+    missed: Annotated[int, Counter("Changes that a table scan found but no event reported")]
+    held: Annotated[int, Counter("First reply packets held to wait for their flow to be committed (--hold)")]
+    held_in_vain: Annotated[int, Counter("Held reply packets that were released before their flow was committed (--hold)")]
+    cut: Annotated[int, Counter("Connections that this gateway deleted because they were cut by an operator or another gateway")]
+    missing: Annotated[int, Gauge("Flows of other gateways that are not installed because the conntrack table is full")] = 0
+    table_full: Annotated[bool, Gauge("1 if the conntrack table has no free entries")] = False
 
     @property
     def counted(self) -> tuple[int, ...]:
@@ -54,14 +54,13 @@ class ConntrackFigures(Figures):
     def line(self, *per_s: float) -> str:
         events_per_s, records_per_s = per_s
         text = (
-            f"{self.flows:,} flows, {self.coverage:.1%} covered · {self.others:,} of others · "
-            f"{events_per_s:,.0f} events/s · {records_per_s:,.0f} records/s ({self.write_s * 1e3:.0f} ms)"
+            f"{self.flows:,} flows, {self.coverage:.1%} covered · {self.others:,} remote · {events_per_s:,.0f} events/s · {records_per_s:,.0f} records/s ({self.write_s * 1e3:.0f} ms)"
         )
         return text + self.but_zeros("waiting", "missing", "failures", "refused", "overruns", "missed", "held_in_vain")
 
     def health(self) -> Health:
-        role = "has the traffic" if self.active else "stands by"
-        about = f"{role}, {self.flows:,} flows, {self.others:,} of others"
+        role = "active" if self.active else "standby"
+        about = f"{role}, {self.flows:,} flows, {self.others:,} remote"
         return Health(self.ready, self.why, about, self.waiting, self.lag_s, self.coverage)
 
     def reported_health(self) -> Health:

@@ -1,11 +1,12 @@
-"""Netlink's messages: their headers and errors, and the values in their attributes. PURE.
+"""Encodes and decodes netlink messages: headers, errors and attribute values. Performs no I/O.
 
-The kernel returns the number `sequence` unchanged. It is written in network byte order, as all values here.
+The kernel echoes the sequence number unchanged, so it is written in network byte order like all attribute values here.
 
-A message is a tree of attributes, each with a header (length, kind). Walking the tree costs more than all other work
-for an event. But messages with equal headers at the same places also have their values at the same places. So the tree
-is walked once for each layout. Further messages with this layout are decoded by one comparison of all headers and one
-`struct.unpack`. Encoding works the other way round: the values are packed, and the headers are laid over them."""
+A message is a tree of attributes, each with a (length, type) header. Walking the tree costs more than all other work
+for an event. However, messages that have the same headers at the same offsets also have their values at the same
+offsets, so the tree is walked only once per layout. Further messages with that layout are decoded with one comparison
+of all headers and one `struct.unpack`. Encoding is the reverse: the values are packed and the headers are overlaid on
+them."""
 
 from __future__ import annotations
 
@@ -17,7 +18,7 @@ from typing import Any, Final, NamedTuple
 HEADER: Final = struct.Struct("=IHHII")
 HEADER_BYTES: Final = HEADER.size
 SOL_NETLINK: Final = 270
-"""The level for options of a netlink socket."""
+"""The `setsockopt` level for netlink socket options."""
 ERROR: Final = 2
 DONE: Final = 3
 REQUEST: Final = 0x1
@@ -26,7 +27,7 @@ DUMP: Final = 0x300
 EXCLUSIVE: Final = 0x200
 CREATE: Final = 0x400
 INTERRUPTED: Final = 0x10
-"""A flag in answers to DUMP: the table changed during the dump."""
+"""Flag in dump responses which indicates that the table changed during the dump (NLM_F_DUMP_INTR)."""
 _BEGINNING: Final = struct.Struct("=IH")
 _ERROR_NUMBER: Final = struct.Struct("=i")
 _SEQUENCE: Final = struct.Struct(">I")
@@ -36,18 +37,18 @@ _PORT_OFFSET: Final = 12
 
 
 class Header(NamedTuple):
-    """The header of a message, and the whole message."""
+    """A netlink message: the decoded header fields and the raw bytes, including the header."""
 
     kind: int
     flags: int
     port: int
-    """The port of the socket whose request the message answers or reports; 0: none."""
+    """Port ID of the socket whose request caused this response or event, or 0 if there was none."""
     message: bytes
 
 
 def kind_of(datagram: bytes) -> int:
-    """Returns the kind of the only message in a datagram. Events arrive in this way. 0: there are several messages, or
-    none."""
+    """Returns the type of the only message in a datagram, or 0 if the datagram does not contain exactly one message.
+    Events arrive one per datagram."""
     if len(datagram) < HEADER_BYTES:
         return 0
     length, kind = _BEGINNING.unpack_from(datagram)
@@ -55,83 +56,87 @@ def kind_of(datagram: bytes) -> int:
 
 
 def port_of(datagram: bytes) -> int:
-    """The port of the socket whose request caused the first message; 0: none."""
+    """Returns the port ID of the socket whose request caused the first message in a datagram, or 0 if there was
+    none."""
     return int(_PORT.unpack_from(datagram, _PORT_OFFSET)[0])
 
 
 def split(datagram: bytes) -> Iterator[Header]:
-    """Yields the messages of a datagram. Raises MalformedMessage."""
+    """Yields the netlink messages in a datagram. Raises `MalformedMessage`."""
     at, end = 0, len(datagram)
     while end - at >= HEADER_BYTES:
         length, kind, flags, _, port = HEADER.unpack_from(datagram, at)
         if not HEADER_BYTES <= length <= end - at:
-            raise MalformedMessage(f"a message of {length} bytes where {end - at} are left")
+            raise MalformedMessage(f"invalid netlink message length {length} with {end - at} bytes remaining")
         yield Header(kind, flags, port, datagram[at : at + length] if length != end else datagram)
         at += padded(length)
     if at < end:
-        raise MalformedMessage(f"{end - at} bytes behind the last message")
+        raise MalformedMessage(f"{end - at} trailing bytes after the last netlink message")
 
 
 def request(kind: int, flags: int, body: bytes, sequence: int = 0) -> bytes:
-    """Encodes a request to the kernel."""
+    """Encodes a netlink request with the given type, flags and payload."""
     head = bytearray(HEADER.pack(HEADER_BYTES + len(body), kind, flags | REQUEST, 0, 0))
     _SEQUENCE.pack_into(head, _SEQUENCE_OFFSET, sequence)
     return bytes(head) + body
 
 
 def code_of(message: bytes) -> int:
-    """The result in a message of the kind DONE: 0, or the error for which the kernel broke the dump off."""
+    """Returns the result code of a DONE message: 0, or the error that made the kernel abort the dump."""
     if len(message) < HEADER_BYTES + _ERROR_NUMBER.size:
         return 0
     return int(_ERROR_NUMBER.unpack_from(message, HEADER_BYTES)[0])
 
 
 def error_of(message: bytes) -> tuple[int, int]:
-    """(errno, the request's sequence) of an answer of the kind ERROR; errno 0: an acknowledgement. Raises
-    MalformedMessage."""
+    """Returns the errno and the request's sequence number from an ERROR message. An errno of 0 is an acknowledgment.
+    Raises `MalformedMessage`."""
     try:
         (number,) = _ERROR_NUMBER.unpack_from(message, HEADER_BYTES)
         (sequence,) = _SEQUENCE.unpack_from(message, HEADER_BYTES + _ERROR_NUMBER.size + _SEQUENCE_OFFSET)
     except struct.error:
-        raise MalformedMessage("an error that is cut off") from None
+        raise MalformedMessage("truncated netlink error message") from None
     return -number, sequence
 
 
 def errors_of(datagram: bytes) -> Iterator[tuple[int, int]]:
-    """Yields (errno, sequence) for each failed request."""
+    """Yields the errno and sequence number of each failed request in a datagram."""
     for header in split(datagram):
         if header.kind == ERROR and (error := error_of(header.message))[0]:
             yield error
 
 
 ATTRIBUTE: Final = struct.Struct("=HH")
-"""The length with this header, and the kind. All of netlink's headers are in the host's byte order."""
+"""Attribute header: the length, including this header, and the type. All netlink headers use host byte order."""
 _KIND: Final = 0x3FFF
-"""The kind without the flags "nested" and "in network byte order"."""
+"""Mask that removes the NLA_F_NESTED and NLA_F_NET_BYTEORDER flags from an attribute type."""
 
 TEXT: Final = "s"
-"""The format of a value of variable length."""
+"""Format code of a variable-length attribute value."""
 Tree = Mapping[int, "Tree | int"]
-"""Kind of an attribute → the tree inside it, or the number of its value."""
+"""Maps an attribute type to the tree of its nested attributes, or to the index of its value."""
 
 
 class MalformedMessage(ValueError):
-    """This is no valid netlink message: an attribute or a message is longer than the data around it."""
+    """Raised for an invalid netlink message, in which a message or attribute is longer than the data that contains
+    it."""
 
 
 class Place(NamedTuple):
-    """The place of a value in a message."""
+    """Position and format of an attribute value in a netlink message."""
 
     offset: int
     format: str
-    """A format of `struct`, in network byte order."""
+    """A `struct` format, interpreted in network byte order."""
     value: int
-    """The number of the value in the tree of attributes."""
+    """Index of the value, as assigned by the attribute tree."""
 
 
 class Layout:
-    """The layout of a kind of message. `constant`: a message in which all values are zero. `compared`: 0xff for each
-    byte that must be equal to `constant`. `defaults`: the values for numbers that have no place in the message."""
+    """A precompiled netlink message layout that encodes or decodes all values in one step.
+
+    `template` is a message whose values are all zero. `mask` has 0xff for each byte that must match `template`.
+    `defaults` supplies the values of indexes that do not occur in the message."""
 
     __slots__ = ("_compared", "_constant", "_defaults", "_length", "_order", "_values", "more")
 
@@ -152,25 +157,27 @@ class Layout:
         order = [where.get(value, len(places) + value) for value in range(len(defaults))]
         self._order = itemgetter(*order) if len(order) > 1 else None
         self.more: Layout | None = None
-        """The layout of further values, which only a few messages have. It is read only if it is needed."""
+        """Layout of additional values that only a few messages have. They are decoded only on demand."""
 
     def read(self, message: bytes) -> tuple[Any, ...] | None:
-        """All values, in the order of their numbers; None: the message has another layout."""
+        """Returns all values of a message in index order, or None if the message has a different layout."""
         if int.from_bytes(message, "little") & self._compared != self._constant or self._order is None:
             return None
         values: tuple[Any, ...] = self._order(self._values.unpack(message) + self._defaults)
         return values
 
     def write(self, *values: object) -> bytes:
-        """A message with these values, in the order of their places."""
+        """Encodes a message from values given in offset order."""
         packed = int.from_bytes(self._values.pack(*values), "little")
         return (packed | self._constant).to_bytes(self._length, "little")
 
 
 def places_of(message: bytes, at: int, tree: Tree, formats: Sequence[str]) -> tuple[list[Place], list[int]]:
-    """Returns the places of the values in the attributes from `at` on, and the offset of each attribute's header.
-    `formats`: the format of each value; "" for an address, TEXT for bytes of any length. An attribute is skipped if it
-    is not in the tree, or has another width than its value. Raises MalformedMessage."""
+    """Returns the positions of the attribute values from `offset` onward, and the offset of each attribute header.
+    Raises `MalformedMessage`.
+
+    `formats` gives the format of each value: "" for an IP address, or `VARIABLE_FORMAT` for bytes of any length.
+    Attributes that are not in `tree` or whose size does not match their format are skipped."""
     places: list[Place] = []
     headers: list[int] = []
     _walk(message, at, len(message), tree, formats, places, headers)
@@ -178,7 +185,8 @@ def places_of(message: bytes, at: int, tree: Tree, formats: Sequence[str]) -> tu
 
 
 def values_of(message: bytes, at: int, tree: Tree) -> dict[int, bytes]:
-    """Returns the values of the attributes from `at` on, by their numbers in the tree. Raises MalformedMessage."""
+    """Returns the raw attribute values from `offset` onward, keyed by their index in `tree`. Raises
+    `MalformedMessage`."""
     places, _ = places_of(message, at, tree, (TEXT,) * len(tree))
     return {place.value: message[place.offset : place.offset + int(place.format[:-1])] for place in places}
 
@@ -188,10 +196,10 @@ def _walk(
 ) -> None:
     while at < end:
         if end - at < ATTRIBUTE.size:
-            raise MalformedMessage(f"{end - at} bytes behind the last attribute")
+            raise MalformedMessage(f"{end - at} trailing bytes after the last netlink attribute")
         length, kind = ATTRIBUTE.unpack_from(message, at)
         if not ATTRIBUTE.size <= length <= end - at:
-            raise MalformedMessage(f"an attribute of {length} bytes where {end - at} are left")
+            raise MalformedMessage(f"invalid netlink attribute length {length} with {end - at} bytes remaining")
         headers.append(at)
         inside = tree.get(kind & _KIND)
         begin, width = at + ATTRIBUTE.size, length - ATTRIBUTE.size
@@ -212,5 +220,5 @@ def attribute(kind: int, value: bytes) -> bytes:
 
 
 def padded(length: int) -> int:
-    """The length with padding: attributes and messages begin at multiples of four."""
+    """Rounds a length up to the 4-byte alignment of netlink messages and attributes."""
     return (length + 3) & ~3

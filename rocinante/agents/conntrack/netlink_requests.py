@@ -1,9 +1,8 @@
-"""Requests to the kernel that create, change, delete or find an entry. PURE.
+"""Encodes the ctnetlink requests that create, update, delete and look up conntrack entries. Performs no I/O.
 
-An entry from another gateway is created without the limits of TCP's windows ("liberal"), because the last sequence
-numbers there are unknown; conntrackd does the same. The first packets set new windows. Zone 0 is left out of messages,
-because a kernel without zones rejects every message with a zone.
-"""
+Entries from another gateway are created with TCP window checks disabled (liberal mode), as conntrackd does, because the
+current sequence numbers are unknown. The first packets establish new windows. Zone 0 is omitted from messages, because
+a kernel without zone support rejects any message that has a zone."""
 
 from __future__ import annotations
 
@@ -21,28 +20,29 @@ from rocinante.flows.extensions import Extra, pack_extras, unpack_extras
 _TCP: Final = 6
 _KEPT: Final = int(Status.SEEN_REPLY | Status.ASSURED)
 _CONFIRMED: Final = int(Status.CONFIRMED)
-"""Every entry in the table has this bit. The kernel would treat a status without it as an attempt to remove the bit,
-and reject the request."""
+"""The CONFIRMED status bit, which every entry in the table has. The kernel treats a status without it as an attempt to
+clear the bit, and rejects the request."""
 _LIBERAL: Final = 0x0A
-"""IP_CT_TCP_FLAG_SACK_PERM, IP_CT_TCP_FLAG_BE_LIBERAL."""
+"""The TCP flags IP_CT_TCP_FLAG_SACK_PERM and IP_CT_TCP_FLAG_BE_LIBERAL."""
 _CLOSES: Final = 0x04
-"""IP_CT_TCP_FLAG_CLOSE_INIT. After the connection has ended, the kernel treats a SYN with the same ports as a new
-connection. Without the flag it would continue to use the old entry, with its shifts of sequence numbers."""
+"""IP_CT_TCP_FLAG_CLOSE_INIT. With this flag, a SYN that reuses the tuple of a closed connection starts a new
+connection. Without it, the kernel would keep using the old entry and its sequence number adjustments."""
 _STATE_MAX: Final = int(TcpState.SYN_SENT2)
 _FAMILY: Final = {4: 2, 16: 10}
-"""Width of an address → AF_INET or AF_INET6."""
+"""Maps an address length in bytes to AF_INET or AF_INET6."""
 _NESTED: Final = 0x8000
 _SEQUENCE: Final = Place(8, "I", 0)
 _LENGTH: Final = struct.Struct("=I")
 
 
 _Part = tuple[int, "str | bytes | list[_Part]"]
-"""An attribute: its kind, and the format of a value, a constant value, or the attributes inside it."""
+"""Specification of an attribute: its type, and either a value format, a constant value or a list of nested
+attributes."""
 
 
 def _encoded(parts: Sequence[_Part], at: int = 0) -> tuple[bytes, list[Place]]:
-    """Encodes attributes with zeros in place of their values. Returns them with the places of the values, if the
-    attributes begin at `at`."""
+    """Encodes attributes with zeros in place of their values. Returns the bytes and the positions of the values,
+    assuming that the attributes start at `offset`."""
     text, places = b"", list[Place]()
     for kind, value in parts:
         begin = at + len(text) + ATTRIBUTE.size
@@ -59,14 +59,16 @@ def _encoded(parts: Sequence[_Part], at: int = 0) -> tuple[bytes, list[Place]]:
 
 
 def _layout(kind: int, flags: int, width: int, *parts: _Part) -> Layout:
-    """The layout of a request for addresses of `width` bytes. Its first value is the sequence."""
+    """Builds the layout of a request for addresses of `width` bytes. The first value of the layout is the sequence
+    number."""
     text, places = _encoded(parts, netlink.HEADER_BYTES + 4)
     message = netlink.request(kind, flags, bytes((_FAMILY[width], 0, 0, 0)) + text)
     return Layout(message, [_SEQUENCE, *places])
 
 
 def _tuple(kind: int, width: int, protocol: int, *, answer: bool = False) -> _Part:
-    """A tuple. Values: source, destination, then the ports or the identifier, if the protocol has them."""
+    """Returns the specification of a tuple attribute. Its values are the source and destination addresses, followed by
+    the ports or ICMP identifier if the protocol has them."""
     first = 1 if width == 4 else 3
     inside: list[_Part] = [(1, bytes((protocol,)))]
     if protocol in ICMP:
@@ -80,13 +82,15 @@ def _tuple(kind: int, width: int, protocol: int, *, answer: bool = False) -> _Pa
 
 
 def _translation(kind: int, width: int, protocol: int) -> _Part:
-    """A translation. Values: the address, then the port or identifier twice, because the kernel expects a range."""
+    """Returns the specification of a NAT attribute. Its values are the address and then the port or ICMP identifier
+    twice, because the kernel expects a range."""
     ports: list[_Part] = [(3, [(1, "H"), (2, "H")])] if protocol in PORTS or protocol in ICMP else []
     return kind, [(1 if width == 4 else 4, f"{width}s"), *ports]
 
 
 def _flags(flags: int) -> list[_Part]:
-    """Sets flags of TCP: for each direction a byte of flags, and a byte that selects those to change."""
+    """Returns the attributes that set TCP flags. Each direction has a flags byte and a mask byte that selects the flags
+    to change."""
     return [(4, bytes((flags, flags))), (5, bytes((flags, flags)))]
 
 
@@ -103,15 +107,16 @@ def _creating(width: int, protocol: int, zoned: bool, source: bool, destination:
 
 
 class _Order:
-    """A kind of request about one existing entry. `parts`: the attributes after its tuple. With `answer` the tuple is
-    that of the entry's answers."""
+    """Encodes one type of request for an existing conntrack entry.
+
+    `specs` are the attributes that follow the tuple. With `reply`, the entry is identified by its reply tuple."""
 
     def __init__(self, kind: int, *parts: _Part, answer: bool = False) -> None:
         self._kind, self._parts, self._answer = kind, parts, answer
         self._layouts: dict[tuple[int, int, bool], Layout] = {}
 
     def __call__(self, entry: Entry, sequence: int, *values: int) -> bytes:
-        """Encodes the request for this entry. `values`: the values of `parts`."""
+        """Encodes the request for `entry`. `values` fill in the attributes that follow the tuple."""
         which = width, protocol, zoned = len(entry.source), entry.protocol, entry.zone != 0
         if (layout := self._layouts.get(which)) is None:
             way = _tuple(2 if self._answer else 1, width, protocol, answer=self._answer)
@@ -127,7 +132,7 @@ class _Order:
 
 PROLONG: Final = _Order(NEW, _TIMEOUT)
 LOOSEN: Final = _Order(NEW, (4, [(1, _flags(_LIBERAL))]))
-"""Removes only the limits of TCP's windows. Only for TCP."""
+"""Request that disables window checks for a TCP entry and changes nothing else."""
 DELETE, DELETE_BY_ANSWER = _Order(DELETED), _Order(DELETED, answer=True)
 FIND, FIND_BY_ANSWER = _Order(GET), _Order(GET, answer=True)
 _MARK_SEEN: Final = _Order(NEW, _STATUS)
@@ -136,9 +141,11 @@ _CHANGE_TCP: Final = _Order(NEW, _STATUS, _TIMEOUT, _MARK, _TCP_STATE)
 
 
 def creating(entry: Entry, sequence: int, usual_s: Sequence[int] = UNLIMITED) -> bytes:
-    """Creates an entry from another gateway, with its translation. The kernel answers EEXIST if there is an entry for
-    either direction. `usual_s`: this kernel's own timeouts (entry.py). A record lives longer than its entry. So the
-    entry's timeout is limited to the one that a packet would set; a longer one would look like a policy's."""
+    """Encodes a request that creates another gateway's entry, including its NAT mapping. The kernel returns EEXIST if
+    an entry exists for either direction.
+
+    A record outlives its entry, so the timeout is capped at the one that a packet would set, according to
+    `default_timeouts_s` (entry.py). A longer one would be mistaken for a policy timeout."""
     (
         source, destination, source_port, destination_port, answering, answered, answering_port, answered_port,
         protocol, zone, status, timeout_s, mark, tcp_state, *_, extras,
@@ -178,7 +185,8 @@ def _longest_s(extras: bytes, usual_s: int) -> int:
 
 
 def _with(message: bytes, extras: bytes, *, helper: bool = True) -> bytes:
-    """Adds the facts that the kernel accepts to a message. Only a new entry can get a helper."""
+    """Appends the extension fields that the kernel accepts to a request. A helper can be assigned only to a new
+    entry."""
     facts, parts = unpack_extras(extras), []
     if len(adjusted := facts.get(Extra.ADJUSTED, b"")) == 24:
         parts += [_numbers(15, adjusted[:12]), _numbers(16, adjusted[12:])]
@@ -193,12 +201,13 @@ def _with(message: bytes, extras: bytes, *, helper: bool = True) -> bytes:
 
 
 def _numbers(kind: int, numbers: bytes) -> bytes:
-    """Encodes an attribute of this kind with three u32."""
+    """Encodes a nested attribute that contains three u32 values."""
     return attribute(kind | _NESTED, b"".join(attribute(at // 4 + 1, numbers[at : at + 4]) for at in (0, 4, 8)))
 
 
 def without_helper(entry: Entry) -> Entry | None:
-    """The entry without its helper, for a kernel that lacks the helper; None: the entry has none."""
+    """Returns the entry without its conntrack helper, for a kernel that lacks that helper, or None if the entry has
+    none."""
     facts = unpack_extras(entry.extras)
     if facts.pop(Extra.HELPER, None) is None:
         return None
@@ -206,8 +215,11 @@ def without_helper(entry: Entry) -> Entry | None:
 
 
 def changing(entry: Entry, sequence: int, usual_s: Sequence[int] = UNLIMITED) -> bytes:
-    """Changes state, timeout, mark and sequence shifts of an existing entry. The translation cannot be changed. If a
-    helper of this kernel made the entry (FTP, SIP), the status must have Status.EXPECTED, or the kernel refuses it."""
+    """Encodes a request that updates the state, timeout, mark and sequence number adjustments of an existing entry. The
+    NAT mapping cannot be changed.
+
+    If a local helper (FTP, SIP) created the entry, the status must include `ConntrackStatus.EXPECTED`, or the kernel
+    rejects the request."""
     timeout_s = min(entry.timeout_s, _longest_s(entry.extras, usual_s[usual_at(entry.protocol, entry.status)]))
     values = entry.status & (_KEPT | Status.EXPECTED) | _CONFIRMED, timeout_s, entry.mark
     if entry.protocol == _TCP:
@@ -218,11 +230,12 @@ def changing(entry: Entry, sequence: int, usual_s: Sequence[int] = UNLIMITED) ->
 
 
 def marking_seen(entry: Entry, sequence: int) -> bytes:
-    """Sets only the status of an existing entry. The kernel refuses this for an entry that one of its helpers made. It
-    refuses a complete change of such an entry, too, but only after it has changed the timeout. So this request is sent
-    first."""
+    """Encodes a request that sets only the status of an existing entry.
+
+    The kernel rejects it for an entry that a helper created. It also rejects a full update of such an entry, but only
+    after changing the timeout, so this request is sent first."""
     return _MARK_SEEN(entry, sequence, entry.status & _KEPT | _CONFIRMED)
 
 
 DUMP: Final = netlink.request(GET, netlink.DUMP, bytes(4))
-"""A request for all entries."""
+"""Request that dumps the entire conntrack table."""

@@ -1,10 +1,10 @@
-"""Holds the first answer of a new connection until the cluster has the connection (`--hold`). So a client that has
-received an answer keeps its connection, even if the gateway dies at once.
+"""Holds the first reply packet of a new connection until its flow is committed (`--hold`). A client that has received a
+reply therefore keeps its connection even if the gateway fails immediately afterward.
 
-A rule of the firewall puts these answers into a queue (nfnetlink_queue), where they wait until they are released. The
-cluster has a flow when the watch reports its record; the other gateways receive it at the same time. An uncommitted
-record is not enough, because it may not have reached all gateways, and its write may fail. While the cluster accepts
-nothing, all packets pass."""
+A firewall rule sends these replies to an NFQUEUE (nfnetlink_queue), where they wait for a verdict. A flow counts as
+committed when the watch delivers its record, which the other gateways receive at the same time. An uncommitted record
+is not sufficient, because it may not have reached every gateway and its write may fail. While the cluster is
+unavailable, all packets pass."""
 
 from __future__ import annotations
 
@@ -25,30 +25,30 @@ from rocinante.agents.errors import AgentError
 from rocinante.agents.sniffer.packet import HEADERS, Malformed
 
 _WITH_PORTS: Final = frozenset({6, 17, 136})
-"""The protocols whose packets begin with the ports: TCP, UDP, UDP-Lite."""
+"""Protocols whose header starts with the source and destination ports: TCP, UDP and UDP-Lite."""
 _PORTS: Final = struct.Struct(">HH")
 _DOUBTS_S: Final = 30.0
 
 
 class Holding:
-    """Holds packets of the firewall's queue, until the cluster has their flows (`table`). `monotonic`: seconds."""
+    """Holds reply packets in an NFQUEUE until their flows are committed to the cluster. `monotonic` returns seconds."""
 
     def __init__(self, queue: Queue, installer: Installer, table: Table, monotonic: Callable[[], float]) -> None:
         self._queue, self._installer, self._table, self._monotonic = queue, installer, table, monotonic
         self._held: dict[int, tuple[bytes, float]] = {}
-        """Packet → (its flow, until when it may wait); the oldest first."""
+        """Maps each held packet ID to its flow key and release deadline, oldest first."""
         self._doubts_at_s = self._monotonic() + _DOUBTS_S
-        """If no packet has arrived by this time, the agent warns that the firewall may lack the rule. Infinite: a
-        packet has arrived, or the agent has warned."""
+        """Time at which the agent warns about a missing firewall rule if no packet has been queued. Infinite once a
+        packet has arrived or the warning was issued."""
         self.held = self.in_vain = 0
-        """Counts since the start: packets that had to wait, and those that were released before the cluster had their
-        flow."""
+        """Number of packets held since startup, and how many of them were released before their flow was committed."""
 
     def fileno(self) -> int:
         return self._queue.fileno()
 
     def read(self, *, passes: bool) -> None:
-        """Reads the packets that have arrived. `passes`: releases all of them at once."""
+        """Reads newly queued packets and holds those whose flow is not committed yet. With `release_all`, releases all
+        of them immediately."""
         until_s, free = self._monotonic() + HELD_S, []
         for number, start in self._queue.packets(READ_EVENTS_MAX):
             self._doubts_at_s = inf
@@ -63,7 +63,7 @@ class Holding:
         self._queue.let_go(free)
 
     def go_on(self, *, passes: bool) -> None:
-        """Releases packets whose flow the cluster has, and those that have waited for too long."""
+        """Releases the held packets whose flow is committed or whose deadline has passed."""
         if not self._held:
             return
         now_s = self._monotonic()
@@ -79,7 +79,8 @@ class Holding:
         self._queue.let_go(free)
 
     def doubts(self) -> bool:
-        """Returns True once, if no packet has arrived for some time after the start."""
+        """Returns True once if no packet has been queued for some time after startup, which suggests that the firewall
+        rule is missing."""
         if self._monotonic() < self._doubts_at_s:
             return False
         self._doubts_at_s = inf
@@ -87,11 +88,11 @@ class Holding:
 
     @property
     def patience_s(self) -> float:
-        """Seconds until the next call of `go_on` is due."""
+        """Seconds until `release_due_packets` must be called again."""
         return next((max(until_s - self._monotonic(), 0.0) for _, until_s in self._held.values()), HELD_S)
 
     def close(self) -> None:
-        """Releases all packets. It can be called twice."""
+        """Releases all packets and closes the queue. Safe to call more than once."""
         if self.fileno() < 0:
             return
         self.read(passes=True)
@@ -100,8 +101,8 @@ class Holding:
 
 
 def answer_of(start: bytes) -> Entry | None:
-    """Returns an entry with only the addresses and ports of a packet. None: it has no ports, or `start` ends before
-    them."""
+    """Returns an entry that contains only the addresses and ports of a packet, or None if the packet has no ports or
+    `prefix` is truncated before them."""
     try:
         protocol, source, destination, _, ports_at, _, offset, _ = HEADERS[start[0] >> 4](start)
         port, its_port = _PORTS.unpack_from(start, ports_at)
@@ -115,26 +116,29 @@ def answer_of(start: bytes) -> Entry | None:
 _PACKET, _VERDICT, _CONFIGURE = 0x300, 0x301, 0x302
 _BIND: Final = struct.pack(">BxH", 1, 0)
 _COPY: Final = struct.pack(">IB", 128, 2)
-"""The number of bytes that the agent receives of each packet, which include its addresses and ports."""
+"""Queue copy settings: the number of leading bytes of each packet that the agent receives, enough for its addresses and
+ports."""
 _FLAGS: Final = 0x5
-"""NFQA_CFG_F_FAIL_OPEN: packets pass while the queue is full. NFQA_CFG_F_GSO: large packets are not split."""
+"""NFQA_CFG_F_FAIL_OPEN, which accepts packets while the queue is full, and NFQA_CFG_F_GSO, which avoids segmenting
+large packets."""
 _HEADER, _PAYLOAD = 0, 1
 _TREE: Final = {1: _HEADER, 10: _PAYLOAD}
 _ACCEPT: Final = 1
 _NO_ERRORS: Final = 5
-"""NETLINK_NO_ENOBUFS, a socket option: no error is reported when messages were lost."""
+"""Socket option that suppresses the ENOBUFS error when messages are lost."""
 _TAKEN: Final = frozenset({errno.EPERM, errno.EBUSY})
 
 
 class Packet(NamedTuple):
+    """A packet that is waiting for a verdict in an NFQUEUE."""
     number: int
-    """The packet's number in the queue, by which it is released."""
+    """The packet's ID in the queue, which is used to release it."""
     start: bytes
-    """The first bytes of the packet, from its IP header on."""
+    """The first bytes of the packet, starting at the IP header."""
 
 
 class Queue:
-    """A queue of the firewall. `number` is its number in the firewall's rule. Raises AgentError."""
+    """A bound NFQUEUE. `queue_number` is the number used in the firewall rule. The constructor raises `AgentError`."""
 
     def __init__(self, number: int) -> None:
         self._resource = struct.pack(">BBH", 0, 0, number)
@@ -151,20 +155,20 @@ class Queue:
         for error, _ in netlink.errors_of(self._socket.recv(DATAGRAM_BYTES)):
             self._socket.close()
             if error in _TAKEN:
-                raise AgentError(f"--hold {number}: another program has this queue: choose another number")
-            raise AgentError(f"--hold {number}: this kernel has no queues for packets: load nfnetlink_queue")
+                raise AgentError(f"--hold {number}: the queue is in use by another process: choose a different number")
+            raise AgentError(f"--hold {number}: the kernel has no NFQUEUE support: load the nfnetlink_queue module")
 
     def fileno(self) -> int:
         return self._socket.fileno()
 
     def packets(self, most: int) -> Iterator[Packet]:
-        """Yields up to `most` packets that have arrived in the queue."""
+        """Yields up to `limit` packets that are waiting in the queue."""
         for _ in range(most):
             try:
                 datagram = self._socket.recv(DATAGRAM_BYTES)
             except BlockingIOError:
                 return
-            except OSError:  # some packets were lost, and their senders will repeat them
+            except OSError:  # packets were lost, and their senders will retransmit
                 continue
             with suppress(MalformedMessage):
                 for header in netlink.split(datagram):
@@ -172,17 +176,18 @@ class Queue:
                         yield packet
 
     def let_go(self, numbers: Iterable[int]) -> None:
-        """Releases the packets with these numbers."""
+        """Releases the given packets with an ACCEPT verdict."""
         for number in numbers:
             verdict = self._resource + attribute(2, struct.pack(">II", _ACCEPT, number))
             self._socket.send(netlink.request(_VERDICT, 0, verdict))
 
     def close(self) -> None:
-        """Closes the queue. The kernel drops the packets that still wait. Later ones pass if the rule has `bypass`."""
+        """Closes the queue. The kernel drops packets that are still queued. Later packets pass if the firewall rule has
+        `bypass`."""
         self._socket.close()
 
 
 def _packet(message: bytes) -> Packet | None:
-    """Decodes a message; None: it has no packet. Raises MalformedMessage."""
+    """Decodes an NFQUEUE message, or returns None if it contains no packet. Raises `MalformedMessage`."""
     found = values_of(message, netlink.HEADER_BYTES + 4, _TREE)
     return Packet(int.from_bytes(found[_HEADER][:4]), found.get(_PAYLOAD, b"")) if _HEADER in found else None

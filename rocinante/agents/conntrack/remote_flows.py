@@ -1,12 +1,12 @@
-"""The cluster's flows whose last record is from another gateway. A take-over installs them in this kernel. PURE.
+"""Caches the flows whose latest record was written by another gateway, like the external cache of conntrackd. A
+takeover installs them in the kernel. Performs no I/O.
 
-A flow is removed from this table when the watch reports this gateway's own record of it. So this gateway must not end
-the flows in this table. The table also has flows that were cut off (flows/extensions.py), which are never installed.
+A flow leaves the cache when the watch delivers this gateway's own record of it, so this gateway must not end the flows
+in the cache. The cache also holds flows that were cut (flows/extensions.py), which are never installed.
 
-Records that are not committed yet (*early* ones) are used only for unknown flows. Such a flow counts as another
-gateway's until its first committed record arrives. If none arrives in time, the write has failed. The flow is then
-removed, because no change of the cluster would remove it.
-"""
+Uncommitted records are used only for unknown flows. Such a flow counts as remote until its first committed record
+arrives. If none arrives in time, the write has failed and the flow is removed, because no watch event would ever remove
+it."""
 
 from __future__ import annotations
 
@@ -20,40 +20,39 @@ from rocinante.flows.value import WIDE_BYTES, times_ms
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX
 
 _FORGOTTEN: Final = ""
-"""The origin of flows that this gateway wrote and whose entry has left the kernel, although the connection may
-continue."""
+"""Pseudo origin of flows that this gateway wrote and whose entry was removed from the kernel while the connection may
+still be alive."""
 
 
 class Others:
-    """The flows of other gateways. The table of this kernel's flows (dirty_flows.py) sets the functions."""
+    """The latest records of flows written by other gateways. `DirtyFlows` sets the callbacks."""
 
     def __init__(self) -> None:
         self.is_own: Callable[[bytes, bytes], bool] = lambda _key, _value: False
-        """Returns whether this gateway wrote a record."""
+        """Callback that returns whether this gateway wrote a record."""
         self.replaced: Callable[[bytes, bytes, bytes], None] = lambda _key, _theirs, _own: None
-        """Called when such a record replaces another gateway's."""
+        """Callback for when this gateway's record overwrites another gateway's."""
         self.outlives: Callable[[bytes, bytes], bool] = lambda _key, _end: False
-        """Returns whether this kernel's flow began after an end, so that the end is of an earlier connection."""
+        """Callback that returns whether an end record belongs to an earlier connection than the local flow."""
         self.is_here: Callable[[bytes], bool] = lambda _key: False
-        """Returns whether this kernel has a flow, or had it until a moment ago."""
+        """Callback that returns whether a flow is in the local kernel or was only just removed from it."""
         self._records: dict[str, dict[bytes, bytes]] = {}
-        """Datacenter that wrote the records → key → record."""
+        """Records by origin datacenter and flow key."""
         self._before: dict[str, dict[bytes, bytes]] = {}
-        """The old table while the whole table is sent again. It is used until the new one is complete."""
+        """The previous records, which stay in use until a full sync completes."""
         self._cut: dict[bytes, tuple[str, bytes]] = {}
-        """Flows that were cut off: key → (origin, record)."""
+        """Origin and record of each flow that was cut, by key."""
         self._untold: set[bytes] = set()
-        """While the whole table is sent again: flows that were cut off and have not arrived yet."""
+        """Keys of cut flows that the current full sync has not delivered yet."""
         self._outlived: dict[bytes, bytes] = {}
-        """Records of flows that were cut off before a later connection got their tuple. A link keeps such a record
-        beside the later one, so it can arrive again."""
+        """Cut records whose tuple a later connection has reused. A link keeps such a record alongside the later one, so
+        it can be delivered again."""
         self._early: dict[bytes, tuple[bytes, float]] = {}
-        """Flows that are not committed yet: key → (record, the time until which it must be committed); the oldest
-        first."""
+        """Record and commit deadline of each uncommitted flow, by key, oldest first."""
         self.home = ""
-        """This gateway's datacenter, as the watch names it with this gateway's records; "": not known."""
+        """This gateway's datacenter, learned from the origin of its own records, or "" if unknown."""
         self.complete = False
-        """Whether the whole table has arrived at least once."""
+        """Whether at least one full sync has completed."""
 
     def __len__(self) -> int:
         return sum(map(len, self._table.values()))
@@ -63,13 +62,14 @@ class Others:
         return self._before or self._records
 
     def get(self, key: bytes) -> bytes | None:
-        """Returns the newest record of a flow, also while the whole table is sent again."""
+        """Returns the latest committed record of a flow, or else its uncommitted record. Also works during a full
+        sync."""
         if (value := self.committed(key)) is None and self._early and (early := self._early.get(key)) is not None:
             return early[0]
         return value
 
     def committed(self, key: bytes) -> bytes | None:
-        """Returns the newest committed record of a flow."""
+        """Returns the latest committed record of a flow, or None."""
         newest: bytes | None = None
         tables = [*self._before.values(), *self._records.values()] if self._before else self._records.values()
         for records in tables:
@@ -81,12 +81,12 @@ class Others:
         return newest
 
     def living(self, key: bytes) -> bytes | None:
-        """Returns the newest record of a flow, or None if the flow was cut off."""
+        """Returns the latest record of a flow, or None if the flow is unknown or was cut."""
         value = self.get(key)
         return None if value is None or cut_ms_of(value) is not None else value
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yields key and newest record of each flow that was not cut off."""
+        """Yields the key and latest record of each flow that was not cut."""
         tables = list(self._table.values())
         early = [(key, value) for key, (value, _) in self._early.items() if self.committed(key) is None]
         if len(tables) == 1 and not self._cut:
@@ -98,21 +98,22 @@ class Others:
         yield from early
 
     def is_from_afar(self, key: bytes) -> bool:
-        """Whether only other datacenters have a record of the flow. A link may deliver a record at any later time."""
+        """Returns whether only other datacenters have a record of the flow. A link may deliver such a record with any
+        delay."""
         return bool(self.home) and key not in self._table.get(self.home, ())
 
     def cut(self) -> list[bytes]:
-        """Returns the flows that were cut off."""
+        """Returns the keys of the flows that were cut."""
         return list(self._cut)
 
     def reset(self) -> None:
-        """Begins a new copy of the whole table."""
+        """Starts a full sync, and keeps the previous records in use until it completes."""
         self._before = self._before or self._records
         self._records = {}
         self._untold = set(self._cut)
 
     def synced(self) -> None:
-        """Reports that the whole table has arrived."""
+        """Completes a full sync and discards the previous records."""
         self._before = {}
         for key in self._untold:
             if self._cut.get(key, (_FORGOTTEN,))[0] != _FORGOTTEN:
@@ -123,7 +124,8 @@ class Others:
         self.complete = True
 
     def put(self, origin: str, batch: bytes, now_ms: int) -> list[bytes]:
-        """Applies a batch from the cluster. Returns the keys of flows whose last record is another gateway's."""
+        """Applies a committed batch from the watch. Returns the keys of the flows whose latest record is from another
+        gateway."""
         records = self._records.setdefault(origin, {})
         forgotten = self._records.get(_FORGOTTEN, {})
         info = validate_batch(batch, records_max=FLOW_BATCH_RECORDS_MAX, bytes_max=FLOW_BATCH_BYTES_MAX)
@@ -139,7 +141,7 @@ class Others:
                 self._replace_cut(key, value)
             if is_own(key, value):
                 self.home = origin
-                if theirs:  # a batch may have a flow twice
+                if theirs:  # a flow can occur twice in a batch
                     theirs.pop(key, None)
                 if (before := records.pop(key, None)) is not None:
                     self.replaced(key, before, value)
@@ -147,9 +149,9 @@ class Others:
                     theirs[key] = None
                 continue
             records.pop(key, None)
-            # a deadline before the update time is an end, whatever this host's clock says
+            # A deadline that is not after the update time marks an end, regardless of the local clock.
             if deadline_ms > updated_ms:
-                if deadline_ms <= now_ms:  # it has expired, as its entries do by themselves
+                if deadline_ms <= now_ms:  # already expired; local entries time out by themselves
                     continue
                 if len(value) > WIDE_BYTES and cut_ms_of(value) is not None:
                     if self._outlived.get(key) == value:
@@ -164,7 +166,8 @@ class Others:
         return list(theirs)
 
     def put_early(self, batch: bytes, now_ms: int, until_s: float) -> list[bytes]:
-        """Adds the unknown flows of a batch that is not committed yet, and must be by `until_s`. Returns their keys."""
+        """Adds the unknown flows of an uncommitted batch, which must be committed by `deadline_s`, and returns their
+        keys."""
         info = validate_batch(batch, records_max=FLOW_BATCH_RECORDS_MAX, bytes_max=FLOW_BATCH_BYTES_MAX)
         new = []
         for key, value in iter_pairs(batch, info):
@@ -177,15 +180,15 @@ class Others:
         return new
 
     def take_lost(self, now_s: float) -> list[bytes]:
-        """Removes the flows that were not committed in time, and returns them."""
+        """Removes the uncommitted flows whose commit deadline has passed, and returns their keys."""
         lost = list(takewhile(lambda key: self._early[key][1] <= now_s, self._early))
         for key in lost:
             del self._early[key]
         return lost
 
     def _drop_older(self, key: bytes, updated_ms: int) -> bool:
-        """Removes records of the flow by other datacenters that are older than this gateway's. Returns whether there
-        is a later one, because a gateway of another datacenter wrote at the same time."""
+        """Removes other datacenters' records of a flow that are older than this gateway's. Returns whether a newer one
+        exists, which happens when a gateway in another datacenter wrote concurrently."""
         has_later = False
         for records in self._records.values():
             if (value := records.get(key)) is None:
@@ -197,34 +200,35 @@ class Others:
         return has_later
 
     def _replace_cut(self, key: bytes, value: bytes) -> None:
-        """Removes a cut-off flow if a later connection has the same tuple. `value`: a record that has arrived."""
+        """Retires the cut record of a flow if the received record `value` belongs to a later connection with the same
+        tuple."""
         cut = self._cut.get(key)
         if cut is not None and cut[1] != value and _updated_ms(cut[1]) <= _updated_ms(value):
             self._outlived[key] = self._cut.pop(key)[1]
 
     def keep(self, key: bytes, value: bytes) -> None:
-        """Keeps a record of this gateway whose entry has left the kernel. The connection may continue at another
-        gateway, or was cut off."""
+        """Retains this gateway's record of a flow whose entry was removed from the kernel, because the connection may
+        continue on another gateway or was cut."""
         if cut_ms_of(value) is not None:
             self._cut[key] = _FORGOTTEN, value
         else:
             self._records.setdefault(_FORGOTTEN, {})[key] = value
 
     def expired(self, key: bytes, soon_ms: int) -> None:
-        """Handles an entry that has expired in this kernel. If its record ends by `soon_ms`, no packet has arrived at
-        another gateway either, and the flow is removed."""
+        """Handles the expiry of a local entry. Removes the flow if its record also expires by `horizon_ms`, which means
+        that no other gateway has seen packets either."""
         value = self.get(key)
         if value is not None and times_ms(value)[0] <= soon_ms:
             self.forget(key)
 
     def forget(self, key: bytes) -> None:
-        """Removes a flow, so that it is never installed."""
+        """Removes a flow from the cache so that it is never installed."""
         for records in self._table.values():
             records.pop(key, None)
         self._early.pop(key, None)
 
     def drop(self, origin: str, keys: Iterable[bytes]) -> None:
-        """Removes flows that were deleted or have ended."""
+        """Removes flows that were deleted from the cluster or have expired."""
         tables = [self._records[name] for name in (origin, _FORGOTTEN) if name in self._records]
         for key in keys:
             for records in tables:

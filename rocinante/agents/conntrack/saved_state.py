@@ -1,9 +1,8 @@
-"""Notes that an agent stores for the next agent on this host (`agents/state_file.py`).
+"""State that the conntrack agent saves for the next agent process on the same host (`agents/state_file.py`).
 
-Connections may end while no agent runs, but the cluster still has their flows. If an entry is missing, its connection
-has ended only if this kernel had all flows before. The file records whether it had. It also identifies the table,
-because each boot and each network namespace has a new one.
-"""
+Connections can end while no agent is running, which leaves their flows in the cluster. A missing entry proves that a
+connection has ended only if the kernel had all flows before, so the file records whether it did. The file also
+identifies the conntrack table, because every boot and every network namespace has its own."""
 
 from __future__ import annotations
 
@@ -24,70 +23,74 @@ from rocinante.flows.value import times_ms
 _BOOT: Final = Path("/proc/sys/kernel/random/boot_id")
 _SETS: Final = "recent", "staying"
 _NETNS_COOKIE: Final = 71
-"""SO_NETNS_COOKIE, a socket option from Linux 5.14 on: the number of the network namespace."""
+"""Socket option that returns the ID of the network namespace (Linux 5.14 and later)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Past:
-    """The notes of the last agent."""
+    """State saved by the previous agent process. The field names are the JSON keys of the state file."""
 
     alive_ms: int
-    """The last time at which the agent ran, by the cluster's clock."""
+    """Cluster time at which the agent was last running."""
     alive_s: float
-    """The last time at which the agent ran, in seconds since the host booted."""
+    """Time at which the agent was last running, in seconds since boot."""
     known_ms: int
-    """The agent had received all writes up to this time."""
+    """Cluster time up to which the agent had received all writes."""
     has_all: bool
     """Whether the kernel had the flows of all gateways."""
     told_active: bool
-    """Whether a command made the gateway active, not an address, and no command has made it passive since."""
+    """Whether a `takeover` command, rather than a virtual address, made the gateway active, with no `release` since."""
     recent: frozenset[bytes] = frozenset()
-    """The records after `known_ms` of flows that were in the kernel when the agent was stopped (`mark_of`)."""
+    """IDs (`make_record_id`) of the records newer than `known_ms` whose flows were in the kernel when the agent
+    stopped."""
     staying: frozenset[bytes] = frozenset()
-    """Addresses of this host that do not move with the virtual ones."""
+    """Static addresses of this host, which do not move with the virtual addresses."""
     cuts: frozenset[bytes] | None = None
-    """The records of cut-off flows that the agent had when it was stopped. None: it was killed, or had too many."""
+    """IDs of the cut records that the agent had when it stopped. None if it was killed or had too many."""
     home: str = ""
-    """The gateway's datacenter; "": not known."""
+    """The gateway's datacenter, or "" if unknown."""
 
     def knew(self, key: bytes, value: bytes, *, is_late: bool) -> bool:
-        """Whether the last agent knew this record, so that no other gateway has written the flow since. `is_late`: the
-        record may have arrived long after its time."""
+        """Returns whether the previous agent had received this record, which means that no other gateway has written
+        the flow since.
+
+        `may_be_delayed` means that the record may have arrived long after its update time."""
         return (not is_late and times_ms(value)[1] <= self.known_ms) or mark_of(key, value) in self.recent
 
     def had_cut(self, key: bytes, value: bytes) -> bool:
-        """Whether the last agent had this record, by which a flow was cut off, and had so deleted the entry. Another
-        datacenter's record may have arrived long after its time."""
+        """Returns whether the previous agent had received this cut record and had therefore deleted the entry. A record
+        from another datacenter may arrive long after its update time."""
         return times_ms(value)[1] <= self.known_ms if self.cuts is None else mark_of(key, value) in self.cuts
 
 
 def mark_of(key: bytes, value: bytes) -> bytes:
-    """Identifies a record by its flow and its update time."""
+    """Returns an ID for a record, made of its flow key and update time."""
     return key + value[8:16]
 
 
 def cuts_of(others: Others) -> frozenset[bytes] | None:
-    """The records of all flows that were cut off; None if there are more than RECENT_FLOWS_MAX."""
+    """Returns the record IDs of all cut flows, or None if there are more than `RECENT_FLOWS_MAX`."""
     keys = others.cut()
     return frozenset(mark_of(key, others.get(key) or b"") for key in keys) if len(keys) <= RECENT_FLOWS_MAX else None
 
 
 def recent_of(flows: Iterable[Flow], since_ms: int) -> frozenset[bytes]:
-    """The records of these flows from this time on, up to RECENT_FLOWS_MAX. The last change may not have been written,
-    so the record before it counts, too."""
+    """Returns the IDs of up to `RECENT_FLOWS_MAX` records of `flows` that were updated at or after `since_ms`.
+
+    A flow's latest change may not have been written, so its last written record is included too."""
     records = ((flow.key, value) for flow in flows for value in {flow.value, flow.sent} if value)
     marks = (mark_of(key, value) for key, value in records if times_ms(value)[1] >= since_ms)
     return frozenset(islice(marks, RECENT_FLOWS_MAX))
 
 
 class Memory:
-    """`table`: the name of the kernel's table (`name_of_table`)."""
+    """Loads and saves the agent's `SavedState`. `table_id` identifies the conntrack table (`get_table_id`)."""
 
     def __init__(self, notes: Notes, table: str) -> None:
         self._notes, self._table = notes, table
 
     def recall(self) -> Past | None:
-        """Returns the notes, or None if no agent has run with this table."""
+        """Returns the saved state, or None if no agent has saved one for this conntrack table."""
         said = self._notes.read()
         try:
             recent, staying = (frozenset(map(bytes.fromhex, said.get(name, ()))) for name in _SETS)
@@ -100,7 +103,7 @@ class Memory:
             return None
 
     def keep(self, past: Past) -> None:
-        """Saves the notes for the next agent."""
+        """Saves the state for the next agent process."""
         sets = {name: [each.hex() for each in getattr(past, name)] for name in _SETS}
         cuts = None if past.cuts is None else [each.hex() for each in past.cuts]
         plain = {field.name: getattr(past, field.name) for field in fields(past)}
@@ -108,7 +111,7 @@ class Memory:
 
 
 def name_of_table() -> str:
-    """Returns a name for the kernel's table of this network namespace. It changes with every boot."""
+    """Returns an ID for the conntrack table of this network namespace. The ID changes with every boot."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as any_socket:
         try:
             namespace = int.from_bytes(any_socket.getsockopt(socket.SOL_SOCKET, _NETNS_COOKIE, 8), sys.byteorder)

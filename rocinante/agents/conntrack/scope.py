@@ -1,10 +1,10 @@
-"""Selects the connections that a gateway exchanges with the cluster, by the host's addresses and the user's options.
-PURE.
+"""Selects the connections that a gateway replicates, based on the host's addresses and the configured filters. Performs
+no I/O.
 
-Gateways exchange the connections that they forward and that another gateway could continue, unless the user excludes
-them. It depends on which of the virtual addresses this host has, and which of its other addresses do not move with
-them. The operator need not name each address that moves. So another address counts as *staying* only if the host had it
-well before the virtual addresses, or has it without them."""
+A gateway replicates the connections that it forwards and that another gateway could continue, unless a filter excludes
+them. This depends on which virtual addresses the host holds, and on which of its other addresses do not move with them.
+The operator need not list every address that moves, so another address counts as *static* only if the host had it well
+before the virtual addresses, or has it without them."""
 
 from __future__ import annotations
 
@@ -18,47 +18,50 @@ from rocinante.agents.conntrack.entry import Entry
 from rocinante.flows import FlowFilter
 
 _MULTICAST_V4 = 0xE0
-"""From this first byte on, addresses are not forwarded as connections: multicast, reserved, broadcast."""
+"""Lowest first octet of the IPv4 addresses that are not forwarded as connections: multicast, reserved and broadcast."""
 _MULTICAST_V6 = 0xFF
 
 
 @dataclass(slots=True)
 class Scope:
-    """The connections that a gateway exchanges. `virtual`: addresses that move between the gateways. They count as each
-    gateway's own."""
+    """Defines which connections a gateway replicates.
+
+    `virtual` holds the addresses that move between gateways. Every gateway treats them as local addresses."""
 
     virtual: frozenset[bytes] = frozenset()
     only: FlowFilter = field(default_factory=FlowFilter)
     without: Sequence[FlowFilter] = ()
-    """Flows that match any of these filters are left out."""
+    """Flows that match any of these filters are not replicated."""
     zone: int | None = None
-    """The zone of this kernel that a group's gateways share; None: all zones."""
+    """The conntrack zone that the gateways of a group replicate, or None for all zones."""
     own: frozenset[bytes] = frozenset()
-    """The host's own addresses, with the virtual ones; set by `know`."""
+    """The host's addresses plus all virtual addresses. Set by `set_addresses`."""
     held: frozenset[bytes] = frozenset()
-    """The virtual addresses that the host has."""
+    """The virtual addresses that the host currently holds."""
     staying: frozenset[bytes] = frozenset()
-    """The host's addresses that do not move with the virtual ones, as far as is known."""
+    """The host's addresses that are known not to move with the virtual addresses."""
     _chooses: bool = field(init=False)
 
     def __post_init__(self) -> None:
         self._chooses = bool(self.without) or not self.only.is_empty
 
     def know(self, addresses: frozenset[bytes], staying: frozenset[bytes] = frozenset()) -> None:
-        """Sets the present addresses of this host, and the staying ones (see `Scope.staying`)."""
+        """Sets the host's current addresses, and those of them that are known to be static."""
         self.own, self.held = addresses | self.virtual, addresses & self.virtual
         self.staying = staying - self.virtual
 
     @property
     def has_all(self) -> bool:
-        """Whether the host has all virtual addresses, and there are some."""
+        """Whether virtual addresses are configured and the host holds all of them."""
         return bool(self.virtual) and self.held == self.virtual
 
     def exchanges(self, entry: Entry) -> bool:
-        """Whether gateways exchange the connection. They exchange none that ends at this host, as its client or its
-        server (the host that answers after all translation). They exchange none either whose source is translated to an
-        address that stays on this host, as `masquerade` does, because no other gateway can continue it. A record does
-        not show whether its connection ends at another gateway, which does not matter: this one only forwards it."""
+        """Returns whether the connection's addresses make it eligible for replication.
+
+        Connections that originate or terminate at this host (after NAT) are not replicated. Neither are those whose
+        source is translated to a static address, as with `masquerade`, because no other gateway could continue them. A
+        record does not show whether its connection terminates at another gateway, but that is harmless because this
+        gateway only forwards it."""
         own, answering, wanted = self.own, entry.reply_source, entry.destination
         if entry.source in own or answering in own or not answering:
             return False
@@ -67,11 +70,11 @@ class Scope:
         return entry.reply_destination not in self.staying
 
     def is_elsewhere(self, entry: Entry) -> bool:
-        """Whether the connection's answers are sent to a virtual address that this host does not have."""
+        """Returns whether the connection's replies go to a virtual address that this host does not hold."""
         return entry.reply_destination in self.virtual and entry.reply_destination not in self.held
 
     def chooses(self, key: bytes) -> bool:
-        """Whether the user's options select this flow."""
+        """Returns whether a flow key matches the configured zone and the include and exclude filters."""
         if self.zone is not None and int.from_bytes(key[:2]) != self.zone:
             return False
         if not self._chooses:
@@ -80,37 +83,37 @@ class Scope:
 
 
 class HostAddresses(Protocol):
-    """This host's addresses (addresses.py)."""
+    """A source of this host's current IP addresses, implemented by `AddressMonitor`."""
 
     here: frozenset[bytes]
     went: frozenset[bytes]
-    """Addresses that were removed between the last two calls of `read`, even if the host has them again."""
+    """Addresses that were removed between the last two calls of `read`, even if they have since been added again."""
 
     def fileno(self) -> int: ...
 
     def read(self) -> None:
-        """Applies the changes that have arrived to `here` and `went`."""
+        """Applies pending address changes to `current` and `removed`."""
 
     def had_for_s(self, addresses: frozenset[bytes]) -> float:
-        """Returns the seconds since the host got the last one of these addresses."""
+        """Returns the number of seconds since the newest of `addresses` was added to the host."""
 
     def close(self) -> None: ...
 
 
 class Moving:
-    """Keeps the addresses in `scope` up to date. `staying`: the staying addresses that an earlier agent on this host
-    found."""
+    """Keeps the addresses in `scope` up to date as virtual addresses move. `static_addresses` are those that a previous
+    agent on this host found."""
 
     def __init__(self, scope: Scope, addresses: HostAddresses, staying: frozenset[bytes] = frozenset()) -> None:
         self._scope, self._addresses = scope, addresses
         scope.staying = staying
         self._left_s = -inf
-        """The time at which the host lost its last virtual address, by the caller's clock."""
+        """Time, on the caller's clock, at which the host lost its last virtual address."""
         self.went = False
-        """Whether virtual addresses were removed since the last call of `look`, even if the host has them again."""
+        """Whether the last `refresh` saw a virtual address removed, even if it has since been added again."""
 
     def look(self, now_s: float) -> None:
-        """Reads the host's present addresses, and updates `scope`."""
+        """Reads the host's current addresses and updates the scope."""
         self._addresses.read()
         scope, here, had_any = self._scope, self._addresses.here, bool(self._scope.held)
         scope.know(here, scope.staying & here)
@@ -119,12 +122,12 @@ class Moving:
         self.went = bool(scope.virtual & self._addresses.went)
 
     def had_for_s(self) -> float:
-        """Returns the seconds since the host got its last virtual address."""
+        """Returns the number of seconds since the host most recently acquired a virtual address."""
         return self._addresses.had_for_s(self._scope.virtual)
 
     def find_staying(self, now_s: float, *, at_start: bool = False) -> bool:
-        """Searches for further staying addresses. Returns whether it found any. `at_start`: the agent has just been
-        started."""
+        """Detects additional static addresses, and returns whether it found any. `at_start` means that the agent has
+        just started."""
         scope, here, had_for_s = self._scope, self._addresses.here, self._addresses.had_for_s
         if not scope.virtual:
             return False

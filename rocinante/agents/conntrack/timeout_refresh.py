@@ -1,10 +1,8 @@
-"""Keeps the timeouts of a policy for connections that were taken over from another gateway.
+"""Maintains policy timeouts for connections that were taken over from another gateway.
 
-The kernel applies a policy (`ct timeout` in nftables) only to new connections, never to an entry that a program put
-into its table. The next packet sets such an entry back to the kernel's own timeout, so a connection with longer pauses
-would be lost. So the agent checks these entries several times within the kernel's own timeout, and sets the policy's
-timeout again.
-"""
+The kernel applies a timeout policy (`ct timeout` in nftables) only to new connections, never to entries created through
+netlink. The next packet resets such an entry to the default timeout, so a connection with longer idle periods would be
+lost. The agent therefore checks these entries several times per default timeout and restores the policy timeout."""
 
 from __future__ import annotations
 
@@ -22,36 +20,39 @@ from rocinante.flows.extensions import Extra, unpack_extras
 from rocinante.flows.value import WIDE_BYTES
 
 _SHARE: Final = 3
-"""Checks within the kernel's own timeout. So two may be late."""
+"""Number of checks per default timeout, which allows two of them to be late."""
 _ROUNDED_S: Final = 2
-"""The kernel reports whole seconds, and each check takes a moment."""
+"""Tolerance when comparing timeouts, because the kernel reports whole seconds and a check is not instantaneous."""
 _TCP: Final = 6
 
 
 @dataclass(slots=True, eq=False)
 class _Kept:
+    """A conntrack entry whose policy timeout the agent maintains."""
     entry: Entry
     policy_s: int
     until_s: float | None
-    """The time at which the entry expires if no packet arrives; None: not checked yet."""
+    """Time at which the entry expires if no packet arrives, or None if it has not been checked yet."""
     is_native: bool = False
-    """Whether this kernel applies the policy itself, because the connection began at this gateway."""
+    """Whether the kernel applies the policy itself because the connection started on this gateway."""
 
 
 class Keeper:
-    """Checks the entries with a policy's timeout at intervals, and sets it again. `usual_s`: this kernel's own timeouts
-    (entry.py)."""
+    """Periodically checks the entries that have a policy timeout, and restores that timeout. `default_timeouts_s` are
+    the kernel's default timeouts (entry.py)."""
 
     def __init__(self, installer: Installer, usual_s: Sequence[int] = UNLIMITED) -> None:
         self._installer, self._usual_s = installer, usual_s
         self._kept: dict[tuple[object, ...], _Kept] = {}
         self._round: list[tuple[object, ...]] = []
-        """Entries that are still to be checked in this round."""
+        """Keys of the entries that remain to be checked in the current pass."""
         self._due_s = 0.0
 
     def know(self, flows: Iterable[Flow], now_ms: int) -> None:
-        """Updates the list of entries to check. `flows` are all that the kernel has. Those with a policy are checked,
-        also if an earlier agent installed them. Entries that are missing in `flows` have ended."""
+        """Rebuilds the set of tracked entries from `flows`, which must be all flows in the kernel.
+
+        Every flow with a policy timeout is tracked, even if a previous agent installed it. Entries that are not in
+        `flows` have ended."""
         kept: dict[tuple[object, ...], _Kept] = {}
         for flow in flows:
             if len(flow.value) > WIDE_BYTES and (entry := entry_of(flow.key, flow.value, now_ms)) is not None:
@@ -59,10 +60,11 @@ class Keeper:
         self._kept = kept
 
     def go_on(self, now_s: float) -> None:
-        """Checks some of the entries, if they are due."""
+        """Checks the next batch of entries if a pass is due, and restores their policy timeouts."""
         for entry in self._installer.take_lasting():
-            self._kept.pop(_name_of(entry), None)  # the entry has another timeout than at the last check
-            # an entry with little time left has had no packets for long, and must not look as if one had just arrived
+            self._kept.pop(_name_of(entry), None)  # its timeout has changed since the last check
+            # An entry with a short remaining timeout has long been idle, and must not be treated as if a packet had
+            # just arrived.
             is_short = entry.timeout_s <= self._usual_s[usual_at(entry.protocol, entry.status)]
             self._add(self._kept, entry, now_s + entry.timeout_s if is_short else None)
             self._due_s = min(self._due_s, now_s + KEEP_S_MIN)
@@ -89,9 +91,9 @@ class Keeper:
         return max(KEEP_S_MIN, min(shortest_s / _SHARE, KEEP_S_MAX))
 
     def _missing_s(self, kept: _Kept, entry: Entry, now_s: float) -> int:
-        """Returns the timeout to set for the entry; 0: its timeout is right."""
+        """Returns the timeout in seconds to set on the entry, or 0 if its timeout is already correct."""
         if kept.until_s is not None and abs(kept.until_s - now_s - entry.timeout_s) <= _ROUNDED_S:
-            return 0  # no packet has arrived since
+            return 0  # no packet since the last check
         if entry.status & Status.OFFLOAD or (entry.protocol == _TCP and entry.tcp_state != TcpState.ESTABLISHED):
             return 0
         usual_s = self._usual_s[usual_at(entry.protocol, entry.status)]

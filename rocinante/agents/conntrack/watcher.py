@@ -1,8 +1,7 @@
-"""Passes the changes of the cluster's flows from a watch, which has its own thread, to the agent's loop.
+"""Watches the cluster's flows on a separate thread and passes the changes to the agent's loop.
 
-The thread (`conntrack-watch`) uses a bounded queue. While the agent is slow, the cluster's node keeps the changes. If
-there are too many, or after an outage of the cluster, the node sends the whole table again.
-"""
+The thread (`conntrack-watch`) uses a bounded queue. While the agent is slow, the node buffers the changes. If too many
+accumulate, or after a cluster outage, the node performs a full sync."""
 
 from __future__ import annotations
 
@@ -20,30 +19,31 @@ from rocinante.errors import RocinanteError
 
 log = logging.getLogger(__name__)
 _PUT_S = 0.2
-"""Interval at which the thread checks whether it has to end, while the agent accepts no changes."""
+"""Interval at which the thread checks for shutdown while the queue is full."""
 
 
 class Source(Protocol):
-    """A descriptor that the agent's loop waits for."""
+    """An object with a file descriptor that the agent's loop can poll."""
 
     def fileno(self) -> int:
-        """The descriptor that is readable when there is something to read."""
+        """Returns the file descriptor that becomes readable when input is available."""
 
 
 class Followed(Source, Protocol):
-    """The cluster's flows as they change: `Following`, or those of a simulation."""
+    """A pollable stream of changes to the cluster's flows: `ClusterFlowWatcher`, or a simulated equivalent."""
 
     live: bool
-    """Whether the whole table has arrived, and changes arrive when they are made."""
+    """Whether the full sync has completed and changes are arriving as they happen."""
     problem: str
-    """The reason why `live` is False."""
+    """The reason why `is_live` is False."""
 
     def changes(self, most: int) -> Iterator[FlowChange]:
-        """Yields up to `most` changes that have arrived, in order."""
+        """Yields up to `limit` received changes, in order."""
 
 
 class Following:
-    """Follows the cluster's flows. `fileno` is readable when `changes` has something."""
+    """Watches the cluster's flows on a background thread. Its file descriptor is readable when `read_changes` has
+    changes to yield."""
 
     def __init__(self, begin: Callable[[], Changes]) -> None:
         self._begin = begin
@@ -53,9 +53,9 @@ class Following:
         self._watch: Changes | None = None
         self._thread = threading.Thread(target=self._run, name="conntrack-watch", daemon=True)
         self.live = False
-        """Whether the whole table has arrived, and changes arrive when they are made."""
+        """Whether the full sync has completed and changes are arriving as they happen."""
         self.problem = ""
-        """The reason why `live` is False."""
+        """The reason why `is_live` is False."""
 
     def start(self) -> None:
         self._thread.start()
@@ -64,7 +64,7 @@ class Following:
         return self._wake
 
     def changes(self, most: int) -> Iterator[FlowChange]:
-        """Yields up to `most` changes that have arrived, in order."""
+        """Yields up to `limit` received changes, in order."""
         try:
             os.eventfd_read(self._wake)
         except BlockingIOError:
@@ -77,7 +77,7 @@ class Following:
         os.eventfd_write(self._wake, 1)
 
     def exchange(self, begin: Callable[[], Changes]) -> None:
-        """Replaces the connection to the cluster, and starts a new watch."""
+        """Switches to a new cluster connection and restarts the watch."""
         self._begin = begin
         self._end_watch()
 
@@ -103,7 +103,7 @@ class Following:
             except RocinanteError as error:
                 if not self.problem:
                     log.warning(
-                        "lost the watch of the cluster; this gateway keeps the flows that it has: %s", error.message
+                        "the flow watch failed, keeping the flows already received and retrying: %s", error.message
                     )
                 self.problem = error.message
             self.live = False
