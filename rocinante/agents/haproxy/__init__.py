@@ -1,22 +1,22 @@
-"""The agent for HAProxy: all load balancers share their stick tables, which survive a restart of all of them.
+"""The HAProxy agent, which shares stick tables among load balancers and preserves them even if all load balancers
+restart.
 
-frames             the peers protocol, from bytes to tables and entries
-layout             the data of an entry, and the names of servers in it
-session, peer      a connection, and the HAProxy behind it
-tables             the agent's copy of the cluster's tables, and sums over load balancers
-following          keeps that copy up to date with the cluster
-teaching           updates for a HAProxy
-many_tables        helps a HAProxy that stops sending because it has too many tables
-newcomers          HAProxys without the cluster's tables: their choices replace nothing
-writing            writes to the cluster, and the acknowledgements
-exchange           connects all of these parts; agent: the process
-cluster            the cluster as the agent uses it
-figures            what the agent reports
+    agent                   options and process lifecycle
+    replicator              connects the sessions, the table replicas and the cluster
+    protocol                encoding and decoding of the peers protocol
+    entry_codec             layout of entry data and translation of server names
+    session, peer           one peer connection, and the identity of its HAProxy
+    tables                  local replicas of the stick tables, and sums across load balancers
+    watcher                 applies the cluster's changes to the replicas
+    update_sender           builds the updates for one HAProxy
+    writer                  writes updates to the cluster and acknowledges them
+    resync_conflicts        keeps an unsynchronized HAProxy from overwriting cluster entries
+    table_limit_workaround  handles a HAProxy that stops sending because it has too many tables
+    cluster                 the agent's interface to the cluster
+    metrics                 metrics and deduplicated warnings
 
-HAProxy *pushes* its own updates to the agent. The agent *teaches* a HAProxy the updates of other load balancers, as
-HAProxy's source code calls it. In a *full resync* one side requests everything, and the other side sends all of its
-entries.
-"""
+HAProxy *pushes* its own updates to the agent, and the agent sends it the updates of other load balancers (HAProxy's
+source code calls this "teaching"). In a *full resync*, one side requests all entries of the other side."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""The HAProxy agent as a process (`agents/runner.py`): one event loop serves the HAProxys and the control sockets."""
+"""Options and lifecycle of the HAProxy agent, which `agents/runner.py` runs. One event loop serves the HAProxy
+connections and the control sockets."""
 
 from __future__ import annotations
 
@@ -22,36 +23,39 @@ from rocinante.net.listen import enable_keepalive
 
 @dataclass(frozen=True, slots=True)
 class Options:
+    """Configuration of the HAProxy agent."""
     listen: str
-    """IP:PORT at which HAProxy connects to the agent."""
+    """Address (IP:PORT) on which the agent accepts HAProxy connections."""
     name: str = ""
-    """The name that HAProxy must use for the agent in its `peers` section; "": any."""
+    """Peer name that HAProxy must use for the agent in its `peers` section. If empty, any name is accepted."""
     sums: Mapping[str, str] = field(default_factory=dict)
-    """Table → the table that receives its sum over all load balancers."""
+    """Maps a table name to the name of the table that receives its sum across all load balancers."""
     control: Path | None = None
-    """The control socket. The notes for the next agent process are stored beside it."""
+    """Path of the control socket. The state file for the next agent process is stored next to it."""
     wait_s: float = bounds.WAIT_S
-    """The longest time for which systemd delays HAProxy's start until the agent has the cluster's tables."""
+    """Maximum time for which systemd delays the start of HAProxy while the agent loads the cluster's tables."""
     host: str = field(default_factory=this_host)
-    """The place of this host's HAProxys (`peer.py`)."""
+    """Location string that identifies the HAProxy instances on this host (see `peer.py`)."""
 
 
 class HaproxyAgent(Agent[Cluster]):
-    """The HAProxy agent for `frame.Frame`. Its only clock is that of its event loop. `notes` are for the next agent on
-    this host; by default they are a file beside the control socket."""
+    """Agent that replicates HAProxy stick tables through the cluster. It uses only the clock of its event loop.
+
+    `state_store` holds the state for the next agent process on this host. It defaults to a file next to the control
+    socket."""
 
     def __init__(self, cluster: Cluster, options: Options, notes: Notes | None = None) -> None:
         self._cluster, self._options = cluster, options
         self._notes = notes or (NotesFile(options.control.with_suffix(".state")) if options.control else None)
         self._former: Cluster | None = None
-        """A replaced connection to the cluster, which still has to be closed."""
+        """Previous cluster connection, which has been replaced and still has to be closed."""
         self._server: asyncio.Server | None = None
         self._exchange: Exchange | None = None
         self._is_up_from_s = 0.0
 
     @property
     def is_up(self) -> bool:
-        """Whether HAProxy may start: the agent has the cluster's tables, or has waited for `wait_s`."""
+        """Whether HAProxy may start: the agent has loaded the cluster's tables, or `wait_s` has elapsed."""
         return self._work.is_ready or self._work.now_s() >= self._is_up_from_s
 
     @property
@@ -63,7 +67,7 @@ class HaproxyAgent(Agent[Cluster]):
         return self._work.figures()
 
     async def start(self) -> None:
-        """Opens the port for the HAProxys. Raises AgentError."""
+        """Starts listening for HAProxy connections. Raises AgentError if the address is invalid or unavailable."""
         loop, options = asyncio.get_running_loop(), self._options
         address = address_of(options.listen, "--listen")
         self._exchange = Exchange(
@@ -90,12 +94,12 @@ class HaproxyAgent(Agent[Cluster]):
         self._former, self._cluster = self._cluster, cluster
 
     async def stop(self, is_urgent: Callable[[], bool]) -> None:
-        """Writes the waiting entries, and closes all connections."""
+        """Flushes the pending entries to the cluster and closes all connections."""
         try:
             if self._server is not None:
                 self._server.close()
                 await self._work.drain(bounds.FINAL_FLUSH_S, is_urgent)
         finally:
             if self._exchange is not None:
-                self._exchange.close()  # also after a failed start, because the cluster's thread waits for it
+                self._exchange.close()  # even after a failed start: the watch thread waits for this
             self._cluster.close()

@@ -1,114 +1,119 @@
-"""Limits of the HAProxy agent alone, each with its unit as the last word of its name."""
+"""Limits, timeouts and intervals of the HAProxy agent. Each name includes its unit."""
 
 from __future__ import annotations
 
 from typing import Final
 
 LISTEN: Final = "127.0.0.1:35010"
-"""The agent's default address in HAProxy's configuration."""
+"""Default listen address of the agent, as it appears in HAProxy's configuration."""
 FRAME_BYTES_MAX: Final = 64 * 1024
-"""HAProxy's frames fit into its buffer, which has 16 KiB unless `tune.bufsize` sets more."""
+"""Maximum frame size. HAProxy's frames fit in its buffer, which is 16 KiB unless `tune.bufsize` is raised."""
 HELLO_BYTES_MAX: Final = 1024
 HELLO_S: Final = 5.0
-"""A connection without a complete greeting is closed after this time."""
+"""Time after which a connection that has not completed the handshake is closed."""
 SERVERS_TOLD_MAX: Final = 128
-"""The names of servers that HAProxy caches for each connection."""
+"""Number of server names that HAProxy caches per connection."""
 KNOWN_DATA_MAX: Final = 16_384
-"""Cached translations of data for each table of a connection (entry_codec.py)."""
+"""Maximum number of cached entry data translations per table and connection (see `entry_codec.py`)."""
 TABLES_MAX: Final = 1_000
-"""Tables that the agent keeps."""
+"""Maximum number of table replicas that the agent keeps."""
 TABLES_HEARD_MAX: Final = 10_000
-"""Tables that one HAProxy may announce on a connection."""
+"""Maximum number of tables that a HAProxy may announce on one connection."""
 CHANGED_KEYS_MAX: Final = 262_144
-"""Keys of the latest changes that are kept for each table. For a HAProxy that is further behind, the changes are
-searched in the table itself."""
+"""Maximum number of keys in the change log of each table. For a HAProxy that lags further behind, the agent scans the
+table for changes."""
 TIDY_S: Final = 1.0
-"""The time between two searches for expired entries and unused tables."""
+"""Interval between scans for expired entries and unused tables."""
 SWEEP_ENTRIES: Final = 20_000
-"""Entries of all tables that one such search looks at."""
+"""Number of entries, across all tables, that one expiry scan checks."""
 PEERS_REMEMBERED_MAX: Final = 1_000
 BATCH_ENTRIES_MAX: Final = 16_384
 BATCH_BYTES_MAX: Final = 4 * 1024 * 1024
 EARLY_ENTRIES_MAX: Final = 16
-"""A write with more entries is sent to HAProxys only after its commit. Batches grow with the load, so a busy agent does
-not send entries twice."""
+"""Largest write whose entries are forwarded to HAProxy before they are committed. Batches grow with the load, so a busy
+agent does not send entries twice."""
 EARLY_MS: Final = 10_000
-"""An entry that was sent before its commit is committed within this time, or probably never."""
+"""Time after which an entry that was forwarded before its commit is assumed never to commit."""
 TEACH_ENTRIES: Final = 2_000
-"""Entries that the agent sends to one HAProxy before it serves the next one."""
+"""Number of entries that the agent sends to one HAProxy before it serves the next one."""
 RESYNC_MS: Final = 2_000
-"""The longest full resync. The remaining entries follow as ordinary updates. If a HAProxy requests another one, it
-lasts at most half as long, then a third."""
+"""Maximum duration of a full resync sent by the agent. The remaining entries follow as regular updates. The limit is
+halved for a HAProxy's second request, divided by three for its third, and so on."""
 HEARTBEAT_S: Final = 2.0
-"""Interval at which the agent sends heartbeats. HAProxy sends a heartbeat every 3 s, and drops a peer that is silent
-for 5 s."""
+"""Interval between the agent's heartbeats. HAProxy sends a heartbeat every 3 s and drops a peer from which it receives
+nothing for 5 s."""
 SILENCE_S: Final = 12.0
-"""The connection of a HAProxy that is silent for this long is closed."""
+"""Time without incoming data after which the agent closes a HAProxy connection."""
 ASK_S: Final = 0.5
-"""The agent requests the entries of a new HAProxy when it has pushed nothing for this long, and has not requested a
-full resync itself."""
+"""Time without pushed updates after which the agent requests the entries of a new HAProxy, unless that HAProxy has
+requested a full resync itself."""
 ASK_BUSY_S: Final = 3.0
-"""After this time on a connection the agent requests a HAProxy's entries even while it pushes, because a busy one never
-pauses."""
+"""Connection age after which the agent requests a full resync even if the HAProxy is pushing updates, because a busy
+one never pauses."""
 ASK_AGAIN_S: Final = 2.0
-"""The pause before the next request, if a HAProxy answered that it does not have all entries yet."""
+"""Delay before the agent requests another full resync from a HAProxy that reported a partial one."""
 ANSWER_S: Final = 6.0
-"""A HAProxy's full resync has ended when no entry has arrived for this long."""
+"""Time without incoming entries after which a HAProxy's full resync is considered finished."""
 LEFT_S: Final = 6.0
-"""The agent treats a silent connection as abandoned after this time. HAProxy sends a heartbeat every 3 s on each
-connection that it uses; a slow one may be late."""
+"""Time without incoming data after which a connection is considered abandoned. HAProxy sends a heartbeat every 3 s on
+each connection in use, but a slow process may be late."""
 HANDS_OVER_S: Final = 4.0
-"""After a reload, the new process connects within this time after the old one has left."""
+"""Maximum time between the disconnect of the old process and the connect of the new one when HAProxy reloads."""
 SETTLE_S: Final = 0.1
-"""A HAProxy that has reconnected receives no updates until its own updates have paused for this long."""
+"""Time for which a reconnected HAProxy must have pushed nothing before the agent sends it updates."""
 SETTLE_MAX_S: Final = 1.0
-"""A HAProxy that has reconnected receives updates after this time in any case, because a busy one never pauses."""
+"""Time after which the agent sends updates to a reconnected HAProxy in any case, because a busy one never pauses."""
 EARLY_BYTES_MAX: Final = 64 * 1024
-"""Bytes that the agent reads from a HAProxy before it has the cluster's tables. Then it stops reading."""
+"""Number of bytes that the agent buffers from a HAProxy while it loads the cluster's tables. Above this, it stops
+reading."""
 SEND_BYTES: Final = 128 * 1024
-"""Bytes in flight to a HAProxy. Beyond it the agent waits until the HAProxy has read some."""
+"""Size of the write buffer per HAProxy connection. Above this, the agent waits for the HAProxy to read."""
 SOCKET_BYTES: Final = 128 * 1024
-"""The size of the kernel's send buffer for a HAProxy, whose bytes are in flight in addition to SEND_BYTES."""
+"""Size of the kernel's send buffer per HAProxy connection. These bytes are in flight in addition to
+`WRITE_BUFFER_BYTES`."""
 WAITING_ENTRIES_MAX: Final = 500_000
-"""Entries that wait for the cluster. Beyond it the agent stops reading, and the HAProxys keep their updates."""
+"""Maximum number of entries waiting to be committed. Above this, the agent stops reading, and HAProxy retains its
+updates."""
 PROCESSES_MAX: Final = 1_000
-"""Concurrent connections of HAProxys."""
+"""Maximum number of concurrent HAProxy connections."""
 SUM_S: Final = 0.05
-"""The shortest time between two rounds of sums. After a quiet time the first change is summed at once."""
+"""Minimum interval between two rounds of sum computation. The first change after an idle period is summed
+immediately."""
 SUM_ENTRIES: Final = 500
-"""Sums that the agent computes before it serves the HAProxys again."""
+"""Number of sums that the agent computes before it serves the HAProxy connections again."""
 COMING_MAX: Final = 64
-"""Changes of the cluster that wait for the agent's loop. Beyond it the watch stops reading."""
+"""Maximum number of cluster changes queued for the event loop. Above this, the watch stops reading."""
 TICK_S: Final = 0.25
 RETRY_S: Final = 0.5
-"""The pause before a batch that the cluster did not accept is written again."""
+"""Delay before a batch that the cluster did not accept is retried."""
 WAIT_S: Final = 15.0
-"""The longest time for which a HAProxy on the same host waits for the cluster's tables at its start."""
+"""Default time for which a HAProxy on the same host waits at startup for the agent to load the cluster's tables."""
 WAIT_MAX_S: Final = 60.0
-"""The largest value of --wait. systemd gives up a start after 90 s."""
+"""Maximum value of `--wait`. systemd aborts a start after 90 s."""
 FULL_S: Final = 30.0
-"""The pause before the agent tries again to write to a cluster without room."""
+"""Delay before the agent retries a write that exceeded the cluster's stick table quota."""
 REPORT_S: Final = 10.0
-"""The time between two reports of the agent's figures."""
+"""Interval between two reports of the agent's metrics."""
 FINAL_FLUSH_S: Final = 3.0
-"""How long a stopping agent tries to write the waiting entries."""
+"""Time for which the agent tries to write the pending entries during shutdown."""
 DRAIN_POLL_S: Final = 0.01
 WRITES_MAX: Final = 8
-"""Concurrent writes of batches, each for another table."""
+"""Maximum number of concurrent batch writes, each for a different table."""
 FOLLOW_PAUSE_S: Final = 0.5
-"""The pause before the agent repeats a watch that has ended."""
+"""Delay before the agent restarts a watch that has ended."""
 NAMESAKES_S: Final = 10.0
-"""Two connections with one HAProxy name that coexist for this long belong to two load balancers."""
+"""Time for which two connections with the same HAProxy name must coexist to be attributed to different load
+balancers."""
 DISCONNECTED_S: Final = 30.0
-"""An agent without any HAProxy for this long is reported as not ready. A restart of HAProxy takes less."""
+"""Time without any HAProxy connection after which the agent is reported as not ready. Restarting HAProxy takes less."""
 REFUSALS_MAX: Final = 10
-"""Different reasons for rejected entries that are logged for each table."""
+"""Maximum number of distinct rejection reasons that are logged per table."""
 ENDLESS_MS: Final = 7 * 86_400_000
-"""For tables without expiry, whose entries HAProxy keeps until the table is full: how long the cluster keeps an entry
-after its last write."""
+"""Time for which the cluster keeps an entry after its last write if its table has no expiry. HAProxy keeps such entries
+until the table is full."""
 IDLE_MS: Final = 600_000
-"""A table without entries is removed after this time. Its next entry creates it again."""
+"""Time after which the replica of an empty table is removed. The next entry recreates it."""
 TURN_BYTES: Final = 32 * 1024
-"""Bytes that the agent reads from one HAProxy before it serves the next one."""
+"""Number of bytes that the agent reads from one HAProxy before it serves the next one."""
 NAME_BYTES_MAX: Final = 200
-"""The longest name of a HAProxy. The cluster stores it with the number of its process."""
+"""Maximum length of a HAProxy's peer name. The cluster stores the name together with the process ID."""

@@ -1,5 +1,6 @@
-"""The cluster as the agent uses it: it stores entries of stick tables, and reports the writes of others.
-`ClientCluster` does so through the client, in threads of its own."""
+"""The HAProxy agent's interface to the cluster: writing stick table entries and watching for changes.
+
+`ClientStickBackend` implements it with the client library, on its own threads."""
 
 from __future__ import annotations
 
@@ -24,71 +25,74 @@ from rocinante.sticks.batch import AS_TABLE, encode_pairs
 
 @dataclass(slots=True)
 class Change:
-    """Entries that were written together. Changes arrive in the order of the cluster's log."""
+    """A change of a stick table, such as a set of entries that were written together. Changes arrive in log order."""
 
     kind: EventKind | None
-    """As in `StickChange`. The tables after RESET include recently cleared entries, because a HAProxy may still have
-    them. None: the cluster does not answer; `problem` has the reason."""
+    """Event type, as in `StickChange`, or None if the cluster is unreachable (see `problem`). The tables that follow a
+    RESET include recently cleared entries, because a HAProxy may still hold them."""
     table: StickTable | None = None
     source: str = ""
     keys: list[bytes] = field(default_factory=list)
     data: list[bytes] = field(default_factory=list)
     ages_ms: Sequence[int] | int = 0
-    """The time since each entry was written."""
+    """Time since each entry was written."""
     writer: str = ""
-    """The name that the writer gave to `put`."""
+    """Writer name of the batch that was passed to `put`."""
     stamp: int = 0
-    """The greatest stamp that the cluster gave to this change. An early change has the `seen` of its batch."""
+    """Highest version stamp that the cluster assigned to this change. For an uncommitted change, it is the `seen_stamp`
+    of the batch."""
     is_early: bool = False
-    """Only for PUT: the entries are not committed yet. If they are committed later, they arrive again."""
+    """Whether the entries of a PUT are still uncommitted. They are delivered again if they commit."""
     problem: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """Entries to write into one table."""
+    """Entries to write to one stick table in a single request."""
 
     table: StickTable
     source: str
     keys: Sequence[bytes]
     data: Sequence[bytes]
     left_ms: Sequence[int | None] | None
-    """The remaining lives of the entries; None: the `expire` of the table."""
+    """Remaining TTL of each entry. None selects the `expire` setting of the table."""
     writer: str
     seen: int
-    """The greatest `Change.stamp` of this table that the writer knew. If an entry was cleared after this stamp, the
-    cluster ignores its write and reports the clear again."""
+    """Highest `TableChange.stamp` of this table that the writer has received. If an entry was cleared after this stamp,
+    the cluster ignores the write of that entry and reports the clear again."""
 
     @property
     def is_early(self) -> bool:
-        """Whether the entries are sent to the other agents before they are committed (`Change.is_early`)."""
+        """Whether the entries are forwarded to other agents before they are committed (see
+        `TableChange.is_uncommitted`)."""
         return not self.source and len(self.keys) <= bounds.EARLY_ENTRIES_MAX
 
 
 Listener = Callable[[Change], None]
-"""Receives the changes, on a thread of the cluster's client. It blocks that thread while the agent has no room."""
+"""Callback that receives changes on a client thread. It blocks that thread while the agent's queue is full."""
 
 
 class Cluster(Protocol):
-    """A cluster as the agent uses it. `put` and `follow` raise nothing; the futures raise RocinanteError."""
+    """Cluster operations that the HAProxy agent needs. `put` and `start_watch` never raise; the futures fail with
+    RocinanteError."""
 
     def put(self, batch: Batch, /) -> Future[None]:
-        """Writes entries. The future is done when they are committed."""
+        """Writes a batch of entries and returns a future that resolves when they are committed."""
 
     def follow(self, listener: Listener) -> None:
-        """Passes all tables to the listener, then every change, until `close`. It reconnects by itself."""
+        """Delivers all tables and then every change to `listener` until `close` is called. Reconnects automatically."""
 
     def close(self) -> None: ...
 
 
 log = logging.getLogger(__name__)
 _NOT_HAPROXYS: Final = "rocinante/"
-"""The prefix of tables for rate limits. HAProxys do not need them, and they change all the time."""
+"""Name prefix of the rate limit tables, which HAProxy does not need and which change constantly."""
 
 
 class ClientCluster:
-    """A `Cluster` through a client, which it closes with itself. `timeout_s` is the limit for one batch with all its
-    retries."""
+    """Implements `StickBackend` with a `Client`, and closes that client when it is closed. `timeout_s` applies to one
+    batch, including all retries."""
 
     def __init__(self, client: Client, timeout_s: float) -> None:
         self._client, self._timeout_s = client, timeout_s
@@ -110,7 +114,7 @@ class ClientCluster:
             )
 
         future = self._writes.submit(write)
-        give_way()  # to that thread, because other HAProxys need its batch
+        give_way()  # let the write thread run, because other load balancers are waiting for this batch
         return future
 
     def follow(self, listener: Listener) -> None:
@@ -152,7 +156,7 @@ def _change(change: StickChange) -> Change:
     else:
         left_ms = change.batch.left_ms.astype(np.int64)
         made.keys, made.data = change.batch.pairs()
-    # without expiry, the age follows from the life that the agents write
+    # If the table has no expiry, derive the age from the TTL that the agents write.
     lives_ms = change.table.expire_ms or bounds.ENDLESS_MS
     if (left_ms < lives_ms).any():
         made.ages_ms = np.maximum(lives_ms - left_ms, 0).tolist()

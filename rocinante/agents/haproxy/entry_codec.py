@@ -1,12 +1,12 @@
-"""Finds the parts of an entry's data in the bytes that HAProxy wrote, and translates the names of servers. PURE.
+"""Locates the fields in the encoded data of a stick table entry and translates server names. Performs no I/O.
 
-The agent does not decode the data that it passes on. It only checks that the data fits the table's definition, since
-HAProxy would end the connection over anything else.
+The agent forwards entry data without decoding it. It only validates the data against the table definition, because
+HAProxy closes the connection on invalid data.
 
-A connection sends the name of a server once, and then only its own number for the name. In the cluster an entry's data
-has the name itself: `varint length | name`. On a connection it has `varint length | varint number [| varint length |
-name]`. `Heard` translates data from HAProxy, `Told` data for HAProxy. Both cache data that occurs often: a table with
-the server but without counters has few different values."""
+On a peer connection, a server name is sent once and then referred to by a connection-local ID: `varint length | varint
+ID [| varint length | name]`. The cluster stores the name itself: `varint length | name`. `ServerNameDecoder` translates
+data received from HAProxy, and `ServerNameEncoder` translates data sent to it. Both cache frequent values, because a
+table that stores a server but no counters has few distinct ones."""
 
 from __future__ import annotations
 
@@ -27,43 +27,44 @@ _LONG: Final = b"|".join(
         rb"[\x80-\xf0]\xfe{7}\x0e",
     )
 )
-"""A pattern for the bytes after the first one in the longest numbers, up to 2**64 - 1."""
+"""Pattern for the bytes that follow the first byte in the longest varints, up to 2**64 - 1."""
 _NUMBER: Final = rb"(?:[\x00-\xef]|[\xf0-\xff][\x80-\xff]{0,7}+[\x00-\x7f]|[\xf0-\xff](?:" + _LONG + rb"))"
 _NUMBERS_WRITTEN_OUT: Final = 60
-"""For up to this many columns, a regular expression with a pattern for each number is faster than one with a repeat
-count."""
+"""Maximum number of varints for which a regular expression that repeats the pattern literally is faster than one with a
+repeat count."""
 _AGED_SHARE: Final = 100
-"""Rates are aged if the entry is older than this part of their period (1 in 100)."""
+"""Rates are adjusted for age once an entry is older than their period divided by this number."""
 
 Match = Callable[[bytes], re.Match[bytes] | None]
 
 
 def _numbers(columns: Iterable[Column]) -> bytes:
-    """The pattern for the numbers of these columns."""
+    """Returns a regular expression that matches the varints of the given columns."""
     count = sum(column.numbers for column in columns)
     return _NUMBER * count if count <= _NUMBERS_WRITTEN_OUT else _NUMBER + b"{%d}+" % count
 
 
 class Layout:
-    """The layout of one table's data: numbers, and perhaps one text among them (`server_key`)."""
+    """Binary layout of the entry data of one table: a sequence of varints with at most one string (`server_key`) among
+    them."""
 
     def __init__(self, table: StickTable) -> None:
         texts = [at for at, column in enumerate(table.columns) if column.type.shape is Shape.TEXT]
         at = texts[0] if texts else len(table.columns)
         self.has_text = bool(texts)
         self.repeats = all(column.type.name in SERVERS | MARKS for column in table.columns)
-        """Whether the same data occurs often, so that its translation is cached."""
+        """Whether the same data values recur often enough for their translations to be cached."""
         before, behind = re.compile(_numbers(table.columns[:at])), re.compile(_numbers(table.columns[at + 1 :]))
         self.before: Match = before.match
-        """Matches the columns before the text, or all columns if there is no text."""
+        """Matches the columns before the string column, or all columns if the table has no string column."""
         self.is_whole: Match = before.fullmatch
-        """For tables without a text: matches valid data."""
+        """Matches complete, valid entry data of a table that has no string column."""
         self.has_more = bool(table.columns[at + 1 :])
-        """Whether there are columns after the text."""
+        """Whether any columns follow the string column."""
         self.behind: Match = behind.match
         self._columns = table.columns
         self.empty = encode_data(table, {})
-        """The data of a cleared or new entry."""
+        """Encoded data of a cleared or new entry."""
         names = [column.type.name for column in table.columns]
         self.has_only_servers = bool(names) and SERVERS.issuperset(names)
         self._to_connections = (
@@ -71,35 +72,38 @@ class Layout:
         )
         periods = [column.period_ms for column in table.columns if column.type.shape is Shape.RATE]
         self.ages_from_ms = min(periods) // _AGED_SHARE + 1 if periods else None
-        """The age from which on the rates of an entry must be adjusted. None: the table has no rates."""
+        """Entry age at which its rates must be adjusted, or None if the table has no rate columns."""
 
     def text_at(self, data: bytes) -> int:
-        """Returns the offset of the text, which begins with its length. Without a text, it is the end of the data.
-        Raises StickError."""
+        """Returns the offset of the length-prefixed string column, or the end of the data if the table has none. Raises
+        StickError if the data is truncated."""
         if (before := self.before(data)) is None:
-            raise StickError("data", "is cut off")
+            raise StickError("data", "is truncated")
         return before.end()
 
     def server(self, data: bytes) -> bytes:
-        """Returns the server's name in valid data, or empty bytes if it has none."""
+        """Returns the server name in valid entry data, or empty bytes if there is none."""
         if not self.has_text:
             return b""
         length, begins = read_varint(data, self.text_at(data))
         return data[begins : begins + length]
 
     def end_of(self, rest: bytes) -> int:
-        """Returns the length of the known columns after the text. Raises StickError."""
+        """Returns the length in bytes of the known columns that follow the string column. Raises StickError if they are
+        truncated."""
         if (behind := self.behind(rest)) is None:
-            raise StickError("data", "is cut off")
+            raise StickError("data", "is truncated")
         return behind.end()
 
     def connections(self, data: bytes) -> int:
-        """Returns the number of open connections (`conn_cur`) in valid data. 0: the table does not count them."""
+        """Returns the number of open connections (`conn_cur`) in valid entry data, or 0 if the table has no such
+        column."""
         before = self._to_connections.match(data) if self._to_connections is not None else None
         return 0 if before is None else read_varint(data, before.end())[0]
 
     def check(self, data: bytes) -> None:
-        """Raises StickError unless the data fits the definition and has the text itself instead of its number."""
+        """Raises StickError unless the data matches the table definition and contains the server name itself instead of
+        its ID."""
         if self.has_text:
             length, begins = read_varint(data, self.text_at(data))
             rest = data[begins + length :]
@@ -107,10 +111,11 @@ class Layout:
                 return
         elif self.is_whole(data):
             return
-        raise StickError("data", "is not that of its table")
+        raise StickError("data", "does not match the table definition")
 
     def aged(self, data: bytes, later_ms: int) -> bytes:
-        """Returns the data as it is `later_ms` after its write: each rate's period began that much longer ago."""
+        """Returns the entry data as of `age_ms` after it was written, by adding that time to the elapsed time of each
+        rate period."""
         made, at = [], 0
         for column in self._columns:
             for _ in range(column.items):
@@ -154,40 +159,42 @@ def _forget(known: _Known) -> None:
 
 
 class Heard:
-    """Translates the data from one HAProxy, which sends each server's name once and then only a number."""
+    """Translates entry data from one HAProxy to the cluster's format by replacing connection-local server IDs with
+    server names."""
 
     def __init__(self) -> None:
         self._names: dict[int, bytes] = {}
-        """Number → name, with its length before it."""
+        """Maps a server ID to its length-prefixed name."""
         self._known: _Known = {}
 
     def known(self, layout: Layout) -> dict[bytes, bytes]:
-        """Data of this table from HAProxy → its form in the cluster."""
+        """Returns the translation cache of a table layout, which maps data from HAProxy to data in the cluster's
+        format."""
         return self._known.setdefault(layout, {})
 
     def stored(self, layout: Layout, data: bytes) -> bytes:
-        """Translates data from HAProxy into the cluster's form, without the columns after the known ones. Raises
-        StickError."""
+        """Translates entry data from HAProxy to the cluster's format and drops unknown trailing columns. Raises
+        StickError if the data is invalid."""
         at = layout.text_at(data)
         if not layout.has_text:
             return data[:at]
         length, begins = read_varint(data, at)
         stop = begins + length
         if stop > len(data):
-            raise StickError("server_key", "is cut off")
+            raise StickError("server_key", "is truncated")
         name = self._name(data[begins:stop]) if length else _NONE
         rest = data[stop:]
         if rest:
             rest = rest[: layout.end_of(rest)]
         elif layout.has_more:
-            raise StickError("data", "is cut off")
+            raise StickError("data", "is truncated")
         made = data[:at] + name + rest
         _remember(self._known, layout, data, made)
         return made
 
     def _name(self, said: bytes) -> bytes:
-        """Returns the name for HAProxy's number, or stores the name that is sent with a new number. Raises
-        StickError."""
+        """Returns the server name for an encoded server ID, and records the name if it accompanies the ID. Raises
+        StickError if the field is invalid."""
         number = said[0]
         if len(said) == 1 and number < ONE_BYTE:
             return self._names.get(number, _NONE)
@@ -195,9 +202,9 @@ class Heard:
         length, at = read_varint(said, at)
         name = said[at : at + length]
         if len(name) != length:
-            raise StickError("server_key", "is cut off")
+            raise StickError("server_key", "is truncated")
         if not 0 < number <= bounds.SERVERS_TOLD_MAX:
-            raise StickError("server_key", f"has the number {number}, 1 to {bounds.SERVERS_TOLD_MAX} are expected")
+            raise StickError("server_key", f"has the ID {number}, expected 1 to {bounds.SERVERS_TOLD_MAX}")
         name = varint(length) + name
         if self._names.get(number) != name:
             self._names[number] = name
@@ -206,21 +213,22 @@ class Heard:
 
 
 class Told:
-    """The numbers that the agent uses for names on one connection."""
+    """Translates entry data for one HAProxy by replacing server names with connection-local IDs."""
 
     def __init__(self) -> None:
         self._said: dict[bytes, bytes] = {}
-        """Name → its present number, encoded."""
+        """Maps a server name to its current ID, in encoded form."""
         self._order: list[bytes] = []
         self._next = 0
         self._known: _Known = {}
 
     def known(self, layout: Layout) -> dict[bytes, bytes]:
-        """Data in the cluster's form → its form for this HAProxy."""
+        """Returns the translation cache of a table layout, which maps data in the cluster's format to data for this
+        HAProxy."""
         return self._known.setdefault(layout, {})
 
     def said(self, layout: Layout, data: bytes) -> bytes:
-        """Translates valid data into the form for this HAProxy."""
+        """Translates valid entry data from the cluster's format to the wire format of this connection."""
         at = layout.text_at(data)
         length, begins = read_varint(data, at)
         if not length:
@@ -234,13 +242,13 @@ class Told:
         return made
 
     def without_server(self, layout: Layout, data: bytes) -> bytes:
-        """Translates data without a server so that HAProxy forgets the server that it has. If data had no name at all,
-        HAProxy would keep its server, so an empty name is sent."""
+        """Encodes entry data that has no server so that HAProxy clears the server it has stored. An empty name is sent,
+        because HAProxy keeps its server if the name is omitted."""
         at = layout.text_at(data)
         return data[:at] + self._introduce(b"") + data[at + 1 :]
 
     def _introduce(self, name: bytes) -> bytes:
-        """Gives a number to a name. If all are in use, the oldest one is reused."""
+        """Assigns an ID to a server name and returns the encoded ID and name. Reuses the oldest ID if all are taken."""
         if name in self._said:
             number = varint(self._order.index(name) + 1)
         else:

@@ -1,4 +1,4 @@
-"""The agent's figures, and warnings that are logged once, however often their cause occurs."""
+"""Metrics of the HAProxy agent, and a logger that reports each distinct warning only once."""
 
 from __future__ import annotations
 
@@ -13,30 +13,30 @@ from rocinante.agents.metrics import Counter, Figures, Gauge
 
 @dataclass(frozen=True, slots=True)
 class HaproxyFigures(Figures):
-    """The agent's figures."""
+    """Snapshot of the HAProxy agent's metrics."""
 
     agent: ClassVar[str] = "haproxy"
 
-    ready: Annotated[bool, Gauge("1 while the cluster's changes arrive, so that HAProxy can be served")]
+    ready: Annotated[bool, Gauge("1 if the agent is receiving the cluster's changes and can serve HAProxy")]
     why: str
-    """The reason why the agent is not ready."""
-    load_balancers: Annotated[int, Gauge("Connected HAProxys")]
+    """Reason why the agent is not ready."""
+    load_balancers: Annotated[int, Gauge("Number of connected HAProxy instances")]
     names: tuple[str, ...]
-    tables: Annotated[int, Gauge("Stick tables of the agent; a summed table counts once for each load balancer")]
-    entries: Annotated[int, Gauge("Their entries")]
-    waiting: Annotated[int, Gauge("Entries that are not committed yet, and that HAProxy keeps")]
-    write_s: Annotated[float, Gauge("Duration of the last batch")]
+    tables: Annotated[int, Gauge("Stick tables held by the agent; a summed table counts once per load balancer")]
+    entries: Annotated[int, Gauge("Entries in the stick tables held by the agent")]
+    waiting: Annotated[int, Gauge("Entries that are not yet committed and that HAProxy still retains")]
+    write_s: Annotated[float, Gauge("Duration of the last batch write")]
     lag_s: Annotated[
-        float, Gauge("Lag of the cluster: the duration of the last batch, or the time since the cluster accepts none")
+        float, Gauge("Write lag: the duration of the last batch write, or the time since the cluster stopped accepting batches")
     ]
-    updates: Annotated[int, Counter("Updates from HAProxys")]
-    written: Annotated[int, Counter("Entries written to the cluster; several updates of one may be one entry")]
+    updates: Annotated[int, Counter("Updates received from HAProxy")]
+    written: Annotated[int, Counter("Entries written to the cluster; several updates of an entry may be coalesced into one write")]
     batches: Annotated[int, Counter("Batches written to the cluster")]
-    failures: Annotated[int, Counter("Batches that the cluster did not accept; they are written again")]
-    refused: Annotated[int, Counter("Entries that the cluster will never accept")]
-    taught: Annotated[int, Counter("Entries sent to HAProxys")]
-    ended: Annotated[int, Counter("Connections that the agent closed because of an error, which it logged")]
-    disconnected_s: Annotated[float, Gauge("Time without any connected HAProxy; 0 while one is connected")] = 0.0
+    failures: Annotated[int, Counter("Batch writes that failed and were retried")]
+    refused: Annotated[int, Counter("Entries that the cluster rejected permanently")]
+    taught: Annotated[int, Counter("Entries sent to HAProxy")]
+    ended: Annotated[int, Counter("Connections that the agent closed because of an error (see the log)")]
+    disconnected_s: Annotated[float, Gauge("Time since a HAProxy was last connected; 0 while one is connected")] = 0.0
 
     @property
     def counted(self) -> tuple[int, ...]:
@@ -46,7 +46,7 @@ class HaproxyFigures(Figures):
         updates_per_s, taught_per_s = per_s
         text = (
             f"{self.load_balancers} HAProxy · {self.entries:,} entries · {updates_per_s:,.0f} updates/s · "
-            f"{taught_per_s:,.0f} taught/s ({self.write_s * 1e3:.0f} ms)"
+            f"{taught_per_s:,.0f} sent/s ({self.write_s * 1e3:.0f} ms)"
         )
         text += self.but_zeros("waiting", "failures", "refused", "ended")
         health = self.reported_health()
@@ -54,7 +54,7 @@ class HaproxyFigures(Figures):
 
     def health(self) -> Health:
         who = ", ".join(self.names[:_NAMES_SHOWN]) + ", …" * (len(self.names) > _NAMES_SHOWN)
-        about = f"{who or 'no HAProxy'}: {self.entries:,} entries of {self.tables} tables"
+        about = f"{who or 'no HAProxy'}: {self.entries:,} entries in {self.tables} tables"
         return Health(self.ready, self.why, about, self.waiting, self.lag_s)
 
     def reported_health(self) -> Health:
@@ -66,8 +66,7 @@ class HaproxyFigures(Figures):
 
 _NAMES_SHOWN: Final = 4
 NO_HAPROXY: Final = (
-    "no HAProxy connected: check that HAProxy runs, and that its peers section has a line for this agent and one for"
-    " its own localpeer name"
+    "no HAProxy connected: check that HAProxy is running and that its peers section has one line for this agent and one for its own localpeer name"
 )
 
 
@@ -76,11 +75,12 @@ _MAX: Final = 1_000
 
 
 def printable(text: str) -> str:
-    """Replaces control characters in a text from HAProxy, so that a terminal can show it."""
+    """Escapes control characters in a string from HAProxy so that it is safe to print on a terminal."""
     return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
 
 
 class Notices:
+    """Logs each distinct warning only once, however often its cause occurs."""
     def __init__(self) -> None:
         self._said: set[str] = set()
 
@@ -90,5 +90,5 @@ class Notices:
             log.warning("%s", printable(line))
 
     def begin_anew(self) -> None:
-        """Forgets which warnings were logged, so that each can be logged once more."""
+        """Clears the record of logged warnings, so that each can be logged again."""
         self._said.clear()

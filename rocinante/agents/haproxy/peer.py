@@ -1,20 +1,22 @@
-"""The identity of a HAProxy: its name among the peers, and its process, because a new process has no entries.
+"""Identity and replication state of a HAProxy peer. The identity includes the process ID as well as the peer name,
+because a new process starts without entries.
 
-HAProxy has one connection for each of its `peers` sections, and numbers the tables and updates of each separately. So
-each connection has its own `Peer`. When a connection breaks, the next one continues with its `Peer`.
+HAProxy opens one connection per `peers` section and numbers the tables and updates of each separately, so each
+connection has its own `HaproxyPeer`. After a disconnect, the next connection resumes with the same `HaproxyPeer`.
 
-Two HAProxys in containers can have the same name and the same process number, so the *place* where they run is part of
-the identity. An agent sees a HAProxy of its own host on the loopback interface, and any other one by its address:
+Two HAProxy instances in containers can have the same name and process ID, so their *location* is also part of the
+identity. A HAProxy on the agent's host connects through the loopback interface; any other is identified by its address:
 
-    HOST+MARKS    this host, with a short mark of each of its addresses
+    HOST+HASHES   this host, with a short hash of each of its addresses
     ADDRESS       another host
 
-All agents that serve a HAProxy recognize its writes by their name, `NAME PROCESS PLACE@WRITER.ROUTE`. `WRITER` is
-random, and distinguishes the writes of two agents.
+All agents that serve a HAProxy recognize its writes by the writer name, `NAME PROCESS LOCATION@WRITER.ROUTE`. `WRITER`
+is random and distinguishes the writes of different agents.
 
-Containers that share the host's network also have the same place. The *route* distinguishes them: it has a mark of the
-name by which the HAProxy calls the agent, and a mark of that agent. One HAProxy calls each of its agents by a different
-name, so equal names at different agents belong to different HAProxys. Agents up to version 0.4.0 write no route."""
+Containers that use the host's network also share a location. The *route ID* distinguishes them: it consists of a hash
+of the name that the HAProxy uses for the agent and a hash that identifies that agent. A HAProxy uses a different name
+for each of its agents, so the same name at different agents implies different HAProxy instances. Agents up to version
+0.4.0 do not write a route ID."""
 
 from __future__ import annotations
 
@@ -36,46 +38,48 @@ from rocinante.agents.haproxy import bounds
 
 
 class Connection(Protocol):
-    """A connection that sends acknowledgements to its HAProxy."""
+    """A peer connection that can send update acknowledgements to HAProxy."""
 
     def acknowledge(self, table: int, update: int, /) -> None: ...
 
 
 class Start(Enum):
-    """How this HAProxy was started, as far as the agent knows."""
+    """How a HAProxy process was started, as far as the agent can tell."""
 
     UNKNOWN = auto()
-    """It may have run for a long time, because this agent has not served it before."""
+    """This agent has not served the HAProxy before, so it may have been running for a long time."""
     EMPTY = auto()
-    """It was restarted, and has received no entries from another process. Either it has requested a full resync, which
-    HAProxy does only while it starts, or it connected some time after the last process of its name had disconnected."""
+    """The HAProxy was restarted and has not inherited entries from another process. Either it requested a full resync,
+    which HAProxy does only at startup, or it connected some time after the last process with its name disconnected."""
     AFTER_ANOTHER = auto()
-    """It was reloaded: another process of its name was connected just before, and sends it the tables."""
+    """The HAProxy was reloaded: another process with its name was connected just before and transfers the tables to
+    it."""
 
 
 @dataclass(slots=True)
 class Seen:
-    """What a HAProxy has seen of one table."""
+    """Replication progress of one HAProxy in one table."""
 
     change: int = 0
-    """The last change of the table that the HAProxy is known to have; 0: none."""
+    """Number of the last change that the HAProxy is known to have received, or 0 if there is none."""
     since_s: float | None = None
-    """The time at which the HAProxy first had all of the table."""
+    """Time at which the HAProxy first had the complete table."""
     older: dict[bytes, bytes] = field(default_factory=dict)
-    """The entries that were older at the HAProxy than in the cluster when this agent began to serve it
-    (`newcomers.outdated`)."""
+    """Entries that were older in the HAProxy than in the cluster when this agent started serving it (see
+    `resync_conflicts.find_stale_keys`)."""
     older_until: int = 0
-    """The last change of the table at that moment. A HAProxy that has this change has received the newer entries."""
+    """Number of the table's last change when `stale_entries` was recorded. A HAProxy that has reached this change has
+    received the newer entries."""
     corrected: set[bytes] = field(default_factory=set)
-    """The keys for which the HAProxy has received the cluster's entry in place of its own. If another agent then writes
-    its own entry, the HAProxy receives that again."""
+    """Keys for which the HAProxy's own entry was replaced with the cluster's. If another agent later writes the
+    HAProxy's own entry, that entry is sent to the HAProxy again."""
     choices: int = 0
-    """The number of clients for which the HAProxy has chosen a server by itself, as a newcomer."""
+    """Number of clients for which the HAProxy chose a server on its own while it was unsynchronized."""
     servers: set[bytes] = field(default_factory=set)
-    """The servers that it has chosen for them."""
+    """Servers that the HAProxy chose on its own while it was unsynchronized."""
 
     def note(self, change: int, now_s: float) -> None:
-        """Notes that the HAProxy has everything up to this change."""
+        """Records that the HAProxy has received all changes up to and including `change`."""
         self.change = change
         if self.since_s is None:
             self.since_s = now_s
@@ -83,76 +87,82 @@ class Seen:
 
 @dataclass(slots=True, eq=False)
 class Peer:
+    """Identity and replication state of one `peers` section of a HAProxy process. It outlives individual
+    connections."""
     name: str
     process: str
     place: str = ""
-    """The address at which it runs. Two HAProxys of one name may have the same process number if each runs in a
-    container."""
+    """Host on which the HAProxy runs. Two instances with the same name can also have the same process ID if they run in
+    containers."""
     connection: Connection | None = None
-    """The present connection; None: it is disconnected."""
+    """Current connection, or None if the HAProxy is disconnected."""
     seen: defaultdict[object, Seen] = field(default_factory=lambda: defaultdict(Seen))
-    """Copy of a table → what the HAProxy has seen of it."""
+    """Maps a table replica to the HAProxy's replication progress in that table."""
     had_all_s: float | None = None
-    """The time at which the HAProxy completed its full resync, so that it had all tables."""
+    """Time at which the HAProxy completed its full resync and therefore had all tables."""
     compared_s: float = -inf
-    """The time at which a comparison has shown that the HAProxy has the tables. It may have received them from another
-    agent just before (`newcomers.remembered`)."""
+    """Time at which a comparison showed that the HAProxy has the cluster's tables. It may have received them from
+    another agent just before (see `resync_conflicts.find_protected_keys`)."""
     safe: dict[int, int] = field(default_factory=dict)
-    """HAProxy's number of a table → the last update that was acknowledged."""
+    """Maps HAProxy's table ID to the ID of the last acknowledged update."""
     is_taught: bool = False
-    """Whether it has received all of its shared tables since it was started."""
+    """Whether the HAProxy has received all of its shared tables since it started."""
     gets_stuck: bool = False
-    """Whether it needs the workaround for too many tables (`table_limit_workaround.py`)."""
+    """Whether the HAProxy needs the workaround in `table_limit_workaround.py`."""
     asked: int = 0
-    """The number of full resyncs that it has requested. It repeats the request if the last one was too long, or after a
-    restart."""
+    """Number of full resyncs that the HAProxy has requested. It repeats the request if the previous resync took too
+    long, and after a restart."""
     must_ask: bool = True
-    """Whether the agent still has to request its entries."""
+    """Whether the agent still has to request a full resync from the HAProxy."""
     is_learning: bool = False
-    """Whether other peers still send entries to it, such as the process before a reload. These can be older than the
-    cluster's, and replace newer ones at the HAProxy."""
+    """Whether the HAProxy is still receiving entries from other peers, such as its old process after a reload. Those
+    entries can be older than the cluster's and overwrite newer ones in the HAProxy."""
     start: Start = Start.UNKNOWN
     began_s: float = 0.0
-    """The time at which its present connection began."""
+    """Time at which the current connection was established."""
     left_s: float | None = None
-    """The time at which its last connection ended; None: it is connected, or never was."""
+    """Time at which the last connection ended, or None if the HAProxy is connected or has never connected."""
     may_have_restarted: bool = False
-    """Whether it may have restarted while this agent did not serve it. A comparison of the tables decides it
-    (`newcomers.Meeting`)."""
+    """Whether the HAProxy may have restarted while this agent was not serving it. `resync_conflicts.TableComparison`
+    determines whether it did."""
     route: str = ""
-    """The route of its present connection (`route_of`)."""
+    """Route ID of the current connection (see `build_route_id`)."""
     awaited: tuple[object, bytes, float] | None = None
-    """Table copy, key and time of a new entry that another agent wrote under this HAProxy's name. If this HAProxy was
-    the writer, it pushes the entry to this agent, too."""
+    """Table replica, key and time of a new entry that another agent wrote under this HAProxy's name. If this HAProxy
+    was really the writer, it pushes the entry to this agent as well."""
 
     @property
     def writer(self) -> str:
-        """The name under which the cluster stores its writes."""
+        """Name that identifies this HAProxy's writes in the cluster."""
         return f"{self.name} {self.process} {self.place}"
 
     @property
     def knows_tables(self) -> bool:
-        """Whether the HAProxy has the cluster's tables, provided that its updates continue after the acknowledged ones.
-        A restarted one must first receive them."""
+        """Whether the HAProxy has the cluster's tables, provided that its update IDs continue from the acknowledged
+        ones. A restarted HAProxy must receive the tables first."""
         return self.start is Start.UNKNOWN or self.is_taught
 
 
 Served = Mapping[str, Mapping[int, int]]
-"""Name of a HAProxy's writes → number of a table → the last update that was acknowledged."""
+"""Maps a HAProxy's writer name and table ID to the ID of the last acknowledged update."""
 
 
 class Peers:
-    """The HAProxys that this agent has served. When one reconnects, it receives only the changes that it missed.
-    `served`: the HAProxys of the last agent on this host."""
+    """Tracks the HAProxy peers that this agent has served, so that a peer that reconnects receives only the changes it
+    missed.
+
+    `saved_acks` is the state saved by the previous agent process on this host."""
 
     def __init__(self, served: Served | None = None) -> None:
         self._known: dict[str, list[Peer]] = {}
         self._served = dict(served or {})
         self._names: dict[str, str] = {}
-        """The name of a HAProxy at another agent → its name at this agent; "": this agent does not serve it."""
+        """Maps a writer name used by another agent to the name of the same HAProxy at this agent, or to "" if this
+        agent does not serve it."""
 
     def served(self) -> Served:
-        """Returns the HAProxys that this agent has served and that have the tables, for the next agent on this host."""
+        """Returns the acknowledged update IDs of the peers that have the cluster's tables, to be saved for the next
+        agent process on this host."""
         known = {
             writer: _lowest(each.safe for each in there) if all(each.knows_tables for each in there) else {}
             for writer, there in self._known.items()
@@ -161,13 +171,13 @@ class Peers:
         return dict([each for each in found.items() if each[1]][-bounds.PEERS_REMEMBERED_MAX :])
 
     def get(self, name: str, process: str, place: str = "", now_s: float = 0.0) -> Peer:
-        """Returns the peer for a new connection: that of a broken connection, or a new one."""
+        """Returns the peer for a new connection: a matching disconnected peer if there is one, or else a new peer."""
         peer = Peer(name, process, place)
         there = self._known.pop(peer.writer, [])
         free = [each for each in there if each.connection is None]
         if len(free) == 1:
             peer = free[0]
-        elif free:  # the connection may continue any of them, so it gets the lowest of their positions
+        elif free:  # the connection may resume any of these peers, so use their lowest position
             safe = _lowest(each.safe for each in free)
             there = [each for each in there if each.connection is not None]
             start = Start.UNKNOWN if all(each.knows_tables for each in free) else Start.EMPTY
@@ -179,11 +189,12 @@ class Peers:
                 there.append(peer)
         else:
             peer.safe = dict(self._served.get(peer.writer, {}))
-            # the same name at another address is another load balancer
+            # The same name at a different address is a different load balancer.
             before = [
                 each for some in self._known.values() for each in some if (each.name, each.place) == (name, place)
             ]
-            # A later connection is not for another `peers` section. It is that of a new process in a container.
+            # A connection that arrives much later comes from a new process in a container, not from another `peers`
+            # section.
             if any(now_s - each.began_s > bounds.HANDS_OVER_S for each in there):
                 peer.start = Start.AFTER_ANOTHER
             elif before:
@@ -198,7 +209,7 @@ class Peers:
 
     @staticmethod
     def begin(peer: Peer, connection: Connection, now_s: float) -> None:
-        """Records that the HAProxy has connected."""
+        """Records that a peer has connected, and whether it may have restarted since its last connection."""
         if peer.left_s is None:
             peer.may_have_restarted = peer.start is not Start.AFTER_ANOTHER
         elif now_s - peer.left_s > bounds.HANDS_OVER_S:
@@ -206,8 +217,8 @@ class Peers:
         peer.connection, peer.left_s, peer.began_s = connection, None, now_s
 
     def replace(self, peer: Peer) -> Peer:
-        """Replaces the peer of a HAProxy that has just started and has no entries. Earlier writes under its name were
-        those of another process."""
+        """Replaces the peer of a HAProxy that has just started without entries, and returns the new peer. Earlier
+        writes under its name came from another process."""
         self._served.pop(peer.writer, None)
         made = Peer(peer.name, peer.process, peer.place, asked=peer.asked + 1, start=Start.EMPTY, route=peer.route)
         there = self._known.setdefault(peer.writer, [])
@@ -215,12 +226,12 @@ class Peers:
         return made
 
     def knows(self, writer: str) -> bool:
-        """Whether the HAProxy of this writer is also connected to this agent."""
+        """Returns whether this agent also serves the HAProxy with the given writer name."""
         return any(not _is_namesake(writer, each) for each in self._known.get(self._name_here(writer), ()))
 
     def find(self, writer: str) -> Peer | None:
-        """Returns the peer for a writer's name. None: the HAProxy is not connected to this agent, or has several
-        connections."""
+        """Returns the peer with the given writer name, or None if that HAProxy is not connected to this agent or has
+        several connections."""
         found = self._known.get(self._name_here(writer), ())
         return found[0] if len(found) == 1 and not _is_namesake(writer, found[0]) else None
 
@@ -242,8 +253,8 @@ class Peers:
 
 
 def _lowest(safe: Iterable[Mapping[int, int]]) -> dict[int, int]:
-    """Returns the updates that were acknowledged on each of these connections. Each connection numbers its tables and
-    updates separately."""
+    """Returns the lowest acknowledged update ID of each table across several connections, each of which numbers its
+    tables and updates separately."""
     found: dict[int, int] = {}
     for each in safe:
         found.update((table, min(update, found.get(table, update))) for table, update in each.items())
@@ -251,7 +262,8 @@ def _lowest(safe: Iterable[Mapping[int, int]]) -> dict[int, int]:
 
 
 _ADDRESSES_MAX: Final = 6
-"""The number of addresses in the place of a host. More would not fit into a writer's name of 255 bytes."""
+"""Maximum number of address hashes in a host's location string. More would not fit in the 255 bytes of a writer
+name."""
 _MARK_BYTES: Final = 2
 _HOST_BYTES: Final = 4
 _AGENT_BYTES: Final = 4
@@ -260,7 +272,8 @@ _FAMILIES: Final = (socket.AF_INET, socket.AF_INET6)
 
 
 def this_host() -> str:
-    """Returns the place of the HAProxys on this host. It is the same for all agents in one network namespace."""
+    """Returns the location string of the HAProxy instances on this host. It is the same for all agents in a network
+    namespace."""
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         host = _digest(f"{boot} {Path('/proc/self/ns/net').readlink()}", _HOST_BYTES)
@@ -268,7 +281,7 @@ def this_host() -> str:
         host = token_hex(_HOST_BYTES)
     try:
         interfaces = psutil.net_if_addrs()
-    except OSError:  # a unit of the operator's own may forbid netlink
+    except OSError:  # a custom systemd unit may forbid netlink sockets
         interfaces = {}
     there = [each.address for some in interfaces.values() for each in some if each.family in _FAMILIES]
     seen = [address for address in there if "%" not in address and not ip_address(address).is_loopback]
@@ -276,12 +289,12 @@ def this_host() -> str:
 
 
 def place_of(host: str, addresses: Sequence[str]) -> str:
-    """Returns the place of a host by its name and its addresses."""
+    """Builds the location string of a host from its ID and its IP addresses."""
     return f"{host}+{''.join(map(_mark, addresses[:_ADDRESSES_MAX]))}"
 
 
 def is_same_place(one: str, other: str) -> bool:
-    """Whether two places can be the same host."""
+    """Returns whether two location strings can refer to the same host."""
     hosts = [place.partition("+") for place in (one, other) if "+" in place]
     if len(hosts) == 1:
         (address,) = [place for place in (one, other) if "+" not in place]
@@ -292,31 +305,32 @@ def is_same_place(one: str, other: str) -> bool:
 
 
 def route_of(called: str, host: str, listen: str) -> str:
-    """Returns the route of a connection. `called`: the agent's name in HAProxy's `peers` section. `host` and `listen`
-    identify the agent, also after its restart."""
+    """Builds the route ID of a connection. `agent_name` is the agent's name in HAProxy's `peers` section. `host` and
+    `listen` identify the agent across restarts."""
     return _mark(called) + _digest(f"{host.partition('+')[0]} {listen}", _AGENT_BYTES)
 
 
 def route_in(writer: str) -> str:
-    """Returns the route in a writer's name, or "" if it has none."""
+    """Returns the route ID in a writer name, or "" if it has none."""
     return writer.rpartition("@")[2].partition(".")[2]
 
 
 def _is_namesake(writer: str, peer: Peer) -> bool:
-    """Whether the writer called another agent by the name that `peer` uses for this one."""
+    """Returns whether the writer addressed a different agent by the name that `peer` uses for this agent, which implies
+    a different HAProxy."""
     route = route_in(writer)
     return route != peer.route and route[: 2 * _MARK_BYTES] == peer.route[: 2 * _MARK_BYTES]
 
 
 def name_of_writer(peer: str, agent: str, route: str = "") -> str:
-    """Returns the name under which an agent writes the entries of a HAProxy. The route is omitted if it does not
-    fit."""
+    """Builds the writer name under which an agent writes a HAProxy's entries. Omits the route ID if the name would be
+    too long."""
     name = f"{peer}@{agent}.{route}"
     return name if route and len(name.encode()) <= _WRITER_BYTES_MAX else f"{peer}@{agent}"
 
 
 def without_agent(writer: str) -> str:
-    """Returns the part of a writer's name that identifies the HAProxy."""
+    """Returns the part of a writer name that identifies the HAProxy."""
     return writer.rpartition("@")[0] or writer
 
 

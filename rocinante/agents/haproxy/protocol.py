@@ -1,10 +1,10 @@
-"""HAProxy's peers protocol: frames, and the tables and entries that a HAProxy sends in them. PURE.
+"""Encoding and decoding of HAProxy's peers protocol: frames, table definitions and entry updates. Performs no I/O.
 
-A frame is `class | type`. From type 128 on, the length of a body and the body follow. Numbers of variable length are
-those of `rocinante.sticks`.
+A frame starts with `class | type`. Types from 128 up are followed by a body length and a body. Variable-length integers
+use the encoding in `rocinante.sticks`.
 
-One read may have thousands of updates, which are handled in one loop. Only the key and the data are copied from each
-update. Translations of repeated data are cached."""
+A single read can contain thousands of updates, so they are decoded in one loop that copies only the key and the data of
+each. Translations of recurring data are cached."""
 
 from __future__ import annotations
 
@@ -21,29 +21,29 @@ from rocinante.sticks.varint import ONE_BYTE, read_varint, varint
 CONTROL: Final = 0
 ERROR: Final = 1
 STICK: Final = 10
-"""The class of frames about stick tables. Other frames have the class CONTROL or ERROR."""
+"""Frame class of stick table messages. The other classes are `CLASS_CONTROL` and `CLASS_ERROR`."""
 RESYNC: Final = b"\x00\x00"
-"""Requests a full resync from the other side."""
+"""Control frame that requests a full resync from the peer."""
 FINISHED: Final = b"\x00\x01"
-"""Ends a complete full resync."""
+"""Control frame that ends a complete full resync."""
 PARTIAL: Final = b"\x00\x02"
-"""Ends the full resync of a HAProxy that does not have all entries itself."""
+"""Control frame that ends the full resync of a HAProxy that does not have all entries itself."""
 CONFIRM: Final = b"\x00\x03"
 HEARTBEAT: Final = b"\x00\x04"
 WITH_BODY: Final = 0x80
 U32: Final = 0xFFFF_FFFF
-"""The greatest number of an update. 0 follows it."""
+"""Highest update ID. IDs wrap around to 0 after it."""
 _HALF: Final = 0x8000_0000
 _LENGTH_BYTES_MAX: Final = 4
-"""The bytes that the length of the longest frame takes."""
+"""Number of bytes that the length field of the largest frame occupies."""
 
 
 class Stick(IntEnum):
-    """The types of frames about stick tables."""
+    """Frame types of the stick table class."""
 
     UPDATE = 0x80
     NEXT_UPDATE = 0x81
-    """An update without a number. Its number is that of the last update plus one."""
+    """An update without an explicit ID. Its ID is that of the previous update plus one."""
     DEFINE = 0x82
     SWITCH = 0x83
     ACK = 0x84
@@ -52,12 +52,12 @@ class Stick(IntEnum):
 
 
 class FrameError(ValueError):
-    """The bytes are not a valid frame of this protocol."""
+    """Raised when received bytes violate the peers protocol."""
 
 
 def body_of(data: bytes, at: int) -> tuple[int, int] | None:
-    """Returns the offsets at which the body of the frame at `at` begins and ends. None: its length has not arrived
-    completely. Raises FrameError."""
+    """Returns the start and end offsets of the body of the frame at `offset`, or None if its length field is
+    incomplete. Raises PeersProtocolError if the frame is too large."""
     at += 2
     if at >= len(data):
         return None
@@ -68,15 +68,15 @@ def body_of(data: bytes, at: int) -> tuple[int, int] | None:
     if not any(byte < WITH_BODY for byte in some[1:]):
         if len(some) < _LENGTH_BYTES_MAX:
             return None
-        raise FrameError(f"a frame of more than {bounds.FRAME_BYTES_MAX} bytes")
+        raise FrameError(f"frame exceeds the limit of {bounds.FRAME_BYTES_MAX} bytes")
     length, begins = read_varint(data, at)
     if length > bounds.FRAME_BYTES_MAX:
-        raise FrameError(f"a frame of {length} bytes, {bounds.FRAME_BYTES_MAX} at most are expected")
+        raise FrameError(f"frame of {length} bytes exceeds the limit of {bounds.FRAME_BYTES_MAX} bytes")
     return begins, begins + length
 
 
 def is_from(update: int, first: int) -> bool:
-    """Whether `update` is the update `first` or a later one."""
+    """Returns whether `update_id` is equal to or later than `first_id`, allowing for wraparound."""
     return (update - first) & U32 < _HALF
 
 
@@ -85,64 +85,66 @@ def frame(kind: Stick, body: bytes) -> bytes:
 
 
 def define(number: int, definition: bytes) -> bytes:
-    """Returns a frame that announces a table. `definition` comes from `rocinante.sticks.table_bytes`."""
+    """Encodes a frame that announces a table. `definition` comes from `rocinante.sticks.table_bytes`."""
     return frame(Stick.DEFINE, varint(number) + definition)
 
 
 def ack(table: int, update: int) -> bytes:
-    """Returns the frame of an acknowledgement. `table` is the number that the sender of the update gave to the
-    table."""
+    """Encodes an acknowledgement frame. `table_id` is the ID that the sender of the update assigned to the table."""
     return frame(Stick.ACK, varint(table) + update.to_bytes(4))
 
 
 def read_ack(body: bytes) -> tuple[int, int]:
-    """Decodes an acknowledgement into the numbers of the table and of the update. Raises FrameError."""
+    """Decodes an acknowledgement into its table ID and update ID. Raises PeersProtocolError if it is truncated."""
     table, at = read_varint(body, 0)
     if len(body) < at + 4:
-        raise FrameError("an acknowledgement that is cut off")
+        raise FrameError("truncated acknowledgement")
     return table, int.from_bytes(body[at : at + 4])
 
 
 @dataclass(slots=True, eq=False)
 class HeardTable:
-    """A table as this HAProxy announced it."""
+    """A stick table as announced by HAProxy on one connection."""
 
     number: int
     table: StickTable
     layout: Layout
     update: int = 0
-    """The number of the last update of this table."""
+    """ID of the last update received for this table."""
     first: int | None = None
-    """The number of the first update on this connection."""
+    """ID of the first update received for this table on this connection."""
     body: bytes = b""
-    """The announcement's bytes. HAProxy repeats it whenever it switches to another table."""
+    """Body of the definition frame, which HAProxy repeats whenever it switches tables."""
 
 
 @dataclass(slots=True)
 class Pushed:
-    """Updates of one table, with the last state of each entry."""
+    """Consecutive updates that HAProxy pushed for one table, reduced to the latest state of each entry."""
 
     table: HeardTable
     update: int = 0
     entries: dict[bytes, bytes] = field(default_factory=dict)
     left_ms: dict[bytes, int] = field(default_factory=dict)
-    """Key → the remaining life, for updates that contain it."""
+    """Maps a key to its remaining TTL, for updates that include one."""
 
 
 @dataclass(slots=True, frozen=True)
 class Announced:
+    """Event for a new or changed table definition."""
     table: HeardTable
 
 
 @dataclass(slots=True, frozen=True)
 class Control:
+    """Event for a control frame, such as a resync request or a heartbeat."""
     frame: bytes
 
 
 @dataclass(slots=True, frozen=True)
 class Ack:
+    """Event for HAProxy's acknowledgement of an update."""
     table: int
-    """The agent's number for the table."""
+    """ID that the agent assigned to the table."""
     update: int
 
 
@@ -150,23 +152,24 @@ Event = Pushed | Announced | Control | Ack
 
 
 class Receiver:
-    """Decodes one connection. After an error the connection cannot be used any more."""
+    """Decodes the byte stream of one peer connection into events. The connection is unusable after an error."""
 
     def __init__(self) -> None:
         self._rest = b""
         self.tables: dict[int, HeardTable] = {}
-        """HAProxy's number of a table → the table."""
+        """Maps HAProxy's table ID to the announced table."""
         self._refused: dict[int, str] = {}
-        """Number of a rejected table → the reason: it is invalid, or there are too many."""
+        """Maps the ID of a rejected table to the reason: the definition is invalid, or there are too many tables."""
         self._current: HeardTable | None = None
         self._heard = Heard()
         self._unknown: set[tuple[int, int]] = set()
-        """Unknown types of frames that were already logged."""
+        """Unknown (class, type) pairs of frames that have already been logged."""
         self.problems: list[str] = []
-        """Reasons for skipped frames. The session logs them and empties the list."""
+        """Warnings about skipped frames. The session logs them and clears the list."""
 
     def feed(self, data: bytes) -> Iterator[Event]:
-        """Decodes the bytes, and yields the events that are complete. Raises FrameError, StickError."""
+        """Decodes received bytes and yields the complete events. Raises PeersProtocolError or StickError on invalid
+        input."""
         if self._rest:
             data = self._rest + data
         at, end = 0, len(data)
@@ -174,7 +177,7 @@ class Receiver:
             kind = data[at + 1]
             if kind < WITH_BODY:
                 if data[at] == ERROR:
-                    raise FrameError("HAProxy says that the protocol was broken")
+                    raise FrameError("HAProxy reported a protocol error")
                 if data[at] == CONTROL:
                     yield Control(data[at : at + 2])
                 else:
@@ -200,7 +203,7 @@ class Receiver:
         self._rest = data[at:]
 
     def _updates(self, data: bytes, at: int, pushed: Pushed) -> int:
-        """Decodes consecutive updates. Returns the offset at which it stopped."""
+        """Decodes consecutive update frames into `pushed` and returns the offset at which decoding stopped."""
         table, end = pushed.table, len(data)
         update, entries, left_ms = table.update, pushed.entries, pushed.left_ms
         key_bytes = 0 if table.table.key_type is KeyType.STRING else table.table.key_bytes
@@ -235,7 +238,7 @@ class Receiver:
             else:
                 key, begins = self._text(table, data, begins, stop)
             if begins > stop:
-                raise FrameError(f"an update of {table.table.name} that is cut off")
+                raise FrameError(f"truncated update for table {table.table.name}")
             raw = data[begins:stop]
             if has_text:
                 entries[key] = known(raw) or translate(layout, raw)
@@ -254,7 +257,7 @@ class Receiver:
         length, begins = read_varint(data, begins)
         key = data[begins : begins + length]
         if length >= table.table.key_bytes or begins + length > stop or 0 in key:
-            raise FrameError(f"an invalid key of {table.table.name}: {key[:64]!r}")
+            raise FrameError(f"invalid key in table {table.table.name}: {key[:64]!r}")
         return key, begins + length
 
     def _other(self, cls: int, kind: int, body: bytes) -> Event | None:
@@ -266,7 +269,7 @@ class Receiver:
             return self._define(body)
         elif kind == Stick.SWITCH:
             self._current = self.tables.get(read_varint(body, 0)[0])
-        elif kind not in _UPDATES:  # else they are of a refused table
+        elif kind not in _UPDATES:  # otherwise the update belongs to a rejected table
             self._skip(cls, kind)
         return None
 
@@ -279,11 +282,11 @@ class Receiver:
         try:
             table, unknown = read_table(body, at)
             if before is None and len(self.tables) >= bounds.TABLES_HEARD_MAX:
-                raise StickError(table.name, f"it has {bounds.TABLES_HEARD_MAX} others")
+                raise StickError(table.name, f"exceeds the limit of {bounds.TABLES_HEARD_MAX} tables per connection")
         except StickError as error:
             if self._refused.get(number) != str(error):
                 self._refused[number] = str(error)
-                self._say(f"a table is left out: {error}")
+                self._say(f"ignoring a table: {error}")
             return None
         if before is not None and before.table == table:
             self._current, before.body = before, body
@@ -291,13 +294,13 @@ class Receiver:
         made = HeardTable(number, table, layout_of(table), body=body)
         self.tables[number] = self._current = made
         if unknown:
-            self._say(f"data of {table.name} is left out, its types are not known: {', '.join(map(str, unknown))}")
+            self._say(f"ignoring unknown data types in table {table.name}: {', '.join(map(str, unknown))}")
         return Announced(made)
 
     def _skip(self, cls: int, kind: int) -> None:
         if (cls, kind) not in self._unknown:
             self._unknown.add((cls, kind))
-            self._say(f"messages of the unknown type {cls}/{kind} are skipped")
+            self._say(f"skipping messages of unknown class/type {cls}/{kind}")
 
     def _say(self, problem: str) -> None:
         if len(self.problems) < bounds.TABLES_HEARD_MAX:

@@ -1,8 +1,7 @@
-"""Connects the HAProxys with the cluster: writes the updates that a HAProxy pushes, and sends the cluster's changes to
-the other HAProxys.
+"""Replicates stick tables between HAProxy and the cluster: writes the updates that one HAProxy pushes and sends the
+cluster's changes to the others.
 
-Runs on the agent's loop.
-"""
+Runs on the agent's event loop."""
 
 from __future__ import annotations
 
@@ -28,10 +27,14 @@ log = logging.getLogger(__name__)
 
 
 class Exchange:
-    """The part of the agent that all sessions share. `name`: the name by which HAProxys must address this agent; "":
-    any. `clock`: seconds; only differences matter, and the agent uses no other clock. `host`: the place of this host's
-    HAProxys (`peer.py`). `notes`: those of the last agent on this host, and for the next one. `listen`: the agent's
-    address."""
+    """Coordinates the HAProxy sessions, table replicas and cluster writers of one agent.
+
+    - `name`: peer name that HAProxy must use for this agent. If empty, any name is accepted.
+    - `clock`: time in seconds. Only differences matter, and the agent uses no other clock.
+    - `host`: location string of the HAProxy instances on this host (see `peer.py`).
+    - `state_store`: state saved by the previous agent process on this host, and for the next one.
+    - `listen`: the agent's listen address.
+    """
 
     def __init__(
         self,
@@ -48,16 +51,16 @@ class Exchange:
         self._loop = asyncio.get_running_loop()
         self.tables = Tables(sums)
         self.sessions: dict[Session, None] = {}
-        """The open sessions, in the order in which they began."""
+        """Open sessions, in the order in which they were established."""
         self.taught = self.ended_for_a_reason = 0
         self.received = 0
-        """The number of updates from HAProxys."""
+        """Number of updates received from HAProxy."""
         self._ticked_s = self._tidied_s = clock()
         self._connected_s = clock()
-        """The last tick with a connected HAProxy, or the agent's start."""
+        """Time of the last tick at which a HAProxy was connected, or else of the agent's start."""
         self._is_teaching = self._is_ending = False
         self.notices, self.peers = Notices(), Peers(self._noted)
-        """`peers`: the HAProxys that this agent has served."""
+        """`peers` tracks the HAProxy instances that this agent has served."""
         self.writers = Writers(cluster, self.notices, clock, self._let_read)
         self.following = Following(
             self.tables,
@@ -71,11 +74,11 @@ class Exchange:
         self.following.follow(cluster)
 
     def exchange(self, cluster: Cluster) -> None:
-        """Replaces the connection to the cluster."""
+        """Switches the writers and the watch to a new cluster connection."""
         self.writers.cluster = cluster
         self.following.follow(cluster)
 
-    # --- for the sessions
+    # --- session callbacks
 
     @property
     def is_whole(self) -> bool:
@@ -85,18 +88,18 @@ class Exchange:
         return int(self.now_s() * 1000)
 
     def admits(self, session: Session, called: str, name: str, process: str) -> Peer | None:
-        """Returns the peer for a session that has completed its greeting. None: the session must be closed, and the
-        reason was logged."""
+        """Registers a session that has completed its handshake and returns its peer. Logs the reason and returns None
+        if the session must be closed."""
         if self._name and called != self._name:
             self.notices.say(
-                f"{name} ({session.address}) calls this agent {called!r}, it is {self._name!r}: the names must match"
+                f"{name} ({session.address}) addresses this agent as {called!r}, but its name is {self._name!r}; the names must match"
             )
             return None
         if len(self.sessions) >= bounds.PROCESSES_MAX:
-            self.notices.say(f"{name} waits: there are {bounds.PROCESSES_MAX} HAProxys already")
+            self.notices.say(f"rejecting connection from {name}: the limit of {bounds.PROCESSES_MAX} HAProxy connections is reached")
             return None
         if not self.following.is_whole:
-            self.notices.say(f"{name} waits: {self.following.problem}")
+            self.notices.say(f"cannot serve {name} yet: {self.following.problem}")
         place = self._place(session)
         for other in list(self.sessions):
             if other.is_left_by(Peer(name, process, place)):
@@ -108,20 +111,20 @@ class Exchange:
         self.writers.forget(peer)
         self.peers.begin(peer, session, self.now_s())
         self.sessions[session] = None
-        log.info("%s (%s) is connected", name, session.address)
+        log.info("%s (%s) connected", name, session.address)
         return peer
 
     def _place(self, session: Session) -> str:
-        """The address at which the session's HAProxy runs. It is the same for two agents that serve the same
-        HAProxy."""
+        """Returns the location of the session's HAProxy. All agents that serve the same HAProxy derive a matching
+        location."""
         try:
             return self._host if ip_address(session.host).is_loopback else session.host
         except ValueError:
             return self._host
 
     def begins_empty(self, session: Session) -> Peer:
-        """Creates a new peer for a HAProxy that has no entries. It is a new process, even if its name and process
-        number are those of the last one."""
+        """Creates a new peer for a HAProxy that has no entries. Such a HAProxy is a new process, even if its name and
+        process ID are unchanged."""
         assert session.peer is not None
         peer = self.peers.replace(session.peer)
         peer.connection, peer.must_ask = session, bool(self.tables.sums)
@@ -134,35 +137,35 @@ class Exchange:
             session.peer.connection, session.peer.left_s = None, left_s or self.now_s()
 
     def announced(self, session: Session, announced: Announced) -> None:
-        """Warns if another load balancer has a table of this name with different keys. Such tables cannot be shared,
-        and HAProxy itself does not report it."""
+        """Warns if another load balancer has a table with the same name but a different key type or length. Such tables
+        cannot be shared, and HAProxy does not report the mismatch."""
         table = announced.table.table
         for copy in self.tables:
             other = copy.table
             if other.name == table.name and (other.key_type, other.key_bytes) != (table.key_type, table.key_bytes):
                 self.notices.say(
-                    f"{session}: its table {table.name} has keys of the type {table.key_type.name.lower()}"
-                    f" ({table.key_bytes} bytes), that of another load balancer has {other.key_type.name.lower()}"
-                    f" ({other.key_bytes} bytes): they share nothing"
+                    f"{session}: table {table.name} has key type {table.key_type.name.lower()} ({table.key_bytes} bytes), but another load balancer uses {other.key_type.name.lower()} ({other.key_bytes} bytes); they cannot share entries"
                 )
 
     def _copy_of(self, session: Session, pushed: Pushed) -> TableCopy | None:
-        """Returns the copy of a pushed table, or None if the table is not shared."""
+        """Returns the replica of the table that the updates belong to, or None if the table is not shared."""
         table = pushed.table.table
         assert session.peer is not None
         if self.tables.is_sum(table):
             return None
         copy = self.tables.get(table, self.tables.source_of(table, session.peer))
         if copy is None:
-            self.notices.say(f"{session}: {table.name} is left out: there are {bounds.TABLES_MAX} tables already")
+            self.notices.say(f"{session}: table {table.name} is not shared: the limit of {bounds.TABLES_MAX} tables is reached")
         return copy
 
     def compare(self, session: Session, pushed: Pushed, meeting: Meeting) -> None:
-        """Compares a part of a HAProxy's entries with the cluster's, to find out whether it knows the tables."""
+        """Compares part of a HAProxy's full resync with the cluster's entries, to determine whether it has the
+        cluster's tables."""
         if (copy := self._copy_of(session, pushed)) is not None:
             meeting.hear(copy, pushed, self.now_ms())
 
     def pushed(self, session: Session, pushed: Pushed, *, is_resync: bool) -> None:
+        """Resolves conflicts in the updates that a HAProxy pushed and queues the remaining entries for writing."""
         table, peer = pushed.table.table, session.peer
         assert peer is not None
         self.received += len(pushed.entries)
@@ -174,11 +177,11 @@ class Exchange:
         if peer.awaited is not None and peer.awaited[0] is copy and peer.awaited[1] in pushed.entries:
             peer.awaited = None
         entries, update = _with_server(copy, pushed.entries), pushed.update
-        left_ms = pushed.left_ms if table.expire_ms else {}  # for tables without expiry HAProxy sends 0
+        left_ms = pushed.left_ms if table.expire_ms else {}  # HAProxy sends a TTL of 0 for tables without expiry
         crossed, crossed_early = session.taught.crossed(copy, entries), session.taught.crossed_early(copy, entries)
         if is_resync:
             entries, update = self._select_newer(session, copy, entries, left_ms), 0
-        # the HAProxy wrote them before it received the clear, which is being sent
+        # The HAProxy wrote these keys before it received the clear, which is still in flight.
         if cleared := copy.cleared(crossed, peer):
             entries = {key: data for key, data in entries.items() if key not in cleared}
         stays = remembered(peer, copy, entries, crossed, self.now_s())
@@ -201,8 +204,8 @@ class Exchange:
             self._write(copy, part)
 
     def _write(self, copy: TableCopy, part: Part) -> None:
-        """Writes the entries. Recently cleared entries become a separate part: the HAProxy had received the clear, so
-        its new entries are valid."""
+        """Queues a batch for writing. Recently cleared keys go into a separate batch, because the HAProxy had received
+        the clear and its new entries are valid."""
         if copy.lately and (anew := part.entries.keys() & copy.lately.keys()):
             seen = max(part.seen, *(copy.lately[key][0] for key in anew))
             for some in part.split(anew, seen):
@@ -214,10 +217,11 @@ class Exchange:
     def _select_newer(
         self, session: Session, copy: TableCopy, entries: dict[bytes, bytes], left_ms: dict[bytes, int]
     ) -> dict[bytes, bytes]:
-        """Selects the entries of a HAProxy's full resync that the cluster does not have, or has in an older state. The
-        number of open connections is always that of the HAProxy, because a restart closes them. Entries from before a
-        clear of the table are not written, and the HAProxy receives the clear. If an entry is older than the cluster's,
-        the HAProxy receives the cluster's again. After a reload, it can have such entries from the old process."""
+        """Returns the entries of a HAProxy's full resync that are missing or older in the cluster.
+
+        The HAProxy's count of open connections always wins, because a restart closes them. Entries that predate a clear
+        of the table are not written, and the HAProxy is sent the clear. If an entry is older than the cluster's, the
+        cluster's entry is resent. A reloaded HAProxy can inherit such entries from its old process."""
         now_ms, expire_ms, layout = self.now_ms(), copy.table.expire_ms, copy.layout
         newer, gone, older, unclear = {}, [], set(), dict[bytes, Entry]()
         for key, data in entries.items():
@@ -233,7 +237,7 @@ class Exchange:
                 newer[key] = data
             elif entry[0] != data:
                 is_other = entry[0] is None or layout.server(entry[0]) != layout.server(data)
-                # counters can differ because the cluster receives them a moment later
+                # Counters can differ only because the cluster receives them slightly later.
                 if expire_ms and written_ms + (0 if is_other else NEWER_MS) < entry[1]:
                     older.add(key)
                 elif is_other or not (copy.source or layout.ages_from_ms):
@@ -247,9 +251,11 @@ class Exchange:
         return newer
 
     def _compare_again(self, session: Session, copy: TableCopy, unclear: dict[bytes, Entry]) -> None:
-        """Compares again the entries that a HAProxy had in a different state of about the same time. The HAProxy has
-        pushed its own changes since its full resync. So the remaining entries came from the process before a reload,
-        and the cluster's entries are kept."""
+        """Rechecks resync entries that differed from the cluster's but had about the same age, and resends those that
+        are unchanged in the cluster.
+
+        By now the HAProxy has pushed its own changes, so the remaining entries were inherited from the old process in a
+        reload, and the cluster's entries win."""
         if session.sends_all and session in self.sessions:
             self._loop.call_later(bounds.SETTLE_MAX_S, self._compare_again, session, copy, unclear)
         else:
@@ -260,10 +266,10 @@ class Exchange:
             session.tell_again(copy, keys)
             self.schedule_updates()
 
-    # --- to the HAProxys
+    # --- sending updates to HAProxy
 
     def schedule_updates(self) -> None:
-        """Schedules one round of updates to all HAProxys. It includes changes that arrive before it runs."""
+        """Schedules one round of updates to all sessions. The round includes any changes that arrive before it runs."""
         if not self._is_teaching:
             self._is_teaching = True
             self._loop.call_soon(self._teach)
@@ -278,15 +284,15 @@ class Exchange:
             for session in self.sessions:
                 session.read(on=on)
 
-    # --- as a whole
+    # --- status and lifecycle
 
     @property
     def is_ready(self) -> bool:
-        """Whether the cluster's changes arrive. HAProxy may wait for this before it starts."""
+        """Whether the agent is receiving the cluster's changes. HAProxy can wait for this before it starts."""
         return not self.following.problem
 
     def figures(self) -> HaproxyFigures:
-        """Returns the present figures."""
+        """Returns a snapshot of the agent's metrics."""
         copies, written = list(self.tables), self.writers.written
         peers = [session.peer for session in list(self.sessions) if session.peer is not None]
         return HaproxyFigures(
@@ -310,16 +316,17 @@ class Exchange:
         )
 
     async def drain(self, timeout_s: float, is_urgent: Callable[[], bool]) -> None:
-        """Stops reading from the HAProxys, and waits until the cluster has the waiting entries, or `is_urgent()`."""
+        """Stops reading from HAProxy and waits until the pending entries are committed, `timeout_s` elapses or
+        `is_urgent()` returns True."""
         self._is_ending = True
         self._let_read(False)
         until_s = self.now_s() + timeout_s
         while self.writers.waiting and self.now_s() < until_s and not is_urgent():
             await asyncio.sleep(bounds.DRAIN_POLL_S)
-        await asyncio.sleep(bounds.DRAIN_POLL_S)  # lets the loop send the acknowledgements
+        await asyncio.sleep(bounds.DRAIN_POLL_S)  # let the event loop send the acknowledgements
 
     def tick(self) -> None:
-        """Runs regularly: checks the sessions, and removes expired entries and unused tables."""
+        """Performs periodic maintenance: checks the session timers and removes expired entries and unused tables."""
         now_s = self.now_s()
         late_s = max(now_s - self._ticked_s - 2 * bounds.TICK_S, 0.0)
         if self.sessions:
@@ -340,7 +347,8 @@ class Exchange:
                 self.writers.forget_table(where)
 
     def _warn_of_equal_names(self, now_s: float) -> None:
-        """Warns if two load balancers have had the same name for some time, because their counts would be mixed up."""
+        """Warns if two load balancers have used the same peer name for some time, because their counters would be mixed
+        up."""
         there: dict[str, Session] = {}
         for session in self.sessions:
             if session.peer is None or now_s - session.began_s < bounds.NAMESAKES_S:
@@ -350,8 +358,7 @@ class Exchange:
             if awaited is not None and now_s - awaited[2] > bounds.NAMESAKES_S and not self.writers.waiting:
                 session.peer.awaited = None
                 self.notices.say(
-                    f"two HAProxys call themselves {name} and have the same process id, so they do not receive each"
-                    " other's entries: give each its own `localpeer` name"
+                    f"two HAProxy instances use the name {name} and have the same process ID, so they do not receive each other's entries; give each a unique `localpeer` name"
                 )
             other = there.setdefault(name, session)
             elsewhere_s = self.following.elsewhere_s.get(name, 0.0)
@@ -359,13 +366,11 @@ class Exchange:
                 other is not session and other.is_of_another(session)
             ):
                 self.notices.say(
-                    f"two HAProxys call themselves {name}: give each a `localpeer` name of its own, or"
-                    " their sums are wrong. If it is one HAProxy, two of its `peers` sections have a table of the same"
-                    " name, which they share"
+                    f"two HAProxy instances use the name {name}, which makes their sums incorrect; give each a unique `localpeer` name. If there is only one HAProxy, two of its `peers` sections have a table with the same name and therefore share it"
                 )
 
     def _save_notes(self) -> None:
-        """Stores which HAProxys are served, for the next agent on this host."""
+        """Saves the acknowledged update IDs of the served peers for the next agent process on this host."""
         if self._notes is not None and (served := self.peers.served()) != self._noted:
             self._noted = served
             self._notes.write({"host": self._host, "served": served})
@@ -378,8 +383,8 @@ class Exchange:
 
 
 def _served_before(notes: Notes | None, host: str) -> Served:
-    """Returns the HAProxys that the last agent on this host served. If the host's addresses have changed, its HAProxys
-    get the new place."""
+    """Loads the acknowledged update IDs that the previous agent process on this host saved. If the host's addresses
+    have changed, local peers are moved to the new location."""
     try:
         past = notes.read() if notes is not None else {}
         before = f" {past['host']}"
@@ -393,8 +398,8 @@ def _served_before(notes: Notes | None, host: str) -> Served:
 
 
 def _with_server(copy: TableCopy, entries: dict[bytes, bytes]) -> dict[bytes, bytes]:
-    """Removes entries without any data. HAProxy pushes such an entry when a client returns after its entry was cleared,
-    before a server has answered."""
+    """Returns the entries that contain data. HAProxy pushes an empty entry when a client returns after its entry was
+    cleared and no server has responded yet."""
     if copy.layout.has_only_servers and copy.layout.empty in entries.values():
         return {key: data for key, data in entries.items() if data != copy.layout.empty}
     return entries

@@ -1,30 +1,33 @@
-"""Keeps the cluster's entries if a HAProxy overwrites them only because it has not received them. PURE.
+"""Protects the cluster's entries from being overwritten by a HAProxy that has not received them yet. Performs no I/O.
 
-HAProxy requests its peers' tables only while it starts, and gives up after 5 s without an answer. Until it has the
-tables it treats every client as new: it chooses any server, counts from 0, and pushes that like any other change. It
-stores a server when the response arrives. So a request that began before the full resync can overwrite a received entry
-after it.
+HAProxy requests its peers' tables only at startup and gives up after 5 s without a response. Until it has the tables,
+it treats every client as new: it picks any server, counts from 0, and pushes the result like any other change. It
+stores the server when the response arrives, so a request that started before the full resync can overwrite a received
+entry afterward.
 
-A HAProxy is a *newcomer* if it has requested a full resync, if it follows another process of its name, or if a
-comparison shows that it does not have the tables (`Meeting`). The cluster's entry is then kept, and sent to the HAProxy
-again,
+A HAProxy is considered *unsynchronized* if it has requested a full resync, if it replaces another process with its
+name, or if `TableComparison` shows that it lacks the tables. The cluster's entry then wins and is resent to the HAProxy
+in these cases:
 
-1. until the HAProxy has received the table: always;
-2. for `ANSWERS_S` after that: if the HAProxy has another server;
-3. for `LATE_ANSWERS_S`: if it has another server, but sends other clients to the stored one, which therefore works.
+    1. always, until the HAProxy has received the table;
+    2. for `RESPONSE_WINDOW_S` after that, if the HAProxy chose a different server;
+    3. for `LATE_RESPONSE_WINDOW_S`, if it chose a different server but sends other clients to the stored one,
+       which shows that the stored server works.
 
-In tables with a load balancer's own counts, a greater count is kept until the load balancer has received the table.
+In tables that hold a load balancer's own counters, the higher count wins until the load balancer has received the
+table.
 
-While other peers still send entries to the HAProxy, the second rule applies, and greater counts are kept. The process
-before a reload can have older entries than the cluster, and send them after the agent's full resync. The second rule
-also applies after a comparison that has found the tables, because another agent may have sent them just before.
+While the HAProxy is still receiving entries from other peers, rule 2 applies and higher counts win. This is because the
+old process in a reload can have older entries than the cluster and send them after the agent's full resync. Rule 2 also
+applies after a comparison has found the tables, because another agent may have sent them just before.
 
-A stored server may have been removed from the configuration. If a newcomer has chosen servers for `CHOICES_CERTAIN`
-clients and never that one, its own choice wins. After a reload `CHOICES_RELOADED` clients are enough, because a reload
-is the usual way to remove a server.
+A stored server may have been removed from the configuration. If an unsynchronized HAProxy has chosen servers for
+`RESTART_CHOICE_THRESHOLD` clients without ever choosing that server, its own choice wins. After a reload,
+`RELOAD_CHOICE_THRESHOLD` clients suffice, because a reload is the usual way to remove a server.
 
-A HAProxy that continued while no agent served it is no newcomer. But it has not received the other load balancers'
-writes of that time, and pushes some of its older entries again. These are ignored, too (`outdated`)."""
+A HAProxy that kept running while no agent served it is not considered unsynchronized. However, it has missed the other
+load balancers' writes from that period and pushes some of its older entries again. These are ignored as well (see
+`find_stale_keys`)."""
 
 from __future__ import annotations
 
@@ -38,13 +41,13 @@ from rocinante.agents.haproxy.tables import TableCopy
 from rocinante.sticks import decode_data
 
 ANSWERS_S: Final = 1.0
-"""The time within which most requests that began before a full resync are answered."""
+"""Time within which most HTTP requests that started before a full resync receive their response."""
 LATE_ANSWERS_S: Final = 30.0
 CHOICES_CERTAIN: Final = 1_000
 CHOICES_RELOADED: Final = 20
 _COUNTER: Final = re.compile(r"gpc|.*_cnt$")
 CHOICES_MAX: Final = 10_000
-"""The agent stops counting choices at this number, because more would change nothing."""
+"""Number of server choices after which the agent stops counting, because more would not affect the outcome."""
 
 
 def remembered(
@@ -54,8 +57,8 @@ def remembered(
     untold: Container[bytes],
     now_s: float,
 ) -> list[bytes]:
-    """Returns the keys for which the cluster's entry is kept. `untold`: keys that this HAProxy may not have received
-    yet."""
+    """Returns the pushed keys for which the cluster's entry wins over the HAProxy's. `undelivered_keys` are the keys
+    that the HAProxy may not have received yet."""
     start, is_compared = peer.start, now_s - peer.compared_s <= ANSWERS_S
     if start is Start.UNKNOWN and not (copy.source or peer.is_learning or is_compared):
         return []
@@ -72,7 +75,7 @@ def remembered(
         taught_s = min(taught_s, ANSWERS_S)
     if taught_s is not None and taught_s > LATE_ANSWERS_S:
         return []
-    # a request from before the full resync can touch the received entry, which HAProxy then pushes as its own
+    # A request that started before the full resync can touch the received entry, which HAProxy then pushes as its own.
     is_just_taught = taught_s is not None and taught_s <= ANSWERS_S
     differ = _different(peer, copy, entries, int(now_s * 1000), may_be_own=is_just_taught)
     if seen.choices < CHOICES_MAX:
@@ -85,7 +88,8 @@ def remembered(
 
 
 def outdated(peer: Peer, copy: TableCopy, entries: Mapping[bytes, bytes], untold: Set[bytes]) -> list[bytes]:
-    """Returns the keys for which the HAProxy pushes the older state that it had when this agent began to serve it."""
+    """Returns the keys for which the HAProxy is pushing the outdated state that it had when this agent started serving
+    it."""
     seen = peer.seen[copy]
     if seen.change >= seen.older_until:
         return []
@@ -93,14 +97,14 @@ def outdated(peer: Peer, copy: TableCopy, entries: Mapping[bytes, bytes], untold
 
 
 def _counted_anew(copy: TableCopy, entries: Mapping[bytes, bytes], untold: Container[bytes]) -> list[bytes]:
-    """Returns the keys whose counts are lower than this load balancer's earlier ones."""
+    """Returns the keys whose pushed counters are lower than those stored earlier for this load balancer."""
     found = []
     for key, data in entries.items():
         entry = copy.entries.get(key)
         if entry is not None and entry[0] is not None and entry[0] != data and key in untold:
             before, now = decode_data(copy.table, entry[0]), decode_data(copy.table, data)
             counters = [name for name, value in now.items() if isinstance(value, int) and _COUNTER.match(name)]
-            if any(now[name] < before[name] for name in counters):  # type: ignore[operator]  # numbers
+            if any(now[name] < before[name] for name in counters):  # type: ignore[operator]  # both values are integers
                 found.append(key)
     return found
 
@@ -108,8 +112,10 @@ def _counted_anew(copy: TableCopy, entries: Mapping[bytes, bytes], untold: Conta
 def _different(
     peer: Peer, copy: TableCopy, entries: Mapping[bytes, bytes], now_ms: int, *, may_be_own: bool
 ) -> dict[bytes, tuple[bytes, bool]]:
-    """Returns key → (the cluster's server, whether this HAProxy has another one), for entries that differ and have not
-    expired. Entries that this HAProxy wrote itself are included only with `may_be_own`."""
+    """Finds the pushed entries that differ from an unexpired entry in the cluster.
+
+    The result maps each key to the cluster's server and whether the HAProxy chose a different one. Entries that this
+    HAProxy wrote itself are included only if `include_own` is set."""
     found, expire_ms, server_of = {}, copy.table.expire_ms, copy.layout.server
     for key, data in entries.items():
         entry = copy.entries.get(key)
@@ -127,8 +133,8 @@ def _different(
 def _count_choices(
     seen: Seen, copy: TableCopy, entries: Mapping[bytes, bytes], differ: Mapping[bytes, tuple[bytes, bool]]
 ) -> None:
-    """Counts the servers that the HAProxy has chosen by itself: for clients without an entry in the cluster, or with
-    another server there."""
+    """Records the servers that the HAProxy chose on its own, for clients that have no entry in the cluster or a
+    different server there."""
     if not copy.layout.has_text:
         return
     for key, data in entries.items():
@@ -145,54 +151,57 @@ def _stays(seen: Seen, server: bytes, start: Start, taught_s: float | None) -> b
 
 
 NEWER_MS: Final = 1_000
-"""A state of an entry counts as newer if it was written at least this much later. A smaller difference can come from a
-slow cluster, or from a reload, in which the old process sends its tables to the new one."""
+"""Minimum difference in write time for one state of an entry to count as newer. A smaller difference can be caused by a
+slow cluster, or by a reload in which the old process transfers its tables to the new one."""
 _NEAR: Final = 0x4000_0000
-"""HAProxy's own updates have numbers that are nearer to each other than this. The entries that it has received have
-numbers half of the range away."""
+"""Maximum distance between the IDs of HAProxy's own updates. Entries that it received from peers have IDs half the
+range away."""
 _HELD_MAX: Final = 100_000
-"""Entries that are held until the answer ends. With more of them, the agent decides by the part that has arrived."""
+"""Maximum number of entries held until the full resync ends. Above this, the agent decides based on the entries
+received so far."""
 
 
 class Meeting:
-    """Finds out whether a HAProxy has the cluster's tables, if this agent has not served it before.
+    """Determines whether a HAProxy that this agent has not served before has the cluster's tables.
 
-    A HAProxy that is restarted while no agent runs requests the tables for only 5 s. After that it chooses servers by
-    itself, and pushes them like any other change. Its messages are the same as those of a HAProxy that continued while
-    only the agent was restarted. So the agent requests all entries of the HAProxy before it accepts the first updates,
-    and compares them:
+    A HAProxy that restarts while no agent is running requests the tables for only 5 s. After that it chooses servers on
+    its own and pushes them like any other change. Its messages are indistinguishable from those of a HAProxy that kept
+    running while only the agent restarted. The agent therefore requests a full resync before it accepts the first
+    updates, and classifies the entries:
 
-    - a *match* is an entry that the cluster also has, with about the same time of its last use. The HAProxy wrote it
-      through an earlier agent, or received it. An entry that no agent has acknowledged is no match, because a client
-      that used two load balancers at the same time has the same time in both. Nor is a load balancer's own count that
-      differs, because a client may have returned just after a restart;
-    - a *contradiction* is an entry with another server.
+    - A *match* is an entry that the cluster also has, with about the same last-use time. The HAProxy either wrote it
+      through an earlier agent or received it. An entry that no agent has acknowledged is not a match, because a client
+      that used two load balancers simultaneously has the same time in both. Nor is a load balancer's own counter that
+      differs, because a client may have returned just after a restart.
+    - A *contradiction* is an entry with a different server.
 
-    With at least as many matches as contradictions, the HAProxy has the tables. It also has them if its updates
-    continue the numbers that were acknowledged by this agent or the last one on this host (`Peers.served`). If all
-    clients of a small table are new since then, there are no matches, and only the numbers show it.
+    The HAProxy has the tables if there are at least as many matches as contradictions. It also has them if its update
+    IDs continue from those acknowledged by this agent or by the previous one on this host (see
+    `HaproxyPeerRegistry.export_acks`). If all clients in a small table are new since then, there are no matches and the
+    IDs are the only evidence.
 
-    Updates that the HAProxy pushed before its answer wait. HAProxy up to 3.3 pushes them again after the answer. So
-    they are dropped, together with the same entries in the answer. Later versions do not push them again, and number
-    the entries of an answer from 0. With these versions, or without an answer, the updates are written. `held` has the
-    entries that are missing or different in the cluster."""
+    Updates that the HAProxy pushes before its resync are deferred. HAProxy up to 3.3 pushes them again after the
+    resync, so they are dropped along with the same entries in the resync. Later versions do not push them again and
+    number the entries of a resync from 0. With those versions, or if no resync arrives, the deferred updates are
+    written. `held_updates` contains the entries that are missing or different in the cluster."""
 
     def __init__(self) -> None:
         self.asked_s: float | None = None
         self.heard_s = 0.0
-        """The time at which the last part of the answer arrived."""
+        """Time at which the latest part of the full resync arrived."""
         self.held: list[Pushed] = []
         self.behind: dict[TableCopy, dict[bytes, bytes]] = {}
-        """Copy of a table → the HAProxy's older entries, which others have written since."""
+        """Maps a table replica to the HAProxy's entries that other load balancers have since overwritten."""
         self.early: dict[HeardTable, list[Pushed]] = {}
-        """Updates that arrived before the answer. There are few of them, because HAProxy reads the request quickly."""
+        """Updates that arrived before the full resync. There are few, because HAProxy reads the request quickly."""
         self._again_from: dict[HeardTable, int] = {}
-        """Table → the number of the first update in `early`. HAProxy may push it and all later ones again."""
+        """Maps a table to the ID of its first deferred update. HAProxy may push that update and all later ones
+        again."""
         self._unsafe: dict[HeardTable, set[bytes]] = {}
-        """Table → the keys of the updates in `early`, which no agent has acknowledged."""
+        """Maps a table to the keys of its deferred updates, which no agent has acknowledged."""
         self._matches = self._contradictions = 0
         self.goes_on = False
-        """Whether the HAProxy's updates continue the numbers that an agent has acknowledged."""
+        """Whether the HAProxy's update IDs continue from those that an agent has acknowledged."""
 
     @property
     def is_full(self) -> bool:
@@ -200,13 +209,15 @@ class Meeting:
 
     @property
     def is_known(self) -> bool:
-        """Whether the HAProxy has the cluster's tables."""
+        """Whether the comparison shows that the HAProxy has the cluster's tables."""
         return self.goes_on or self._matches >= max(self._contradictions, 1)
 
     def wait(self, pushed: Pushed, safe: int | None) -> None:
-        """Keeps updates that arrived before the answer. `safe`: the last update of this table that an agent
-        acknowledged to a process with this process number. If the numbers continue after it, or a little before it (the
-        last acknowledgements may have been lost), it is the same process. Another process begins near 1."""
+        """Defers updates that arrived before the full resync.
+
+        `acked_update_id` is the last update of this table that an agent acknowledged to a process with this process ID.
+        If the IDs continue after it, or slightly before it (the last acknowledgements may have been lost), the process
+        is the same. A new process starts near 1."""
         table = pushed.table
         if table.first is not None:
             self.goes_on = self.goes_on or (safe is not None and is_from(table.first, max(safe // 2, 1) + 1))
@@ -216,17 +227,19 @@ class Meeting:
         self._unsafe.setdefault(table, set()).update(pushed.entries)
 
     def answers(self, table: HeardTable, now_s: float) -> None:
-        """Records that a part of the answer has arrived."""
+        """Records that part of the full resync has arrived, and drops the table's deferred updates if HAProxy will push
+        them again."""
         self.heard_s = now_s
         if table.first:
             self.early.pop(table, None)
 
     def is_answered(self) -> None:
-        """Records the end of the answer."""
+        """Records the end of the full resync and keeps only the deferred updates that HAProxy will not push again."""
         self.early = {table: parts for table, parts in self.early.items() if table.first == 0}
 
     def hear(self, copy: TableCopy, pushed: Pushed, now_ms: int) -> None:
-        """Compares a part of the answer with the cluster's entries."""
+        """Compares part of the HAProxy's full resync with the cluster's entries, and counts matches and
+        contradictions."""
         expire_ms, layout, others = copy.table.expire_ms, copy.layout, dict[bytes, bytes]()
         comes_again = self._is_pushed_again(pushed)
         unsafe: Container[bytes] = pushed.entries if comes_again else self._unsafe.get(pushed.table, ())
@@ -239,7 +252,7 @@ class Meeting:
             if expire_ms:
                 later_ms = entry[1] - now_ms + max(expire_ms - pushed.left_ms.get(key, expire_ms), 0)
                 is_match = abs(later_ms) <= NEWER_MS
-            else:  # HAProxy does not send the time of the last use of such an entry
+            else:  # HAProxy sends no last-use time for tables without expiry
                 later_ms, is_match = 0, is_same and layout.has_text
             if not is_same and layout.server(entry[0]) != layout.server(data):
                 self._contradictions += 1
@@ -254,7 +267,7 @@ class Meeting:
             self.held.append(Pushed(pushed.table, pushed.update, others, left_ms))
 
     def _is_pushed_again(self, pushed: Pushed) -> bool:
-        """Whether HAProxy pushes all of these entries again after its answer. The answer begins with such entries. The
-        entries that the HAProxy has received from a peer follow, and are not pushed."""
+        """Returns whether HAProxy will push all of these entries again after its full resync. The resync starts with
+        such entries. Entries that HAProxy received from a peer follow them and are not pushed."""
         again_from = self._again_from.get(pushed.table)
         return again_from is not None and bool(pushed.table.first) and (pushed.update - again_from) & U32 < _NEAR

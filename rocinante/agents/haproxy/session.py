@@ -1,4 +1,4 @@
-"""The connection of one HAProxy: greeting, heartbeats, updates, and full resyncs."""
+"""Handles the peers protocol connection of one HAProxy: handshake, heartbeats, updates and full resyncs."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ log = logging.getLogger(__name__)
 _BEGINS: Final = b"HAProxyS "
 _VERSION: Final = re.compile(rb"HAProxyS (\d{1,3})\.(\d{1,3})")
 _TLS_HANDSHAKE: Final = b"\x16"
-"""The first byte of a TLS client."""
+"""First byte that a TLS client sends."""
 _WELCOME: Final = b"200\n"
 _BAD_VERSION: Final = b"502\n"
 
 
 class SessionOwner(Protocol):
-    """The shared state that a session uses, and the callbacks for its events. replicator.py implements it."""
+    """Shared state and event callbacks that a `HaproxySession` needs. `StickReplicator` implements it."""
 
     tables: Tables
     writers: Writers
@@ -55,7 +55,7 @@ class SessionOwner(Protocol):
 
     @property
     def is_whole(self) -> bool:
-        """Whether the agent has all of the cluster's tables."""
+        """Whether the agent has loaded all of the cluster's tables."""
 
     def now_ms(self) -> int: ...
 
@@ -73,7 +73,7 @@ class SessionOwner(Protocol):
 
 
 class Session(asyncio.Protocol):
-    """The connection of one HAProxy, on the agent's loop. `end(why)` logs the reason with the HAProxy's name."""
+    """The peers protocol connection of one HAProxy. Runs on the agent's event loop."""
 
     def __init__(self, exchange: SessionOwner) -> None:
         self._exchange = exchange
@@ -82,30 +82,31 @@ class Session(asyncio.Protocol):
         self._receiver = Receiver()
         self.peer: Peer | None = None
         self._safe_before: frozenset[int] = frozenset()
-        """HAProxy's numbers of tables that had acknowledged updates on an earlier connection."""
+        """HAProxy's IDs of the tables that had acknowledged updates on an earlier connection."""
         self.host = self.address = ""
         self._teacher: Teacher | None = None
-        """None: the HAProxy is not served yet, or the connection has ended."""
+        """Builds the updates for this HAProxy. None until it is served, and after the connection has ended."""
         self._is_timed = False
-        """Whether the HAProxy supports updates with the remaining life of an entry."""
+        """Whether the HAProxy supports timed updates, which carry the remaining TTL of an entry."""
         self._early: bytes | None = None
-        """Bytes from a HAProxy that waits until the agent has the cluster's tables; None: it does not wait."""
+        """Bytes received while the agent is still loading the cluster's tables, or None if the session is not waiting
+        for them."""
         self._writable = self._readable = True
         self._heard_s = self._sent_s = self._pushed_s = self.began_s = self._exchange.now_s()
         self._ask_from_s = 0.0
         self._is_settled = False
         self.sends_all = False
-        """Whether the HAProxy is sending a full resync."""
+        """Whether the HAProxy is currently sending a full resync."""
         self._meeting: Meeting | None = None
-        """The comparison with the cluster's tables, until it has shown whether the HAProxy has them."""
+        """Comparison in progress that determines whether the HAProxy has the cluster's tables."""
         self._many_tables = ManyTables()
 
-    # --- asyncio's
+    # --- asyncio protocol callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(bounds.SEND_BYTES)
-        # entries in this buffer cannot be replaced by newer ones
+        # Keep the send buffer small, because entries in it cannot be replaced with newer ones.
         if (connection := transport.get_extra_info("socket")) is not None:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, bounds.SOCKET_BYTES)
         self.host, port = (transport.get_extra_info("peername") or ("?", 0))[:2]
@@ -115,7 +116,7 @@ class Session(asyncio.Protocol):
         self._exchange.ended(self)
         self._teacher = self._early = None
         if self.sends_all:
-            self._known.must_ask = True  # its full resync is not complete
+            self._known.must_ask = True  # the full resync was interrupted
 
     def pause_writing(self) -> None:
         self._writable = False
@@ -136,33 +137,34 @@ class Session(asyncio.Protocol):
             self.end(str(error))
             return
         if len(data) >= bounds.TURN_BYTES and self._readable:
-            self._transport.pause_reading()  # otherwise the loop would read this connection as long as it has data
+            self._transport.pause_reading()  # otherwise the event loop keeps reading this connection as long as it has data
             self._loop.call_soon(self._read_on)
 
     def _read_on(self) -> None:
         if self._readable and not self._transport.is_closing():
             self._transport.resume_reading()
 
-    # --- the greeting
+    # --- handshake
 
     def _greet(self) -> bytes:
-        """Reads the greeting. Returns the bytes after it once it is complete; empty until then. Raises FrameError."""
+        """Parses the handshake and returns the bytes that follow it, or empty bytes while it is incomplete. Raises
+        PeersProtocolError if it is invalid."""
         if self._hello.startswith(_TLS_HANDSHAKE):
-            raise FrameError("uses TLS, but the agent's port has none: remove `ssl` from the agent's line in `peers`")
+            raise FrameError("peer uses TLS, which the agent's port does not support: remove `ssl` from the agent's line in `peers`")
         lines = self._hello.split(b"\n", 3)
         if not _BEGINS.startswith(self._hello[: len(_BEGINS)]) or sum(map(len, lines[:3])) > bounds.HELLO_BYTES_MAX:
-            raise FrameError("this is not HAProxy's peers protocol")
+            raise FrameError("invalid handshake: expected HAProxy's peers protocol")
         if len(lines) < 4:
             return b""
         version = _VERSION.fullmatch(lines[0].rstrip(b"\r"))
         if version is None or version[1] != b"2":
-            log.warning("%s: speaks another version of the protocol: %s", self, _shown(lines[0]))
+            log.warning("%s: unsupported peers protocol version: %s", self, _shown(lines[0]))
             self._transport.write(_BAD_VERSION)
             self._transport.close()
             return b""
         called, (name, _, process) = _shown(lines[1]), _shown(lines[2]).partition(" ")
         if not 0 < len(name.encode()) <= bounds.NAME_BYTES_MAX:
-            raise FrameError(f"its name has {len(name.encode())} bytes, 1 to {bounds.NAME_BYTES_MAX} are expected")
+            raise FrameError(f"peer name has {len(name.encode())} bytes, expected 1 to {bounds.NAME_BYTES_MAX}")
         peer = self._exchange.admits(self, called, name, process)
         if peer is None:
             self._transport.close()
@@ -174,7 +176,7 @@ class Session(asyncio.Protocol):
         return lines[3]
 
     def _begin(self) -> None:
-        """Begins to serve the HAProxy, if the agent has the cluster's tables."""
+        """Starts serving the HAProxy if the agent has loaded the cluster's tables."""
         if not self._exchange.is_whole:
             return
         peer, early, self._early = self._known, self._early, None
@@ -187,7 +189,7 @@ class Session(asyncio.Protocol):
             self.read(on=True)
             self.data_received(early)
 
-    # --- from the HAProxy
+    # --- receiving from HAProxy
 
     def _take(self, data: bytes) -> None:
         if self._early is not None:
@@ -206,7 +208,7 @@ class Session(asyncio.Protocol):
                     self._compare_tables(self._meeting, event)
                     continue
                 if event.table.first == 1 and event.table.number in self._safe_before:
-                    # another process with the same number, since the old one would continue its numbers
+                    # This is a new process with the same process ID, because the old one would continue its update IDs.
                     self._begin_empty(has_asked=False)
                 self._exchange.pushed(self, event, is_resync=self.sends_all and bool(event.left_ms))
             elif isinstance(event, Ack):
@@ -221,7 +223,8 @@ class Session(asyncio.Protocol):
             self._receiver.problems.clear()
 
     def _compare_tables(self, meeting: Meeting, event: Pushed) -> None:
-        """Requests the HAProxy's entries, and compares them with the cluster's."""
+        """Feeds pushed updates into the table comparison, and requests a full resync from the HAProxy if that has not
+        been done yet."""
         if meeting.asked_s is None:
             self._request_resync()
         if self.sends_all and event.left_ms:
@@ -241,6 +244,7 @@ class Session(asyncio.Protocol):
         self._write(RESYNC)
 
     def _end_meeting(self) -> None:
+        """Ends the table comparison, applies its result to the peer, and processes the updates that it held back."""
         if (meeting := self._meeting) is None:
             return
         self._meeting = None
@@ -274,7 +278,7 @@ class Session(asyncio.Protocol):
             self._known.is_learning = event.frame == PARTIAL
             if event.frame == PARTIAL:
                 self._known.must_ask, self._ask_from_s = True, self._heard_s + bounds.ASK_AGAIN_S
-            else:  # the process before a reload may have sent older sums
+            else:  # in a reload, the old process may have sent outdated sums
                 for copy in self._exchange.tables.made:
                     self.taught.tell_again(copy, copy.entries)
                 self.teach()
@@ -293,26 +297,26 @@ class Session(asyncio.Protocol):
         self.taught.teach_all(self.peer, is_asked=has_asked)
 
     def tell_again(self, copy: TableCopy, keys: Iterable[bytes]) -> None:
-        """Sends the cluster's entries again, because they are kept although the HAProxy has others."""
+        """Resends the cluster's entries for `keys`, because they override the HAProxy's conflicting entries."""
         if self._teacher is not None:
             self._teacher.tell_again(copy, keys)
             self._known.seen[copy].corrected.update(keys)
 
-    # --- to the HAProxy
+    # --- sending to HAProxy
 
     def acknowledge(self, table: int, update: int) -> None:
-        """Acknowledges an update that the cluster has committed."""
+        """Acknowledges an update to the HAProxy after the cluster has committed it."""
         if self._teacher is not None:
             self._known.safe[table] = update
             self._write(ack(table, update))
 
     def teach(self) -> None:
-        """Sends all changes, as fast as the HAProxy reads."""
+        """Sends all pending changes to the HAProxy, as fast as it reads them."""
         if self._early is not None:
             self._begin()
         if self._teacher is None or not self._writable or not self._has_settled():
             return
-        if self._meeting is not None:  # the HAProxy would include them in its answer
+        if self._meeting is not None:  # the HAProxy would include these updates in its full resync
             if self._meeting.asked_s is None:
                 self._request_resync()
             return
@@ -323,8 +327,7 @@ class Session(asyncio.Protocol):
         self._exchange.taught += self._teacher.taught - before
 
     def teach_early(self, copy: TableCopy, entries: Mapping[bytes, Entry]) -> bool:
-        """Sends entries that are not committed yet, if no other updates wait for the HAProxy. Returns whether it needed
-        any."""
+        """Sends uncommitted entries if no other updates are queued for the HAProxy. Returns whether any were sent."""
         if self._teacher is None or not self._writable or self._meeting is not None or not self._has_settled():
             return False
         data = self._teacher.early(copy, entries, self._exchange.now_ms())
@@ -333,7 +336,7 @@ class Session(asyncio.Protocol):
         return bool(data)
 
     def _has_all(self) -> bool:
-        """Whether the HAProxy has acknowledged the cluster's entries in each table that it has announced."""
+        """Returns whether the HAProxy has acknowledged the cluster's entries in every table that it has announced."""
         seen, names = self._known.seen, self._names()
         return bool(names) and all(
             seen[copy].change or not copy.change or copy.table.name not in names for copy in self._copies()
@@ -344,12 +347,14 @@ class Session(asyncio.Protocol):
         return {each.table.name for each in self._receiver.tables.values()}
 
     def _copies(self) -> list[TableCopy]:
-        """Returns the tables that the HAProxy receives."""
+        """Returns the table replicas that are sent to this HAProxy."""
         return self._exchange.tables.copies_for(self._known)
 
     def _has_settled(self) -> bool:
-        """Whether the HAProxy has pushed the changes that it made while it was disconnected. HAProxy pushes the present
-        state of an entry. If it received the cluster's entries earlier, it would push these instead of its own."""
+        """Returns whether the HAProxy has finished pushing the changes that it made while it was disconnected.
+
+        HAProxy pushes the current state of an entry. If it received the cluster's entries first, it would push those
+        instead of its own."""
         if not self._is_settled:
             now_s = self._exchange.now_s()
             self._is_settled = (
@@ -359,7 +364,7 @@ class Session(asyncio.Protocol):
         return self._is_settled
 
     def read(self, *, on: bool) -> None:
-        """Switches reading from the HAProxy on or off."""
+        """Pauses or resumes reading from the HAProxy."""
         if on == self._readable or self._transport.is_closing():
             return
         self._readable = on
@@ -367,16 +372,18 @@ class Session(asyncio.Protocol):
         (self._transport.resume_reading if on else self._transport.pause_reading)()
 
     def look(self, now_s: float, late_s: float) -> None:
-        """Runs regularly: closes a silent connection, sends heartbeats, and requests the entries of a new HAProxy.
-        `late_s`: the time for which the agent was too busy to read."""
+        """Runs the periodic checks of the session: closes an unresponsive connection, sends heartbeats, and requests a
+        full resync from a new HAProxy.
+
+        `loop_delay_s` is the time for which the agent was too busy to read."""
         self._heard_s += late_s
         if not self._is_settled:
             self.teach()
         if self.peer is None:
             if now_s - self.began_s > bounds.HELLO_S:
-                self.end("has not said who it is")
+                self.end("handshake timed out")
         elif now_s - self._heard_s > bounds.SILENCE_S and self._readable:
-            self.end(f"was silent for {bounds.SILENCE_S:.0f} s" if self._writable else "reads no more")
+            self.end(f"no data received for {bounds.SILENCE_S:.0f} s" if self._writable else "peer stopped reading")
         elif self._known.must_ask and self._may_request_resync(now_s):
             self._request_resync()
         elif now_s - self._sent_s > bounds.HEARTBEAT_S:
@@ -390,13 +397,13 @@ class Session(asyncio.Protocol):
                 self._end_meeting()
 
     def _work_around_many_tables(self, now_s: float) -> None:
-        """Runs the workaround for a HAProxy that has stopped pushing because it has too many tables
-        (`table_limit_workaround.py`)."""
+        """Applies the workaround for a HAProxy that has stopped pushing updates because it has too many tables (see
+        `table_limit_workaround.py`)."""
         many_tables, peer = self._many_tables, self._known
         has_many = max(self._receiver.tables, default=0) > TABLES_AT_ONCE
         is_unconfirmed = self.taught.is_unconfirmed
         if many_tables.note(now_s, owes=self.sends_all or is_unconfirmed, said_s=self._pushed_s):
-            # in a full resync it announces all of its tables
+            # HAProxy announces all of its tables in a full resync.
             many_tables.gets_stuck = many_tables.gets_stuck or is_unconfirmed or has_many
         is_due = many_tables.is_due(now_s, self._exchange.writers.waiting, is_resync=self.sends_all)
         if not is_due or not self._writable or self._exchange.writers.is_away:
@@ -405,55 +412,54 @@ class Session(asyncio.Protocol):
         self.sends_all = False
         self._end_meeting()
         if has_many:
-            self._end_resync()  # a HAProxy with this fault never confirms
+            self._end_resync()  # a HAProxy with this bug never sends the confirmation
         if has_many and not peer.gets_stuck:
             peer.gets_stuck = True
             log.warning(
-                "%s: with more than %d tables this HAProxy does not push all updates, because of a fault in HAProxy."
-                " The agent makes it push them, up to %.1f s late. To remove the fault, set"
-                " `tune.peers.max-updates-at-once 10000` in `global`, or use a HAProxy from after October 2023",
+                "%s: because of a HAProxy bug, this instance does not push all updates when it has more than %d tables. The agent works around it, which delays updates by up to %.1f s. To avoid the bug, set `tune.peers.max-updates-at-once 10000` in `global` or use a HAProxy release from after October 2023",
                 self,
                 TABLES_AT_ONCE,
                 AGAIN_S,
             )
 
     def _may_request_resync(self, now_s: float) -> bool:
-        """Whether the agent may request a full resync. It may not during its own full resync, and should not while the
-        HAProxy pushes, because that would start again."""
+        """Returns whether the agent may request a full resync now. It must not do so during its own full resync, and
+        avoids it while the HAProxy is pushing updates, because the push would restart."""
         if self._teacher is None or not self._is_timed or self.sends_all or self._teacher.is_asked:
             return False
         if now_s < self._ask_from_s:
             return False
         if now_s - self._pushed_s > bounds.ASK_S and not self._exchange.writers.waiting:
             return True
-        # An entry that waits for the cluster may be newer than the one in the full resync, which would be written
-        # first.
+        # A pending entry may be newer than its version in the full resync, which would be written first.
         return now_s - self.began_s > bounds.ASK_BUSY_S and not self._exchange.writers.is_away
 
     def is_left_by(self, peer: Peer) -> bool:
-        """Whether this HAProxy has opened another connection and left this one without closing it. A HAProxy with
-        several `peers` sections uses several connections at a time."""
+        """Returns whether the HAProxy has abandoned this connection without closing it and opened a new one as `peer`.
+        A HAProxy with several `peers` sections uses several connections concurrently."""
         is_same = self.peer is not None and self.peer.writer == peer.writer
         return is_same and self._readable and self._exchange.now_s() - self._heard_s > bounds.LEFT_S
 
     def silent_from(self, ticked_s: float) -> float | None:
-        """Returns the time since which the HAProxy has certainly been gone, although it did not close the connection,
-        because its network or its host failed. None: it may still run. `ticked_s`: the last time at which the agent was
-        able to read."""
+        """Returns the time since which the HAProxy is considered disconnected because its network or host failed
+        without closing the connection, or None if it may still be running.
+
+        `last_tick_s` is the last time at which the agent was able to read."""
         return self._heard_s + bounds.LEFT_S if self._readable and ticked_s - self._heard_s > bounds.LEFT_S else None
 
     def is_of_another(self, other: Session) -> bool:
-        """Whether another session with the same name belongs to another HAProxy. Each table belongs to one `peers`
-        section, so the connections of one HAProxy have no table in common."""
+        """Returns whether another session with the same peer name belongs to a different HAProxy. Each table belongs to
+        one `peers` section, so the connections of one HAProxy have no table in common."""
         return self._known.writer != other._known.writer or not self._names().isdisjoint(other._names())
 
     def end(self, why: str) -> None:
+        """Logs the reason together with the HAProxy's name and closes the connection."""
         self._exchange.ended_for_a_reason += 1
-        log.warning("%s: %s; the connection is closed", self, printable(why))
+        log.warning("%s: %s; closing the connection", self, printable(why))
         self.close()
 
     def close(self) -> None:
-        """Closes the connection without an answer. HAProxy then reconnects after some seconds, which it would not do
+        """Closes the connection without a response. HAProxy then reconnects after a few seconds, which it would not do
         after a rejection."""
         self._teacher = self._early = None
         self._transport.abort()
@@ -477,5 +483,5 @@ class Session(asyncio.Protocol):
 
 
 def _shown(line: bytes) -> str:
-    """Returns a line of the greeting as text, even if it is not UTF-8."""
+    """Decodes a handshake line to printable text, even if it is not valid UTF-8."""
     return printable(line.rstrip(b"\r").decode(errors="backslashreplace"))

@@ -1,15 +1,14 @@
-"""The agent's copy of the cluster's stick tables, whose entries it sends to each HAProxy, and the sums over load
-balancers. PURE.
+"""The agent's replicas of the cluster's stick tables, from which it updates each HAProxy, and the sums across load
+balancers. Performs no I/O.
 
-Changes are numbered, and a HAProxy's position is the last change that it has. The agent sends it the entries that
-changed after its position. They are found in a list of the latest changes, or, if the list does not reach back far
-enough, in the entries themselves. While a HAProxy is slow, an entry may change any number of times without taking more
-memory.
+Changes are numbered, and a HAProxy's position is the last change that it has received. The agent sends it the entries
+that changed after that position. It finds them in a log of recent changes or, if the log does not reach back far
+enough, by scanning the entries. An entry can therefore change any number of times without using more memory while a
+HAProxy lags.
 
-A sum is a table of its own: the entries that each load balancer has in one table are added up into it. HAProxy declares
-it, but no rule of its configuration tracks anything in it. So HAProxy never pushes its entries, and they are not
-counted twice.
-"""
+A sum is a separate table that adds up the entries of all load balancers in one source table. HAProxy declares the sum
+table, but no rule in its configuration tracks anything in it. HAProxy therefore never pushes its entries, and they are
+not counted twice."""
 
 from __future__ import annotations
 
@@ -34,47 +33,48 @@ from rocinante.sticks.table import SERVERS
 from rocinante.sticks.values import Counted, add_up
 
 _SAME_MS: Final = 1_000
-"""When a table is read again, two times of the same write differ by less than this."""
+"""Maximum difference between two timestamps of the same write when a table is reloaded from the cluster."""
 
 
 Entry = tuple[bytes | None, int, int, Peer | None]
-"""(data, or None for a cleared entry; time of the write by this agent's clock; number of that change; the HAProxy that
-has the entry already, because it wrote it). It is a plain tuple, because creating one runs no Python code."""
+"""An entry of a table replica: (data, or None if cleared; write time by this agent's clock; change number; the peer
+that wrote the entry and therefore already has it). It is a plain tuple because creating one runs no Python code."""
 _NOTHING: Final[Entry] = (None, 0, 0, None)
 
 
 class TableCopy:
-    """The copy of one table: a shared one, or that of one load balancer (`source`)."""
+    """Local replica of one stick table, which is either shared or owned by a single load balancer (`source`)."""
 
     def __init__(self, table: StickTable, source: str = "") -> None:
         self.table, self.source = table, source
         self.layout = layout_of(table)
         self.siblings: list[TableCopy] = []
-        """Tables of the same name with other columns or another expiry. They exist while the load balancers'
-        configuration is being changed. HAProxy uses the columns that it also has."""
+        """Replicas with the same table name but different columns or expiry. They exist while a configuration change is
+        rolled out to the load balancers. HAProxy uses the columns that it also has."""
         self.entries: dict[bytes, Entry] = {}
         self.change = 0
-        """The number of the last change."""
+        """Number of the latest change."""
         self._changes: deque[tuple[int, list[bytes]]] = deque()
         self._changed_keys = 0
         self._from = 0
-        """The number of the first change that is still in the list of the latest changes."""
+        """Change number at which the log of recent changes starts."""
         self.cleared_ms: int | None = None
-        """The time of the last clear of the whole table."""
+        """Time at which the entire table was last cleared."""
         self.seen = 0
-        """The greatest stamp of the cluster's changes in this copy, without the changes of keys in `lately`."""
+        """Highest version stamp of the cluster's changes in this replica, excluding changes of keys in
+        `recent_clears`."""
         self.last_clear = 0
-        """The stamp of the last clear of the whole table."""
+        """Version stamp of the last clear of the entire table."""
         self.lately: dict[bytes, tuple[int, int, int]] = {}
-        """Key that was cleared, but not with the whole table → the stamp of that clear, the time of its arrival, and
-        the number of that change."""
+        """Maps an individually cleared key to the version stamp, arrival time and change number of that clear."""
         self.early: dict[bytes, int] = {}
-        """Key that was sent to HAProxys before its commit (watcher.py) → the time of sending. The next change of the
-        key removes it."""
+        """Maps a key that was sent to HAProxy before its commit (see `watcher.py`) to the time it was sent. The next
+        change of the key removes it."""
         self._coming: set[bytes] | None = None
-        """The keys that have arrived while the table is read again; None at other times."""
+        """Keys received so far while the table is being reloaded from the cluster, or None if no reload is in
+        progress."""
         self.unswept: list[bytes] = []
-        """The keys that `sweep` still has to check in this round."""
+        """Keys that `sweep` has yet to check in the current pass."""
         self._empty_since_ms: int | None = None
 
     def put(
@@ -85,8 +85,8 @@ class TableCopy:
         by: Peer | None,
         but: Set[bytes] = frozenset(),
     ) -> None:
-        """Applies a write. Call it in the cluster's order. `by`: the HAProxy that has these entries, except the keys
-        in `but`."""
+        """Applies a committed write. Must be called in log order. `author` is the peer that already has these entries,
+        except for the keys in `resend_keys`."""
         times = repeat(written_ms) if isinstance(written_ms, int) else written_ms
         if self._coming is not None:
             self._put_again(keys, data, times)
@@ -108,32 +108,37 @@ class TableCopy:
         self._note(keys)
 
     def note_clear(self, keys: list[bytes], stamp: int, now_ms: int) -> None:
-        """Records the stamp of the last change, which was a clear. Without keys the whole table was cleared."""
+        """Records the version stamp of the clear that was just applied. An empty `keys` means that the entire table was
+        cleared."""
         if keys:
             self.lately.update(dict.fromkeys(keys, (stamp, now_ms, self.change)))
         else:
             self.seen, self.last_clear = max(self.seen, stamp), stamp
 
     def knows_clear(self, keys: list[bytes], stamp: int) -> bool:
-        """Whether this clear arrived before. When a table is read again, the clears of the last minutes arrive again,
-        even if the entries were written since. Without this check, a HAProxy would lose such entries for a moment."""
+        """Returns whether this clear has already been applied.
+
+        Reloading a table delivers the clears of the last few minutes again, even if the entries have been rewritten
+        since. Without this check, HAProxy would briefly lose such entries."""
         if not keys:
             return 0 < stamp <= self.last_clear
         return stamp > 0 and all(key in self.lately and stamp <= self.lately[key][0] for key in keys)
 
     def note_write(self, keys: list[bytes], stamp: int) -> None:
-        """Records the stamp of a write. The stamp of a recently cleared key is ahead of the time. So it is ignored,
-        because it cannot be compared with stamps of other keys."""
+        """Records the version stamp of a write. Ignores writes of recently cleared keys, whose stamps are ahead of the
+        clock and cannot be compared with those of other keys."""
         if stamp > self.seen and (not self.lately or self.lately.keys().isdisjoint(keys)):
             self.seen = stamp
 
     def clear(self, keys: list[bytes], now_ms: int) -> list[bytes]:
-        """Clears these keys, or without keys the whole table. Returns those that existed. A HAProxy may have an entry
-        that is not in the copy, from before this agent was started. So single keys are always marked as cleared."""
+        """Clears the given keys, or the entire table if `keys` is empty, and returns the keys that existed.
+
+        Individual keys are always marked as cleared, because a HAProxy may hold an entry from before this agent started
+        that is not in the replica."""
         if not keys:
             self.cleared_ms = now_ms
             if self._coming is not None:
-                return []  # removed entries do not arrive, and are deleted at the end
+                return []  # cleared entries are absent from the reload and are deleted when it ends
         gone = [
             key
             for key in keys or chain(self.entries, [key for key in self.early if key not in self.entries])
@@ -146,19 +151,19 @@ class TableCopy:
         return there
 
     def knows(self, key: bytes, seen: int) -> bool:
-        """Whether a writer that had received this stamp had also received the last clear of this key."""
+        """Returns whether a writer that had received `seen_stamp` had also received the last clear of `key`."""
         return seen >= max(self.last_clear, self.lately[key][0] if key in self.lately else 0)
 
     def correct(self, keys: list[bytes], now_ms: int) -> None:
-        """Marks these keys as changed, so that all HAProxys receive them again."""
+        """Marks the given keys as changed so that every HAProxy receives them again."""
         lives_ms = self.table.expire_ms or bounds.ENDLESS_MS
         found = [self.entries.get(key, _NOTHING) for key in keys]
         found = [entry if entry[1] + lives_ms > now_ms else _NOTHING for entry in found]
         self._set(keys, [entry[0] for entry in found], [entry[1] or now_ms for entry in found])
 
     def cleared(self, keys: Iterable[bytes], peer: Peer) -> set[bytes]:
-        """Returns those of these keys that were cleared, even if they were written again since. Clears that this
-        HAProxy has received are ignored."""
+        """Returns the subset of `keys` that were cleared, even if they have been rewritten since. Ignores clears that
+        `peer` has already received."""
         has, lately = peer.seen[self].change, self.lately
         found = ((key, self.entries.get(key)) for key in keys)
         return {
@@ -168,7 +173,7 @@ class TableCopy:
         }
 
     def _put_again(self, keys: list[bytes], data: Iterable[bytes | None], times: Iterable[int]) -> None:
-        """Applies a part of a table that is read again. Only entries that differ count as changes."""
+        """Applies part of a table reload. Only entries that differ from the replica count as changes."""
         assert self._coming is not None
         self._coming.update(keys)
         self.change += 1
@@ -191,7 +196,7 @@ class TableCopy:
             self._changed_keys -= len(gone)
 
     def since(self, change: int) -> list[bytes]:
-        """Returns the keys that changed after this change; after 0: all keys."""
+        """Returns the keys that changed after the given change number, or all keys if it is 0."""
         if not 0 < change >= self._from:
             return [key for key, entry in self.entries.items() if entry[2] > change]
         parts = []
@@ -202,17 +207,18 @@ class TableCopy:
         return parts[0] if len(parts) == 1 else list(dict.fromkeys(key for keys in reversed(parts) for key in keys))
 
     def newer_by_others(self, keys: Iterable[bytes], change: int, peer: Peer) -> set[bytes]:
-        """Returns those of these keys that another writer than this HAProxy has written after this change."""
-        there, entries = self.entries.keys() & keys, self.entries  # mostly none, and found quickly
+        """Returns the subset of `keys` that a writer other than `peer` has written after the given change number."""
+        there, entries = self.entries.keys() & keys, self.entries  # usually empty, and fast to compute
         return {key for key in there if entries[key][2] > change and entries[key][3] is not peer}
 
     def is_older(self, key: bytes, written_ms: int) -> bool:
-        """Whether a sibling (see `siblings`) has a newer entry for the key."""
+        """Returns whether a replica in `siblings` has an entry for `key` that is newer than `written_ms`."""
         found = (each.entries.get(key) for each in self.siblings)
         return any(entry is not None and entry[1] > written_ms for entry in found)
 
     def wrong(self, data: Iterable[bytes]) -> set[int]:
-        """Returns the positions of invalid data. HAProxy would close the connection if it received such data."""
+        """Returns the indexes of the invalid items in `data`. HAProxy would close the connection if it received
+        them."""
         wrong = set()
         for number, each in enumerate(data):
             try:
@@ -221,22 +227,22 @@ class TableCopy:
                 wrong.add(number)
         return wrong
 
-    # --- reading the whole table again
+    # --- reloading the table from the cluster
 
     def begin_anew(self) -> None:
         self._coming = set()
 
     def end_anew(self, now_ms: int) -> None:
-        """Ends reading the table again. Entries that did not arrive are removed."""
+        """Finishes reloading the table and clears the entries that the reload did not include."""
         coming, self._coming = self._coming, None
         if coming is not None and (gone := [key for key in self.entries if key not in coming]):
             self.clear(gone, now_ms)
-        self.early = dict.fromkeys(self.early, now_ms)  # their writers may not have reached the cluster either
+        self.early = dict.fromkeys(self.early, now_ms)  # their writers may have been unable to reach the cluster too
 
-    # --- time
+    # --- expiry
 
     def is_idle(self, now_ms: int) -> bool:
-        """Whether the table has had no entries for a long time."""
+        """Returns whether the table has been empty for longer than `TABLE_IDLE_TIMEOUT_MS`."""
         if self.entries or self._coming is not None:
             self._empty_since_ms = None
             return False
@@ -245,8 +251,7 @@ class TableCopy:
         return now_ms - self._empty_since_ms > bounds.IDLE_MS
 
     def sweep(self, now_ms: int, most: int) -> int:
-        """Checks the next entries, up to `most`, and removes the expired ones. Returns the number of checked
-        entries."""
+        """Checks up to `limit` entries and removes the expired ones. Returns the number of entries checked."""
         while self.lately and next(iter(self.lately.values()))[1] + _LATELY_MS < now_ms:
             del self.lately[next(iter(self.lately))]
         if not self.unswept:
@@ -263,38 +268,39 @@ class TableCopy:
         return len(some)
 
     def drop(self) -> None:
-        """Frees the entries of a copy that HAProxys no longer receive. Peers may still use the object as a key."""
+        """Frees the entries of a replica that is no longer sent to HAProxy. Peers may still use the object as a
+        dictionary key."""
         self.entries, self.unswept, self._changed_keys = {}, [], 0
         self._changes.clear()
 
 
 _LATELY_MS: Final = 600_000
-"""After this time, a clear no longer moves the stamps of new writes ahead."""
+"""Time after which a clear no longer advances the version stamps of new writes."""
 _CLEARED_MS: Final = 600_000
-"""How long cleared entries are kept for HAProxys that reconnect."""
+"""Time for which cleared entries are kept, so that a HAProxy that reconnects learns of the clear."""
 
 
 _U32: Final = 0xFFFF_FFFF
 _OF_CONNECTIONS: Final = ("gpc0", "gpt0")
-"""Columns that can have the sum of open connections, if the table does not use them itself. HAProxy accepts `conn_cur`
-from peers only from 3.2 on, and only for tables with `recv-only`."""
+"""Columns that can hold the sum of open connections if the table does not use them itself. HAProxy accepts `conn_cur`
+from peers only since 3.2, and only for tables with `recv-only`."""
 _BY_NAME: Final = {each.name: each for each in TYPES.values()}
 
 
 class Sum:
-    """The sum of one table. `members`: the copies of that table, one for each load balancer (more while its columns
-    change)."""
+    """Computes the sum of one table across all load balancers. `members` holds one replica per load balancer, or more
+    while the table's columns are being changed."""
 
     def __init__(self, name: str, key_type: KeyType, key_bytes: int) -> None:
         self._name, self._key_type, self._key_bytes = name, key_type, key_bytes
         self.members: list[TableCopy] = []
         self.copy: TableCopy | None = None
         self.changed: dict[bytes, None] = {}
-        """Keys whose sums have to be computed."""
+        """Keys whose sums must be recomputed."""
         self._of_connections: tuple[str, ...] = ()
 
     def add(self, member: TableCopy) -> None:
-        """Adds a load balancer's copy. The sum gets the copy's columns, too."""
+        """Adds a load balancer's replica to the sum and extends the sum table with the replica's columns."""
         self.members.append(member)
         columns = {column.type.name: column for each in self.members for column in each.table.columns}
         chosen = [column for name, column in columns.items() if name not in SERVERS]
@@ -311,7 +317,7 @@ class Sum:
             self.changed = {key: None for each in self.members for key in each.entries}
 
     def go_on(self, now_ms: int, most: int) -> None:
-        """Computes up to `most` of the sums that are due."""
+        """Recomputes up to `limit` of the outdated sums."""
         assert self.copy is not None
         keys = list(self.changed)[:most]
         made: list[bytes | None] = []
@@ -321,7 +327,7 @@ class Sum:
         self.copy.put(keys, made, now_ms, None)
 
     def _sum(self, key: bytes, now_ms: int, table: StickTable) -> bytes | None:
-        """Returns the sum for a key, or None if no load balancer has the key."""
+        """Returns the encoded sum for a key, or None if no load balancer has an entry for it."""
         found: list[Counted] = []
         for member in self.members:
             entry = member.entries.get(key)
@@ -339,7 +345,8 @@ class Sum:
 
 
 class Tables:
-    """The agent's tables. `sums`: name of a table → name of the table that gets its sum."""
+    """All table replicas and sums of the agent. `sums` maps a table name to the name of the table that receives its
+    sum."""
 
     def __init__(self, sums: Mapping[str, str]) -> None:
         self.sums = sums
@@ -348,24 +355,24 @@ class Tables:
         self._made: dict[tuple[str, KeyType, int], Sum] = {}
         self._for: dict[str, list[TableCopy]] = {}
         self._unswept: list[TableCopy] = []
-        """The tables that `sweep` still has to check in this round."""
+        """Replicas that `sweep` has yet to check in the current pass."""
 
     def __iter__(self) -> Iterator[TableCopy]:
         return iter(self._copies.values())
 
     def source_of(self, table: StickTable, peer: Peer) -> str:
-        """Returns the load balancer that owns this table's entries, or "" for a shared table."""
+        """Returns the name of the load balancer that owns this table's entries, or "" if the table is shared."""
         return peer.name if table.name in self.sums else ""
 
     def is_sum(self, table: StickTable) -> bool:
         return table.name in self._targets
 
     def find(self, table: StickTable, source: str) -> TableCopy | None:
-        """Returns the copy of a table, or None if there is none yet."""
+        """Returns the replica of a table, or None if it does not exist yet."""
         return self._copies.get((table, source))
 
     def get(self, table: StickTable, source: str) -> TableCopy | None:
-        """Returns the copy of a table, and creates it if necessary. None: there are too many tables."""
+        """Returns the replica of a table, creating it if necessary, or None if the table limit is reached."""
         found = self._copies.get((table, source))
         if found is None and len(self._copies) < bounds.TABLES_MAX:
             found = self._copies[table, source] = TableCopy(table, source)
@@ -389,11 +396,12 @@ class Tables:
 
     @property
     def made(self) -> list[TableCopy]:
-        """Returns the copies with sums."""
+        """Replicas that hold the computed sums."""
         return [made.copy for made in self._made.values() if made.copy is not None]
 
     def sweep(self, now_ms: int) -> None:
-        """Removes expired entries, also those of the sums. Each call checks some entries, one table after the other."""
+        """Removes expired entries from the replicas and sums. Each call checks a limited number of entries, one table
+        at a time."""
         if not self._unswept:
             self._unswept = [*self._copies.values(), *self.made]
         most = bounds.SWEEP_ENTRIES
@@ -403,8 +411,8 @@ class Tables:
                 self._unswept.pop()
 
     def forget_idle(self, now_ms: int) -> list[tuple[StickTable, str]]:
-        """Removes tables that have been empty for a long time, and returns them. They are unused, or older
-        definitions."""
+        """Removes the replicas that have been empty for a long time and returns their keys. Such tables are unused or
+        have an obsolete definition."""
         idle = [where for where, copy in self._copies.items() if copy.is_idle(now_ms)]
         for where in idle:
             gone = self._copies.pop(where)
@@ -418,8 +426,8 @@ class Tables:
         return idle
 
     def copies_for(self, peer: Peer) -> list[TableCopy]:
-        """Returns the copies that this HAProxy receives: shared tables, sums, and the tables with its own counts, which
-        it loses in a restart."""
+        """Returns the replicas that are sent to a HAProxy: shared tables, sums, and the tables with its own counters,
+        which it loses when it restarts."""
         found = self._for.get(peer.name)
         if found is None:
             found = self.made
@@ -430,7 +438,7 @@ class Tables:
         return found
 
     def changed(self, copy: TableCopy, keys: list[bytes]) -> bool:
-        """Records changed keys. Returns whether sums have to be computed."""
+        """Marks the sums of changed keys as outdated. Returns whether the replica contributes to a sum."""
         made = self._made.get((self.sums.get(copy.table.name, ""), copy.table.key_type, copy.table.key_bytes))
         if made is None or not copy.source:
             return False
@@ -438,7 +446,7 @@ class Tables:
         return True
 
     def make_sums(self, now_ms: int) -> bool:
-        """Computes some of the changed sums. Returns whether more are left."""
+        """Recomputes a batch of outdated sums and returns whether more remain."""
         due = [each for each in self._made.values() if each.changed]
         for each in due:
             each.go_on(now_ms, bounds.SUM_ENTRIES)

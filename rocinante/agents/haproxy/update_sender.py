@@ -1,15 +1,16 @@
-"""Creates the updates for one HAProxy: all changes of each table since the last change that it has acknowledged. PURE.
+"""Builds the updates for one HAProxy: the changes of each table since the last change that it acknowledged. Performs no
+I/O.
 
-    teacher = Teacher(peer, timed=True)
-    while data := teacher.next(copies, now_ms):
+    sender = UpdateSender(peer, timed=True)
+    while data := sender.build_next_chunk(replicas, now_ms):
         send(data)
 
-A HAProxy receives the latest state of each entry, but not its own writes. If it wrote an entry at the same time as
-another HAProxy, it receives the cluster's result (`crossed`), so that all HAProxys converge.
+A HAProxy receives the latest state of each entry, except for its own writes. If it wrote an entry concurrently with
+another HAProxy, it receives the cluster's result (see `find_concurrent_keys`), so that all instances converge.
 
-A few entries are sent before their commit (`early`). They are not sent again after it if the HAProxy certainly still
-has them, because it has received and pushed no other state of the entry since.
-"""
+Some entries are sent before they are committed (see `build_uncommitted`). They are not resent after the commit if the
+HAProxy is certain to still have them, which is the case if it has neither received nor pushed another state of the
+entry since."""
 
 from __future__ import annotations
 
@@ -28,42 +29,42 @@ from rocinante.sticks import KeyType, table_bytes
 from rocinante.sticks.varint import ONE_BYTE, varint
 
 _AT_ONCE_MS: Final = 1
-"""The remaining life that is sent for a cleared entry, so that it expires at once."""
+"""TTL that is sent for a cleared entry so that it expires immediately."""
 _HEADS: Final = {
     kind: [bytes((STICK, kind, length)) for length in range(ONE_BYTE)] for kind in (Stick.TIMED_UPDATE, Stick.UPDATE)
 }
-"""The heads of updates with a number, by length. From 3.3 on HAProxy miscounts updates without a number, and
-acknowledges wrong ones."""
+"""Precomputed headers of update frames with an explicit ID, indexed by body length. HAProxy 3.3 and later miscounts
+updates without an ID and acknowledges the wrong ones."""
 
 
 @dataclass(slots=True, eq=False)
 class _Taught:
-    """The HAProxy's progress in one table, on this connection."""
+    """Send state of one table on one HAProxy connection."""
 
     copy: TableCopy
     definition: bytes
-    """The frame that announces the table."""
+    """Encoded frame that announces the table."""
     seen: Seen
     planned: int = 0
-    """The last change that the HAProxy has once it has received all `keys`."""
+    """Number of the change that the HAProxy reaches once it has received all of `keys`."""
     keys: list[bytes] = field(default_factory=list)
-    """The keys to send, from `at` on."""
+    """Keys to send, starting at index `next_index`."""
     at: int = 0
     _places: dict[bytes, int] = field(default_factory=dict)
-    """Key → its position in `keys`. Filled on first use."""
+    """Maps a key to its index in `keys`. Built on first use."""
     is_resync: bool = False
-    """Whether the table is part of a full resync. HAProxy pushes nothing during it, so there are no concurrent
-    writes."""
+    """Whether the table is being sent as part of a full resync. HAProxy pushes nothing during one, so there are no
+    concurrent writes."""
     again: dict[bytes, None] = field(default_factory=dict)
-    """Keys to send once more."""
+    """Keys queued to be resent in the next round."""
     anew: dict[bytes, None] = field(default_factory=dict)
-    """Those of `keys` that are sent once more, even if the HAProxy wrote the entry itself."""
+    """Subset of `keys` that is resent even if the HAProxy wrote the entry itself."""
     early: dict[bytes, tuple[bytes | None, int]] = field(default_factory=dict)
-    """Key → its data that was sent before the commit, and the number of that update or a later one. No other state of
-    the key was sent to the HAProxy or pushed by it since."""
+    """Maps a key to the data that was sent before its commit and the ID of that update or a later one. No other state
+    of the key has been sent to or pushed by the HAProxy since."""
     unacked: deque[tuple[int, int | None, frozenset[bytes]]] = field(default_factory=deque)
-    """Sent updates without an acknowledgement, as (the last update's number, the change up to which the HAProxy then
-    has everything, or None, the keys)."""
+    """Sent but unacknowledged updates, as tuples of the last update ID, the change that the HAProxy reaches by
+    acknowledging it (or None), and the keys."""
 
     def plan(self) -> None:
         if self.at >= len(self.keys) and (self.again or self.copy.change != self.planned):
@@ -75,7 +76,7 @@ class _Taught:
             self.planned = self.copy.change
 
     def without_early(self, keys: list[bytes]) -> list[bytes]:
-        """Returns those of these keys whose present state was not sent to the HAProxy before the commit."""
+        """Returns the subset of `keys` whose current state was not already sent to the HAProxy before the commit."""
         entries, found = self.copy.entries, []
         for key in keys:
             data, update = self.early.pop(key, (None, 0))
@@ -83,12 +84,12 @@ class _Taught:
                 found.append(key)
                 continue
             for at, (number, change, kept) in enumerate(self.unacked):
-                if number == update:  # the HAProxy may write the entry at the same time, as with any committed change
+                if number == update:  # as with any committed change, the HAProxy may write the entry concurrently
                     self.unacked[at] = number, change, kept | {key}
         return found
 
     def still_to_tell(self, entries: Iterable[bytes]) -> set[bytes]:
-        """Returns the keys of these entries that still have to be sent."""
+        """Returns the keys among `entries` that are queued but not yet sent."""
         if not self._places:
             self._places = dict(zip(self.keys, range(len(self.keys)), strict=True))
         places, at = self._places, self.at
@@ -96,50 +97,51 @@ class _Taught:
 
 
 class Teacher:
-    """Creates the updates for one HAProxy (see the module). `timed`: it supports updates with the remaining life of an
-    entry."""
+    """Builds the update frames for one HAProxy connection and tracks their acknowledgement. `timed` indicates that the
+    HAProxy supports updates with a remaining TTL."""
 
     def __init__(self, peer: Peer, *, timed: bool) -> None:
         self._peer, self.is_timed = peer, timed
         self._told = Told()
         self._tables: dict[TableCopy, _Taught] = {}
         self._names: dict[int, str] = {}
-        """The agent's number of a table → its name."""
+        """Maps the agent's table ID to the table name."""
         self._current: TableCopy | None = None
-        """The table that the last update belonged to."""
+        """Table that the last sent update belonged to."""
         self._update = 0
         self._asked = False
-        """Whether the HAProxy has requested a full resync whose end was not sent yet."""
+        """Whether the HAProxy has requested a full resync whose end marker has not been sent yet."""
         self._asked_ms: int | None = None
-        """The time at which the requested full resync began."""
+        """Time at which the requested full resync started."""
         self._finished_at: int | None = None
         self._is_cut_short = False
         self.taught = 0
 
     @property
     def is_asked(self) -> bool:
-        """Whether the HAProxy has requested a full resync and has not confirmed its end."""
+        """Whether the HAProxy has requested a full resync and has not yet confirmed its end."""
         return self._asked or self._finished_at is not None
 
     @property
     def is_unconfirmed(self) -> bool:
-        """Whether the end of a full resync was sent and is not confirmed."""
+        """Whether the end marker of a full resync has been sent but not confirmed."""
         return self._finished_at is not None
 
     def teach_all(self, peer: Peer, *, is_asked: bool) -> None:
-        """Sends everything again, to a HAProxy that has no entries. `is_asked`: it has requested a full resync, and
-        waits for the end."""
+        """Resets the send state so that a HAProxy without entries receives all tables again. `is_requested` means that
+        it has requested a full resync and expects an end marker."""
         self._peer, self._asked, self._asked_ms = peer, is_asked, None
         for copy, taught in self._tables.items():
             self._tables[copy] = _Taught(copy, taught.definition, peer.seen[copy], is_resync=is_asked)
 
     def tell_again(self, copy: TableCopy, keys: Iterable[bytes]) -> None:
-        """Sends these entries again, because the HAProxy has others and the cluster's are kept."""
+        """Queues the cluster's entries for `keys` to be resent, because they override the HAProxy's conflicting
+        entries."""
         if (taught := self._tables.get(copy)) is not None:
             taught.again.update(dict.fromkeys(keys))
 
     def next(self, copies: Iterable[TableCopy], now_ms: int) -> bytes:
-        """Returns the next bytes to send, or empty bytes when the HAProxy has received everything."""
+        """Returns the next chunk of frames to send, or empty bytes if the HAProxy is up to date."""
         if self._asked:
             if self._asked_ms is None:
                 self._asked_ms = now_ms
@@ -155,9 +157,10 @@ class Teacher:
         return self._finish(is_cut_short=False) if self._asked else b""
 
     def _finish(self, *, is_cut_short: bool) -> bytes:
-        """Ends the full resync. From 3.3 on HAProxy sends nothing during a full resync, and closes a connection on
-        which it was silent for 5 s. So a long one is cut short, and the remaining entries follow as ordinary
-        updates."""
+        """Ends the full resync and returns its end marker.
+
+        HAProxy 3.3 and later sends nothing during a full resync and closes a connection on which it has sent nothing
+        for 5 s. A long resync is therefore cut short, and the remaining entries follow as regular updates."""
         self._asked, self._finished_at, self._is_cut_short = False, self._update, is_cut_short
         for taught in self._tables.values():
             taught.is_resync = False
@@ -187,15 +190,15 @@ class Teacher:
         return self._defined(taught, frames)
 
     def _defined(self, taught: _Taught, frames: bytes) -> bytes:
-        """Returns these updates, after the definition of their table if the HAProxy needs it."""
+        """Returns `frames`, preceded by their table definition if the previous update belonged to another table."""
         if taught.copy is self._current:
             return frames
         self._current = taught.copy
         return taught.definition + frames
 
     def early(self, copy: TableCopy, entries: Mapping[bytes, Entry], now_ms: int) -> bytes:
-        """Returns the updates for entries that are not committed yet. It returns none during a full resync, or for
-        entries that the HAProxy has written itself."""
+        """Returns the update frames for uncommitted entries, omitting those that the HAProxy wrote itself. Returns
+        empty bytes during a full resync."""
         taught = self._tables.get(copy)
         if taught is None or taught.is_resync or self._asked:
             return b""
@@ -209,7 +212,8 @@ class Teacher:
         return self._defined(taught, frames)
 
     def _skip(self, taught: _Taught, change: int | None, now_ms: int) -> None:
-        """Records a change that needs no update. The HAProxy has it when it has acknowledged the previous updates."""
+        """Records a change that requires no update. The HAProxy reaches it once it has acknowledged the preceding
+        updates."""
         if change is None:
             return
         if taught.unacked:
@@ -221,7 +225,8 @@ class Teacher:
     def _frames(
         self, taught: _Taught, keys: list[bytes], entries: Mapping[bytes, Entry], now_ms: int
     ) -> tuple[bytes, list[bytes]]:
-        """Returns the encoded updates for these keys, and their keys. Entries that need no update are left out."""
+        """Encodes the update frames for `keys` and returns them with the keys that were included. Skips entries that
+        need no update."""
         copy, layout = taught.copy, taught.copy.layout
         expire_ms, ages_from_ms = copy.table.expire_ms, layout.ages_from_ms
         is_timed = self.is_timed and expire_ms > 0
@@ -262,18 +267,19 @@ class Teacher:
             self._update = int.from_bytes(number)
         return b"".join(made), told
 
-    # --- answers of the HAProxy
+    # --- responses from HAProxy
 
     def acknowledged(self, number: int, update: int, now_s: float) -> None:
-        """Handles an acknowledgement. HAProxy uses the number that it last received for a table of this name."""
+        """Handles HAProxy's acknowledgement of an update. HAProxy uses the table ID that it last received for a table
+        with that name."""
         name = self._names.get(number)
         for taught in self._tables.values():
             if taught.copy.table.name == name:
                 self._has(taught, update, now_s)
 
     def confirmed(self, now_s: float) -> bool:
-        """Handles the confirmation that the full resync has ended. From 3.3 on HAProxy acknowledges no update of a full
-        resync. Returns whether it was complete."""
+        """Handles HAProxy's confirmation of the end of a full resync, and returns whether the resync was complete.
+        HAProxy 3.3 and later does not acknowledge the individual updates of a full resync."""
         if self._finished_at is None:
             return False
         for taught in self._tables.values():
@@ -289,8 +295,8 @@ class Teacher:
                 taught.seen.note(change, now_s)
 
     def crossed(self, copy: TableCopy, entries: dict[bytes, bytes]) -> set[bytes]:
-        """Returns the keys whose latest state the HAProxy may not have received when it pushed these entries. That
-        state was not sent yet, or not acknowledged."""
+        """Returns the keys whose latest state the HAProxy may not have received when it pushed `entries`, because that
+        state was unsent or unacknowledged."""
         taught = self._tables.get(copy)
         crossed: set[bytes] = set()
         if taught is not None:
@@ -305,8 +311,8 @@ class Teacher:
         return crossed
 
     def crossed_early(self, copy: TableCopy, entries: Iterable[bytes]) -> set[bytes]:
-        """Returns the keys that were sent before their commit, and that the HAProxy may not have received when it
-        pushed them."""
+        """Returns the pushed keys whose uncommitted state had been sent to the HAProxy but may not have arrived before
+        the push."""
         taught = self._tables.get(copy)
         if taught is None or not taught.early:
             return set()

@@ -1,18 +1,18 @@
-"""Keeps the agent's copy of the stick tables up to date with the cluster, and updates the sums. Runs on the agent's
+"""Applies the cluster's changes to the agent's stick table replicas and updates the sums. Runs on the agent's event
 loop.
 
-Changes arrive on a thread of the cluster's client (`Following.coming`), which waits while the loop is busy.
+Changes arrive on a client thread (see `StickTableWatcher.enqueue_change`), which blocks while the event loop is busy.
 
-The agent sends some entries to the HAProxys before the cluster has committed them, because a commit takes longer than
-the rest of the way. Such an entry is not stored in the agent's copy of a table. The committed change follows, and
-replaces it. The agent waits for the commit in these cases:
+The agent forwards some entries to HAProxy before the cluster has committed them, because the commit takes longer than
+the rest of the path. Such an entry is not stored in the replica. The committed change follows and supersedes it. The
+agent waits for the commit in these cases:
 
-- if the writer had not received a clear, because the cleared entry would return;
-- if a HAProxy of this agent writes the same entry, because the order of the log decides which write wins;
-- if the agent is busy: larger batches are sent once, when they are committed.
+- The writer had not received a clear, so the cleared entry would reappear.
+- A HAProxy served by this agent is writing the same entry, so the log order decides which write wins.
+- The agent is busy. Larger batches are sent only once, when they are committed.
 
-A write may never be committed, because its agent and its HAProxy have died. After `EARLY_MS` the agent sends the
-cluster's state to the HAProxys again."""
+A write may never commit because its agent and its HAProxy have died. After `COMMIT_TIMEOUT_MS`, the agent resends the
+cluster's state to HAProxy."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ log = logging.getLogger(__name__)
 
 
 class Following:
-    """Applies the cluster's changes to the tables of an exchange."""
+    """Watches the cluster and applies its stick table changes to the agent's replicas."""
 
     def __init__(
         self,
@@ -49,23 +49,25 @@ class Following:
         clock: Callable[[], float],
         schedule_updates: Callable[[], None],
     ) -> None:
-        """`sessions` is a live view of the open sessions, which the caller maintains."""
+        """Creates the watcher. `sessions` is a live view of the open sessions, which the caller maintains."""
         self._tables, self._writers, self._peers, self._sessions = tables, writers, peers, sessions
         self._notices, self._now_s, self._schedule_updates = notices, clock, schedule_updates
         self.elsewhere_s: dict[str, float] = {}
-        """Name of a HAProxy → when a HAProxy of that name last wrote its own counts through another agent."""
+        """Maps a peer name to the time at which a HAProxy with that name last wrote its own counters through another
+        agent."""
         self._loop = asyncio.get_running_loop()
         self._cluster: Cluster | None = None
         self._room = threading.BoundedSemaphore(bounds.COMING_MAX)
         self._is_stopped = self._is_summing = False
         self._summed_s = 0.0
         self.is_whole = False
-        """Whether the agent has all of the cluster's tables. It keeps them when the watch is lost."""
-        self.problem = "the cluster has not answered yet"
-        """The reason why the cluster's changes do not arrive; "": they arrive, and the agent has all tables."""
+        """Whether the agent has loaded all of the cluster's tables. It keeps them if the watch is lost."""
+        self.problem = "the cluster has not responded yet"
+        """Reason why the agent is not receiving the cluster's changes, or "" if it is receiving them and has all
+        tables."""
 
     def follow(self, cluster: Cluster) -> None:
-        """Follows this cluster, instead of the previous one."""
+        """Starts watching `cluster` in place of the previous connection."""
         self._cluster = cluster
         cluster.follow(lambda change: self.coming(cluster, change))
 
@@ -76,16 +78,16 @@ class Following:
         return int(self._now_s() * 1000)
 
     def coming(self, cluster: Cluster, change: Change) -> None:
-        """Passes a change to the loop. Runs on the cluster's thread."""
+        """Queues a change for the event loop, blocking while the queue is full. Runs on the watch thread."""
         while not self._room.acquire(timeout=bounds.TICK_S):
             if self._is_stopped:
                 return
-        with suppress(RuntimeError):  # the loop has ended
+        with suppress(RuntimeError):  # the event loop is closed
             self._loop.call_soon_threadsafe(self._came, cluster, change)
 
     def _came(self, cluster: Cluster, change: Change) -> None:
         self._room.release()
-        if cluster is not self._cluster:  # a replaced connection, whose changes may be older than the copy
+        if cluster is not self._cluster:  # changes from a replaced connection may be older than the replica
             return
         now_ms = self._now_ms()
         if change.is_early:
@@ -97,7 +99,7 @@ class Following:
             self._clear(change, now_ms)
         elif change.kind is None:
             if not self.problem:
-                log.warning("lost the watch of the cluster; HAProxy keeps its entries: %s", change.problem)
+                log.warning("lost the watch on the cluster; HAProxy keeps its entries: %s", change.problem)
             self.problem = change.problem
             return
         elif change.kind is EventKind.RESET:
@@ -119,14 +121,14 @@ class Following:
             copy.note_clear(change.keys, change.stamp, now_ms)
             writer = self._writers.of(copy)
             writer.cleared_by_others(cleared, change.stamp)
-            writer.changed_by_others(early)  # a write in flight may win over the clear
+            writer.changed_by_others(early)  # a write in flight may override the clear
             self._sum_soon(copy, cleared)
 
     def _apply_write(self, change: Change, now_ms: int) -> None:
         assert change.table is not None
         copy = self._tables.get(change.table, change.source)
         if copy is None:
-            self._notices.say(f"{change.table.name} is not shared: there are {bounds.TABLES_MAX} tables already")
+            self._notices.say(f"table {change.table.name} is not shared: the limit of {bounds.TABLES_MAX} tables is reached")
             return
         keys, data, ages_ms = change.keys, change.data, change.ages_ms
         copy.note_write(keys, change.stamp)
@@ -140,7 +142,7 @@ class Following:
             self.elsewhere_s[copy.source] = self._now_s()
         written_ms = now_ms - ages_ms if isinstance(ages_ms, int) else [now_ms - age_ms for age_ms in ages_ms]
         if by is None and (wrong := copy.wrong(data)):
-            self._notices.say(f"entries of {change.table.name} do not fit its definition, and are not sent to HAProxy")
+            self._notices.say(f"entries of table {change.table.name} do not match its definition and are not sent to HAProxy")
             right = [number for number in range(len(keys)) if number not in wrong]
             keys, data = [keys[number] for number in right], [data[number] for number in right]
             if not isinstance(written_ms, int):
@@ -161,10 +163,10 @@ class Following:
             self._loop.call_soon(self._make_sums)
         self._schedule_updates()
 
-    # --- entries that are not committed yet
+    # --- uncommitted entries
 
     def _forward_early(self, change: Change) -> None:
-        """Sends entries of another agent to the HAProxys, before their commit."""
+        """Forwards another agent's uncommitted entries to the connected HAProxy instances."""
         assert change.table is not None
         copy = self._tables.find(change.table, change.source)
         if copy is None or len(change.keys) > bounds.EARLY_ENTRIES_MAX or copy.wrong(change.data):
@@ -177,8 +179,8 @@ class Following:
         )
 
     def pushed(self, copy: TableCopy, part: Part) -> None:
-        """Sends the entries that one HAProxy of this agent has pushed to the other HAProxys of this agent. Call it
-        before they are written."""
+        """Forwards the entries that one HAProxy has pushed to the other HAProxy instances of this agent. Must be called
+        before the entries are written."""
         if len(part.entries) <= bounds.EARLY_ENTRIES_MAX and not part.left_ms:
             now_ms = self._now_ms()
             entries = part.entries.items()
@@ -201,7 +203,7 @@ class Following:
             copy.early.update(dict.fromkeys(entries, self._now_ms()))
 
     def correct_early(self) -> None:
-        """Sends the cluster's entries to the HAProxys again if a write was not committed in time."""
+        """Resends the cluster's entries to HAProxy for forwarded writes that were not committed in time."""
         now_ms = self._now_ms()
         for copy in self._tables:
             late = {key for key, told_ms in copy.early.items() if told_ms + bounds.EARLY_MS < now_ms}

@@ -1,13 +1,12 @@
-"""Writes the updates of HAProxys to the cluster, one batch of a table at a time, and acknowledges them when they are
-committed. Runs on the agent's loop.
+"""Writes HAProxy's updates to the cluster, one batch per table at a time, and acknowledges them once they are
+committed. Runs on the agent's event loop.
 
-While a batch is in flight, the next one collects the latest state of each entry. So batches grow with the load, and no
-older state of an entry can overtake a newer one. A batch that the cluster does not accept is kept and written again.
-Until its commit the HAProxys receive no acknowledgement, and keep the updates, too.
+While a batch is in flight, the next one collects the latest state of each entry. Batches therefore grow with the load,
+and an older state of an entry never overtakes a newer one. A batch that the cluster does not accept is kept and
+retried. HAProxy receives no acknowledgement until the commit, so it retains the updates as well.
 
-A batch has the entries of one HAProxy. The agent also receives each change from the cluster's watch, and sends it to
-all HAProxys except the one that wrote it (`whose`).
-"""
+A batch contains the entries of a single HAProxy. The agent also receives every change from the cluster's watch and
+sends it to all HAProxy instances except the one that wrote it (see `StickTableWriter.attribute_change`)."""
 
 from __future__ import annotations
 
@@ -33,41 +32,44 @@ from rocinante.sticks import StickTable
 
 log = logging.getLogger(__name__)
 _COMES_S: Final = bounds.EARLY_MS / 1000
-"""The watch reports the change of a write within this time after the answer, or never: if the whole table is read again
-in between, that has the change."""
+"""Time after a write's response within which the watch reports its change, if it ever does. If the table is reloaded in
+between, the reload contains the change instead."""
 
 
 @dataclass(slots=True, eq=False)
 class Part:
-    """Entries that one HAProxy has pushed, and that are written together."""
+    """Entries that one HAProxy has pushed and that are written to the cluster together."""
 
     peer: Peer
     entries: dict[bytes, bytes]
     left_ms: dict[bytes, int] = field(default_factory=dict)
     crossed: set[bytes] = field(default_factory=set)
-    """Keys of which the HAProxy has received another state in the meantime. It must also receive the result."""
+    """Keys for which the HAProxy received another state after pushing them, so it must also be sent the result of this
+    write."""
     table: int = 0
-    """HAProxy's number of the table, which is the same on all its connections to this agent."""
+    """HAProxy's ID for the table, which is the same on all of its connections to this agent."""
     update: int = 0
-    """The number of the update to acknowledge; 0: none."""
+    """ID of the update to acknowledge, or 0 if there is none."""
     connection: Connection | None = None
-    """The connection on which the update arrived, and is acknowledged. A later connection can be that of a new process
-    with the same name and process number, which uses the same numbers for its own updates."""
+    """Connection on which the update arrived and must be acknowledged. A later connection may belong to a new process
+    with the same name and process ID, which reuses the same update IDs."""
     seen: int = 0
-    """The greatest stamp that the HAProxy can have received: of the entries, or of a clear of the table."""
+    """Highest version stamp that the HAProxy can have received, from entries or from a clear of the table."""
     clear: int = 0
-    """The stamp of the last clear that the HAProxy had received, of the table or of these keys. 0: none."""
+    """Version stamp of the last clear of the table or of these keys that the HAProxy had received, or 0 if there is
+    none."""
     size: int = field(init=False)
-    """The number of bytes of the part's entries."""
+    """Size of the batch's entries in bytes."""
 
     def __post_init__(self) -> None:
         self.size = sum(map(len, self.entries)) + sum(map(len, self.entries.values()))
         self.size += _FIXED_BYTES * len(self.entries)
 
     def takes(self, later: Part) -> bool:
-        """Adds later entries of the same HAProxy, which replace the earlier ones. Returns False if they do not fit into
-        one batch, or if the HAProxy received a clear in between, because a batch has one stamp for all of its
-        entries."""
+        """Merges a later batch from the same HAProxy into this one, replacing earlier entries with the same key.
+
+        Returns False if the entries do not fit in one batch, or if the HAProxy received a clear in between, because all
+        entries of a batch share one version stamp."""
         if (
             (self.connection, bool(self.update), self.clear) != (later.connection, bool(later.update), later.clear)
             or self.seen // _SEEN_US != later.seen // _SEEN_US
@@ -86,8 +88,10 @@ class Part:
         return True
 
     def split(self, keys: Set[bytes], seen: int) -> tuple[Part, Part]:
-        """Splits the part into the other entries and those with `keys`, whose writer had received the clear with the
-        stamp `seen`. The update is acknowledged with the second part."""
+        """Splits the batch in two: the entries that are not in `keys`, and those that are.
+
+        The second batch records that its writer had received the clear with `seen_stamp`. It also carries the update to
+        acknowledge."""
         others, these = (
             replace(
                 self,
@@ -102,8 +106,10 @@ class Part:
 
 
 class Writers:
-    """The writers of all tables. `let_read(False)` is called when too many entries wait, so that no HAProxy is read,
-    and `let_read(True)` when there is room again."""
+    """Manages the writers of all tables and applies backpressure.
+
+    It calls `set_reading(False)` to stop reading from HAProxy when too many entries are pending, and
+    `set_reading(True)` when there is capacity again."""
 
     def __init__(
         self, cluster: Cluster, notices: Notices, now_s: Callable[[], float], let_read: Callable[[bool], None]
@@ -111,23 +117,23 @@ class Writers:
         self.cluster, self.notices, self.now_s, self.let_read = cluster, notices, now_s, let_read
         self.written = WriteTotals()
         self.is_away = False
-        """Whether the cluster did not accept the last batch."""
+        """Whether the last batch write failed because the cluster was unavailable."""
         self._away_since_s = 0.0
         self._writers: dict[tuple[StickTable, str], TableWriter] = {}
-        """A table and the source of its entries → their writer."""
+        """Maps a table and the source of its entries to their writer."""
         self.waiting = 0
-        """Entries that the cluster does not have yet."""
+        """Number of entries that are not yet committed."""
         self._full_until_s = 0.0
-        """Until this time, tables for which the cluster had no room are not written. After it only one of them is
-        tried, because the client repeats each attempt, which takes long."""
+        """Time until which tables that exceeded the cluster's quota are not written. After that only one of them is
+        tried, because the client retries each attempt, which is slow."""
 
     @property
     def lag_s(self) -> float:
-        """Returns how far the cluster is behind the HAProxys, in seconds."""
+        """How far the cluster lags behind HAProxy, in seconds."""
         return self.now_s() - self._away_since_s if self.is_away else self.written.last_s
 
     def of(self, copy: TableCopy) -> TableWriter:
-        """Returns the writer of a table."""
+        """Returns the writer for a table replica, creating it if necessary."""
         where = copy.table, copy.source
         if (writer := self._writers.get(where)) is None:
             writer = self._writers[where] = TableWriter(*where, self)
@@ -139,7 +145,7 @@ class Writers:
             self.let_read(False)
 
     def has_room(self, writer: TableWriter) -> bool:
-        """Whether the cluster may have room for this table."""
+        """Returns whether a write to this table should be attempted, given recent quota errors."""
         if writer.is_taken or not self._full_until_s:
             return True
         if (now_s := self.now_s()) < self._full_until_s:
@@ -148,27 +154,29 @@ class Writers:
         return True
 
     def is_stored(self, writer: TableWriter, *, has_room: bool) -> None:
-        """Notes whether the cluster had room for a batch of this table."""
+        """Records whether a batch for this table fit within the cluster's quota."""
         if not has_room:
-            self.notices.say(f"the cluster has no room for {writer.table.name}, which is left out")
+            self.notices.say(f"table {writer.table.name} is not shared: the cluster's stick table quota is exceeded")
             self._full_until_s = self.now_s() + bounds.FULL_S
         elif not writer.is_taken:
             self._full_until_s = 0.0
         writer.is_taken = has_room
 
     def is_answered(self, problem: str = "") -> None:
-        """Notes that the cluster has answered, or the reason why it did not accept a batch."""
+        """Records the outcome of a batch write. `problem` is the reason why the cluster did not accept the batch, or ""
+        if it responded."""
         if problem:
             self.written.failures += 1
             if not self.is_away:
-                log.warning("the cluster takes nothing now, the HAProxys keep it: %s", problem)
+                log.warning("the cluster is not accepting stick table entries; HAProxy retains them: %s", problem)
                 self._away_since_s = self.now_s()
         elif self.is_away:
-            log.warning("the cluster takes entries again")
+            log.warning("the cluster is accepting stick table entries again")
         self.is_away = bool(problem)
 
     def forget(self, peer: Peer) -> None:
-        """Drops the waiting updates of a HAProxy that has reconnected. It sends all unacknowledged ones again."""
+        """Drops the pending updates of a HAProxy that has reconnected, because it resends all unacknowledged
+        updates."""
         for writer in self._writers.values():
             writer.forget(peer)
 
@@ -179,7 +187,7 @@ class Writers:
 
 @dataclass(slots=True, eq=False)
 class _Write:
-    """A write of some entries of a part, whose change the watch is expected to report."""
+    """A write of all or part of a batch, whose change the watch is expected to report."""
 
     part: Part
     writer: str
@@ -187,16 +195,17 @@ class _Write:
     data: list[bytes]
     sent_s: float
     answer: asyncio.Future[BaseException | None]
-    """The error of the write, or None when it is committed: its answer or the watch has shown it."""
+    """Resolves to the write's error, or to None once the response or the watch shows that it is committed."""
     until_s: float = inf
-    """The time until which the change is expected; infinite while the write is in progress."""
+    """Time until which the watch is expected to report the change. Infinite while the write is in flight."""
     has_come: bool = False
-    """Whether the watch has reported the change. If so, it is committed, even if the answer is lost."""
+    """Whether the watch has reported the change. If so, the write is committed even if its response is lost."""
 
     def is_this(self, keys: list[bytes], data: list[bytes], writer: str) -> bool:
-        """Whether a reported change belongs to this write. The change can have fewer entries than the write, because
-        the cluster leaves out entries that were cleared in between. If it were not recognized, it could be confused
-        with a later write of the same state, which is not committed yet."""
+        """Returns whether a change reported by the watch belongs to this write.
+
+        The change can have fewer entries than the write, because the cluster skips entries that were cleared in
+        between. An unrecognized change could be confused with a later, uncommitted write of the same state."""
         if writer != self.writer or not 0 < len(keys) <= len(self.keys):
             return False
         if len(keys) == len(self.keys):
@@ -209,30 +218,31 @@ class _Write:
 
 
 class TableWriter:
-    """The writer of one table."""
+    """Writes the pending batches of one stick table to the cluster, one at a time."""
 
     def __init__(self, table: StickTable, source: str, writers: Writers) -> None:
         self.table, self._source, self._writers = table, source, writers
         self.is_taken: bool | None = None
-        """Whether the cluster had room for the last batch. None: nothing was written yet."""
+        """Whether the last batch fit within the cluster's quota, or None if nothing has been written yet."""
         self.waiting = 0
-        """Entries that are not committed yet. An entry that was pushed again during its write counts twice."""
+        """Number of uncommitted entries. An entry that is pushed again while it is being written counts twice."""
         self._parts: list[Part] = []
-        """The batches that wait."""
+        """Batches waiting to be written."""
         self._flying: Part | None = None
-        """The batch that is being written."""
+        """Batch that is currently being written."""
         self._cleared: set[bytes] = set()
-        """Keys that were cleared since that batch began. They are left out of further attempts."""
+        """Keys that were cleared since the in-flight batch started. They are omitted from retries."""
         self._expected: list[_Write] = []
         self._name = token_hex(4)
-        """A part of the name of all batches. It is unique among all agents, so the agent recognizes its own changes."""
+        """Random ID in the writer name of every batch. It is unique among agents, so that this agent can recognize its
+        own changes."""
         self._refusals: set[str] = set()
-        """Reasons for rejections that were already logged."""
+        """Rejection reasons that have already been logged."""
         self._task: asyncio.Task[None] | None = None
 
     def add(self, part: Part) -> None:
-        """Adds the entries to a waiting batch of their HAProxy, or to a new batch. They can overtake entries of other
-        HAProxys, but no older state of an entry can overtake a newer one."""
+        """Merges a batch into a queued batch from the same HAProxy, or appends it to the queue. Entries can overtake
+        those of other HAProxy instances, but an older state of an entry never overtakes a newer one."""
         if self._task is None:
             self._task = asyncio.get_running_loop().create_task(self._write_all())
         for each in reversed(self._parts):
@@ -252,7 +262,7 @@ class TableWriter:
         self._writers.waiting += more
 
     async def _write_all(self) -> None:
-        """Writes the waiting batches, one after the other."""
+        """Writes the queued batches in order and acknowledges each one after its commit."""
         while self._parts:
             part = self._flying = self._parts.pop(0)
             self._cleared.clear()
@@ -261,18 +271,19 @@ class TableWriter:
             self._count(-len(part.entries))
             if part.connection is not None and part.update:
                 part.connection.acknowledge(part.table, part.update)
-            # at once, because HAProxy closes a connection that is stuck for 5 s
+            # Resume reading immediately, because HAProxy closes a connection that stalls for 5 s.
             if self._writers.waiting <= bounds.WAITING_ENTRIES_MAX:
                 self._writers.let_read(True)
         self._task = None
 
     async def _write(self, part: Part) -> None:
-        """Writes a batch until the cluster has it. It is split if the cluster rejects an entry in it."""
+        """Writes a batch, retrying until it is committed or rejected. If the cluster rejects an entry, the batch is
+        bisected to isolate it."""
         writers, written = self._writers, self._writers.written
         pieces = [list(part.entries)]
         while pieces:
             keys = [key for key in pieces.pop() if key not in self._cleared]
-            if not keys:  # there may only be an update to acknowledge, in its order
+            if not keys:  # the batch may exist only to acknowledge an update in order
                 continue
             if not writers.has_room(self):
                 written.refused += len(keys)
@@ -315,15 +326,15 @@ class TableWriter:
         if write is None:
             write = _Write(part, writer, keys, data, now_s, loop.create_future())
             self._expected.append(write)
-        else:  # a further attempt
+        else:  # this is a retry
             write.sent_s, write.answer, write.until_s = now_s, loop.create_future(), inf
         times: list[int | None] | None = [part.left_ms.get(key) for key in keys] if part.left_ms else None
         if not self.table.expire_ms:
             times = [bounds.ENDLESS_MS] * len(keys)
 
-        def answered(future: Future[None]) -> None:  # on any thread
-            lost = Unavailable("the connection was exchanged") if future.cancelled() else future.exception()
-            with suppress(RuntimeError):  # the loop has ended
+        def answered(future: Future[None]) -> None:  # may run on any thread
+            lost = Unavailable("the cluster connection was replaced") if future.cancelled() else future.exception()
+            with suppress(RuntimeError):  # the event loop is closed
                 loop.call_soon_threadsafe(write.end, lost)
 
         batch = Batch(self.table, self._source, keys, data, times, writer, part.seen)
@@ -333,14 +344,16 @@ class TableWriter:
     def _log_refusal(self, why: str) -> None:
         if why not in self._refusals and len(self._refusals) < bounds.REFUSALS_MAX:
             self._refusals.add(why)
-            log.warning("the cluster refuses entries of %s: %s", self.table.name, why)
+            log.warning("the cluster rejected entries of table %s: %s", self.table.name, why)
 
     def whose(
         self, keys: list[bytes], data: list[bytes], writer: str, here: Peer | None = None
     ) -> tuple[Peer | None, Set[bytes]]:
-        """Returns the HAProxy that wrote this change and so has it already, and the keys that must be sent to it all
-        the same. `here`: the HAProxy of this agent with the writer's name. If this agent did not write the change, that
-        HAProxy wrote it through another agent."""
+        """Returns the peer that wrote a change and therefore already has it, and the keys that must be sent to that
+        peer anyway.
+
+        `local_peer` is this agent's peer with the writer's name. If this agent did not write the change, that peer
+        wrote it through another agent."""
         for at, each in enumerate(self._expected):
             if each.is_this(keys, data, writer):
                 del self._expected[at]
@@ -351,11 +364,12 @@ class TableWriter:
         return here, frozenset()
 
     def _handle_pushed_again(self, part: Part, at: int) -> set[bytes]:
-        """Handles keys of a committed batch that HAProxys of this agent have pushed again in the meantime. Returns the
-        keys that the batch's HAProxy must receive. `at`: the place of the next change in `_expected`.
+        """Handles keys of a committed batch that were pushed to this agent again while it was in flight. Returns the
+        keys that the batch's HAProxy must receive. `start_index` is the position of the next write in
+        `_expected_writes`.
 
-        A different HAProxy receives the batch's entry, and later the result of its own push. The same HAProxy receives
-        only the result: with the batch's older entry, it would lose the requests that it has counted since."""
+        A different HAProxy receives the batch's entry and later the result of its own push. The same HAProxy receives
+        only the result, because the batch's older entry would erase the requests that it has counted since."""
         pushed_again: set[bytes] = set()
         for later in self._parts_in_progress(at):
             if later.peer is not part.peer:
@@ -367,21 +381,22 @@ class TableWriter:
         return part.crossed - pushed_again
 
     def _parts_in_progress(self, at: int = 0) -> list[Part]:
-        """Returns the parts whose changes were not reported yet, from the place `at` in `_expected` on. A part may
-        occur twice."""
+        """Returns the batches whose changes the watch has not reported yet, skipping the first `start_index` expected
+        writes. A batch may appear twice."""
         flying = [self._flying] if self._flying is not None else []
         return [each.part for each in self._expected[at:]] + flying + self._parts
 
     def under_way(self, keys: Iterable[bytes]) -> set[bytes]:
-        """Returns those of these keys that are being written, or wait for it."""
+        """Returns the subset of `keys` that are queued or being written."""
         self._give_up(self._writers.now_s())
         keys = set(keys)
         return set().union(*(keys & part.entries.keys() for part in self._parts_in_progress()))
 
     def changed_by_others(self, keys: Iterable[bytes], here: Peer | None = None) -> None:
-        """Handles keys that somebody else wrote or cleared. If a HAProxy's own write of them is in progress, it
-        receives this change first, and the result later. That is not necessary if it wrote the change itself through
-        another agent (`here`)."""
+        """Handles keys that another writer has written or cleared.
+
+        A HAProxy with its own write of these keys in progress receives this change first and the result of its write
+        later. This is unnecessary if it made the change itself through another agent (`local_peer`)."""
         self._give_up(self._writers.now_s())
         if parts := [part for part in self._parts_in_progress() if part.peer is not here]:
             keys = set(keys)
@@ -389,9 +404,8 @@ class TableWriter:
                 part.crossed |= part.entries.keys() & keys
 
     def cleared_by_others(self, keys: list[bytes], stamp: int) -> None:
-        """Drops waiting entries that were cleared by somebody else, because their writers had not received the clear.
-        The cluster itself ignores such entries in batches that are in flight. `stamp` is that of the clear. Parts whose
-        writer had received the clear are kept."""
+        """Drops queued entries for keys that were cleared at `stamp`, unless their HAProxy had already received that
+        clear. The cluster itself ignores such entries in batches that are in flight."""
         self.changed_by_others(keys)
         gone = set(keys)
         for part in self._parts:
@@ -404,23 +418,24 @@ class TableWriter:
             self._cleared |= self._flying.entries.keys() & gone
 
     def _give_up(self, now_s: float) -> None:
-        """Drops expected changes that were not reported in time."""
+        """Drops the expected writes whose changes the watch did not report in time."""
         self._expected = [each for each in self._expected if now_s < each.until_s]
 
     def forget(self, peer: Peer) -> None:
-        """Drops the waiting updates of a HAProxy that has reconnected. It sends all unacknowledged ones again."""
+        """Drops the pending updates of a HAProxy that has reconnected, because it resends all unacknowledged
+        updates."""
         gone = [part for part in self._parts if part.peer is peer and part.update]
         self._parts = [part for part in self._parts if part not in gone]
         self._count(-sum(len(part.entries) for part in gone))
 
 
 def _is_full(error: BaseException) -> bool:
-    """Whether the cluster has no room for a table or an entry. Other errors for lack of resources are temporary,
-    because the cluster is only busy."""
+    """Returns whether an error means that the cluster's stick table quota is exceeded. Other resource errors are
+    transient and only mean that the cluster is busy."""
     return isinstance(error, ResourceExhausted) and error.message.startswith(protocol_texts.STICK_QUOTA)
 
 
 _SEEN_US: Final = 10_000_000
-"""Stamps in one batch differ by less than this. The stamp of a clear is further ahead."""
+"""Maximum spread of the version stamps in one batch. The stamp of a clear is further ahead than this."""
 _FIXED_BYTES: Final = 16
-"""Bytes of an entry in a batch, besides its key and data."""
+"""Size of an entry in a batch, excluding its key and data."""

@@ -1,12 +1,12 @@
-"""The agent for rate limits: answers Envoy's rate limit service, and HTTP for nginx and others.
+"""The rate limit agent, which implements Envoy's rate limit service and an HTTP interface for nginx and other clients.
 
-rules.py     the limits, and the selection of those for a request
-config.py      reads them from files in the form of envoyproxy/ratelimit
-config_reload.py   does so in a separate process when the files have changed
-service.py  decides requests, by `client.limits`, and encodes the answers
-server.py      the port: gRPC and HTTP/1
-metrics.py   the agent's counters, also those of each rule
-agent.py     the process
+    agent          options and process lifecycle
+    rules          limit definitions and their matching against requests
+    config         loads the rules from files in the format of envoyproxy/ratelimit
+    config_reload  reloads changed files in a separate process
+    service        decides requests using `client.limits` and encodes the responses
+    server         the gRPC and HTTP/1 listener
+    metrics        agent-wide and per-rule metrics
 """
 
 __all__: list[str] = []

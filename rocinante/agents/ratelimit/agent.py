@@ -1,5 +1,7 @@
-"""The agent for rate limits as a process (`agents/runner.py`): one event loop for its port and its control sockets. The
-counts are exchanged by threads of `client.limits`."""
+"""Options and lifecycle of the rate limit agent, which `agents/runner.py` runs.
+
+One event loop serves the listener and the control sockets. The threads of `client.limits` synchronize the counters with
+the cluster."""
 
 from __future__ import annotations
 
@@ -27,34 +29,37 @@ from rocinante.net.tls import Tls, TlsFiles
 
 log = logging.getLogger(__name__)
 _SWITCH_S = 0.0002
-"""Python's interval for switching between threads. The threads that exchange counts must not delay a decision for
+"""Python's thread switch interval. It is short so that the threads that synchronize counters do not delay decisions for
 long."""
 _UNKNOWN_ERROR_S = 86_400.0
 
 
 @dataclass(frozen=True, slots=True)
 class Options:
+    """Configuration of the rate limit agent."""
     limits: tuple[Path, ...]
-    """Files with limits, and directories of such files."""
+    """Limit files, and directories that contain them."""
     listen: tuple[str, ...] = (bounds.LISTEN,)
-    """IP:PORT of each address. All addresses serve all protocols."""
+    """Addresses (IP:PORT) to listen on. Each address serves all protocols."""
     name: str = ""
-    """The name of this front end for people; "": the host's."""
+    """Display name of this front end. If empty, the host name is used."""
     tls: TlsFiles | None = None
     wants_certificate: bool = False
     control: Path | None = None
     metrics: str = ""
-    """IP:PORT of the metrics for Prometheus, beside those at the port itself."""
+    """Address (IP:PORT) on which Prometheus metrics are served in addition to the main listener."""
     wait_s: float = bounds.WAIT_S
     is_shadow: bool = False
-    """No request is rejected, as if all limits were in shadow mode."""
+    """Whether all limits are treated as if they were in shadow mode, so that no request is rejected."""
     with_headers: bool = False
-    """Whether Envoy adds the limit and the remaining hits to its responses."""
+    """Whether Envoy adds headers with the limit and the remaining hits to its responses."""
 
 
 class RatelimitAgent(Agent[Client]):
-    """The agent for rate limits for `frame.Frame`. `say` receives lines for the operator. Raises ConfigError for files
-    with mistakes, and AgentError for an invalid address."""
+    """Agent that serves rate limit requests from Envoy and over HTTP.
+
+    `report` receives status messages for the operator. The constructor raises ConfigError if a limit file is invalid
+    and AgentError if an address is invalid."""
 
     def __init__(self, client: Client, options: Options, say: Callable[[str], None]) -> None:
         self._client, self._options, self._say = client, options, say
@@ -66,17 +71,17 @@ class RatelimitAgent(Agent[Client]):
         )
         self._tls = Tls(options.tls) if options.tls is not None else None
         self._mistake = ""
-        """The reason why the present files are not used."""
+        """Reason why the current limit files are not in effect, or "" if they are."""
         self._is_called = False
         self._next: Client | None = None
-        """The client that replaces the present one at the next turn."""
+        """Client that replaces the current one in the next loop iteration."""
         self._reading: asyncio.Task[None] | None = None
         self._port: Port | None = None
         self.port = 0
-        """The port of the first address; 0 before it listens."""
+        """Port number of the first listen address, or 0 until the agent is listening."""
 
     def read_again(self) -> None:
-        """Reads the limits' files again, even if they look unchanged. For signal handlers."""
+        """Requests a reload of the limit files, even if they appear unchanged. Intended for signal handlers."""
         self._is_called = True
 
     def _limits_of(self, client: Client) -> Limits:
@@ -85,7 +90,7 @@ class RatelimitAgent(Agent[Client]):
         return client.limits
 
     def figures(self) -> RatelimitFigures:
-        """Returns the present figures."""
+        """Returns a snapshot of the agent's metrics."""
         limits, tally, rules = self._decider.limits, self._tally, self._decider.rules
         exchange, why = limits.exchange, self._reason()
         return RatelimitFigures(
@@ -107,16 +112,16 @@ class RatelimitAgent(Agent[Client]):
         )
 
     def _reason(self) -> str:
-        """Returns the reason why the agent is not ready, or "". It answers requests in any case."""
+        """Returns the reason why the agent is not ready, or "" if it is ready. The agent serves requests either way."""
         problem, exchange = self._decider.limits.problem, self._decider.limits.exchange
         if self._mistake:
-            return f"the previous limits stay in use: {self._mistake}"
+            return f"still using the previous limits: {self._mistake}"
         if problem is not None:
-            return f"counts are not exchanged: {problem.message}"
-        return "" if exchange.reader.is_loaded else "the counts of the other front ends have not arrived yet"
+            return f"cannot synchronize counters: {problem.message}"
+        return "" if exchange.reader.is_loaded else "the counters of the other front ends have not been received yet"
 
     async def start(self) -> None:
-        """Opens the port. Raises AgentError."""
+        """Waits for the initial counters and starts listening. Raises AgentError if an address is unavailable."""
         sys.setswitchinterval(_SWITCH_S)
         come_first()
         loop, options = asyncio.get_running_loop(), self._options
@@ -128,7 +133,7 @@ class RatelimitAgent(Agent[Client]):
             wants_certificate=options.wants_certificate,
             with_headers=options.with_headers,
         )
-        await loop.run_in_executor(None, self._wait)  # until then proxies use another agent
+        await loop.run_in_executor(None, self._wait)  # proxies use another agent until this one listens
         try:
             self.port, *_ = [port.listen(host, number) for host, number in self._addresses]
         except OSError as error:
@@ -142,7 +147,7 @@ class RatelimitAgent(Agent[Client]):
             await self._use(self._next)
             self._next = None
         if self._reading is not None and self._reading.done():
-            await self._reading  # raises the error of the reading
+            await self._reading  # propagates any exception from the reload
             self._reading = None
         if await loop.run_in_executor(None, self._must_read, self._reading is None):
             self._reading = loop.create_task(self._read())
@@ -153,7 +158,7 @@ class RatelimitAgent(Agent[Client]):
         self._next = client
 
     async def stop(self, _is_urgent: Callable[[], bool]) -> None:
-        """Publishes the last counts."""
+        """Stops the listener and closes the clients, which publishes the final counters."""
         if self._reading is not None:
             self._reading.cancel()
             await asyncio.wait([self._reading])
@@ -163,32 +168,32 @@ class RatelimitAgent(Agent[Client]):
             client.close()
 
     def _wait(self) -> None:
-        """Waits for a limited time for the counts of the other front ends, so that clients do not get a new limit when
-        an agent starts."""
+        """Waits up to `wait_s` for the counters of the other front ends, so that starting an agent does not reset the
+        clients' limits."""
         if self._options.wait_s <= 0:
             return
         try:
             self._decider.limits.wait(timeout_s=self._options.wait_s)
         except RocinanteError as error:
-            self._say(f"starts without the counts of the other front ends: {error.message}")
+            self._say(f"starting without the counters of the other front ends: {error.message}")
 
     async def _use(self, client: Client) -> None:
-        """Replaces the client. The new client treats the counts of the previous one as those of another process."""
+        """Switches to a new client, which treats the counters of the previous one as those of another process."""
         loop, limits = asyncio.get_running_loop(), self._limits_of(client)
         try:
             await loop.run_in_executor(None, lambda: limits.wait(timeout_s=bounds.WAIT_S))
         except RocinanteError as error:
-            log.warning("continues without the counts of the other front ends: %s", error.message)
+            log.warning("continuing without the counters of the other front ends: %s", error.message)
         before, self._client, self._decider.limits = self._client, client, limits
-        await loop.run_in_executor(None, before.close)  # it publishes its last counts
+        await loop.run_in_executor(None, before.close)  # closing publishes the final counters
 
     def _must_read(self, may_read: bool) -> bool:
-        """Whether the files with limits must be read again."""
+        """Reloads changed TLS certificates and returns whether the limit files must be reloaded."""
         if self._tls is not None:
             try:
                 self._tls.renew()
             except ConfigError as error:
-                log.debug("the previous certificates stay in use: %s", error)
+                log.debug("still using the previous certificates: %s", error)
         stamps = stamps_of(self._options.limits)
         if not may_read or (stamps == self._stamps and not self._is_called):
             return False
@@ -196,21 +201,21 @@ class RatelimitAgent(Agent[Client]):
         return True
 
     async def _read(self) -> None:
-        """Reads the changed files and adopts their rules. If a file has a mistake, the old rules are kept."""
+        """Reloads the limit files and activates their rules. Keeps the previous rules if a file is invalid."""
         try:
             rules = await load_rules_aside(self._options.limits)
         except ConfigError as error:
             self._tally.mistakes += 1
             self._mistake = error.problems[0]
             for problem in error.problems:
-                log.warning("limits not taken, the previous ones stay in use: %s", problem)
+                log.warning("failed to reload limits, keeping the previous ones: %s", problem)
         except AgentError as error:
             if str(error) != self._mistake:
-                log.warning("limits not taken, the previous ones stay in use: %s", error)
+                log.warning("failed to reload limits, keeping the previous ones: %s", error)
             self._mistake = str(error)
-            self._is_called = True  # it tries again
+            self._is_called = True  # retry in the next iteration
         else:
             await in_pieces(self._decider.use(rules))
             self._mistake = ""
             self._tally.reloads += 1
-            self._say(f"read again: {limits_text(rules.count)}")
+            self._say(f"reloaded {limits_text(rules.count)}")

@@ -1,4 +1,4 @@
-"""Limits, defaults and intervals of the agent for rate limits. The last word of each name is its unit."""
+"""Limits, defaults and intervals of the rate limit agent. Each name includes its unit."""
 
 from __future__ import annotations
 
@@ -7,38 +7,39 @@ from typing import Final
 from rocinante.limits import KIB, MIB
 
 LISTEN: Final = "127.0.0.1:8081"
-"""The default address. It has the port of envoyproxy/ratelimit."""
+"""Default listen address. The port is the one that envoyproxy/ratelimit uses."""
 WAIT_S: Final = 5.0
-"""How long a starting agent waits for the counts of the other front ends, before it answers without them."""
+"""Time for which the agent waits at startup for the counters of the other front ends before it serves requests without
+them."""
 WAIT_MAX_S: Final = 60.0
 TICK_S: Final = 0.25
-"""Interval at which the agent checks its files and its own state."""
+"""Interval at which the agent checks its limit files and its own state."""
 REPORT_S: Final = 10.0
 STOP_S: Final = 2.0
-"""The time that calls in flight have to finish when the agent stops."""
+"""Time that in-flight calls have to finish when the agent shuts down."""
 
 FILE_BYTES_MAX: Final = 16 * MIB
 FILE_VALUES_MAX: Final = 2_000_000
 FILES_MAX: Final = 1_000
 DESCRIPTORS_MAX: Final = 100_000
-"""The greatest number of descriptors in one list of a file."""
+"""Maximum number of descriptors in one list of a limit file."""
 REQUESTS_MAX: Final = 0xFFFF_FFFF
-"""The greatest `requests_per_unit` that the protocol can encode."""
+"""Maximum `requests_per_unit` that the protocol can encode."""
 
 HEADER_VALUES_MAX: Final = 8
-"""Distinct values of repeated headers (or their combinations) that are counted for one HTTP request. A request with
-more is rejected."""
+"""Maximum number of distinct values of repeated headers, or combinations of them, that are counted for one HTTP
+request. Requests with more are rejected."""
 PLANS_MAX: Final = 20_000
-"""Requests whose limits are cached (about 1 KB each)."""
+"""Maximum number of decoded requests that are cached with their limits (about 1 KB each)."""
 PLAN_BYTES_MAX: Final = 4 * KIB
 UNKNOWN_DOMAINS_MAX: Final = 100
-"""Unknown domains that are logged."""
+"""Maximum number of unknown domains that are logged."""
 TEXT_BYTES_MAX: Final = KIB
-"""Bytes of a name or a key that are converted into text for people. Clients choose the keys, and the conversion of long
+"""Maximum number of bytes of a name or key that are decoded for display. Clients choose the keys, and decoding long
 ones is slow."""
 METRICS_MAX: Final = 10_000
-"""Rules with their own figures. With `detailed_metric` each value counts as a rule."""
+"""Maximum number of rules with their own metrics. With `detailed_metric`, each value counts as a rule."""
 METRICS_BEGUN_MAX: Final = METRICS_MAX // 2
-"""Limits in the files whose figures begin before the first hit."""
+"""Maximum number of configured limits for which metrics are created before their first hit."""
 NEAR_PERCENT: Final = 80
-"""Beyond this share of a limit, requests count as near it."""
+"""Percentage of a limit above which hits are counted as near the limit."""

@@ -1,8 +1,8 @@
-"""Reads the rules from YAML files in the form of envoyproxy/ratelimit. All mistakes of all files are reported at once,
-each with its line and key.
+"""Loads rate limit rules from YAML files in the format of envoyproxy/ratelimit. All errors in all files are reported
+together, each with its line and key.
 
-The YAML has the same meaning as for envoyproxy/ratelimit: merge keys (`<<`) are resolved, and a key without a value is
-ignored (`prepare`)."""
+The YAML is interpreted as envoyproxy/ratelimit does: merge keys (`<<`) are resolved, and keys without a value are
+ignored (see `normalize_yaml`)."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _DESCRIPTOR_KEYS: Final = (
     "share_threshold",
     "metadata",
 )
-"""The keys of a descriptor. `metadata` has no effect, because this agent sends no dynamic metadata."""
+"""Keys allowed in a descriptor. `metadata` has no effect, because this agent sends no dynamic metadata."""
 _LIMIT_KEYS: Final = ("unit", "requests_per_unit", "unlimited", "name", "replaces")
 _KEYS: Final = frozenset((*_TOP_KEYS, *_DESCRIPTOR_KEYS, *_LIMIT_KEYS))
 _DEPTH_MAX: Final = 16
@@ -40,8 +40,10 @@ _UNITS: Final = {unit.name.lower(): unit for unit in sorted(Unit, key=lambda uni
 
 
 def load_rules(paths: Sequence[Path]) -> LimitRules:
-    """Reads the rules of these files, and of all `*.yaml` and `*.yml` in directories and those below. A domain may be
-    in several files. Raises ConfigError, which lists all mistakes."""
+    """Loads the rules from the given files, and recursively from all `*.yaml` and `*.yml` files in the given
+    directories.
+
+    A domain may span several files. Raises a ConfigError that lists all errors."""
     domains: dict[bytes, Domain] = {}
     budget = _Budget()
     mistakes: list[str] = []
@@ -64,14 +66,14 @@ def load_rules(paths: Sequence[Path]) -> LimitRules:
 
 
 class _Budget:
-    """The number of descriptors that may still be read. A YAML alias can repeat a part of a file endlessly, even within
-    itself."""
+    """Limits the number of descriptors that are parsed, because a YAML alias can repeat part of a file indefinitely,
+    even recursively."""
 
     def __init__(self) -> None:
         self.left = bounds.FILE_VALUES_MAX
 
     def spend(self, item: Section, depth: int) -> None:
-        """Counts a descriptor. Raises ConfigError if there are too many, or if they are nested too deeply."""
+        """Counts one descriptor. Raises ConfigError if there are too many or they are nested too deeply."""
         self.left -= 1
         if self.left < 0 or depth > _DEPTH_MAX:
             what = f"nested deeper than {_DEPTH_MAX} levels" if depth > _DEPTH_MAX else "too many descriptors"
@@ -79,11 +81,12 @@ class _Budget:
 
 
 def stamps_of(paths: Sequence[Path]) -> tuple[object, ...]:
-    """Returns values that differ when one of the files has changed, or when a link points to another file."""
+    """Returns a signature of the limit files that changes when a file is modified or a symlink points to a different
+    file."""
     found: list[object] = []
     try:
         present = _present(paths)
-    except ConfigError as error:  # a directory that cannot be read, which `load_rules` reports
+    except ConfigError as error:  # an unreadable directory, which `load_rules` reports
         return tuple(error.problems)
     for path in present:
         try:
@@ -98,9 +101,9 @@ def stamps_of(paths: Sequence[Path]) -> tuple[object, ...]:
 def _files(paths: Sequence[Path]) -> list[Path]:
     files = _present(paths)
     if not files:
-        raise ConfigError([f"{path}: there is no *.yaml in this directory" for path in paths])
+        raise ConfigError([f"{path}: no *.yaml files found in this directory" for path in paths])
     if len(files) > bounds.FILES_MAX:
-        raise ConfigError([f"{paths[0]}: {len(files)} files, at most {bounds.FILES_MAX} are read"])
+        raise ConfigError([f"{paths[0]}: found {len(files)} files, but at most {bounds.FILES_MAX} are allowed"])
     return files
 
 
@@ -111,27 +114,29 @@ def _present(paths: Sequence[Path]) -> list[Path]:
 def _is_directory(path: Path) -> bool:
     try:
         return path.is_dir()
-    except OSError:  # reading it as a file shows why
+    except OSError:  # reading the path as a file reports the error
         return False
 
 
 def _inside(directory: Path) -> Iterable[Path]:
-    """Yields the files of a directory's tree. Links to directories are followed, because a volume of Kubernetes has
-    them. Hidden files and directories are skipped, such as the `..data` that those links point to."""
+    """Returns the YAML files in a directory tree.
+
+    Follows symlinks to directories, which Kubernetes volumes use. Skips hidden files and directories, such as the
+    `..data` directory that those symlinks point to."""
 
     def refuse(error: OSError) -> None:
         raise error
 
     found: list[Path] = []
     seen: set[tuple[int, int]] = set()
-    """The directories that were already read, because links can form a circle."""
+    """Directories already visited, because symlinks can form a cycle."""
     try:
         for place, directories, files in os.walk(directory, onerror=refuse, followlinks=True):
             stat = Path(place).stat()
             is_new = (stat.st_dev, stat.st_ino) not in seen
             seen.add((stat.st_dev, stat.st_ino))
             if len(seen) > bounds.FILES_MAX:
-                raise ConfigError([f"{directory}: has more than {bounds.FILES_MAX} directories"])
+                raise ConfigError([f"{directory}: contains more than {bounds.FILES_MAX} directories"])
             directories[:] = sorted(each for each in directories if is_new and not each.startswith("."))
             paths = [Path(place, name) for name in files if is_new and not name.startswith(".")]
             found += [path for path in paths if path.suffix in {".yaml", ".yml"} and path.is_file()]
@@ -169,18 +174,18 @@ def _descriptor(item: Section, above: RuleNode, budget: _Budget, depth: int) -> 
     )
     _descriptors(item, node, budget, depth + 1)
     if node.shares and "*" not in value:
-        item.complain("share_threshold", f"goes with a value that has a *, got {shown(value) if value else 'none'}")
+        item.complain("share_threshold", f"requires a value that contains *, got {shown(value) if value else 'none'}")
     if key is not None and not above.put(key.encode(), value.encode(), node):
-        item.complain("key", f"{shown(key)} is there twice{f' with the value {shown(value)}' if value else ''}")
+        item.complain("key", f"duplicate descriptor {shown(key)}{f' with the value {shown(value)}' if value else ''}")
 
 
 def _value(item: Section) -> str:
-    """Returns a descriptor's value, or "" if it has none. Numbers and words such as `true` are read as text."""
+    """Returns a descriptor's value, or "" if it has none. Numbers and words such as `true` are read as strings."""
     node = item.value("value")
     if node is None:
         return ""
     if not isinstance(node, yaml.ScalarNode):
-        item.complain("value", f"expected a text, got {kind(node)}")
+        item.complain("value", f"expected a string, got {kind(node)}")
         return ""
     return str(node.value)
 
@@ -197,7 +202,7 @@ def _limit(item: Section) -> Limit | None:
     replaces = _replaces(section, name)
     if section.boolean("unlimited", default=False):
         if section.value("unit") is not None:
-            section.complain("unit", "does not go with unlimited")
+            section.complain("unit", "cannot be combined with unlimited")
         return Limit(0, is_unlimited=True, name=name, replaces=replaces, is_detailed=is_detailed)
     unit = _unit(section)
     requests = section.integer("requests_per_unit", None, 0, bounds.REQUESTS_MAX, "a number")
@@ -238,21 +243,22 @@ def _replaces(section: Section, own: str) -> tuple[str, ...]:
         if item.value("name") is None:
             item.complain("name", "missing, expected the name of another limit")
         elif name is not None and name == own:
-            item.complain("name", f"{shown(name)} is this limit itself")
+            item.complain("name", f"limit {shown(name)} cannot replace itself")
         elif name is not None:
             names.append(name)
     return tuple(names)
 
 
 _EMPTY_IF_UNSET: Final = ("name", "unit")
-"""Optional texts, which a Go program that serializes envoyproxy/ratelimit's structures writes as ""."""
+"""Optional string fields, which a Go program that serializes envoyproxy/ratelimit's structs writes as ""."""
 
 
 def prepare(root: yaml.Node, known: Container[str], problems: Problems) -> None:
-    """Removes empty keys, in place. `known`: the keys that may be empty. Other keys are kept, so that they are reported
-    as mistakes."""
+    """Removes keys without a value from a YAML tree in place, and joins surrogate pairs.
+
+    Only keys in `known_keys` are removed. Other keys are kept so that they are reported as errors."""
     seen: set[int] = set()
-    """An alias may lead back to a node that contains it."""
+    """Nodes already visited, because an alias can refer to a node that contains it."""
     waiting = [root]
     while waiting:
         node = waiting.pop()
@@ -275,13 +281,13 @@ def _is_unset(key: yaml.Node, value: yaml.Node, known: Container[str]) -> bool:
 
 
 def _join_surrogates(node: yaml.ScalarNode, problems: Problems) -> None:
-    r"""Joins characters beyond U+FFFF, which JSON writes as two halves (`\ud83d\ude00`), and YAML's reader leaves
-    apart."""
+    """Combines UTF-16 surrogate pairs in a scalar. JSON escapes characters above U+FFFF as such pairs, and the YAML
+    parser does not join them."""
     try:
         node.value.encode()
     except UnicodeEncodeError:
         try:
             node.value = node.value.encode("utf-16-le", "surrogatepass").decode("utf-16-le")
         except UnicodeDecodeError:
-            problems.add(node.start_mark.line + 1, "", f"{node.value[:60]!a} has half a character")
+            problems.add(node.start_mark.line + 1, "", f"{node.value[:60]!a} contains an unpaired surrogate")
             node.value = ascii(node.value)

@@ -1,9 +1,8 @@
-"""Reads changed files without delaying decisions.
+"""Reloads changed limit files without delaying rate limit decisions.
 
-A separate process reads them, which takes a second for some thousand limits. In the agent's process such a thread would
-delay the others while it holds Python's lock, and on a busy host it can lose the processor in that time. The rules
-arrive in pieces, between which the event loop decides requests.
-"""
+Parsing a few thousand limits takes a second, so it runs in a separate process. A thread in the agent's process would
+delay the other threads while it holds the GIL, and on a busy host it could be preempted during that time. The rules are
+transferred in chunks, and the event loop serves requests between them."""
 
 from __future__ import annotations
 
@@ -23,13 +22,14 @@ from rocinante.agents.ratelimit.rules import Domain, LimitRules, RuleNode
 from rocinante.errors import ConfigError
 
 _PIECE_S: Final = 0.0005
-"""The longest piece of other work for which decisions wait."""
+"""Maximum time for which background work may delay decisions."""
 _PAUSE_S: Final = 0.002
-"""The pause after a piece. The event loop runs before ordinary programs, and the proxy may be one."""
+"""Pause after each slice of background work. The event loop has priority over normal processes, which may include the
+proxy."""
 _PIECE_DESCRIPTORS: Final = 50
 _PROGRAM: Final = f"""
-from rocinante.agents.ratelimit.priority import give_way
-give_way()
+from rocinante.agents.ratelimit.priority import lower_priority
+lower_priority()
 from {__name__} import send_rules
 send_rules()
 """
@@ -37,7 +37,7 @@ _LENGTH_BYTES: Final = 4
 
 
 async def in_pieces(work: Iterable[object]) -> None:
-    """Runs the steps of `work` on the event loop, with pauses for all other work."""
+    """Iterates over `work` on the event loop in short time slices, pausing in between so that other work can run."""
     until_s = time.perf_counter() + _PIECE_S
     for _ in work:
         if time.perf_counter() > until_s:
@@ -46,7 +46,8 @@ async def in_pieces(work: Iterable[object]) -> None:
 
 
 async def load_rules_aside(paths: Sequence[Path]) -> LimitRules:
-    """Runs `load_rules` in a separate process. Raises ConfigError, and AgentError if the process has failed."""
+    """Runs `load_rules` in a subprocess and returns the rules. Raises ConfigError if a file is invalid and AgentError
+    if the subprocess fails."""
     loop = asyncio.get_running_loop()
     process = await loop.run_in_executor(None, _start, paths)
     stream = asyncio.StreamReader()
@@ -56,7 +57,7 @@ async def load_rules_aside(paths: Sequence[Path]) -> LimitRules:
             raise ConfigError(problems)
         rules = LimitRules({domain: Domain() for domain in await _received(stream)})
         above: dict[int, RuleNode] = {}
-        """Depth → the last descriptor at this depth."""
+        """Maps a depth to the most recent descriptor at that depth."""
         while piece := await _received(stream):
             for depth, domain, key, value, limit, shows_value, shares in piece:
                 node = RuleNode(limit, shows_value, shares)
@@ -66,7 +67,7 @@ async def load_rules_aside(paths: Sequence[Path]) -> LimitRules:
             await asyncio.sleep(_PAUSE_S)
         return rules
     except asyncio.IncompleteReadError:
-        raise AgentError("the process that reads the limits has ended too early") from None
+        raise AgentError("the subprocess that loads the limits exited prematurely") from None
     finally:
         pipe.close()
         process.kill()
@@ -74,12 +75,12 @@ async def load_rules_aside(paths: Sequence[Path]) -> LimitRules:
 
 
 def _start(paths: Sequence[Path]) -> subprocess.Popen[bytes]:
-    path = "-I" if sys.flags.isolated else "-P"  # no modules from the working directory
+    path = "-I" if sys.flags.isolated else "-P"  # do not import modules from the working directory
     command = [sys.executable, path, "-c", _PROGRAM, *map(str, paths)]
     try:
         return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
     except OSError as error:
-        raise AgentError(f"no process can read the limits: {error.strerror}") from None
+        raise AgentError(f"failed to start the subprocess that loads the limits: {error.strerror}") from None
 
 
 async def _received(stream: asyncio.StreamReader) -> Any:
@@ -87,7 +88,7 @@ async def _received(stream: asyncio.StreamReader) -> Any:
     return pickle.loads(await stream.readexactly(length))
 
 
-# --- the process
+# --- subprocess side
 
 
 def _send(piece: list[Any]) -> None:
@@ -96,8 +97,8 @@ def _send(piece: list[Any]) -> None:
 
 
 def send_rules() -> None:
-    """Reads the files that the command line names. Sends the mistakes, then the domains, and the descriptors until an
-    empty piece."""
+    """Loads the limit files named on the command line and writes the result to stdout: the errors, the domains, and
+    then chunks of descriptors terminated by an empty chunk."""
     try:
         rules = load_rules([Path(each) for each in sys.argv[1:]])
     except ConfigError as error:

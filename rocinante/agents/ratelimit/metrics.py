@@ -1,4 +1,4 @@
-"""The figures of the agent for rate limits. Those of a rule have the same meaning as in envoyproxy/ratelimit."""
+"""Metrics of the rate limit agent. The per-rule metrics have the same meaning as in envoyproxy/ratelimit."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ from rocinante.agents.ratelimit import bounds
 from rocinante.agents.ratelimit.rules import LimitRules, text_of
 
 _RULES: Final = {
-    "total_hits": "Hits of requests that the limit applied to",
-    "within_limit": "Hits that passed",
-    "near_limit": f"Of those, hits beyond {bounds.NEAR_PERCENT} percent of the limit",
-    "over_limit": "Hits that were beyond the limit",
-    "shadow_mode": "Of those, hits that passed because of shadow_mode",
-    "given_back": "Hits that were given back (negative hits)",
+    "total_hits": "Hits of all requests that the limit applied to",
+    "within_limit": "Hits that were within the limit",
+    "near_limit": f"Hits that were within the limit but above {bounds.NEAR_PERCENT} percent of it",
+    "over_limit": "Hits that exceeded the limit",
+    "shadow_mode": "Hits that exceeded the limit but were allowed because of shadow_mode",
+    "given_back": "Hits that were refunded (negative hits)",
 }
 
 
 @dataclass(slots=True)
 class RuleFigures:
-    """Totals of one rule since the start."""
+    """Hit counters of one rule since the agent started."""
 
     labels: str = ""
-    """The rule's labels for Prometheus."""
+    """Prometheus labels of the rule, already formatted."""
     total_hits: int = 0
     within_limit: int = 0
     near_limit: int = 0
@@ -37,31 +37,32 @@ class RuleFigures:
     given_back: int = 0
 
     def count(self, hits: int, beyond: int) -> None:
-        """Counts hits that passed. `beyond`: the number by which the count of all front ends exceeds the threshold for
-        "near the limit"."""
+        """Records hits that were within the limit. `near_excess` is the amount by which the count across all front ends
+        exceeds the near-limit threshold."""
         self.total_hits += hits
         self.within_limit += hits
         if beyond > 0:
             self.near_limit += min(beyond, hits)
 
     def count_over(self, hits: int, *, is_shadow: bool) -> None:
-        """Counts hits beyond the limit."""
+        """Records hits that exceeded the limit."""
         self.total_hits += hits
         self.over_limit += hits
         self.shadow_mode += hits * is_shadow
 
 
 class RatelimitTally:
-    """The counts of the agent since its start."""
+    """Cumulative counters of the rate limit agent since it started."""
 
     def __init__(self) -> None:
         self.decisions = self.refused = self.errors = self.reloads = self.mistakes = 0
         self.rules: dict[tuple[str, str], RuleFigures] = {}
-        """(domain, rule) → its figures. They are kept when the files change."""
+        """Maps (domain, rule) to the rule's counters. They are preserved when the limit files are reloaded."""
 
     def begin(self, rules: LimitRules) -> Iterator[None]:
-        """Creates the figures of all rules with 0, so that rates include the first hits. It yields after each
-        descriptor. If there are too many rules, figures are created with the first hit."""
+        """Creates zeroed counters for all rules so that rates include the first hits, yielding after each descriptor.
+
+        If there are too many rules, the counters are created on the first hit instead."""
         if rules.count > bounds.METRICS_BEGUN_MAX:
             return
         for each in rules.descriptors():
@@ -70,8 +71,8 @@ class RatelimitTally:
             yield
 
     def of_rule(self, domain: str, rule: str) -> RuleFigures:
-        """Returns the figures of a rule. If there are too many rules, further ones share the figures of a rule without
-        a name."""
+        """Returns the counters of a rule, creating them if necessary. Rules beyond `RULE_METRICS_MAX` share the
+        counters of an unnamed rule."""
         found = self.rules.get((domain, rule))
         if found is None:
             place = (domain, rule) if len(self.rules) < bounds.METRICS_MAX else (domain, "")
@@ -82,30 +83,30 @@ class RatelimitTally:
 
 @dataclass(frozen=True, slots=True)
 class RatelimitFigures(Figures):
-    """The present figures of the agent."""
+    """Snapshot of the rate limit agent's metrics."""
 
     agent: ClassVar[str] = "ratelimit"
 
     tally: RatelimitTally
-    """The figures of each rule, which only `metrics` shows."""
+    """Cumulative counters, including those of each rule. They appear only in the Prometheus output."""
 
     ready: Annotated[
-        bool, Gauge("1 while counts are exchanged with the other front ends, and the limits' files are right")
+        bool, Gauge("1 if counters are being synchronized with the other front ends and the limit files are valid")
     ]
     why: str
-    """The reason why the agent is not ready."""
-    limits: Annotated[int, Gauge("Limits in the files")]
+    """Reason why the agent is not ready."""
+    limits: Annotated[int, Gauge("Limits defined in the limit files")]
     domains: tuple[str, ...]
-    keys: Annotated[int, Gauge("Counted keys, also those of other front ends")]
-    waiting: Annotated[int, Gauge("Keys whose counts are not committed yet")]
-    lag_s: Annotated[float, Gauge("Time until the last batch of counts was committed")]
-    clock_error_s: Annotated[float, Gauge("Greatest possible error of this agent's windows")]
-    decisions: Annotated[int, Counter("Decided requests")]
-    refused: Annotated[int, Counter("Rejected requests")]
+    keys: Annotated[int, Gauge("Keys with a counter, including those of other front ends")]
+    waiting: Annotated[int, Gauge("Keys whose counters are not yet committed")]
+    lag_s: Annotated[float, Gauge("Commit latency of the last batch of counters")]
+    clock_error_s: Annotated[float, Gauge("Maximum clock error of this agent's rate limit windows")]
+    decisions: Annotated[int, Counter("Rate limit requests processed")]
+    refused: Annotated[int, Counter("Requests rejected for exceeding a limit")]
     errors: Annotated[int, Counter("Invalid requests")]
-    uncounted: Annotated[int, Counter("Hits that passed without being counted, because there were too many keys")]
-    reloads: Annotated[int, Counter("Reloads of changed files")]
-    mistakes: Annotated[int, Counter("Reloads that failed because of a mistake in the files")]
+    uncounted: Annotated[int, Counter("Hits that were allowed without being counted because there were too many keys")]
+    reloads: Annotated[int, Counter("Successful reloads of the limit files")]
+    mistakes: Annotated[int, Counter("Reloads that failed because a limit file was invalid")]
 
     @property
     def counted(self) -> tuple[int, ...]:
@@ -115,15 +116,14 @@ class RatelimitFigures(Figures):
         decisions_per_s, refused_per_s = per_s
         text = (
             f"{limits_text(self.limits)} · {self.keys:,} keys · {decisions_per_s:,.0f} decisions/s · "
-            f"{refused_per_s:,.0f} refused/s"
+            f"{refused_per_s:,.0f} rejected/s"
         )
         text += self.but_zeros("waiting", "errors", "uncounted")
         return text if self.ready else f"{text} · {self.why}"
 
     def health(self) -> Health:
         about = (
-            f"{limits_text(self.limits)} of {', '.join(self.domains[:4])}: {self.keys:,} keys, "
-            f"{self.refused:,} of {self.decisions:,} requests refused"
+            f"{limits_text(self.limits)} in {', '.join(self.domains[:4])}: {self.keys:,} keys, {self.refused:,} of {self.decisions:,} requests rejected"
         )
         return Health(self.ready, self.why, about, self.waiting, self.lag_s)
 

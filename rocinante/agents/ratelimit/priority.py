@@ -1,11 +1,13 @@
-"""Gives the thread that decides requests a priority, so that it runs at once, also on a busy host.
+"""Gives the thread that decides rate limit requests real-time priority, so that it runs immediately even on a busy
+host.
 
-On Linux an ordinary thread that wakes up waits for the running threads, often for milliseconds. A decision takes 30 µs,
-and a proxy waits for it with each request. So the event loop's thread gets the lowest realtime priority (SCHED_RR 1),
-which comes before all ordinary programs. The other threads of the agent remain ordinary, because no request waits for
-them. The priority needs root, or the limit RLIMIT_RTPRIO, which the systemd unit sets (`LimitRTPRIO=1`). Without them,
-the agent works as an ordinary program.
-"""
+On Linux, a normal thread that wakes up waits for the running threads, often for milliseconds. A decision takes 30 µs,
+and the proxy waits for one on every request. The event loop thread therefore gets the lowest real-time priority
+(SCHED_RR 1), which preempts all normal processes. The agent's other threads keep normal priority, because no request
+waits for them.
+
+Real-time priority requires root or RLIMIT_RTPRIO, which the systemd unit sets (`LimitRTPRIO=1`). Otherwise the agent
+runs at normal priority."""
 
 from __future__ import annotations
 
@@ -19,25 +21,26 @@ _NICE: Final = 10
 
 
 def come_first() -> bool:
-    """Gives the calling thread the priority, but not the threads that it starts later. Returns whether the system
-    allows it."""
+    """Gives the calling thread real-time priority, which threads started later do not inherit. Returns whether the
+    system allowed it."""
     try:
         os.sched_setscheduler(0, os.SCHED_RR | os.SCHED_RESET_ON_FORK, os.sched_param(_PRIORITY))
     except OSError as error:
-        log.debug("the agent decides without priority over ordinary programs: %s", error.strerror)
+        log.debug("cannot enable real-time priority; running at normal priority: %s", error.strerror)
         return False
     return True
 
 
 def give_way() -> None:
-    """Lowers the priority below that of ordinary programs, if the system allows it. For the process that reads the
-    limits, because the proxy is an ordinary program."""
+    """Lowers the priority of the calling process below normal, if the system allows it. The subprocess that loads the
+    limits uses this to avoid delaying the proxy, which runs at normal priority."""
     try:
         os.nice(_NICE)
     except OSError as error:
-        log.debug("the process that reads the limits has the priority of an ordinary program: %s", error.strerror)
+        log.debug("cannot lower the priority of the subprocess that loads the limits: %s", error.strerror)
 
 
 def is_first(pid: int = 0) -> bool:
-    """Whether the first thread of a process has the priority; 0: the calling thread."""
+    """Returns whether the main thread of process `pid` has real-time priority. A `pid` of 0 means the calling
+    thread."""
     return os.sched_getscheduler(pid) & ~os.SCHED_RESET_ON_FORK == os.SCHED_RR

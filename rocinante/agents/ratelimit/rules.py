@@ -1,10 +1,9 @@
-"""The limits, and the selection of those that apply to a request.
+"""Rate limit rules and the matching of requests against them.
 
-A request has a domain and descriptors, which are lists of keys and values. The rules of a domain are a tree: the first
-level matches the first key and value, and so on. At each level an exact value counts before a pattern, and a pattern
-before a rule without a value. A limit applies only to descriptors with exactly as many keys as its depth.
-envoyproxy/ratelimit, whose files these rules use, does the same.
-"""
+A request has a domain and descriptors, each a list of key-value pairs. The rules of a domain form a tree whose first
+level matches the first pair, and so on. At each level, an exact value takes precedence over a wildcard pattern, and a
+pattern over a rule without a value. A limit applies only to descriptors with exactly as many pairs as its depth. This
+is the behavior of envoyproxy/ratelimit, whose file format the rules use."""
 
 from __future__ import annotations
 
@@ -18,11 +17,11 @@ from rocinante.ratelimit import digest_of
 from rocinante.ratelimit.redaction import is_secret, placeholder
 
 Entry = tuple[bytes, bytes]
-"""An entry of a request's descriptor: a key and its value."""
+"""One key-value pair of a request descriptor."""
 
 
 class Unit(IntEnum):
-    """The time units, with their numbers in Envoy's protocol."""
+    """Time unit of a rate limit, numbered as in Envoy's protocol."""
 
     SECOND = 1
     MINUTE = 2
@@ -51,38 +50,38 @@ _LENGTHS_S: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Limit:
-    """A `rate_limit` of a file with limits."""
+    """A `rate_limit` block of a limit file."""
 
     requests: int
     unit: Unit = Unit.SECOND
     is_unlimited: bool = False
     is_shadow: bool = False
-    """Whether requests beyond the limit are counted as such, but pass."""
+    """Whether requests over the limit are recorded as such but still allowed."""
     is_quota: bool = False
-    """Whether it is a quota. A request with several quotas is rejected only when all of them are used up."""
+    """Whether the limit is a quota. A request with several quotas is rejected only if all of them are exhausted."""
     name: str = ""
     replaces: tuple[str, ...] = ()
-    """Names of limits that do not count for a request if this one applies."""
+    """Names of the limits that are ignored for a request if this one applies."""
     is_detailed: bool = False
-    """Whether each value has its own figures."""
+    """Whether each descriptor value has its own metrics."""
 
 
 @dataclass(slots=True)
 class RuleNode:
-    """A descriptor of a file with limits, with the descriptors below it."""
+    """Node of the rule tree: a descriptor from a limit file, together with its nested descriptors."""
 
     limit: Limit | None = None
     shows_value: bool = False
-    """`value_to_metric`: the figures are divided by the request's value."""
+    """Whether metrics are broken down by the request's value (`value_to_metric` in the limit file)."""
     shares: bool = False
-    """`share_threshold`: all values that match the pattern count together."""
+    """Whether all values that match the pattern share one counter (`share_threshold` in the limit file)."""
     exact: dict[Entry, RuleNode] = field(default_factory=dict)
     patterns: dict[bytes, dict[bytes, ValuePattern]] = field(default_factory=dict)
-    """Key → value → pattern, in the order of the file."""
+    """Maps a key and a wildcard value to its pattern, in file order."""
     any_value: dict[bytes, RuleNode] = field(default_factory=dict)
 
     def put(self, key: bytes, value: bytes, node: RuleNode) -> bool:
-        """Adds a descriptor below this one. Returns False if an equal one exists."""
+        """Adds a nested descriptor. Returns False if one with the same key and value already exists."""
         if b"*" in value:
             patterns = self.patterns.setdefault(key, {})
             return patterns.setdefault(value, ValuePattern(value, tuple(value.split(b"*")), node)).node is node
@@ -91,7 +90,7 @@ class RuleNode:
         return self.any_value.setdefault(key, node) is node
 
     def below(self) -> Iterator[tuple[bytes, bytes, RuleNode]]:
-        """Yields key, value and node of the descriptors below this one. They may be freed during the iteration."""
+        """Yields the key, value and node of each nested descriptor. The nodes may be freed during the iteration."""
         for (key, value), node in list(self.exact.items()):
             yield key, value, node
         for key, patterns in list(self.patterns.items()):
@@ -102,16 +101,16 @@ class RuleNode:
 
 
 class ValuePattern(NamedTuple):
-    """A value with stars, each of which matches any text."""
+    """A descriptor value with `*` wildcards, each of which matches any string."""
 
     value: bytes
     parts: tuple[bytes, ...]
-    """The texts before, between and after the stars."""
+    """Literal parts before, between and after the wildcards."""
     node: RuleNode
 
     def matches(self, value: bytes) -> bool:
-        """Whether a value matches the pattern. Clients choose the values, so the time grows only linearly with the
-        value's length."""
+        """Returns whether a value matches the pattern. Runs in time linear in the value's length, because clients
+        choose the values."""
         first, *between, last = self.parts
         at, stop = len(first), len(value) - len(last)
         if stop < at or not (value.startswith(first) and value.endswith(last)):
@@ -125,57 +124,58 @@ class ValuePattern(NamedTuple):
 
 
 class Match(NamedTuple):
-    """The limit that applies to a descriptor."""
+    """The limit that applies to a request descriptor, with its rule name and counter key."""
 
     limit: Limit
     rule: str
-    """The rule's name for people and figures: `message_type_marketing.to_number`."""
+    """Rule name used for display and in metrics, such as `message_type_marketing.to_number`."""
     counted: tuple[Entry, ...]
-    """The key of the count: the request's keys and values, or the pattern if its values share a limit."""
+    """Key of the counter: the request's keys and values, with the pattern in place of values that share a limit."""
 
 
 _NAME_DIGEST_BYTES: Final = 6
 _NO_PATTERNS: Final[dict[bytes, ValuePattern]] = {}
 
 Domain = RuleNode
-"""The rules of a domain are a node without a limit."""
+"""Root of a domain's rule tree, which is a node without a limit."""
 
 
 class Descriptor(NamedTuple):
-    """A descriptor of the file, and its place in the file."""
+    """A descriptor from a limit file, with its position in the rule tree."""
 
     depth: int
-    """The level of the descriptor; 1: the top level of the domain."""
+    """Nesting level of the descriptor, where 1 is the top level of the domain."""
     domain: bytes
     key: bytes
     value: bytes
     node: RuleNode
     names: tuple[bytes, ...]
-    """The parts of the rule's name."""
+    """Components of the rule name, one per level."""
     is_divided: bool
-    """Whether its figures are divided by values that only requests contain."""
+    """Whether the rule's metrics are broken down by values that are known only from requests."""
 
     @property
     def rule(self) -> str:
-        """The name of the rule, as in `Match.rule`, or its beginning if `is_divided`."""
+        """Name of the rule, as in `RuleMatch.rule`, or only its prefix if `has_per_value_metrics` is set."""
         return text_of(b".".join(self.names))
 
 
 class LimitRules:
-    """The rules of all domains."""
+    """The rate limit rule trees of all domains."""
 
     def __init__(self, domains: dict[bytes, Domain]) -> None:
         self.domains = domains
         self.count = sum(each.node.limit is not None for each in self.descriptors())
-        """The number of limits."""
+        """Total number of limits."""
 
     def descriptors(self) -> Iterator[Descriptor]:
-        """Yields all descriptors, each one before those below it."""
+        """Yields all descriptors in depth-first order, parents before their children."""
         for domain, node in self.domains.items():
             yield from _descriptors(domain, node, (), is_open=False, shows_open=False)
 
     def freed(self) -> Iterator[None]:
-        """Frees the rules in small steps. Call it when no thread reads them."""
+        """Frees the rules incrementally, yielding after each small step. Call it only when no thread is reading
+        them."""
         waiting, self.domains = list(self.domains.values()), {}
         while waiting:
             node = waiting.pop()
@@ -190,8 +190,8 @@ class LimitRules:
                     yield
 
     def find(self, domain: bytes, entries: Sequence[Entry], secret_keys: Container[bytes] = ()) -> Match | None:
-        """Returns the limit for a descriptor, or None if it has no limit. `secret_keys`: keys whose values are known to
-        be secret."""
+        """Returns the limit that matches a request descriptor, or None if none applies. `secret_keys` are the keys
+        whose values are known to be secret."""
         node = self.domains.get(domain)
         names: list[bytes] = []
         counted: list[Entry] = []
@@ -212,14 +212,15 @@ class LimitRules:
 
 
 def text_of(value: bytes) -> str:
-    """Returns the beginning of a name or a key, for people."""
+    """Decodes a name or key for display, truncated to `DISPLAY_BYTES_MAX` bytes."""
     return value[: bounds.TEXT_BYTES_MAX].decode(errors="backslashreplace")
 
 
 def _step(
     node: RuleNode, key: bytes, value: bytes, secret_keys: Container[bytes]
 ) -> tuple[RuleNode | None, bytes, bytes]:
-    """Returns the node of the next level, the name of this level, and the counted value."""
+    """Matches one key-value pair against a node's children. Returns the child, its part of the rule name, and the value
+    to count."""
     if (found := node.exact.get((key, value))) is not None:
         return found, _named(key, value, secret_keys), value
     for pattern in node.patterns.get(key, _NO_PATTERNS).values():
@@ -233,7 +234,8 @@ def _step(
 
 
 def _named(key: bytes, value: bytes, secret_keys: Container[bytes] = ()) -> bytes:
-    """Returns one level of a rule's name. A secret is replaced by a short hash, because names appear in metrics."""
+    """Formats one level of a rule name. Secret values are replaced with a short hash, because rule names appear in
+    metrics."""
     if value and (key in secret_keys or is_secret(key, value)):
         value = placeholder(digest_of(key, value)[:_NAME_DIGEST_BYTES]).encode()
     return b"%b_%b" % (key, value) if value else key
@@ -246,8 +248,10 @@ def _named_pattern(key: bytes, pattern: bytes) -> bytes:
 def _descriptors(
     domain: bytes, above: RuleNode, names: tuple[bytes, ...], *, is_open: bool, shows_open: bool
 ) -> Iterator[Descriptor]:
-    """Yields the descriptors below `above`. `is_open`: a descriptor above matches several values, which are counted
-    separately. `shows_open`: the figures are divided by such a value."""
+    """Yields the descriptors below `parent` recursively.
+
+    `is_variable` means that an ancestor matches several values that are counted separately. `is_value_in_metrics` means
+    that metrics are broken down by such a value."""
     for key, value, node in above.below():
         named = (*names, _named_pattern(key, value) if b"*" in value else _named(key, value))
         opens = not node.shares and (not value or b"*" in value)

@@ -1,13 +1,13 @@
-"""The agent's port. It speaks gRPC with Envoy, and HTTP/1 with nginx, curl, and programs without gRPC. The first bytes
-of a connection show which protocol it uses.
+"""The rate limit agent's listener. It serves gRPC for Envoy, and HTTP/1 for nginx, curl and other clients without gRPC.
+The protocol is detected from the first bytes of each connection.
 
-    GET /limit/shop?user=ann     200, or 429 where a limit refuses it; any method
-    GET /auth/shop?user=@x-user  200 or 403, as nginx's `auth_request` wants it; @x-user: the value of that header
-    POST /json                   a request in JSON, as envoyproxy/ratelimit takes it
-    GET /rlconfig                the present limits
+    GET /limit/shop?user=ann     200, or 429 if a limit is exceeded; accepts any method
+    GET /auth/shop?user=@x-user  200 or 403, for nginx's `auth_request`; @x-user is the value of that header
+    POST /json                   a JSON request in the format of envoyproxy/ratelimit
+    GET /rlconfig                the active limits
     GET /healthcheck, /ready, /metrics
 
-A request for a decision is answered in the turn of the event loop in which it arrived."""
+A rate limit request is answered in the same event loop iteration in which it arrives."""
 
 from __future__ import annotations
 
@@ -36,16 +36,18 @@ from rocinante.ratelimit.redaction import is_secret_name
 
 DECIDE: Final = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit"
 _NO_CERTIFICATE: Final = (
-    b"HTTP/1.1 403 Forbidden\r\nConnection: close\r\nContent-Length: 33\r\n\r\na client certificate is expected\n"
+    b"HTTP/1.1 403 Forbidden\r\nConnection: close\r\nContent-Length: 33\r\n\r\na client certificate is required\n"
 )
 HEALTH: Final = "/grpc.health.v1.Health/Check"
 SERVING: Final = b"\x08\x01"
-"""HealthCheckResponse: SERVING."""
+"""Encoded gRPC HealthCheckResponse with the status SERVING."""
 
 
 class Port(Server):
-    """The agent's server, used only on its event loop. `wants_certificate`: a client must present a certificate that
-    the authority in `tls` has signed. `with_headers`: Envoy adds the limit and the remaining hits to its responses."""
+    """The gRPC and HTTP/1 server of the rate limit agent. Use it only on the agent's event loop.
+
+    With `requires_client_certificate`, clients must present a certificate signed by the CA in `tls`. With
+    `with_headers`, Envoy adds the limit and the remaining hits to its responses."""
 
     def __init__(
         self,
@@ -65,7 +67,7 @@ class Port(Server):
     def opened(self, opening: Opening, *, is_http1: bool) -> None:
         transport = opening.transport
         if self._wants_certificate and not opening.refusal and not transport.get_extra_info("peercert"):
-            opening.refusal = "a client certificate is expected"
+            opening.refusal = "a client certificate is required"
             if is_http1:
                 transport.write(_NO_CERTIFICATE)
                 transport.close()
@@ -87,19 +89,21 @@ class Port(Server):
     def _take_call(self, call: IncomingCall) -> None:
         method = self._methods.get(call.path)
         if method is None:
-            call.finish(Status.UNIMPLEMENTED, f"there is {DECIDE}")
+            call.finish(Status.UNIMPLEMENTED, f"unknown method; use {DECIDE}")
         else:
             call.on_message = method
 
     def _answer(self, message: bytes) -> bytes | None:
-        """Decides a request. None: it has a mistake, which `_decide` reports."""
+        """Decides a gRPC request on the fast path and returns the encoded response. Returns None for an invalid
+        request, which `_handle_decide_call` then reports."""
         try:
             return self._decider.decide(message).encoded(with_headers=self._with_headers)
         except InvalidArgument:
             return None
 
     def _decide(self, call: IncomingCall, message: bytes) -> None:
-        """Decides a request that arrived in pieces, or has a mistake."""
+        """Decides a gRPC request that the fast path did not handle because it arrived in several chunks or is
+        invalid."""
         try:
             answer = self._decider.decide(message).encoded(with_headers=self._with_headers)
         except InvalidArgument as error:
@@ -114,19 +118,23 @@ def _health(call: IncomingCall, _message: bytes) -> None:
 
 
 def _unused(connection: socket.socket, _client: tuple[Any, ...], _names: Sequence[str] | None) -> None:
-    """Does nothing, because `opened` serves HTTP/1. The server only needs a handler."""
+    """Closes the connection. This placeholder exists because the base server requires an HTTP handler, while
+    `RatelimitServer` serves HTTP/1 itself."""
     connection.close()
 
 
 _LONG: Final = ("/metrics", "/rlconfig")
-"""Paths whose answers can list thousands of rules. Decisions must not wait for them."""
-_THERE: Final = "there are /limit/DOMAIN, /auth/DOMAIN, /json, /rlconfig, /healthcheck, /ready and /metrics\n"
-_TOO_MANY_VALUES: Final = f"repeated headers have more than {bounds.HEADER_VALUES_MAX} different values\n"
+"""Paths whose responses can list thousands of rules. They are built on another thread so that they do not delay
+decisions."""
+_THERE: Final = "unknown path; use /limit/DOMAIN, /auth/DOMAIN, /json, /rlconfig, /healthcheck, /ready or /metrics\n"
+_TOO_MANY_VALUES: Final = f"repeated headers have more than {bounds.HEADER_VALUES_MAX} distinct values\n"
 
 
 class Answers:
-    """Answers HTTP requests. `ready` returns the reason why the agent is not ready, or "". `metrics` returns its
-    figures."""
+    """Handles the HTTP requests of the rate limit agent.
+
+    `get_not_ready_reason` returns why the agent is not ready, or "" if it is. `render_metrics` returns the metrics in
+    Prometheus format."""
 
     def __init__(
         self, decider: Decider, tally: RatelimitTally, ready: Callable[[], str], metrics: Callable[[], str]
@@ -135,7 +143,7 @@ class Answers:
         self._ready, self._metrics = ready, metrics
 
     def answer(self, request: HttpRequest) -> HttpReply | asyncio.Future[HttpReply]:
-        """Returns the answer, or a future for an answer that another thread creates."""
+        """Returns the response to an HTTP request, or a future if the response is built on another thread."""
         if request.path in _LONG:
             return asyncio.get_running_loop().run_in_executor(None, self._long, request.path)
         root, _, domain = request.path[1:].partition("/")
@@ -159,14 +167,14 @@ class Answers:
 
     def _rules(self) -> str:
         rules, text = None, ""
-        while rules is not self._decider.rules:  # they may have been replaced, and freed
+        while rules is not self._decider.rules:  # retry if the rules were replaced and freed during the iteration
             rules = self._decider.rules
             text = "".join(map(_rule_line, rules.descriptors()))
         return text
 
     def _decide(self, domain: bytes, request: HttpRequest, *, is_auth: bool) -> HttpReply:
-        """Decides a request over HTTP. Each value of a repeated header is counted, because the application may read
-        any of them."""
+        """Decides a `/limit` or `/auth` request. Every value of a repeated header is counted, because the application
+        may read any of them."""
         if not domain:
             raise InvalidArgument("domain", "is missing: /limit/DOMAIN?key=value")
         choices, secret_keys = _entries(request)
@@ -177,9 +185,10 @@ class Answers:
             return HttpReply(200)
         if combinations > bounds.HEADER_VALUES_MAX:
             self.tally.errors += 1
-            # nginx turns every status but 401 and 403 into 500.
+            # nginx converts every status other than 401 and 403 to 500.
             return HttpReply(403 if is_auth else 400, _TOO_MANY_VALUES)
-        # One request for each value: within one request, `replaces` and `quota_mode` would let a value excuse another.
+        # Use one request per value. In a single request, `replaces` and `quota_mode` would let one value exempt
+        # another.
         for entries in product(*choices):
             asked = pb.RateLimitRequest(domain=domain)
             described = asked.descriptors.add()
@@ -192,13 +201,13 @@ class Answers:
 
     def _json(self, request: HttpRequest) -> HttpReply:
         if request.method != "POST":
-            raise InvalidArgument("method", "POST is expected")
+            raise InvalidArgument("method", "must be POST")
         decision = self._decider.decide(_request_from(request.body).SerializeToString())
         return _reply(decision, 429)._replace(body=json.dumps(_shown(decision)) + "\n", kind=JSON)
 
 
 def _rule_line(each: Descriptor) -> str:
-    """Returns a rule as text, in the form of envoyproxy/ratelimit."""
+    """Formats a rule as one line of `/rlconfig` output, in the format of envoyproxy/ratelimit."""
     if (limit := each.node.limit) is None:
         return ""
     unit = "UNKNOWN" if limit.is_unlimited else limit.unit.name
@@ -207,9 +216,10 @@ def _rule_line(each: Descriptor) -> str:
 
 
 def _entries(request: HttpRequest) -> tuple[list[list[Entry]], SecretKeys]:
-    """Returns the entries for each key of the query, in their order. A key that refers to a header has one entry for
-    each distinct value of the header, and none if the request lacks it. Also returns the keys whose headers carry
-    credentials."""
+    """Parses the query string into the candidate descriptor entries for each key, in order. Also returns the keys whose
+    headers carry credentials.
+
+    A key that refers to a header has one entry per distinct value of that header, and none if the header is missing."""
     found, secret_keys = [], []
     for pair in request.query.split(b"&"):
         quoted, _, value = pair.partition(b"=")
@@ -230,11 +240,11 @@ def _reply(decision: Verdict, refused: int) -> HttpReply:
     return HttpReply(refused, "too many requests\n", headers=[*headers, ("Retry-After", decision.wait_s)])
 
 
-# --- JSON, in protobuf's form
+# --- protobuf JSON mapping
 
 
 def _request_from(body: bytes) -> pb.RateLimitRequest:
-    """Decodes a request in JSON. Raises InvalidArgument."""
+    """Parses a RateLimitRequest from JSON. Raises InvalidArgument if the body is invalid."""
     try:
         given = json.loads(body)
         asked = pb.RateLimitRequest(domain=_bytes(given["domain"]), hits_addend=int(_of(given, "hits_addend", 0)))
@@ -250,12 +260,12 @@ def _request_from(body: bytes) -> pb.RateLimitRequest:
                 descriptor.limit.requests_per_unit = int(_of(limit, "requests_per_unit", 0))
                 descriptor.limit.unit = number
     except (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError) as error:
-        raise InvalidArgument("body", f"is no RateLimitRequest in JSON ({type(error).__name__}: {error})") from None
+        raise InvalidArgument("body", f"is not a valid RateLimitRequest in JSON ({type(error).__name__}: {error})") from None
     return asked
 
 
 def _of(given: Mapping[str, Any], name: str, default: Any) -> Any:
-    """Returns a field by its name in the protocol, or by its name in protobuf's JSON."""
+    """Returns a field of a JSON object by its snake_case protobuf name or its camelCase JSON name."""
     first, *others = name.split("_")
     return given.get(name, given.get(first + "".join(map(str.title, others)), default))
 

@@ -1,12 +1,12 @@
-"""Decides requests: finds their limits by the rules, and takes the hits from `client.limits`.
+"""Decides rate limit requests: matches their descriptors against the rules and counts the hits in `client.limits`.
 
-A request is rejected if one of its limits has not enough hits left, and then it uses up none of them. Only a descriptor
-with its own `hits_addend` is charged beyond its limit. With it Envoy reports the usage of a response
-(`apply_on_stream_done`), and such a report looks like any other request.
+A request is rejected if any of its limits has too few hits remaining, in which case it consumes none of them. Only a
+descriptor with its own `hits_addend` is charged beyond its limit. Envoy uses that field to report the usage of a
+response (`apply_on_stream_done`), and such a report is indistinguishable from any other request.
 
-Envoy sends the same bytes for each request of a user, so the agent caches the decoded request with its limits
-(`_Plan`). The parts of an answer are cached, too, because protobuf's library would need more time for them than the
-rest of a decision."""
+Envoy sends identical bytes for every request of a user, so the agent caches the decoded request with its limits (see
+`_RequestPlan`). Encoded response fields are cached as well, because the protobuf library would take longer to encode
+them than the rest of the decision takes."""
 
 from __future__ import annotations
 
@@ -33,30 +33,30 @@ from rocinante.ratelimit.redaction import redact_entries
 log = logging.getLogger(__name__)
 
 _OK: Final = b"\x08\x01"
-"""The field `code` or `overall_code` with the value OK. Both are the first field of their message."""
+"""Encoded `code` or `overall_code` field with the value OK. Each is the first field of its message."""
 _OVER: Final = b"\x08\x02"
-"""The field `code` or `overall_code` with the value OVER_LIMIT."""
+"""Encoded `code` or `overall_code` field with the value OVER_LIMIT."""
 _KEPT_MAX: Final = 4_096
-"""The number of cached parts of each kind. Most answers have the same ones."""
+"""Size of each cache of encoded response fields. Most responses share the same fields."""
 
 
 class DescriptorStatus(NamedTuple):
-    """The decision on one descriptor."""
+    """Rate limit decision for one descriptor of a request."""
 
     is_over: bool = False
     limit: Limit | None = None
-    """None: no limit applies, or it is unlimited."""
+    """Limit that applies, or None if there is none or it is unlimited."""
     shown: bytes = b""
-    """The field `current_limit`, as `encoded_limit` makes it."""
+    """The `current_limit` field, as encoded by `encode_limit`."""
     left: int = 0
     resets_s: int = 0
     is_shadow: bool = False
-    """Whether the request exceeds a limit in shadow mode."""
+    """Whether the request exceeds a limit that is in shadow mode."""
     is_spared: bool = False
-    """Whether the request exceeds a limit in quota mode, but passes, because another quota has hits left."""
+    """Whether the request exceeds a limit in quota mode but is allowed because another quota has hits remaining."""
 
     def encoded(self) -> bytes:
-        """Returns the bytes of a DescriptorStatus."""
+        """Encodes this status as a DescriptorStatus protobuf message."""
         made = _OVER if self.is_over else _OK
         if self.left:
             made += self.shown + b"\x18" + _encoded_number(self.left)
@@ -68,20 +68,20 @@ class DescriptorStatus(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """The answer to a request."""
+    """Rate limit decision for an entire request."""
 
     is_allowed: bool
     statuses: list[DescriptorStatus]
-    """The decision on each descriptor of the request, in their order."""
+    """Decision for each descriptor, in request order."""
 
     @property
     def wait_s(self) -> int:
-        """The seconds until new windows have begun for all limits that reject the request."""
+        """Seconds until all limits that reject the request have started a new window."""
         return max((status.resets_s for status in self.statuses if status.is_over), default=0)
 
     def headers(self) -> list[tuple[str, int]]:
-        """Returns headers for the client. They describe the limit with the fewest hits left, or the one that rejects
-        for the longest time."""
+        """Returns the `RateLimit-*` response headers. They describe the limit that rejects the request for the longest
+        time, or else the one with the fewest hits remaining."""
         limited = [(status, status.limit) for status in self.statuses if status.limit is not None]
         if not limited:
             return []
@@ -90,8 +90,8 @@ class Verdict(NamedTuple):
         return [("RateLimit-Limit", limit.requests), ("RateLimit-Remaining", left), ("RateLimit-Reset", resets_s)]
 
     def encoded(self, *, with_headers: bool = False) -> bytes:
-        """Returns the bytes of a RateLimitResponse. A rejection has the header `retry-after` for the client.
-        `with_headers`: also adds those of `headers`."""
+        """Encodes this verdict as a RateLimitResponse. A rejection includes a `retry-after` header for the client.
+        `with_headers` adds the headers from `build_headers`."""
         answer = _OK if self.is_allowed else _OVER
         for status in self.statuses:
             made = status.encoded()
@@ -104,7 +104,7 @@ class Verdict(NamedTuple):
 
 @lru_cache(_KEPT_MAX)
 def _header(name: str, number: int) -> bytes:
-    """Encodes a header for the client (`response_headers_to_add`)."""
+    """Encodes a response header for the client as a `response_headers_to_add` field."""
     header = pb.RateLimitResponse.Header(key=name, value=str(number))
     return pb.RateLimitResponse(response_headers_to_add=[header]).SerializeToString()
 
@@ -132,56 +132,59 @@ _UNLIMITED: Final = DescriptorStatus(left=_MOST)
 
 
 Quota = tuple[Entry, ...]
-"""Limits in quota mode that count as one: those for the same model of the same backend, or for the same descriptor."""
+"""Identifies the quota-mode limits that count as one quota: those for the same model on the same backend, or for the
+same descriptor."""
 SecretKeys = tuple[bytes, ...]
-"""Descriptor keys whose values come from headers with credentials."""
+"""Descriptor keys whose values come from headers that carry credentials."""
 _QUOTA_KEYS: Final = (b"backend_name", b"model_name_override")
 
 
 @dataclass(frozen=True, slots=True)
 class _Step:
-    """One descriptor of a request, with its limit."""
+    """One descriptor of a request, resolved to its limit and counter."""
 
     limit: Limit
     digest: bytes
     hits: int
     is_charged: bool
-    """Whether the hits are counted even beyond the limit."""
+    """Whether the hits are counted even if they exceed the limit."""
     is_given_back: bool
     rule: str
-    """The rule as a text for people: `shop.user`."""
+    """Rule name for display, such as `shop.user`."""
     key: str
-    """The key as a text for people: `ann`, or `route=/cart, user=ann`."""
+    """Counter key for display, such as `ann` or `route=/cart, user=ann`."""
     figures: RuleFigures
     near: int
-    """The count beyond which hits are near the limit."""
+    """Count above which hits are considered near the limit."""
     shown: bytes
-    """The encoded limit for `DescriptorStatus.shown`."""
+    """Encoded limit for `DescriptorStatus.encoded_limit`."""
     before: int
-    """Hits of the request's earlier descriptors that share this count."""
+    """Hits of earlier descriptors in the same request that share this counter."""
     quota: Quota | None
-    """If the request has several quotas, the one of this limit."""
+    """Quota that this limit belongs to, if the request has several quotas."""
 
 
 class _Plan(NamedTuple):
-    """A decoded request with its limits under the present rules. None: a descriptor without a limit."""
+    """A decoded request with its limits under the current rules. A step is None for a descriptor without a limit."""
 
     steps: tuple[_Step | None, ...]
     limited: tuple[_Step, ...]
 
 
 class Decider:
-    """Decides requests, on one thread. `limits` and the rules may be replaced at any time. `is_shadow`: no request is
-    rejected, as if all limits were in shadow mode."""
+    """Decides whether rate limit requests are allowed. Must be used from a single thread.
+
+    `limits` and the rules may be replaced at any time. With `is_shadow`, all limits behave as in shadow mode and no
+    request is rejected."""
 
     def __init__(self, limits: Limits, rules: LimitRules, tally: RatelimitTally, *, is_shadow: bool = False) -> None:
         self.limits, self._rules, self._tally, self._is_shadow = limits, rules, tally, is_shadow
         self._plans: OrderedDict[tuple[bytes, SecretKeys], _Plan] = OrderedDict()
         self._now_s = 0
         self._windows: dict[Unit, tuple[int, int]] = {}
-        """The cached results of `_window` for the present second."""
+        """Results of `_compute_window`, cached for the current second."""
         self._unknown: set[bytes] = set()
-        """Requested domains that no file has."""
+        """Requested domains that are not defined in any limit file."""
         for _ in self._tally.begin(rules):
             pass
 
@@ -190,7 +193,8 @@ class Decider:
         return self._rules
 
     def use(self, rules: LimitRules) -> Iterator[None]:
-        """Replaces the rules, in small steps, because thousands of rules and plans take long. The counts are kept."""
+        """Replaces the rules and keeps the counters. Yields between small steps, because processing thousands of rules
+        and cached plans is slow."""
         yield from self._tally.begin(rules)
         old, plans = self._rules, self._plans
         self._rules, self._plans, self._unknown = rules, OrderedDict(), set()
@@ -200,7 +204,7 @@ class Decider:
         yield from old.freed()
 
     def decide(self, request: bytes, secret_keys: SecretKeys = ()) -> Verdict:
-        """Answers an encoded RateLimitRequest. Raises InvalidArgument."""
+        """Decides an encoded RateLimitRequest and counts its hits. Raises InvalidArgument if the request is invalid."""
         plan = self._plans.get((request, secret_keys))
         if plan is None:
             plan = self._plan(request, secret_keys)
@@ -222,15 +226,16 @@ class Decider:
         return Verdict(True, statuses)
 
     def _window(self, unit: Unit) -> tuple[int, int]:
-        """Returns the present window of this unit, and the seconds until it ends."""
+        """Computes and caches the current window of a time unit and the seconds until it ends."""
         length_s = unit.length_s
         found = self._windows[unit] = window_at(length_s, self._now_s * 1000), length_s - self._now_s % length_s
         return found
 
     def _fits(self, steps: Sequence[_Step]) -> bool:
-        """Whether all limits have enough hits left for the request. Of several quotas, one is enough."""
+        """Returns whether all limits have enough hits remaining for the request. If there are several quotas, one of
+        them suffices."""
         quotas: dict[Quota, bool] = {}
-        """Quota → whether it is used up."""
+        """Maps a quota to whether it is exhausted."""
         for step in steps:
             is_over = not (step.is_given_back or step.limit.is_shadow) and self._check_limit(step)[0]
             if step.quota is not None:
@@ -240,15 +245,17 @@ class Decider:
         return not quotas or not all(quotas.values())
 
     def _check_limit(self, step: _Step) -> tuple[bool, int]:
-        """Returns whether the hits of one descriptor exceed its limit, and the present count."""
+        """Returns whether the hits of one descriptor would exceed its limit, and the current count."""
         unit = step.limit.unit
         window, _ = self._windows.get(unit) or self._window(unit)
         used = self.limits.decide(window, step.digest, _MOST, 0)[1]
         return used + step.before + step.hits > step.limit.requests, used
 
     def _count_hits(self, step: _Step, fits: bool, charges: bool) -> DescriptorStatus:
-        """Counts the hits of one descriptor. Without `fits`, another limit rejects the request, so this one counts
-        nothing, and only returns the remaining hits. `charges`: it counts the hits all the same if they are charged."""
+        """Counts the hits of one descriptor and returns its status.
+
+        If `fits` is False, another limit rejects the request, so this one only reports its remaining hits. If
+        `can_charge` is set, a step with `is_charged` is counted anyway."""
         limit, figures, hits = step.limit, step.figures, step.hits
         if limit.is_unlimited:
             figures.count(hits, 0)
@@ -276,20 +283,21 @@ class Decider:
         is_spared = fits and step.quota is not None
         if not (limit.is_shadow or is_spared):
             self.limits.refused(window, step.digest, step.rule, step.key, limit.requests, hits)
-        # 0 left, even if fewer hits would still fit: Envoy shows its client the limit with the least left.
+        # Report 0 remaining even if fewer hits would fit, because Envoy shows its client the limit with the fewest
+        # remaining.
         return DescriptorStatus(not limit.is_shadow, limit, step.shown, 0, resets_s, limit.is_shadow, is_spared)
 
-    # --- plans
+    # --- request plans
 
     def _plan(self, request: bytes, secret_keys: SecretKeys) -> _Plan:
         try:
             asked = pb.RateLimitRequest.FromString(request)
         except DecodeError:
-            raise InvalidArgument("request", "is no RateLimitRequest") from None
+            raise InvalidArgument("request", "is not a valid RateLimitRequest") from None
         if not asked.domain:
-            raise InvalidArgument("domain", "is empty")
+            raise InvalidArgument("domain", "must not be empty")
         if not asked.descriptors:
-            raise InvalidArgument("descriptors", "there are none")
+            raise InvalidArgument("descriptors", "must not be empty")
         self._log_unknown_domain(asked.domain)
         found = [(each, self._match(asked.domain, each, secret_keys)) for each in asked.descriptors]
         replaced = {name for _, match in found if match is not None for name in match.limit.replaces}
@@ -306,12 +314,13 @@ class Decider:
         return _Plan(steps, tuple(step for step in steps if step is not None and not step.limit.is_unlimited))
 
     def _log_unknown_domain(self, domain: bytes) -> None:
-        """Logs an unknown domain once. All of its requests pass, and the usual cause is a misspelt name."""
+        """Logs a warning the first time an unknown domain is requested. All of its requests are allowed, and the usual
+        cause is a misspelled name."""
         if domain in self._rules.domains or domain in self._unknown or len(self._unknown) >= bounds.UNKNOWN_DOMAINS_MAX:
             return
         self._unknown.add(domain)
         known = ", ".join(sorted(map(text_of, self._rules.domains)))
-        log.warning("requests of the domain %r pass: the files have limits of %s", text_of(domain), known)
+        log.warning("allowing all requests for unknown domain %r; the limit files define %s", text_of(domain), known)
 
     def _match(self, domain: bytes, descriptor: pb.Descriptor, secret_keys: SecretKeys) -> Match | None:
         entries = [(entry.key, entry.value) for entry in descriptor.entries]
@@ -323,7 +332,7 @@ class Decider:
         try:
             limit = Limit(asked.requests_per_unit, Unit(asked.unit))
         except ValueError:
-            raise InvalidArgument("limit.unit", f"{asked.unit} is not known") from None
+            raise InvalidArgument("limit.unit", f"{asked.unit} is not a known time unit") from None
         return Match(limit, text_of(b".".join(key for key, _ in entries)), tuple(entries))
 
     def _step(
@@ -335,8 +344,8 @@ class Decider:
         before: Counter[tuple[bytes, Unit]],
         secret_keys: SecretKeys,
     ) -> _Step:
-        """Finds the limit of one descriptor. `before`: the hits of the request's earlier descriptors; this one's are
-        added to it."""
+        """Builds the plan step for one descriptor. `hits_by_counter` holds the hits of the request's earlier
+        descriptors, and this descriptor's hits are added to it."""
         limit = replace(match.limit, is_shadow=True) if self._is_shadow else match.limit
         is_charged = descriptor.HasField("hits_addend")
         hits = descriptor.hits_addend.value if is_charged else max(1, asked.hits_addend)

@@ -1,4 +1,4 @@
-"""The bounds of `sniffer` alone, each with its unit; rocinante/limits.py has what several parts share."""
+"""Limits and intervals of the sniffer agent. Limits that several components share are in `rocinante/limits.py`."""
 
 from __future__ import annotations
 
@@ -7,25 +7,26 @@ from typing import Final
 from rocinante.limits import KIB, MIB
 
 RING_BYTES: Final = 16 * MIB
-"""The kernel's buffer of one interface. The kernel drops and counts packets that do not fit."""
+"""Size of the kernel's capture buffer per interface. The kernel drops and counts packets that do not fit."""
 READ_PACKETS_MAX: Final = 2_048
-"""Packets that are handled before the sniffer checks the clock again."""
+"""Maximum number of packets processed before the sniffer checks its timers again."""
 READ_BYTES: Final = 256 * KIB
-"""Bytes of a file that are handled before the sniffer checks the clock again."""
+"""Number of bytes of a capture file processed before the sniffer checks its timers again."""
 FRAGMENTS_MAX: Final = 1_024
-"""Fragmented datagrams whose flow is remembered for their later fragments."""
+"""Maximum number of fragmented datagrams whose flow is remembered for their later fragments."""
 BATCH_RECORDS_MAX: Final = 4_096
-"""Records that are written with one call."""
+"""Maximum number of flow records written in one request."""
 FINAL_FLUSH_S: Final = 10.0
-"""How long a stopping sniffer tries to write the remaining flows."""
+"""Time for which the sniffer tries to write the remaining flows during shutdown."""
 MEMBERS_INTERVAL_S: Final = 30.0
-"""Interval at which the sniffer requests the members' endpoints, whose traffic is not recorded."""
+"""Interval at which the sniffer refreshes the cluster members' endpoints, whose traffic is not recorded."""
 KERNEL_ENDPOINTS_MAX: Final = 32
-"""Own endpoints that the kernel's filter leaves out; more are left out after the capture."""
+"""Maximum number of cluster endpoints that the kernel filter excludes. With more, their traffic is excluded after
+capture."""
 FOLLOW_INTERVAL_S: Final = 0.1
-"""How often a file that is followed is checked for more data."""
+"""Interval at which a followed capture file is checked for new data."""
 ALIKE_S: Final = 1.0
-"""With several interfaces: how long the sniffer remembers which of them have captured a packet."""
+"""Time for which the sniffer remembers which interfaces have captured a packet, to detect duplicates across
+interfaces."""
 ALIKE_MAX: Final = 100_000
-"""With several interfaces: the number of packets for which the sniffer remembers which interfaces have captured
-them."""
+"""Maximum number of packets that the sniffer remembers in order to detect duplicates across interfaces."""

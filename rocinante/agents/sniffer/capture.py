@@ -1,14 +1,15 @@
-"""The sources of packets: live interfaces (in this module, through libpcap) and capture files (`pcap_file.py`).
+"""The packet source interface, and live capture from network interfaces through libpcap. Capture files are read by
+`pcap_file.py`.
 
-The package cypcap contains libpcap. It offers packet sockets with a ring that the kernel fills, and BPF filters in the
-kernel. On Linux it ignores the second copy of each packet on the loopback interface. It runs in immediate mode
-(TPACKET_V2): with TPACKET_V3 the kernel delivers blocks of packets, and sometimes never delivers the last, incomplete
-block of a burst (Linux 6.18).
+The cypcap package bundles libpcap, which provides packet sockets with a ring buffer that the kernel fills, and
+in-kernel BPF filters. On Linux it ignores the second copy of each packet on the loopback interface. Capture uses
+immediate mode (TPACKET_V2), because TPACKET_V3 delivers packets in blocks and sometimes never delivers the last,
+partial block of a burst (Linux 6.18).
 
-A packet counts once although several watched interfaces see it (`Once`): a bridge and its port, an interface and a VLAN
-on it, a bond and its members, both ends of a veth pair, the two sides of a router. Each interface sees a packet once.
-So the number of equal packets is the highest count that any one interface has of them. This holds for retransmitted
-packets, too, and needs no knowledge of how the interfaces are connected."""
+A packet is counted once even if several monitored interfaces see it (see `PacketDeduplicator`). Examples are a bridge
+and its port, an interface and its VLAN, a bond and its members, both ends of a veth pair, and both sides of a router.
+Each interface sees a packet once, so the true number of identical packets is the highest count on any one interface.
+This also holds for retransmissions and requires no knowledge of the topology."""
 
 from __future__ import annotations
 
@@ -33,7 +34,7 @@ from rocinante.flows import format_address
 
 try:
     import cypcap
-except ImportError:  # there is no wheel for this platform
+except ImportError:  # no wheel is available for this platform
     cypcap = None
 
 log = logging.getLogger(__name__)
@@ -42,55 +43,55 @@ Endpoint = tuple[bytes, int]
 
 _ETHERNET: Final = 1
 _DLT: Final = {101: 12}
-"""Link types whose numbers differ between files and libpcap on Linux (pcap/dlt.h): RAW."""
+"""Maps the link type numbers of capture files to those of libpcap on Linux where they differ, which is only for RAW
+(pcap/dlt.h)."""
 _NETMASK_UNKNOWN: Final = 0xFFFF_FFFF
 _COOKED: Final = frozenset({113, 276})
-"""Link types for which libpcap rewrites a filter, because the packets in the kernel have no such header (pcap/dlt.h:
-LINUX_SLL and LINUX_SLL2)."""
+"""Link types for which libpcap rewrites filters, because packets in the kernel do not have their header (LINUX_SLL and
+LINUX_SLL2 in pcap/dlt.h)."""
 _SO_ATTACH_FILTER: Final = 26
-"""asm-generic/socket.h; the module socket has no name for it."""
+"""Socket option from asm-generic/socket.h, which Python's `socket` module does not define."""
 _SOCK_FILTER: Final = struct.Struct("=HBBI")
-"""struct sock_filter of linux/filter.h: code, jump if true, jump if false, k."""
+"""Layout of struct sock_filter in linux/filter.h: code, jump if true, jump if false, k."""
 
 
 class Source(Protocol):
-    """A source of packets."""
+    """A source of captured packets, such as a network interface or a capture file."""
 
     tally: Tally
     can_wait: bool
-    """Whether the source loses no packets when it is not read for some time."""
+    """Whether reading can be paused without losing packets."""
 
     def read(self, sink: Sink, timeout_s: float) -> int:
-        """Passes the packets that have arrived to `sink`, and waits for them up to `timeout_s`. Returns their number,
-        of all protocols.
+        """Waits up to `timeout_s` for packets and passes them to `sink`. Returns the number of packets read, of any
+        protocol.
 
-        Raises AgentError when the capture fails.
-        """
+        Raises AgentError if the capture fails."""
 
     @property
     def ended(self) -> bool:
-        """Whether no more packets will arrive."""
+        """Whether the source is exhausted and will deliver no more packets."""
 
     def leave_out(self, endpoints: Iterable[Endpoint]) -> None:
-        """Lets the source leave out TCP traffic of these endpoints. A source may ignore it."""
+        """Asks the source to exclude TCP traffic to and from these endpoints. A source may ignore the request."""
 
     def dropped(self) -> int:
-        """Packets that the kernel dropped because its buffer was full."""
+        """Returns the number of packets that the kernel dropped because its buffer was full."""
 
     def close(self) -> None: ...
 
 
 def require_libpcap() -> Any:
-    """The module cypcap. Raises AgentError when it is not installed."""
+    """Returns the `cypcap` module. Raises AgentError if it is not installed."""
     if cypcap is None:
         raise AgentError(
-            "capturing needs the Python package cypcap: pip install cypcap (where it has no wheel, with libpcap-dev)"
+            "packet capture requires the Python package cypcap: run `pip install cypcap` (install libpcap-dev first if no wheel is available)"
         )
     return cypcap
 
 
 class Program:
-    """A compiled filter for packets that libpcap did not read."""
+    """A compiled BPF filter for packets that were not captured by libpcap, such as those from a file."""
 
     def __init__(self, compiled: Any) -> None:
         self._compiled = compiled
@@ -101,8 +102,8 @@ class Program:
 
 
 def compile_filter(expression: str, link_type: int) -> Program:
-    """Compiles the expression for packets of a link type. Raises AgentError with libpcap's message and the exit status
-    for wrong usage."""
+    """Compiles a BPF expression for a link type. If it is invalid, raises AgentError with libpcap's message and the
+    usage exit status."""
     handle = require_libpcap().open_dead(_DLT.get(link_type, link_type), 65_535)
     try:
         return Program(_compile(handle, expression))
@@ -111,7 +112,8 @@ def compile_filter(expression: str, link_type: int) -> Program:
 
 
 def check_filter(expression: str) -> None:
-    """Raises AgentError unless this is a valid filter for Ethernet; another link type may support less."""
+    """Raises AgentError unless the expression is a valid BPF filter for Ethernet. Other link types may support fewer
+    expressions."""
     compile_filter(expression, _ETHERNET)
 
 
@@ -123,15 +125,16 @@ def _compile(handle: Any, expression: str) -> Any:
 
 
 def _replace_filter(handle: Any, program: Any) -> None:
-    """Replaces the filter of a capturing socket. The kernel does that between two packets (socket(7))."""
+    """Replaces the BPF filter of a capture socket. The kernel switches filters atomically between two packets
+    (socket(7))."""
     count, *lines = program.dumps().split(",")
     code = array("B", b"".join(_SOCK_FILTER.pack(*map(int, line.split())) for line in lines))
     address, _ = code.buffer_info()
     try:
         with socket.socket(fileno=os.dup(handle.get_selectable_fd())) as packets:
             packets.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("@HP", int(count), address))
-    except OSError as error:  # the filter is too long for the kernel, or there is no memory for it
-        log.info("the kernel keeps its filter: %s", error.strerror)
+    except OSError as error:  # the filter is too long for the kernel, or the kernel is out of memory
+        log.info("failed to replace the kernel's capture filter; keeping the previous one: %s", error.strerror)
 
 
 def _message(error: Any) -> str:
@@ -139,20 +142,20 @@ def _message(error: Any) -> str:
 
 
 def own_traffic(endpoints: Sequence[Endpoint]) -> str:
-    """The BPF expression for TCP to or from these endpoints."""
+    """Builds a BPF expression that matches TCP traffic to or from the given endpoints."""
     return " or ".join(f"(tcp port {port} and host {format_address(address)})" for address, port in endpoints)
 
 
 class LiveCapture:
-    """Captures packets of network interfaces live. A packet that passes several of them is counted once."""
+    """Captures packets from network interfaces. A packet that passes through several of them is counted once."""
 
     can_wait = False
 
     def __init__(
         self, interfaces: Sequence[str], *, snaplen: int, expression: str = "", clock: HostClock | None = None
     ) -> None:
-        """Raises AgentError for an interface that does not exist, missing permission, an unknown link type, or a wrong
-        filter."""
+        """Opens the interfaces for capture. Raises AgentError for a nonexistent interface, missing permissions, an
+        unsupported link type or an invalid filter."""
         require_libpcap()
         self.tally = Tally()
         self._expression = expression
@@ -188,8 +191,9 @@ class LiveCapture:
         self._selector.register(handle.get_selectable_fd(), selectors.EVENT_READ, interface)
 
     def _program(self, handle: Any) -> Any:
-        """Returns the filter for the kernel: the user's expression, without the cluster's own traffic. That part is
-        first, because `vlan` in an expression moves the offsets of all that follows."""
+        """Compiles the kernel filter, which combines the user's expression with an exclusion of the cluster's own
+        traffic. The exclusion comes first, because `vlan` in an expression shifts the offsets of everything after
+        it."""
         own = f"not ({own_traffic(self._left_out)})" if 0 < len(self._left_out) <= bounds.KERNEL_ENDPOINTS_MAX else ""
         both = " and ".join(part for part in (own, f"({self._expression})" if self._expression else "") if part)
         return _compile(handle, both)
@@ -204,7 +208,7 @@ class LiveCapture:
     def _dispatch(self, interface: str, sink: Sink) -> int:
         handle, decode = self._handles[interface]
         count, once = 0, self._once
-        now_ms = self._clock.now_ms()  # the kernel's time stamps follow the wall clock, which can be set
+        now_ms = self._clock.now_ms()  # kernel timestamps follow the wall clock, which can jump
 
         def take(header: Any, data: bytes) -> None:
             nonlocal count
@@ -220,21 +224,23 @@ class LiveCapture:
         return count
 
     def _close_interface(self, interface: str, reason: str) -> None:
-        """Closes an interface that was removed, and continues with the others."""
+        """Closes an interface that has disappeared and continues with the others. Raises AgentError if none remain."""
         handle, _ = self._handles.pop(interface)
         self._selector.unregister(handle.get_selectable_fd())
         handle.close()
         if not self._handles:
-            raise AgentError(f"{interface}: the capture ended: {reason}")
-        log.warning("%s: the capture ended: %s; going on with %s", interface, reason, ", ".join(self._handles))
+            raise AgentError(f"{interface}: capture stopped: {reason}")
+        log.warning("%s: capture stopped: %s; continuing with %s", interface, reason, ", ".join(self._handles))
 
     @property
     def ended(self) -> bool:
         return False
 
     def leave_out(self, endpoints: Iterable[Endpoint]) -> None:
-        """Replaces the kernel's filter without losing a packet. libpcap's own function would block all packets for a
-        moment. If the filter cannot be replaced, the old one is kept, and the tracker ignores the remaining packets."""
+        """Updates the kernel filter to exclude these endpoints without losing packets.
+
+        libpcap's own function would briefly block all packets. If the filter cannot be replaced, the old one stays in
+        effect and the tracker ignores the excess packets."""
         self._left_out = tuple(sorted(set(endpoints)))
         for handle, _ in self._handles.values():
             if int(handle.datalink()) not in _COOKED:
@@ -257,34 +263,34 @@ def _cannot_capture(interface: str, error: Any) -> str:
     code = error.code.name
     if code in ("PERM_DENIED", "PROMISC_PERM_DENIED"):
         return (
-            f"--interface {interface}: capturing needs the capability CAP_NET_RAW: run it as root, or "
-            "`setcap cap_net_raw+ep` on the Python that runs it, or AmbientCapabilities=CAP_NET_RAW in its systemd unit"
+            f"--interface {interface}: packet capture requires CAP_NET_RAW: run as root, run `setcap cap_net_raw+ep` on the Python interpreter, or set AmbientCapabilities=CAP_NET_RAW in the systemd unit"
         )
     if code == "NO_SUCH_DEVICE":
-        return f"--interface {interface}: there is no such interface (`ip link` lists them)"
+        return f"--interface {interface}: no such interface (list them with `ip link`)"
     if code == "IFACE_NOT_UP":
         return f"--interface {interface}: the interface is down (`ip link set {interface} up`)"
     return f"--interface {interface}: {_message(error)}"
 
 
 Sink = Callable[[Packet, int], None]
-"""Receives a packet and the time of its capture in ms."""
+"""Callback that receives a packet and its capture time in milliseconds."""
 
 _KINDS_MAX: Final = 64
-"""The number of kinds of other packets that are counted separately."""
+"""Maximum number of distinct kinds of non-TCP/UDP packets that are counted separately."""
 
 
 class Tally:
-    """Counts the frames that were no packet of a flow."""
+    """Counts captured frames that were skipped because they are malformed or neither TCP nor UDP."""
 
     def __init__(self) -> None:
         self.malformed = 0
-        """Frames that claimed to be TCP or UDP and could not be read."""
+        """Number of frames that appeared to be TCP or UDP but could not be parsed."""
         self.others: Counter[str] = Counter()
-        """Frames that are neither TCP nor UDP over IP, by their kind."""
+        """Number of frames that are neither TCP nor UDP over IP, by kind."""
 
     def decoded(self, decode: Decoder, data: bytes, wire_bytes: int) -> Packet | None:
-        """Decodes a frame; None: it is no packet of a flow, and was counted here."""
+        """Decodes a frame into a packet. If the frame is malformed or neither TCP nor UDP, counts it and returns
+        None."""
         try:
             return decode(data, wire_bytes)
         except Malformed:
@@ -300,19 +306,19 @@ class Tally:
 
 
 class Once:
-    """Recognises packets that another interface has already captured. It receives the packets of all interfaces, in the
-    order of reading."""
+    """Detects packets that another interface has already captured. It must receive the packets of all interfaces in the
+    order they are read."""
 
     def __init__(self) -> None:
         self._seen: dict[Packet, dict[str, int]] = {}
-        """Packet → how often each interface has seen it."""
+        """Maps a packet to the number of times that each interface has seen it."""
         self._before: dict[Packet, dict[str, int]] = {}
-        """The same for the previous period. The interfaces are read one after the other, so the second copy may arrive
-        late."""
+        """Packet counts of the previous period. They are kept because the interfaces are read in turn, so a duplicate
+        may arrive late."""
         self._renewed_s = 0.0
 
     def is_new(self, packet: Packet, interface: str) -> bool:
-        """Whether to count the packet. False: another interface has already captured it."""
+        """Returns whether the packet should be counted, or False if another interface has already captured it."""
         seen = self._seen.get(packet)
         if seen is None:
             seen = self._seen[packet] = self._before.pop(packet, {})
@@ -320,7 +326,7 @@ class Once:
         return count == max(seen.values()) and list(seen.values()).count(count) == 1
 
     def forget(self, now_s: float, *, drained: bool) -> None:
-        """Removes old packets, but only when no interface has unread ones (`drained`), because these may be second
-        copies. If the table is full, it always removes them."""
+        """Discards old packets, but only if no interface has unread packets (`drained`), which might be duplicates of
+        them. Always discards them if the table is full."""
         if (drained and now_s - self._renewed_s >= bounds.ALIKE_S) or len(self._seen) >= bounds.ALIKE_MAX:
             self._seen, self._before, self._renewed_s = {}, self._seen, now_s

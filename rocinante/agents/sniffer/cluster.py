@@ -1,4 +1,5 @@
-"""The sniffer's connection to the cluster. It writes partial updates, which leave a load balancer's fields alone."""
+"""The sniffer's connection to the cluster. It writes partial updates, which leave the fields set by load balancers
+unchanged."""
 
 from __future__ import annotations
 
@@ -20,12 +21,13 @@ FIELDS: Final = (
     "original", "tcp_state", "flags.seen_reply", "flags.assured", "deadline_ms",
     "packets_original", "bytes_original", "packets_reply", "bytes_reply",
 )  # fmt: skip
-"""The fields that a capture determines."""
+"""Flow record fields that the sniffer derives from captured packets."""
 _RETRY_S: Final = 60.0
 
 
 class SnifferCluster(ClientCluster):
-    """Falls back to whole records while a node runs 0.4.0, and tries partial updates again every minute."""
+    """Cluster connection that writes the sniffer's flows as partial updates. While any node runs 0.4.0, it falls back
+    to full records and retries partial updates every minute."""
 
     def __init__(self, client: Client, timeout_s: float) -> None:
         super().__init__(client, timeout_s)
@@ -48,7 +50,7 @@ class SnifferCluster(ClientCluster):
             if not isinstance(error := done.exception(), FailedPrecondition):
                 return finish(done)
             if not self._retry_at:
-                log.warning("writing whole records, which can overwrite a load balancer's concurrent write: %s", error)
+                log.warning("falling back to full records, which can overwrite a load balancer's concurrent write: %s", error)
             self._retry_at = time.monotonic() + _RETRY_S
             try:
                 return self._writer.submit(records).add_done_callback(finish)
@@ -59,6 +61,6 @@ class SnifferCluster(ClientCluster):
         return result
 
     def close(self) -> None:
-        with suppress(RocinanteError):  # the futures of `submit` report what was not written
+        with suppress(RocinanteError):  # the futures returned by `submit` report any failed writes
             self._updates.close(timeout_s=CLOSE_S)
         super().close()

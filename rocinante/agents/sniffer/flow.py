@@ -1,13 +1,13 @@
-"""One connection as the sniffer sees it, merged with the cluster's record of it. PURE.
+"""The sniffer's state of one connection, and how it is merged with the cluster's flow record. Performs no I/O.
 
-If the sniffer saw the beginning of a flow, it knows the initiator. It may also see a flow only from its middle on
-(`guessed`), because it was restarted, had removed the flow, or missed the SYN. Then it uses the initiator and the
-counters of the cluster's record. The sniffer never changes a load balancer's part of a record (backend, NAT, mark,
-name, data): it writes partial updates (`cluster.py`). Its records still carry that part, for clusters that run 0.4.0.
+If the sniffer saw the start of a flow, it knows the initiator. It may also pick up a flow midstream (`is_midstream`)
+because it was restarted, had removed the flow, or missed the SYN. It then takes the initiator and the counters from the
+cluster's record. The sniffer never changes the fields that a load balancer sets (backend, NAT, mark, name, data),
+because it writes partial updates (see `cluster.py`). Its records still include those fields for clusters that run
+0.4.0.
 
-Several sniffers may watch the same connection. Each reads the record before it writes, and the greater counter wins. So
-counters never decrease, and no packet counts twice.
-"""
+Several sniffers may monitor the same connection. Each reads the record before writing it, and the higher counter wins.
+Counters therefore never decrease, and no packet is counted twice."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ from rocinante.agents.sniffer.tcp import Direction, Event, following
 from rocinante.flows import Backend, FlowFlag, FlowRecord, FlowTuple, TcpState
 
 Key = tuple[int, bytes, int, bytes, int]
-"""Protocol, source, source port, destination, destination port, of the original direction."""
+"""Protocol, source address, source port, destination address and destination port in the original direction."""
 
 _NAT: Final = FlowFlag.NAT_SRC | FlowFlag.NAT_DST
 _ENDING: Final = frozenset(
     {TcpState.FIN_WAIT, TcpState.CLOSE_WAIT, TcpState.LAST_ACK, TcpState.TIME_WAIT, TcpState.CLOSE}
 )
 _SEEN: Final = {TcpState.ESTABLISHED: Event.ACK, TcpState.FIN_WAIT: Event.FIN}
-"""The state that the sniffer guessed from its first packet of a connection → the event of that packet."""
+"""Maps the state inferred from the first captured packet of a connection to that packet's TCP event."""
 _BEFORE_SYN_MS: Final = 2_000
-"""A record may be this much older than the captured SYN and still belong to the connection, because a load balancer has
-another clock. An older record belongs to an earlier connection on these ports."""
+"""Time by which a record may predate the captured SYN and still belong to the same connection, because a load balancer
+uses a different clock. An older record belongs to an earlier connection on the same ports."""
 
 
 class Kept(NamedTuple):
-    """The part of a record that others wrote, and that the sniffer writes back unchanged."""
+    """Fields of a flow record that other writers set and that the sniffer writes back unchanged."""
 
     mark: int
     backend: Backend | None
@@ -45,7 +45,7 @@ _NOTHING: Final = Kept(0, None, "", None, b"", 0)
 
 
 class Flow:
-    """The sniffer's state of one connection. Times are in ms of the capture's clock."""
+    """The sniffer's state of one connection. Times are in milliseconds on the capture clock."""
 
     __slots__ = (
         "asked", "assured", "bytes_original", "bytes_reply", "deadline_ms", "doubtful", "first_ms", "guessed", "kept",
@@ -61,20 +61,20 @@ class Flow:
         self.first_ms = self.updated_ms = self.deadline_ms = now_ms
         self.timeout_ms = 0
         self.reopening: tuple[Direction, int] | None = None
-        """A SYN that the state did not allow: its direction, and the number by which a SYN/ACK would acknowledge it."""
+        """Direction and expected acknowledgement number of a SYN that was not valid in the current state."""
         self.guessed = guessed
-        """Whether the sniffer missed its beginning."""
+        """Whether the sniffer missed the start of the connection."""
         self.doubtful = False
-        """Whether the first captured packet ends the connection. If so, it is a flow only if the cluster has a record
-        of it."""
+        """Whether the first captured packet closes the connection. Such a connection counts as a flow only if the
+        cluster has a record of it."""
         self.asked = False
-        """Whether the cluster has answered the look-up, with or without a record."""
+        """Whether the lookup in the cluster has completed, with or without a record."""
         self.turned = False
-        """Whether the other side is the initiator, according to the cluster's record."""
+        """Whether the cluster's record shows that the other side is the initiator."""
         self.kept = _NOTHING
         self.written_ms = -1
-        """`updated_ms` of the last created record, by the cluster's clock. The sniffer uses it to recognise its own
-        record."""
+        """`updated_ms` of the last record that was built, on the cluster's clock. The sniffer uses it to recognize its
+        own record."""
 
     @property
     def both_ways(self) -> bool:
@@ -89,8 +89,8 @@ class Flow:
             self.bytes_reply += length_bytes
 
     def learn(self, known: FlowRecord | None, updated_ms: int) -> None:
-        """Merges the cluster's record for these ports, which was updated at `updated_ms` of the capture's clock. None:
-        the cluster has none."""
+        """Merges the cluster's record for this connection into the flow. `stored` is None if the cluster has no record.
+        `updated_ms` is the record's update time on the capture clock."""
         first, self.asked = not self.asked, True
         if known is None:
             return
@@ -113,8 +113,8 @@ class Flow:
         )
 
     def _merge_counters(self, known: FlowRecord, *, same_way: bool, add: bool) -> None:
-        """Merges the counters of a record. `add`: the record was written before the first captured packet, so its
-        counters include none of the captured packets."""
+        """Merges the counters of a record into the flow. With `add`, they are summed, because the record predates the
+        first captured packet. Otherwise the higher value wins."""
         there = [known.packets_original, known.bytes_original, known.packets_reply, known.bytes_reply]
         if not same_way:
             there = there[2:] + there[:2]
@@ -123,7 +123,8 @@ class Flow:
         self.packets_original, self.bytes_original, self.packets_reply, self.bytes_reply = both
 
     def record(self, zone: int, ahead_ms: int = 0) -> FlowRecord:
-        """Returns the record to write. `ahead_ms`: how far the cluster's clock is ahead of the capture's."""
+        """Builds the flow record to write. `clock_offset_ms` is how far the cluster's clock is ahead of the capture
+        clock."""
         self.written_ms = self.updated_ms + ahead_ms
         flags = (FlowFlag.SEEN_REPLY if self.both_ways else 0) | (FlowFlag.ASSURED if self.assured else 0)
         made = FlowRecord(

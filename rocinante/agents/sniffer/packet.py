@@ -1,10 +1,9 @@
-"""Decodes captured bytes into the header fields that the flow tracker needs, without the payload. PURE.
+"""Decodes captured frames into the header fields that the flow tracker needs, ignoring the payload. Performs no I/O.
 
-`decoder(link_type)` gives the function for a capture's link type (tcpdump.org/linktypes.html). It finds the IP packet
-behind the link's header, VLAN tags, MPLS labels, PPPoE, PPP and LLC. It raises `Other` for a packet that is not TCP or
-UDP over IP, and `Malformed` for one that claims to be but cannot be read. It reads the headers itself, since dpkt's
-classes take four times as long for each packet.
-"""
+`get_decoder(link_type)` returns the decoder for a capture's link type (tcpdump.org/linktypes.html). The decoder locates
+the IP packet after the link header, VLAN tags, MPLS labels, PPPoE, PPP and LLC. It raises `UnsupportedPacket` if the
+packet is not TCP or UDP over IP, and `MalformedPacket` if it appears to be but cannot be parsed. The headers are parsed
+directly, because dpkt's classes take four times as long per packet."""
 
 from __future__ import annotations
 
@@ -23,19 +22,19 @@ _ETHERNET_HEADER_BYTES: Final = 14
 _IP_TYPES: Final = (b"\x08\x00", b"\x86\xdd")
 
 _IPV4: Final = struct.Struct(">BxHHHxBxx4s4s")
-"""RFC 791, section 3.1: version and header length, total length, identification, flags and offset of a fragment,
-protocol, addresses."""
+"""IPv4 header (RFC 791, section 3.1): version and header length, total length, identification, flags and fragment
+offset, protocol, addresses."""
 _IPV4_FRAGMENT_MASK: Final = 0x3FFF
-"""The flag for more fragments, and the offset."""
+"""Mask for the More Fragments flag and the fragment offset."""
 _IPV4_OFFSET_MASK: Final = 0x1FFF
 _IPV6: Final = struct.Struct(">4xHBx16s16s")
-"""RFC 8200, section 3: length of the payload, next header, addresses."""
+"""IPv6 header (RFC 8200, section 3): payload length, next header, addresses."""
 _EXTENSIONS: Final = {0: (8, 8), 43: (8, 8), 44: (8, 0), 51: (8, 4), 60: (8, 8)}
-"""IPv6's extension headers: number → the bytes of the shortest one, and those of each unit of its length."""
+"""Maps an IPv6 extension header type to its minimum size and the unit of its length field, both in bytes."""
 _FRAGMENT_HEADER: Final = 44
 _FRAGMENT: Final = struct.Struct(">2xHI")
 _TCP: Final = struct.Struct(">HHIIBB")
-"""The beginning of a TCP header, up to its flags. More need not be captured."""
+"""Start of a TCP header, up to and including the flags. The rest does not need to be captured."""
 _TCP_WORDS_MIN: Final = 5
 _PORTS: Final = struct.Struct(">HH")
 
@@ -43,40 +42,42 @@ NO_FRAGMENT: Final = -1
 
 
 class Packet(NamedTuple):
-    """One TCP or UDP packet. The first five fields, in this order, are one direction of its flow."""
+    """Header fields of one TCP or UDP packet. The first five fields, in this order, identify one direction of its
+    flow."""
 
     protocol: int
     source: bytes
-    """The source address, 4 or 16 bytes."""
+    """Source IP address, 4 or 16 bytes long."""
     source_port: int
     destination: bytes
     destination_port: int
     length_bytes: int
-    """The length on the wire from the IP header on, as conntrack counts, even where fewer bytes were captured."""
+    """Length on the wire starting at the IP header, as conntrack counts it, even if fewer bytes were captured."""
     flags: int = 0
-    """TCP's flags byte; 0 for UDP."""
+    """TCP flags byte, or 0 for UDP."""
     sequence: int = 0
     acknowledgement: int = 0
     fragment: int = NO_FRAGMENT
-    """The datagram's identification, if this packet is a fragment of it."""
+    """Identification of the datagram, if this packet is a fragment."""
     has_ports: bool = True
-    """False for all fragments but the first: they carry no transport header, and both ports are 0."""
+    """False for all fragments except the first. They carry no transport header, and both ports are 0."""
     mark: int = 0
-    """A value that distinguishes otherwise equal packets of a flow: IPv4's identification, UDP's checksum."""
+    """Value that distinguishes otherwise identical packets of a flow, derived from the IPv4 identification and the UDP
+    checksum."""
 
 
 Decoder = Callable[[bytes, int], Packet]
-"""(captured bytes, length on the wire) → packet."""
+"""Function that decodes a packet from its captured bytes and its length on the wire."""
 
 
 def decoder(link_type: int) -> Decoder:
-    """Returns the decoder for a libpcap link type. Raises ValueError for an unsupported one."""
+    """Returns the packet decoder for a libpcap link type. Raises ValueError if the link type is not supported."""
     if link_type == _ETHERNET:
         return _ethernet
     link = LINKS.get(link_type)
     if link is None:
         known = ", ".join(sorted({link.name for link in LINKS.values()}))
-        raise ValueError(f"link type {link_type} is not supported; supported are {known}")
+        raise ValueError(f"link type {link_type} is not supported; supported types: {known}")
     return partial(_linked, link)
 
 
@@ -92,17 +93,17 @@ def _linked(link: Link, data: bytes, wire_bytes: int) -> Packet:
 
 
 def _raw(data: bytes, wire_bytes: int) -> Packet:
-    """Decodes an IP packet without a link layer."""
+    """Decodes an IP packet that has no link-layer header."""
     version = data[0] >> 4 if data else 0
     if version not in HEADERS:
-        raise Malformed(f"IP: version {version}")
+        raise Malformed(f"IP: unsupported version {version}")
     try:
         protocol, source, destination, length, at, fragment, offset, mark = HEADERS[version](data)
         if protocol not in (PROTOCOL_TCP, PROTOCOL_UDP):
             raise Other(PROTOCOL_NAMES[protocol].upper() if protocol in PROTOCOL_NAMES else f"IP protocol {protocol}")
         if 0 < length < len(data):
-            data = data[:length]  # the rest is padding
-        length = length or wire_bytes  # 0: the network card will split the packet
+            data = data[:length]  # strip the padding
+        length = length or wire_bytes  # 0 means that the NIC will segment the packet
         source_port = destination_port = flags = sequence = acknowledgement = 0
         if offset:
             mark = mark << 16 | offset
@@ -112,9 +113,9 @@ def _raw(data: bytes, wire_bytes: int) -> Packet:
         else:
             source_port, destination_port, sequence, acknowledgement, words, flags = _TCP.unpack_from(data, at)
             if words >> 4 < _TCP_WORDS_MIN:
-                raise Malformed(f"TCP: a header of {words >> 4} words")
+                raise Malformed(f"TCP: invalid header length of {words >> 4} words")
     except (struct.error, IndexError):
-        raise Malformed(f"IPv{version}: the headers are incomplete") from None
+        raise Malformed(f"IPv{version}: truncated headers") from None
     return Packet(
         protocol, source, source_port, destination, destination_port, length, flags, sequence, acknowledgement,
         fragment, not offset, mark,
@@ -122,15 +123,15 @@ def _raw(data: bytes, wire_bytes: int) -> Packet:
 
 
 _Head = tuple[int, bytes, bytes, int, int, int, int, int]
-"""The parts of an IP header: protocol, source, destination, length of the packet, offset of the next header,
-identification and offset of a fragment, and the packet's mark."""
+"""Parsed IP header: protocol, source, destination, packet length, offset of the next header, fragment identification,
+fragment offset, and the packet's discriminator."""
 
 
 def _ipv4(data: bytes) -> _Head:
     first, length, mark, fragments, protocol, source, destination = _IPV4.unpack_from(data)
     at = (first & 0x0F) * 4
     if at < _IPV4.size:
-        raise Malformed(f"IPv4: a header of {at} bytes")
+        raise Malformed(f"IPv4: invalid header length of {at} bytes")
     fragment = mark if fragments & _IPV4_FRAGMENT_MASK else NO_FRAGMENT
     return protocol, source, destination, length, at, fragment, fragments & _IPV4_OFFSET_MASK, mark
 
@@ -138,7 +139,7 @@ def _ipv4(data: bytes) -> _Head:
 def _ipv6(data: bytes) -> _Head:
     length, protocol, source, destination = _IPV6.unpack_from(data)
     at, fragment, offset = _IPV6.size, NO_FRAGMENT, 0
-    while protocol in _EXTENSIONS and not offset:  # only the first fragment has further headers
+    while protocol in _EXTENSIONS and not offset:  # only the first fragment carries further headers
         if protocol == _FRAGMENT_HEADER:
             offset, fragment = _FRAGMENT.unpack_from(data, at)
             offset >>= 3
@@ -148,48 +149,49 @@ def _ipv6(data: bytes) -> _Head:
 
 
 HEADERS: Final = {4: _ipv4, 6: _ipv6}
-"""Version of IP → the function that reads a packet's header. For incomplete headers it raises Malformed, struct.error
-or IndexError."""
+"""Maps an IP version to its header parser. On a truncated header, a parser raises MalformedPacket, struct.error or
+IndexError."""
 
 
-# --- the layers below IP
+# --- link layer
 
 _TYPE_V4: Final = 0x0800
 _TYPE_V6: Final = 0x86DD
 _VLAN: Final = frozenset({0x8100, 0x88A8, 0x9100, 0x9200, 0x9300})
-"""IEEE 802.1Q and 802.1ad, and the older types of the outer tag."""
+"""EtherTypes of IEEE 802.1Q and 802.1ad VLAN tags, and legacy types of the outer tag."""
 _MPLS: Final = frozenset({0x8847, 0x8848})
 _PPPOE: Final = 0x8864
-"""RFC 2516: packets of a session. Those of type 0x8863 begin one."""
+"""EtherType of PPPoE session packets (RFC 2516). Discovery packets have type 0x8863."""
 _LENGTH_MAX: Final = 1500
-"""IEEE 802.3: up to here the field is a length, and LLC follows."""
+"""Highest value of the EtherType field that denotes a length, in which case an LLC header follows (IEEE 802.3)."""
 _SNAP: Final = b"\xaa\xaa\x03\0\0\0"
-"""The LLC header for SNAP, behind which an Ethernet type follows (RFC 1042)."""
+"""LLC header for SNAP, which is followed by an EtherType (RFC 1042)."""
 _TYPE_NAMES: Final = {0x0806: "ARP", 0x8863: "PPPoE discovery", 0x88CC: "LLDP"}
 _PPP_TYPES: Final = {0x0021: _TYPE_V4, 0x0057: _TYPE_V6, 0x0281: 0x8847, 0x0283: 0x8848}
-"""Protocol number of PPP (IANA, PPP DLL protocol numbers) → Ethernet type."""
+"""Maps a PPP protocol number (IANA, PPP DLL protocol numbers) to its EtherType."""
 _FAMILIES: Final = {2: 4, 10: 6, 24: 6, 28: 6, 30: 6}
-"""AF_INET, and AF_INET6 of Linux, NetBSD, FreeBSD and macOS → the version of IP."""
+"""Maps AF_INET, and the AF_INET6 values of Linux, NetBSD, FreeBSD and macOS, to the IP version."""
 _NFLOG_PAYLOAD: Final = 9
-"""NFULA_PAYLOAD of linux/netfilter/nfnetlink_log.h."""
+"""NFULA_PAYLOAD from linux/netfilter/nfnetlink_log.h."""
 
 
 class Malformed(Exception):
-    """The bytes claim to be TCP or UDP over IP and are not, or too few of them were captured."""
+    """Raised when a frame appears to be TCP or UDP over IP but is invalid or truncated."""
 
 
 class Other(Exception):
-    """The packet is neither TCP nor UDP over IP. The message has its kind."""
+    """Raised when a frame is neither TCP nor UDP over IP. The message names the kind of packet."""
 
 
 def _u16(data: bytes, at: int, what: str) -> int:
     if len(data) < at + 2:
-        raise Malformed(f"{what}: the header is incomplete")
+        raise Malformed(f"{what}: truncated header")
     return data[at] << 8 | data[at + 1]
 
 
 def _by_type(kind: int, data: bytes, at: int) -> int:
-    """Returns the offset of the IP packet behind the header at `at`, which has this Ethernet type."""
+    """Returns the offset of the IP packet, skipping any encapsulation headers. `ether_type` identifies the header at
+    `offset`."""
     while kind not in (_TYPE_V4, _TYPE_V6):
         if kind in _VLAN:
             kind, at = _u16(data, at + 2, "VLAN"), at + 4
@@ -207,8 +209,8 @@ def _by_type(kind: int, data: bytes, at: int) -> int:
 
 
 def _mpls(data: bytes, at: int) -> int:
-    """Returns the offset of the IP packet behind MPLS labels. Only the first bits behind the last label show its
-    version (RFC 4928)."""
+    """Returns the offset of the IP packet after an MPLS label stack. The IP version can be inferred only from the first
+    bits after the last label (RFC 4928)."""
     while True:
         _u16(data, at + 2, "MPLS")
         at += 4
@@ -220,8 +222,8 @@ def _mpls(data: bytes, at: int) -> int:
 
 
 def _ppp(data: bytes, at: int) -> int:
-    """Returns the offset of the IP packet behind a PPP header. Address, control and the first byte of the protocol are
-    optional (RFC 1661 and 1662)."""
+    """Returns the offset of the IP packet after a PPP header. The address field, the control field and the first
+    protocol byte are optional (RFC 1661 and 1662)."""
     if data[at : at + 2] == b"\xff\x03":
         at += 2
     if data[at : at + 1] and data[at] & 1:
@@ -234,7 +236,8 @@ def _ppp(data: bytes, at: int) -> int:
 
 
 def _typed(name: str, kind_at: int, at: int) -> Callable[[bytes], int]:
-    """Returns a function for a link header of `at` bytes, which has an Ethernet type at `kind_at`."""
+    """Returns a function that locates the IP packet after a link header of `header_bytes` bytes with an EtherType at
+    `type_offset`."""
     return lambda data: _by_type(_u16(data, kind_at, name), data, at)
 
 
@@ -242,25 +245,27 @@ _cisco: Final = _typed("Cisco HDLC", 2, 4)
 
 
 def _serial(data: bytes) -> int:
-    """Returns the offset of the IP packet in a serial frame. The first byte distinguishes PPP from Cisco's framing (RFC
-    1547, section 4.3.1)."""
+    """Returns the offset of the IP packet in a serial frame. The first byte distinguishes PPP from Cisco HDLC framing
+    (RFC 1547, section 4.3.1)."""
     return _cisco(data) if data[:1] in (b"\x0f", b"\x8f") else _ppp(data, 0)
 
 
 def _loopback(data: bytes) -> int:
-    """Returns the offset of the IP packet behind an address family, which is in the byte order of the capturing
-    host."""
+    """Returns the offset of the IP packet in a BSD loopback frame, which starts with an address family in the byte
+    order of the capturing host."""
     family = data[:4]
     if len(family) < 4:
-        raise Malformed("loopback: the header is incomplete")
+        raise Malformed("loopback: truncated header")
     if int.from_bytes(family, "little") not in _FAMILIES and int.from_bytes(family) not in _FAMILIES:
         raise Other(f"address family {min(int.from_bytes(family, 'little'), int.from_bytes(family))}")
     return 4
 
 
 def _nflog(data: bytes) -> int:
-    """Returns the offset of the IP packet in an NFLOG frame. This is a list of attributes, each with its length
-    (including these 4 bytes) and type, in the byte order of the capturing host. One attribute is the packet."""
+    """Returns the offset of the IP packet in an NFLOG frame.
+
+    The frame is a list of attributes, one of which is the packet. Each starts with its length (including this 4-byte
+    header) and type, in the byte order of the capturing host."""
     if data[:1] and data[0] not in _FAMILIES:
         raise Other(f"NFLOG of address family {data[0]}")
     at = 4
@@ -272,11 +277,11 @@ def _nflog(data: bytes) -> int:
         if length < 4:
             break
         at += (length + 3) & ~3
-    raise Malformed("NFLOG: there is no packet in it")
+    raise Malformed("NFLOG: frame contains no packet")
 
 
 class Link(NamedTuple):
-    """A link type: its name, and the function that finds the IP packet in a frame."""
+    """A supported link type: its name and the function that locates the IP packet in a frame."""
 
     name: str
     below: Callable[[bytes], int]
@@ -299,4 +304,4 @@ LINKS: Final[dict[int, Link]] = {
     239: Link("NFLOG", _nflog),
     276: Link("LINUX_SLL2 (cooked)", _typed("LINUX_SLL2", 0, 20)),
 }
-"""Link types by their numbers in files and in libpcap."""
+"""Supported link types, by their numbers in capture files and in libpcap."""

@@ -1,8 +1,8 @@
-"""Packets of a pcap or pcapng file, of standard input, or of a file that still grows. It uses no threads: it reads the
-data that has arrived, and waits for a pipe with `select`.
+"""Reads packets from a pcap or pcapng file, from standard input, or from a file that is still growing. It uses no
+threads: it reads the available data and waits for a pipe with `select`.
 
-The file may be compressed, as `tcpdump -w - | gzip` and Wireshark write it, and is unpacked piece by piece. gzip, bzip2
-and xz are part of Python; zstd is from Python 3.14 on."""
+The input may be compressed, as written by `tcpdump -w - | gzip` or Wireshark, and is decompressed incrementally. Python
+supports gzip, bzip2 and xz, and zstd since version 3.14."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ _Link = tuple[Decoder, Program | None]
 
 
 class FileCapture:
-    """A capture file as a source (`capture.Source`)."""
+    """A `PacketSource` that reads from a capture file or standard input."""
 
     def __init__(self, name: str, *, expression: str = "", follow: bool = False) -> None:
-        """`name` is a path, or `-` for standard input. Raises AgentError when it cannot be opened or the filter is
-        wrong. `read` raises errors in the contents."""
+        """Opens the capture file `name`, or standard input if it is `-`. Raises AgentError if the file cannot be opened
+        or the filter is invalid. Errors in the contents are raised by `read`."""
         if expression:
             check_filter(expression)
         self.tally = Tally()
@@ -45,7 +45,7 @@ class FileCapture:
         self._follow = follow and name != STDIN
         self._unpacker = Unpacker()
         self._pieces: Iterator[bytes] = iter(())
-        """Data that was read but not handled yet. A few compressed bytes can unpack to many."""
+        """Chunks that have been read but not yet processed. A few compressed bytes can expand to many."""
         self._reader = CaptureReader()
         self._clock = PacketClock()
         self._links: dict[int, _Link | str] = {}
@@ -95,8 +95,8 @@ class FileCapture:
                 sink(packet, time_ms)
 
     def _link(self, link_type: int) -> _Link | str:
-        """Returns the decoder for a link type, or a text with the reason why its packets cannot be read. Other
-        interfaces of the file may still be readable."""
+        """Returns and caches the decoder and filter for a link type, or a label for counting its packets if it is
+        unsupported. Other interfaces in the file may still be readable."""
         found: _Link | str
         try:
             found = decoder(link_type), compile_filter(self._expression, link_type) if self._expression else None
@@ -112,7 +112,7 @@ class FileCapture:
         return self._ended
 
     def leave_out(self, endpoints: Iterable[Endpoint]) -> None:
-        """Does nothing: the file contains these packets anyway, and the tracker leaves them out."""
+        """Does nothing, because a file contains these packets regardless and the tracker filters them out."""
 
     def dropped(self) -> int:
         return 0
@@ -131,14 +131,15 @@ def _open(name: str) -> int:
 
 
 class Damaged(Exception):
-    """The compressed data cannot be read. The message says why, or which program can read it."""
+    """Raised when compressed input cannot be read. The message gives the reason or names a program that can decompress
+    it."""
 
 
 _ERRORS: Final[set[type[Exception]]] = {OSError, EOFError, lzma.LZMAError, zlib.error}
 
 
 class _Stream(Protocol):
-    """The common interface of the decompressors of bz2, lzma and zstd."""
+    """Common interface of the bz2, lzma and zstd decompressors."""
 
     @property
     def eof(self) -> bool: ...
@@ -150,7 +151,7 @@ class _Stream(Protocol):
 
 
 class _Gzip:
-    """zlib's decompressor with the interface of the others."""
+    """Adapts zlib's gzip decompressor to the `_Decompressor` interface."""
 
     def __init__(self) -> None:
         self._inner = zlib.decompressobj(wbits=16 + zlib.MAX_WBITS)
@@ -175,14 +176,14 @@ def _zstd() -> _Stream:
     try:
         module = import_module("compression.zstd")
     except ImportError:
-        raise Damaged("is compressed by zstd, which this Python cannot read: zstd -dc FILE | … --pcap -") from None
+        raise Damaged("zstd compression is not supported by this Python version; use: zstd -dc FILE | … --pcap -") from None
     _ERRORS.add(module.ZstdError)
     made: _Stream = module.ZstdDecompressor()
     return made
 
 
 def _lz4() -> _Stream:
-    raise Damaged("is compressed by lz4, which is not read here: lz4 -dc FILE | … --pcap -")
+    raise Damaged("lz4 compression is not supported; use: lz4 -dc FILE | … --pcap -")
 
 
 _KINDS: Final[dict[bytes, Callable[[], _Stream]]] = {
@@ -195,17 +196,18 @@ _KINDS: Final[dict[bytes, Callable[[], _Stream]]] = {
 
 
 class Unpacker:
-    """Unpacks a stream of any known kind. Data that is not compressed passes unchanged."""
+    """Detects the compression format of a stream and decompresses it. Uncompressed data passes through unchanged."""
 
     def __init__(self) -> None:
         self._begun = b""
-        """The first bytes of the data, while they are too few to determine its kind."""
+        """Initial bytes of the stream, buffered until there are enough to detect the format."""
         self._magic = b""
         self._stream: _Stream | None = None
         self._plain = False
 
     def feed(self, data: bytes) -> Iterator[bytes]:
-        """The unpacked data of these bytes, in pieces of READ_BYTES at most. Raises Damaged."""
+        """Yields the decompressed data in chunks of at most `READ_CHUNK_BYTES`. Raises DecompressionError if the data
+        cannot be decompressed."""
         while data or self._stream is not None:
             if self._stream is None:
                 data, self._begun = self._begun + data, b""
@@ -224,15 +226,15 @@ class Unpacker:
                 return
 
     def end(self) -> bytes:
-        """Ends the file. Returns the bytes that were kept because they were too few to determine the kind. Raises
-        Damaged in the middle of a compressed stream."""
+        """Signals the end of the input and returns any bytes that were too few to detect the format. Raises
+        DecompressionError if a compressed stream is incomplete."""
         if self._stream is not None:
-            raise Damaged("the compressed data ends too early")
+            raise Damaged("the compressed data is truncated")
         return b"" if self._magic else self._begun
 
     def _begin(self, data: bytes) -> None:
-        """Finds out whether `data` begins a compressed stream or is plain. If it is too short for that, it is kept.
-        Other data behind a compressed stream is ignored, as gzip does."""
+        """Detects whether `data` starts a compressed stream or is uncompressed, and buffers it if it is too short to
+        tell. Trailing data after a compressed stream is ignored, as gzip does."""
         if self._plain:
             return
         for magic, make in _KINDS.items():
@@ -251,4 +253,4 @@ class Unpacker:
         try:
             return self._stream.decompress(data, bounds.READ_BYTES)
         except tuple(_ERRORS) as error:
-            raise Damaged(f"the compressed data is damaged: {error}") from error
+            raise Damaged(f"the compressed data is corrupt: {error}") from error

@@ -1,11 +1,12 @@
-"""The sniffer: capture → tracker → writer, in turns of one loop (agents/runner.py).
+"""Main loop of the sniffer agent, which passes packets from the capture to the flow tracker and flows to the cluster
+writer. `agents/runner.py` drives it.
 
-One thread reads packets, keeps the flows and decides when to flush. The client's threads wait for the cluster. So a
-slow cluster never stops the capture, and only the hand-over of a batch needs a lock.
+One thread reads packets, tracks the flows and decides when to flush, while the client's threads wait for the cluster. A
+slow cluster therefore never stalls the capture, and only the handoff of a batch needs a lock.
 
-The cluster's own traffic, TCP to or from its gRPC endpoints, is left out, in the kernel where possible. Recording it
-would never end, because each write of a flow's counters is traffic of a flow whose counters have to be written. With
-`--include-own` it is recorded, and the refresh interval limits it to one record for each flow in that time."""
+The cluster's own traffic (TCP to or from its gRPC endpoints) is excluded, in the kernel where possible. Recording it
+would cause a feedback loop, because each write of a flow's counters is itself traffic whose counters must be written.
+With `--include-own` it is recorded, and the refresh interval limits it to one record per flow and interval."""
 
 from __future__ import annotations
 
@@ -33,40 +34,43 @@ from rocinante.net.resolver import RESOLVER, Addresses, Resolver
 
 _EXPIRE_INTERVAL_S = 0.5
 _ANSWER_INTERVAL_S = 0.02
-"""How often the sniffer checks for the answer to a look-up while no packets arrive."""
+"""Interval at which the sniffer polls for the result of a lookup while no packets arrive."""
 
 
 @dataclass(frozen=True, slots=True)
 class Options:
+    """Configuration of the sniffer agent."""
     flush_ms: int
     live: bool
-    """Whether the packets are captured live, with the time of this host. Otherwise they have the time of the file."""
+    """Whether packets are captured live and timestamped with this host's clock. Otherwise the timestamps come from the
+    file."""
     idle_s: float = 0.0
-    """End after this time without a packet; 0: never."""
+    """Time without packets after which the sniffer exits, or 0 to run indefinitely."""
 
 
 @dataclass(frozen=True, slots=True)
 class SnifferFigures(Figures):
-    """Totals since the start; `flows`, `waiting` and the two times are current values."""
+    """Snapshot of the sniffer's metrics. `flows`, `waiting`, `lag_s` and `write_s` are current values, and the others
+    are totals since startup."""
 
     agent: ClassVar = "sniff"
 
     packets: int
     flows: int
     waiting: int
-    """Flows whose latest state has not been written."""
+    """Number of flows whose latest state has not been written."""
     records: int
     batches: int
     dropped: int
-    """Packets that the kernel dropped because its buffer was full."""
+    """Number of packets that the kernel dropped because its buffer was full."""
     malformed: int
     other: int
-    """Packets that are neither TCP nor UDP."""
+    """Number of packets that are neither TCP nor UDP."""
     evicted: int
     lag_s: float
-    """The age of the oldest change that is not committed."""
+    """Age of the oldest uncommitted change."""
     write_s: float
-    """The duration of the last batch."""
+    """Duration of the last batch write."""
 
     @property
     def counted(self) -> tuple[int, ...]:
@@ -90,8 +94,10 @@ class SnifferFigures(Figures):
 
 
 class Sniffer(Agent[Cluster]):
-    """Writes the flows of a capture (`frame.Agent`). `endpoints()` returns the cluster's present endpoints, whose
-    traffic is not recorded. None: it is recorded. The caller closes `source`."""
+    """Agent that writes the flows of a packet capture to the cluster.
+
+    `endpoints()` returns the cluster's current endpoints, whose traffic is not recorded. If `endpoints` is None, that
+    traffic is recorded too. The caller closes `source`."""
 
     def __init__(
         self,
@@ -112,13 +118,13 @@ class Sniffer(Agent[Cluster]):
         self._behind_since: float | None = None
         self._flush_s = options.flush_ms / 1_000
         self._packet_at = self._flush_at = self._expire_at = self._members_at = 0.0
-        """The time of the last packet, and the times at which the next tasks are due."""
+        """Time of the last packet, and the times at which the periodic tasks are next due."""
         self._has_ended = False
-        """Whether the capture has ended by itself."""
+        """Whether the capture ended on its own, as opposed to being stopped."""
 
     @property
     def others(self) -> Mapping[str, int]:
-        """The number of packets that are neither TCP nor UDP, by their kind."""
+        """Number of packets that are neither TCP nor UDP, by kind."""
         return self._source.tally.others
 
     def figures(self) -> SnifferFigures:
@@ -142,12 +148,12 @@ class Sniffer(Agent[Cluster]):
         self._flush_at, self._expire_at = now + self._flush_s, now + _EXPIRE_INTERVAL_S
 
     async def turn(self) -> bool:
-        """Reads packets, and writes the flows that are due. Raises AgentError when the capture fails; the flows that
-        were captured before are still written."""
+        """Reads packets and writes the flows that are due. Raises AgentError if the capture fails; flows captured
+        before the failure are still written."""
         now = time.monotonic()
         if now >= self._members_at:
             self._leave_out_own()
-            # Until the first write the client knows only the endpoints that it was given, so look again soon.
+            # Until its first write the client knows only the configured endpoints, so check again soon.
             self._members_at = now + (bounds.MEMBERS_INTERVAL_S if self._writer.written.batches else self._flush_s)
         patience_s = _ANSWER_INTERVAL_S if self._writer.asking else self._flush_s
         if self._must_pause():
@@ -172,8 +178,8 @@ class Sniffer(Agent[Cluster]):
         self._members_at = 0.0
 
     async def stop(self, is_urgent: Callable[[], bool]) -> None:
-        """Writes all remaining flows, in bounded time. If the capture has ended by itself, the time starts again with
-        each written batch."""
+        """Writes all remaining flows within `FINAL_FLUSH_S`. If the capture ended on its own, each written batch
+        restarts that timeout."""
         deadline = time.monotonic() + bounds.FINAL_FLUSH_S
         batches = self._writer.written.batches
         while (left_s := deadline - time.monotonic()) > 0 and not is_urgent():
@@ -188,8 +194,8 @@ class Sniffer(Agent[Cluster]):
         self._writer.close()
 
     def _must_pause(self) -> bool:
-        """Whether reading has to pause until the captured flows are written. A file can wait; otherwise the tracker
-        would evict flows before they are written."""
+        """Returns whether reading must pause until the captured flows are written. Only a file can be paused. Without
+        the pause, the tracker would evict unwritten flows."""
         if not self._source.can_wait or not self._tracker.crowded:
             return False
         return bool(self._tracker.waiting or self._writer.outstanding)
@@ -198,11 +204,11 @@ class Sniffer(Agent[Cluster]):
         if self._options.live:
             self._tracker.expire(self._clock.now_ms())
         elif not self._tracker.waiting and not self._writer.outstanding:
-            # A file is read faster than it was captured, so its flows are forgotten only after all of them are written.
+            # A file is read faster than real time, so expire its flows only after all of them are written.
             self._tracker.expire(self._tracker.now_ms)
 
     def _flush(self, *, everything: bool = False) -> None:
-        """Passes a batch to the writer if it accepts one. Flows count as unwritten until the cluster has confirmed
+        """Submits a batch of flows to the writer if it is idle. Flows count as unwritten until the cluster confirms
         them."""
         now = time.monotonic()
         self._tracker.give_back(self._writer.collect())
@@ -217,7 +223,7 @@ class Sniffer(Agent[Cluster]):
                 self._behind_since = now
 
     def _write_answered(self) -> None:
-        """Merges the cluster's records into the flows that have been looked up, and writes these flows."""
+        """Merges the results of completed lookups into their flows and writes those flows to the cluster."""
         for batch in self._writer.answered():
             self._clock.heard(batch.cluster_ms)
             cluster_ms = self._clock.cluster_ms()
@@ -237,13 +243,13 @@ class Sniffer(Agent[Cluster]):
 
 
 _FIRST_S: Final = 2.0
-"""How long the sniffer waits for the first address of a host name. Without it the agent would record its own writes."""
+"""Timeout for the first resolution of a host name. Without the address, the agent would record its own writes."""
 _AGAIN_S: Final = 0.05
-"""How long it waits if it already has an address. A later answer is used in the next call."""
+"""Timeout for resolving a host name whose address is already known. A late result is used by the next call."""
 
 
 def split_endpoint(text: str) -> tuple[str, int]:
-    """Splits `HOST:PORT` or `[IPv6]:PORT`. Raises AgentError."""
+    """Splits `HOST:PORT` or `[IPv6]:PORT` into host and port. Raises AgentError if the text is invalid."""
     host, colon, port = text.strip().rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
     if not colon or not host or not port.isdecimal() or not 0 < int(port) < 65_536:
@@ -252,15 +258,17 @@ def split_endpoint(text: str) -> tuple[str, int]:
 
 
 class OwnEndpoints:
-    """The present addresses of endpoints, some of which may have host names."""
+    """Resolves the cluster's endpoints, which may contain host names, to their current IP addresses."""
 
     def __init__(self, resolver: Resolver = RESOLVER) -> None:
         self._resolver = resolver
         self._last: dict[str, Addresses] = {}
 
     def look(self, endpoints: Iterable[str]) -> frozenset[Endpoint]:
-        """Returns the present addresses of these endpoints. If the resolver does not answer in time, a host name keeps
-        its last addresses, because packets wait. A name that does not resolve has none; the client reports it."""
+        """Returns the current IP addresses and ports of the given endpoints.
+
+        If resolution times out, a host name keeps its previous addresses, because packets are waiting. A name that does
+        not resolve has no addresses; the client reports that error."""
         found: set[Endpoint] = set()
         for text in endpoints:
             host, port = split_endpoint(text)

@@ -1,16 +1,16 @@
-"""The TCP state machine of the flow tracker: conntrack's states, for an observer that does not forward the packets.
-PURE.
+"""TCP state machine of the flow tracker: conntrack's states, adapted for a passive observer. Performs no I/O.
 
-conntrack (net/netfilter/nf_conntrack_proto_tcp.c) is in the path of the packets; the sniffer only receives copies and
-may miss some. So it differs from conntrack's table in these points, (a) and (b) marked in the tables:
+conntrack (net/netfilter/nf_conntrack_proto_tcp.c) is in the packet path, whereas the sniffer only receives copies and
+may miss some. The tables therefore differ from conntrack's as follows. The notes on the tables point out (a) and (b).
 
-(a) An ACK of the initiator after its SYN means that the SYN/ACK was missed: ESTABLISHED. conntrack calls it invalid.
-(b) A SYN of either side opens a closed connection (TIME_WAIT, CLOSE) again. conntrack lets only the initiator do so.
-(c) Sequence windows and retransmissions are not followed, so the time-outs RETRANS and UNACK for unanswered data
-    are not applied.
+- (a) An ACK from the initiator after its SYN means that the SYN/ACK was missed, and leads to ESTABLISHED. conntrack
+  treats it as invalid.
+- (b) A SYN from either side reopens a closed connection (TIME_WAIT, CLOSE). conntrack allows this only for the
+  initiator.
+- (c) Sequence windows and retransmissions are not tracked, so the RETRANS and UNACK timeouts for unacknowledged data do
+  not apply.
 
-A dot in a table means: the packet is counted, but state and deadline stay.
-"""
+A dot in a table means that the packet is counted but the state and deadline do not change."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ACK: Final = 0x10
 
 
 class Event(IntEnum):
-    """The kinds of segments that the state machine distinguishes."""
+    """Kinds of TCP segment that the state machine distinguishes."""
 
     SYN = 0
     SYN_ACK = 1
@@ -34,10 +34,11 @@ class Event(IntEnum):
     ACK = 3
     RST = 4
     NONE = 5
-    """A segment without a relevant flag, which no legal segment of an open connection is."""
+    """A segment with none of the relevant flags, which is never valid on an open connection."""
 
 
 class Direction(IntEnum):
+    """Direction of a packet relative to the initiator of its flow."""
     ORIGINAL = 0
     REPLY = 1
 
@@ -55,7 +56,8 @@ ORIGINAL: Final = """
     TIME_WAIT     SYN_SENT    .         TIME_WAIT   TIME_WAIT    CLOSE
     CLOSE         SYN_SENT    .         CLOSE       CLOSE        CLOSE
 """
-"""Segments of the initiator. (a) is the ack in SYN_SENT. From TIME_WAIT or CLOSE to SYN_SENT is a new flow."""
+"""State transitions for segments from the initiator. The ack in SYN_SENT is deviation (a). A transition from TIME_WAIT
+or CLOSE to SYN_SENT starts a new flow."""
 
 REPLY: Final = """
     state         syn         syn_ack   fin         ack          rst
@@ -70,7 +72,8 @@ REPLY: Final = """
     TIME_WAIT     SYN_SENT    .         TIME_WAIT   TIME_WAIT    CLOSE
     CLOSE         SYN_SENT    .         CLOSE       CLOSE        CLOSE
 """
-"""Segments of the other side. (b) is the syn in TIME_WAIT and CLOSE: its sender is the new flow's initiator."""
+"""State transitions for segments from the responder. The syn in TIME_WAIT and CLOSE is deviation (b): its sender
+becomes the initiator of a new flow."""
 
 TIMEOUTS_MS: Final[dict[TcpState, int]] = {
     TcpState.NONE: 10_000,
@@ -84,17 +87,19 @@ TIMEOUTS_MS: Final[dict[TcpState, int]] = {
     TcpState.CLOSE: 10_000,
     TcpState.SYN_SENT2: 120_000,
 }
-"""tcp_timeouts of nf_conntrack_proto_tcp.c (Linux 6.x); no flow remains in the state NONE."""
+"""Timeout of each TCP state, from tcp_timeouts in nf_conntrack_proto_tcp.c (Linux 6.x). No flow remains in the state
+NONE."""
 
 UNACKNOWLEDGED_MS: Final = 300_000
-"""TCP_CONNTRACK_UNACK of nf_conntrack_proto_tcp.c: the timeout of an ESTABLISHED connection whose beginning was missed,
-and that had packets in one direction only."""
+"""Timeout of an ESTABLISHED connection that was picked up midstream and has had packets in only one direction
+(TCP_CONNTRACK_UNACK in nf_conntrack_proto_tcp.c)."""
 
 Rows = tuple[tuple[TcpState | None, ...], ...]
 
 
 def _parse(table: str) -> Rows:
-    """Reads a table as [state][event]; None is a dot. The event NONE never changes anything."""
+    """Parses a transition table into rows indexed by state and event. A dot becomes None, and the event NONE never
+    causes a transition."""
     rows: dict[TcpState, tuple[TcpState | None, ...]] = {}
     for line in table.strip().splitlines()[1:]:
         name, *cells = line.split()
@@ -106,7 +111,8 @@ _TRANSITIONS: Final[tuple[Rows, Rows]] = (_parse(ORIGINAL), _parse(REPLY))
 
 
 def classify(flags: int) -> Event:
-    """The event of a segment's flags, as in conntrack's get_conntrack_index: RST before SYN before FIN before ACK."""
+    """Classifies a segment by its TCP flags. As in conntrack's get_conntrack_index, the precedence is RST, SYN, FIN,
+    ACK."""
     if flags & RST:
         return Event.RST
     if flags & SYN:
@@ -117,12 +123,12 @@ def classify(flags: int) -> Event:
 
 
 def following(state: TcpState, direction: Direction, event: Event) -> TcpState | None:
-    """Returns the state after the segment. None: state and deadline do not change."""
+    """Returns the TCP state after a segment, or None if the state and deadline do not change."""
     return _TRANSITIONS[direction][state][event]
 
 
 def timeout_ms(state: TcpState, both_ways: bool) -> int:
-    """Returns how long a connection in `state` may have no packets before it is removed."""
+    """Returns the idle timeout of a connection in the given TCP state."""
     if state is TcpState.ESTABLISHED and not both_ways:
         return UNACKNOWLEDGED_MS
     return TIMEOUTS_MS[state]

@@ -1,24 +1,27 @@
-"""Turns packets into flows: one record for both directions of a connection. Knows which records the cluster has not
-seen yet. PURE: time is an argument.
+"""Groups packets into flows, with one record for both directions of a connection, and tracks which records must be
+written to the cluster. Performs no I/O; the caller passes in the time.
 
-The initiator (the source of the original direction) is
-- for TCP the sender of the SYN, or the receiver of the SYN/ACK where that is the first packet seen;
-- for TCP picked up in its middle the side with the higher port (servers have the lower one), or the sender where the
-  ports are equal;
-- for UDP the sender of the first packet seen, unless that packet comes from a port below 1024 and goes to one that is
-  not: then it is a server's answer.
-In the last two cases the cluster's record of the flow, if there is one, decides instead (`flow.py`). A flow that begins
-with a FIN or RST is removed at once if the cluster has no record, because the end of an unknown connection is no flow.
+The initiator (the source in the original direction) is determined as follows:
 
-A flow is *urgent* if the cluster does not have its state (new, another TCP state, seen in both directions, assured),
-and *stale* if only its counters and deadline have changed. `take` returns urgent flows at once, and stale ones
-`refresh_ms` after the first change. `learn` merges the cluster's records into them. Then `records` returns the records
-to write, with the present state of each flow. `give_back` takes back the flows that could not be written.
+- TCP: the sender of the SYN, or the receiver of the SYN/ACK if that is the first packet seen.
+- TCP picked up midstream: the side with the higher port (servers use the lower one), or the sender if the ports are
+  equal.
+- UDP: the sender of the first packet seen, unless that packet goes from a port below 1024 to a port of 1024 or above,
+  which indicates a server's response.
 
-Deadlines are conntrack's default timeouts (`tcp.py`, and here for UDP). All flows with the same timeout are in one
-queue in the order of their last packet. So expiry and eviction only read the head of a queue, and need no time for live
-flows.
-"""
+In the last two cases, the cluster's record of the flow takes precedence if there is one (see `flow.py`). A flow that
+starts with a FIN or RST is removed immediately if the cluster has no record of it, because the end of an unknown
+connection is not a flow.
+
+A flow is *urgent* if the cluster lacks its state (it is new, changed its TCP state, or became bidirectional or
+assured), and *stale* if only its counters and deadline have changed. `take_due_flows` returns urgent flows immediately
+and stale ones `refresh_ms` after their first change. `merge_record` merges the cluster's records into them, and
+`build_records` then returns the records to write, with the current state of each flow. `requeue` puts back the flows
+that could not be written.
+
+Deadlines use conntrack's default timeouts (in `tcp.py` for TCP, and here for UDP). Flows with the same timeout share a
+queue ordered by their last packet, so expiry and eviction read only the head of each queue and spend no time on live
+flows."""
 
 from __future__ import annotations
 
@@ -33,14 +36,14 @@ from rocinante.agents.sniffer.tcp import ACK, Direction, Event, classify, follow
 from rocinante.flows import FlowRecord, FlowTuple, TcpState
 
 UDP_UNREPLIED_MS: Final = 30_000
-"""udp_timeouts of net/netfilter/nf_conntrack_proto_udp.c (Linux 6.x): UDP_CT_UNREPLIED."""
+"""Timeout of a UDP flow that is not yet a stream (UDP_CT_UNREPLIED in net/netfilter/nf_conntrack_proto_udp.c, Linux
+6.x)."""
 UDP_REPLIED_MS: Final = 120_000
-"""UDP_CT_REPLIED of nf_conntrack_proto_udp.c: the timeout of a stream."""
+"""Timeout of a UDP stream (UDP_CT_REPLIED in nf_conntrack_proto_udp.c)."""
 UDP_STREAM_MS: Final = 2_000
-"""As in nf_conntrack_proto_udp.c, a flow with packets in both directions becomes a stream, and assured, if it still
-exists after this time."""
+"""Age at which a bidirectional UDP flow becomes a stream and is marked assured, as in nf_conntrack_proto_udp.c."""
 SYSTEM_PORTS: Final = 1024
-"""RFC 6335, section 6: ports below are assigned to services."""
+"""Ports below this number are assigned to system services (RFC 6335, section 6)."""
 
 Endpoint = tuple[bytes, int]
 _PICKED_UP: Final = {
@@ -49,11 +52,11 @@ _PICKED_UP: Final = {
     Event.FIN: TcpState.FIN_WAIT,
     Event.RST: TcpState.CLOSE,
 }
-"""The state of a connection whose beginning was missed, by the first captured packet."""
+"""Initial state of a connection that is picked up midstream, by the event of its first captured packet."""
 
 
 class FlowTracker:
-    """All live flows. Not thread-safe."""
+    """Table of the live flows seen by the sniffer, with their expiry and write queues. Not thread-safe."""
 
     def __init__(self, *, flows_max: int, refresh_ms: int, zone: int = 0, ignore: Iterable[Endpoint] = ()) -> None:
         self._flows: dict[Key, Flow] = {}
@@ -67,27 +70,27 @@ class FlowTracker:
         self.ignore = frozenset(ignore)
         """TCP endpoints whose traffic is not recorded."""
         self.now_ms = 0
-        """The capture's clock: the latest time of any call. It never goes back."""
+        """Current time on the capture clock, which is the latest time passed to any method. It never decreases."""
         self.packets = 0
-        """TCP and UDP packets that were counted in a flow."""
+        """Number of TCP and UDP packets that were counted in a flow."""
         self.evicted = 0
-        """Flows that were removed early because the table was full."""
+        """Number of flows that were evicted because the table was full."""
 
     def __len__(self) -> int:
         return len(self._flows)
 
     @property
     def crowded(self) -> bool:
-        """Whether the table is at least half full."""
+        """Whether the flow table is at least half full."""
         return 2 * len(self._flows) >= self._flows_max
 
     @property
     def waiting(self) -> int:
-        """Flows whose latest state is not written to the cluster."""
+        """Number of flows whose latest state has not been written to the cluster."""
         return len(self._urgent) + len(self._stale)
 
     def add(self, packet: Packet, now_ms: int) -> None:
-        """Counts one packet at `now_ms` of the capture's clock."""
+        """Adds a packet to its flow, creating the flow if necessary. `now_ms` is the time on the capture clock."""
         self.now_ms = now_ms = max(now_ms, self.now_ms)
         if not packet.has_ports:
             self._add_fragment(packet, now_ms)
@@ -116,15 +119,15 @@ class FlowTracker:
             self._remember_fragment(packet, flow)
 
     def expire(self, now_ms: int) -> None:
-        """Removes the flows whose deadline has passed. The cluster expires its records by itself."""
+        """Removes the flows whose deadline has passed. The cluster expires its records independently."""
         self.now_ms = now_ms = max(now_ms, self.now_ms)
         for queue in self._queues.values():
             while queue and (flow := next(iter(queue.values()))).deadline_ms <= now_ms:
                 self._forget(flow)
 
     def take(self, limit: int, *, everything: bool = False) -> list[Flow]:
-        """Takes up to `limit` flows to write now, urgent ones first. Stale ones are taken when they are due, or with
-        `everything`."""
+        """Dequeues up to `limit` flows to write, urgent ones first. Stale flows are included once they are due, or
+        always with `flush_all`."""
         taken: list[Flow] = []
         while self._urgent and len(taken) < limit:
             taken.append(self._urgent.pop(next(iter(self._urgent))))
@@ -137,7 +140,7 @@ class FlowTracker:
         return taken
 
     def learn(self, flow: Flow, known: FlowRecord | None, updated_ms: int) -> None:
-        """Merges the cluster's record into a flow that was taken; see `Flow.learn`."""
+        """Merges the cluster's record into a dequeued flow and updates its timeout (see `TrackedFlow.merge_record`)."""
         flow.learn(known, updated_ms)
         if self._flows.get(flow.key) is not flow:
             return
@@ -154,12 +157,11 @@ class FlowTracker:
             self._extend(flow, timeout, flow.updated_ms)
 
     def records(self, flows: Iterable[Flow], *, ahead_ms: int = 0, as_of_ms: int | None = None) -> list[FlowRecord]:
-        """Returns the records of these flows in their present state. `ahead_ms`: how far the cluster's clock is ahead
-        of the capture's.
+        """Builds the records for the current state of the given flows. `clock_offset_ms` is how far the cluster's clock
+        is ahead of the capture clock.
 
-        `as_of_ms` moves the times as if the last packet of each flow had arrived at that time. With this the flows of
-        an old file are visible in the cluster.
-        """
+        `as_of_ms` shifts the times as if the last packet of each flow had arrived at that time, which makes the flows
+        of an old capture file visible in the cluster."""
         return [
             flow.record(self._zone, ahead_ms if as_of_ms is None else as_of_ms - flow.updated_ms)
             for flow in flows
@@ -167,11 +169,11 @@ class FlowTracker:
         ]
 
     def keys(self, flows: Iterable[Flow]) -> list[bytes]:
-        """Returns the keys of these flows in the cluster."""
+        """Returns the keys under which the cluster stores the given flows."""
         return [FlowTuple(self._zone, *flow.key).key() for flow in flows]
 
     def give_back(self, flows: Iterable[Flow]) -> None:
-        """Takes back flows that could not be written. Those that still live are urgent again."""
+        """Requeues flows that could not be written. Those that are still live become urgent."""
         for flow in flows:
             if self._flows.get(flow.key) is flow:
                 self._urgent[flow.key] = flow
@@ -184,7 +186,8 @@ class FlowTracker:
         ) in self.ignore
 
     def _begin(self, packet: Packet, key: Key, now_ms: int) -> tuple[Flow, Direction] | None:
-        """Begins a flow for a packet that belongs to no flow. None: the packet cannot begin one."""
+        """Creates a flow for a packet that belongs to none, and returns it with the packet's direction. Returns None if
+        the packet cannot start a flow."""
         swap, guessed, doubtful = False, True, False
         if packet.protocol == PROTOCOL_TCP:
             event = classify(packet.flags)
@@ -202,7 +205,7 @@ class FlowTracker:
         return flow, Direction.REPLY if swap else Direction.ORIGINAL
 
     def _create(self, key: Key, now_ms: int, *, guessed: bool = False) -> Flow:
-        """Creates a flow without packets. The caller counts the first packet next."""
+        """Creates an empty flow. The caller must count its first packet next."""
         flow = Flow(key, now_ms, guessed=guessed)
         self._flows[key] = self._urgent[key] = flow
         self._queues.setdefault(flow.timeout_ms, OrderedDict())[key] = flow
@@ -212,7 +215,7 @@ class FlowTracker:
         event = classify(packet.flags)
         state: TcpState | None
         if flow.state is TcpState.NONE and event is not Event.SYN:
-            # conntrack's table has no row for a connection whose beginning was missed.
+            # conntrack's table has no row for a connection that is picked up midstream.
             state = _PICKED_UP[event]
         else:
             state = following(flow.state, direction, event)
@@ -243,8 +246,8 @@ class FlowTracker:
 
     @staticmethod
     def _answers_ignored_syn(flow: Flow, direction: Direction, packet: Packet, event: Event) -> bool:
-        """Whether the packet is a SYN/ACK to an unexpected SYN. If so, the sniffer missed the end of the last
-        connection on these ports (conntrack: "out of sync", TCP_CONNTRACK_IGNORE)."""
+        """Returns whether the packet is a SYN/ACK for an earlier unexpected SYN. If so, the sniffer missed the end of
+        the previous connection on these ports ("out of sync" and TCP_CONNTRACK_IGNORE in conntrack)."""
         if event is not Event.SYN_ACK or flow.reopening is None or not packet.flags & ACK:
             return False
         sender, expected = flow.reopening
@@ -253,12 +256,12 @@ class FlowTracker:
     def _reopen(
         self, flow: Flow, direction: Direction, packet: Packet, state: TcpState, role: Direction, now_ms: int
     ) -> Flow:
-        """Begins a new flow on the ports of a connection that has ended. `role` is the packet's direction in the new
+        """Replaces a closed flow with a new one on the same ports. `new_direction` is the packet's direction in the new
         flow."""
         self._forget(flow)
         flow = self._create(flow.key if direction is role else turned(flow.key), now_ms)
         if state is TcpState.SYN_RECV:
-            flow.packets_original = 1  # the SYN that was first counted as a stray packet of the old connection
+            flow.packets_original = 1  # the SYN, which was first counted as a stray packet of the old connection
             flow.bytes_original = packet.length_bytes
         flow.state = state
         self._count(flow, role, packet, now_ms)
@@ -291,7 +294,7 @@ class FlowTracker:
             self._stale[flow.key] = now_ms
 
     def _extend(self, flow: Flow, timeout: int, now_ms: int) -> None:
-        """Moves the flow to the end of the queue of its timeout."""
+        """Resets the flow's deadline and moves it to the end of the queue for its timeout."""
         flow.deadline_ms = now_ms + timeout
         if timeout == flow.timeout_ms:
             self._queues[timeout].move_to_end(flow.key)
@@ -301,8 +304,7 @@ class FlowTracker:
         self._queues.setdefault(timeout, OrderedDict())[flow.key] = flow
 
     def _evict(self) -> None:
-        """Makes room by removing the flow with the nearest deadline. It is the least recently seen of those with its
-        timeout."""
+        """Evicts the flow with the earliest deadline, which is the least recently seen among those with its timeout."""
         heads = (next(iter(queue.values())) for queue in self._queues.values() if queue)
         self._forget(min(heads, key=lambda flow: flow.deadline_ms))
         self.evicted += 1
@@ -314,8 +316,8 @@ class FlowTracker:
         self._stale.pop(flow.key, None)
 
     def _remember_fragment(self, packet: Packet, flow: Flow) -> None:
-        """Remembers the flow of a fragmented datagram. Its later fragments have no ports (RFC 791, section 3.2), and
-        find their flow by the identification."""
+        """Records which flow a fragmented datagram belongs to. Later fragments carry no ports (RFC 791, section 3.2)
+        and are matched by their identification."""
         direction = Direction.ORIGINAL if packet[:5] == flow.key else Direction.REPLY
         self._fragments[(packet.protocol, packet.source, packet.destination, packet.fragment)] = (flow.key, direction)
         if len(self._fragments) > bounds.FRAGMENTS_MAX:
