@@ -1,4 +1,4 @@
-"""Streams to peers: dialled again and again, told to the log once, and the messages that wait for them."""
+"""Tests for peer channels: reconnection, deduplicated logging and queued messages."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ HOST = "127.0.0.1"
 
 
 class Peer(grpc.GenericRpcHandler):  # type: ignore[misc]
-    """Refuses every stream with the next of `reasons`, over and over, until it is told to welcome them."""
+    """A peer that rejects streams, cycling through `reasons`, until `accepts` is set."""
 
     def __init__(self, *reasons: str) -> None:
         self.reasons = reasons
@@ -72,7 +72,7 @@ async def scenario(peer: Peer, problems: list[str], connected: list[str], caplog
         problems.extend(record.getMessage() for record in caplog.records)
         peer.welcomes = True
         await peer.wait_for_streams(1)
-        await asyncio.sleep(bounds.PEER_SETTLED_S * 2)  # what is waited for is that nothing breaks
+        await asyncio.sleep(bounds.PEER_SETTLED_S * 2)  # a fixed delay, to check that the stream stays open
         connected.append(caplog.records[-1].getMessage())
         await server.stop(0)
     finally:
@@ -92,7 +92,7 @@ def test_reasons_that_take_turns_are_told_once_each_until_the_peer_is_back(caplo
 
 
 async def moved(records: Names, caplog: pytest.LogCaptureFixture) -> list[str]:
-    """A node has moved, and its old host keeps the connection. What the channel logs until it is at the new one."""
+    """Changes a peer's address while its old host keeps the connection open, and returns the resulting log messages."""
     (port,) = free_ports(1)
     homes = {address: Peer("") for address in ("127.0.0.2", "127.0.0.3")}
     servers = []
@@ -110,12 +110,12 @@ async def moved(records: Names, caplog: pytest.LogCaptureFixture) -> list[str]:
     channel.start()
     try:
         await before.wait_for_streams(1)
-        channel.look_again()  # the name leads there still: nothing happens
+        channel.look_again()  # no effect, because the name still resolves to the same address
         await asyncio.sleep(0.05)
         records["node2"] = ("127.0.0.3",)
         channel.look_again()
         await after.wait_for_streams(1)
-        return [record.getMessage() for record in caplog.records if "moved" in record.getMessage()]
+        return [record.getMessage() for record in caplog.records if "changed its address" in record.getMessage()]
     finally:
         await asyncio.gather(*filter(None, [channel.stop()]), return_exceptions=True)
         for server in servers:
@@ -126,11 +126,13 @@ def test_a_peer_that_comes_back_elsewhere_is_followed(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, logger="rocinante.server.peers.channel")
-    assert asyncio.run(moved(fake_resolver.use(monkeypatch), caplog)) == ["node2 has moved from 127.0.0.2 to 127.0.0.3"]
+    assert asyncio.run(moved(fake_resolver.use(monkeypatch), caplog)) == ["peer node2 changed its address from 127.0.0.2 to 127.0.0.3"]
 
 
 async def looked(takes: int, resets: bool) -> list[int]:
-    """A channel's reports about a peer whose socket closes after `takes` connections; -1: it stays open."""
+    """Returns the exits that a channel reports for a peer that stops listening after `accepts_max` connections.
+
+    With -1, the peer keeps listening."""
     gone: list[int] = []
     taken = 0
 
@@ -155,7 +157,7 @@ async def looked(takes: int, resets: bool) -> list[int]:
     await channel._look_whether_gone()
     server.close()
     if gone:
-        await channel._look_whether_gone()  # it is known by now, and would delay the next dial
+        await channel._look_whether_gone()  # must not probe again, which would delay the next dial
     assert set(gone) <= {member.id}
     return gone
 
@@ -163,7 +165,7 @@ async def looked(takes: int, resets: bool) -> list[int]:
 @pytest.mark.parametrize("resets", [False, True], ids=["", "resets"])
 @pytest.mark.parametrize(("takes", "gone"), [(0, 1), (1, 1), (2, 1), (-1, 0)])
 def test_a_process_that_is_killed_may_take_connections_for_a_moment(takes: int, gone: int, resets: bool) -> None:
-    """Its sockets are closed one after the other: it is looked again, before an election is left to the time-out."""
+    """A killed process closes its sockets one by one, so the probe retries before it relies on the election timeout."""
     assert len(asyncio.run(looked(takes, resets))) == gone
 
 
@@ -171,29 +173,29 @@ def test_a_process_that_is_killed_may_take_connections_for_a_moment(takes: int, 
     ("status", "gone"), [(Status.FAILED_PRECONDITION, []), (Status.UNAVAILABLE, [2])], ids=["refused", "ended"]
 )
 def test_the_end_of_another_node_at_the_same_name_is_not_the_peers(status: Status, gone: list[int]) -> None:
-    """The name still leads to an address that another node has by now. That one says that it is not the peer."""
+    """The peer's name still resolves to an address that now belongs to another node, which rejects the stream."""
     member, found = Member(2, "node2", "node2", free_ports(1)[0], 0), list[int]()
     outbox = Outbox(messages_max=1, bytes_max=1)
     channel = Channel("heartbeat", member, pb.Hello(), outbox, on_change=lambda: None, on_gone=found.append)
     channel.connects, channel._reached = 1, HOST
-    channel._failed(CallFailed(status, "to: 1 is not this node"))
+    channel._failed(CallFailed(status, "to: 1 does not match the local node ID"))
     asyncio.run(channel._look_whether_gone())
     assert found == gone
 
 
-@pytest.mark.parametrize("works", [True, False], ids=["", "the connection is busy"])
+@pytest.mark.parametrize("works", [True, False], ids=["", "connection busy"])
 def test_messages_that_another_thread_sends_are_counted(works: bool) -> None:
     outbox = Outbox(messages_max=16, bytes_max=limits.MIB)
     channel: Any = Channel("append", Member(2, "node2", HOST, 1, 0), pb.Hello(), outbox, on_change=lambda: None)
     message = Encoded((b"answer",), 6)
-    assert channel.prepare(message) is None
-    channel._call = SimpleNamespace(prepare_small=lambda _message: lambda: works)
-    send = channel.prepare(message)
-    assert (channel.batches, channel.sent_bytes) == (0, 0)
+    assert channel.prepare_send(message) is None
+    channel._call = SimpleNamespace(prepare_direct_write=lambda _message: lambda: works)
+    send = channel.prepare_send(message)
+    assert (channel.sent_batches, channel.sent_bytes) == (0, 0)
     assert send() is works
-    assert (channel.batches, channel.sent_bytes) == ((1, 6) if works else (0, 0))
-    channel._call.prepare_small = lambda _message: None
-    assert channel.prepare(message) is None
+    assert (channel.sent_batches, channel.sent_bytes) == ((1, 6) if works else (0, 0))
+    channel._call.prepare_direct_write = lambda _message: None
+    assert channel.prepare_send(message) is None
 
 
 def test_messages_wait_until_the_peer_has_room() -> None:
@@ -203,18 +205,18 @@ def test_messages_wait_until_the_peer_has_room() -> None:
         outbox = Outbox(messages_max=2, bytes_max=limits.MIB)
         channel: Any = Channel("append", Member(2, "node2", HOST, 1, 0), pb.Hello(), outbox, on_change=lambda: None)
         one, two = Encoded((b"1",), 1), Encoded((b"2",), 1)
-        assert not channel.send(one), "nobody is connected"
-        call = SimpleNamespace(has_room=False, room=lambda: room, push_small=lambda _: False)
-        call.push = lambda *pieces: sent.append(b"".join(pieces))
-        channel._call, channel._soon = call, loop.call_soon
+        assert not channel.send(one), "the channel is not connected yet"
+        call = SimpleNamespace(is_writable=False, wait_writable=lambda: room, try_write_direct=lambda _: False)
+        call.write_nowait = lambda *pieces: sent.append(b"".join(pieces))
+        channel._call, channel._call_soon = call, loop.call_soon
         outbox.open()
         assert [channel.send(each) for each in (one, two, two)] == [True, True, False]
         await asyncio.sleep(0)
         assert not sent
-        call.has_room = True
+        call.is_writable = True
         room.set_result(None)
         await asyncio.sleep(0)
-        assert (sent, channel.batches, channel.sent_bytes) == ([b"12"], 1, 2)
+        assert (sent, channel.sent_batches, channel.sent_bytes) == ([b"12"], 1, 2)
 
     asyncio.run(scenario())
 

@@ -1,4 +1,4 @@
-"""The timeout for connecting to a peer."""
+"""Tests for the timeout that applies when connecting to a peer."""
 
 from __future__ import annotations
 

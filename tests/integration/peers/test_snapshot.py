@@ -1,4 +1,4 @@
-"""A transfer of a snapshot that this end cannot go on with: the peer and the log are told, and there is no stack."""
+"""Tests for snapshot transfers. An aborted transfer notifies the peer and is logged without a traceback."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ WHOLE_BYTES = 3 * len(CHUNK)
 
 
 class Peer(grpc.GenericRpcHandler):  # type: ignore[misc]
-    """Takes what comes, and answers how much that was when the stream ends; `ended` says how it ended."""
+    """A peer that receives a snapshot stream and responds with its size. `ended` reports how the stream ended."""
 
     def __init__(self) -> None:
         self.came = threading.Event()
@@ -49,7 +49,7 @@ class Peer(grpc.GenericRpcHandler):  # type: ignore[misc]
         except grpc.RpcError:
             self.ended.put("cancelled")
             raise
-        # To a server of grpcio, a cancelled stream may look like one that has ended.
+        # A grpcio server may see a canceled stream as one that ended normally.
         self.ended.put("whole" if size == WHOLE_BYTES else "cancelled")
         return pb.SnapshotInstalled(accepted=True, reason=str(size)).SerializeToString()
 
@@ -57,7 +57,7 @@ class Peer(grpc.GenericRpcHandler):  # type: ignore[misc]
 def transfer(
     content: Callable[[Peer], Iterator[bytes]], meanwhile: Callable[[Peer, SnapshotTransfer], None]
 ) -> tuple[bool, str]:
-    """(whether it is there, how the stream ended at the peer)."""
+    """Transfers a snapshot and returns whether it succeeded and how the stream ended at the peer."""
     peer, done = Peer(), queue.SimpleQueue[bool]()
     server = grpc.server(ThreadPoolExecutor(1))
     server.add_generic_rpc_handlers((peer,))
@@ -82,7 +82,7 @@ def whole(_peer: Peer) -> Iterator[bytes]:
 
 
 def unreadable(_peer: Peer) -> Iterator[bytes]:
-    yield CHUNK * 1_000  # so much that it goes out before the next
+    yield CHUNK * 1_000  # large enough to be sent before the next read
     raise StorageError("cannot read the snapshot 7.snap: Input/output error")
 
 
@@ -99,7 +99,7 @@ def stop(peer: Peer, one: SnapshotTransfer) -> None:
 @pytest.mark.parametrize(
     ("content", "meanwhile", "outcome", "said"),
     [
-        (whole, lambda *_: None, (True, "whole"), [("INFO", "snapshot 7 is at node2")]),
+        (whole, lambda *_: None, (True, "whole"), [("INFO", "sent snapshot 7 to node2")]),
         (
             unreadable,
             lambda *_: None,
@@ -107,12 +107,12 @@ def stop(peer: Peer, one: SnapshotTransfer) -> None:
             [
                 (
                     "ERROR",
-                    "snapshot 7 cannot be read for node2: cannot read the snapshot 7.snap: Input/output error",
+                    "cannot read snapshot 7 to send it to node2: cannot read the snapshot 7.snap: Input/output error",
                 ),
-                ("WARNING", "snapshot 7 did not get to node2: it cannot be read"),
+                ("WARNING", "failed to send snapshot 7 to node2: cannot read the snapshot"),
             ],
         ),
-        (endless, stop, (False, "cancelled"), [("WARNING", "snapshot 7 did not get to node2: this node stops")]),
+        (endless, stop, (False, "cancelled"), [("WARNING", "failed to send snapshot 7 to node2: this node is stopping")]),
     ],
 )
 def test_how_a_transfer_ends(
@@ -131,14 +131,15 @@ def test_how_a_transfer_ends(
 
 
 def test_it_may_last_as_long_as_the_peer_takes_parts_of_it() -> None:
-    """No time is enough for any snapshot over any line."""
+    """No fixed deadline suits every snapshot size and link speed, so a transfer runs for as long as it makes
+    progress."""
     peers: list[Peer] = []
     assert transfer(whole, lambda peer, _: peers.append(peer)) == (True, "whole")
-    assert peers[0].left_s > 1e9, "no deadline"
+    assert peers[0].left_s > 1e9, "the call must have no deadline"
 
 
 class Taken(Receiver):
-    """A node that wants a snapshot, and the snapshot on its way in."""
+    """A peer service that accepts any snapshot and also acts as the writer for the incoming snapshot."""
 
     def __init__(self) -> None:
         self._disk = ThreadPoolExecutor(1)
@@ -163,7 +164,7 @@ class Taken(Receiver):
 
 
 def test_a_snapshot_whose_stream_breaks_at_the_very_end_does_not_keep_its_place() -> None:
-    """The thread that writes has not come to the end of it yet. A node takes one at a time."""
+    """The stream is canceled before the writer thread has finished. A node receives only one snapshot at a time."""
     taken, busy = Taken(), threading.Event()
 
     async def come() -> None:

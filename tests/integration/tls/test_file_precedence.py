@@ -1,4 +1,4 @@
-"""A client takes given files before those of its environment."""
+"""Tests that explicit TLS file arguments override the environment variables."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from rocinante.net.tls import AUTHORITY, CERTIFICATE, KEY, TlsFiles, own_files
 
 CASES = {
     "nothing": ((None, None, None), ("a", "c", "k")),
-    "an authority": (("A", None, None), ("A", "c", "k")),
-    "a certificate": ((None, "C", "K"), ("a", "C", "K")),
+    "CA": (("A", None, None), ("A", "c", "k")),
+    "certificate": ((None, "C", "K"), ("a", "C", "K")),
     "all": (("A", "C", "K"), ("A", "C", "K")),
 }
 
@@ -26,10 +26,10 @@ def test_what_is_not_given_is_the_environments(
     for name, value in zip((AUTHORITY, CERTIFICATE, KEY), "ack", strict=True):
         monkeypatch.setenv(name, value)
     assert own_files(*given) == TlsFiles(*map(Path, expected))
-    with pytest.raises(InvalidArgument, match="given together"):
+    with pytest.raises(InvalidArgument, match="must be specified together"):
         own_files(None, "C", None)
 
 
 def test_a_plain_client_is_not_asked_for_a_token() -> None:
     assert hint(Unauthenticated(PLAIN_REFUSED)) == ""
-    assert "--token-file" in hint(Unauthenticated("none was presented"))
+    assert "--token-file" in hint(Unauthenticated("no token was presented"))

@@ -1,4 +1,4 @@
-"""A gRPC port with TLS: the clients that it admits, and the errors for the others."""
+"""Tests for a gRPC port with TLS: which clients it accepts, and the errors that other clients get."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def serve() -> Iterator[Serve]:
 
 
 def ask(server: GrpcServer, tls: Tls | None) -> str:
-    """ "ok", or what the caller is told."""
+    """Makes one call to `server` and returns "ok" or the error message."""
 
     async def run() -> str:
         try:
@@ -71,7 +71,7 @@ def ask(server: GrpcServer, tls: Tls | None) -> str:
 def test_both_ends_speak_tls(serve: Serve, authority: Authority, lean: bool) -> None:
     server = serve(authority.tls(), lean=lean)
     assert ask(server, authority.tls("other")) == "ok"
-    assert ask(server, Tls(TlsFiles(authority.path))) == "ok", "a client need not have a certificate"
+    assert ask(server, Tls(TlsFiles(authority.path))) == "ok", "a client certificate is optional"
 
 
 def test_plain_text_on_a_port_with_tls_is_told_so(serve: Serve, authority: Authority) -> None:
@@ -81,7 +81,7 @@ def test_plain_text_on_a_port_with_tls_is_told_so(serve: Serve, authority: Autho
 
 def test_tls_on_a_plain_port(serve: Serve, authority: Authority) -> None:
     said = ask(serve(None), authority.tls())
-    assert said in ("it speaks plain text, not TLS", "cannot be reached")
+    assert said in ("it uses plaintext, not TLS", "cannot be reached")
 
 
 def test_while_a_cluster_changes_over_each_finds_the_other(serve: Serve, authority: Authority) -> None:
@@ -95,11 +95,11 @@ def test_while_a_cluster_changes_over_each_finds_the_other(serve: Serve, authori
 def test_an_authority_that_is_not_known(serve: Serve, authority: Authority, tmp_path: Path) -> None:
     other = Authority(tmp_path, "another")
     server = serve(authority.tls())
-    assert "its certificate is not accepted" in ask(server, other.tls())
+    assert "its certificate failed verification" in ask(server, other.tls())
     mixed = tmp_path / "both.crt"
     mixed.write_bytes(authority.path.read_bytes() + other.path.read_bytes())
     theirs = other.files()
-    assert ask(server, Tls(TlsFiles(mixed, theirs.certificate, theirs.key))) != "ok", "the server does not know it"
+    assert ask(server, Tls(TlsFiles(mixed, theirs.certificate, theirs.key))) != "ok", "the server must reject the client's CA"
 
 
 def test_a_certificate_for_another_address(serve: Serve, authority: Authority) -> None:
@@ -129,7 +129,7 @@ def test_new_files_are_for_new_connections(serve: Serve, tmp_path: Path) -> None
             assert path is not None
             assert fresh is not None
             path.write_bytes(fresh.read_bytes())
-        with pytest.raises(Exception, match="does not belong to the key"):
+        with pytest.raises(Exception, match="does not match the key"):
             tls.renew()
         assert tls.files.key is not None
         assert new.key is not None
@@ -147,7 +147,7 @@ def test_who_says_nothing_or_nonsense_harms_nobody(serve: Serve, authority: Auth
     done = subprocess.run(
         ["openssl", "s_client", "-connect", f"127.0.0.1:{server.port}", "-tls1_1"], input=b"", capture_output=True
     )
-    assert done.returncode != 0, "too old a version"
+    assert done.returncode != 0, "TLS 1.1 must be rejected"
 
     async def run() -> None:
         silent = await asyncio.open_connection("127.0.0.1", server.port)

@@ -1,4 +1,4 @@
-"""Clients that run take the files as they are when they connect again."""
+"""Tests that running clients reload their TLS files when they reconnect."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_a_certificate_that_the_node_does_not_accept(tmp_path: Path) -> None:
         at = f"127.0.0.1:{server.port}"
         with (
             Client(at, cacert=own.path, cert=other.certificate, key=other.key, discover=False) as client,
-            pytest.raises(Unavailable, match="does the node accept the certificate"),
+            pytest.raises(Unavailable, match="check that the node accepts the client certificate"),
         ):
             client.kv.get("k", timeout_s=3)
         server.stop(0.5)
@@ -84,7 +84,7 @@ def test_an_agent_reads_the_files_again_when_it_is_told(
     chosen = Settings(cluster="127.0.0.1:1")
     with Link(chosen, lambda client, _: client, "test", every_s=1, quiet=True) as link, link.open():
         signal.raise_signal(signal.SIGHUP)
-        assert link.renewed() is None, "nothing has changed"
+        assert link.renewed() is None, "the files have not changed"
         os.utime(authority.path, (1, 1))
         signal.raise_signal(signal.SIGHUP)
         client = link.renewed()
@@ -93,5 +93,5 @@ def test_an_agent_reads_the_files_again_when_it_is_told(
         whole = authority.path.read_bytes()
         authority.path.write_bytes(whole[:-20])
         signal.raise_signal(signal.SIGHUP)
-        assert link.renewed() is None, "it goes on as before"
-        assert "is cut off or damaged" in capsys.readouterr().err.replace("\n", " ")
+        assert link.renewed() is None, "the agent must keep its current client"
+        assert "is truncated or corrupt" in capsys.readouterr().err.replace("\n", " ")

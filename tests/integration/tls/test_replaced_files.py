@@ -1,4 +1,4 @@
-"""A node tries new files before it uses them: what works is not replaced by what does not."""
+"""Tests that a node validates new TLS files first and never replaces working files with invalid ones."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ Make = Callable[[Authority, pytest.MonkeyPatch], TlsFiles]
 
 
 class Place:
-    """The files of a node, which others are copied to."""
+    """A directory with the TLS files of a node or client, which tests overwrite with other files."""
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir()
@@ -41,7 +41,7 @@ class Place:
 
 
 def early(authority: Authority, monkeypatch: pytest.MonkeyPatch) -> TlsFiles:
-    monkeypatch.setattr(issuing, "_EARLIER", timedelta(hours=-1))
+    monkeypatch.setattr(issuing, "_BACKDATE", timedelta(hours=-1))
     return authority.files("early")
 
 
@@ -55,7 +55,7 @@ def with_another_key(authority: Authority, _: pytest.MonkeyPatch) -> TlsFiles:
 
 
 def cut_off(authority: Authority, _: pytest.MonkeyPatch) -> TlsFiles:
-    """The second authority is not whole yet."""
+    """Returns TLS files whose CA bundle ends in the middle of the second certificate."""
     path = authority.directory / "both.crt"
     whole = authority.path.read_bytes()
     path.write_bytes(whole + whole[: len(whole) // 2])
@@ -65,13 +65,13 @@ def cut_off(authority: Authority, _: pytest.MonkeyPatch) -> TlsFiles:
 
 WRONG: dict[str, tuple[Make, str]] = {
     "not valid yet": (early, "certificate is not yet valid"),
-    "for another address": (
+    "wrong address": (
         lambda authority, _: authority.files("elsewhere", addresses=("127.0.0.9",)),
         f"IP address mismatch, certificate is not valid for '{ADDRESS}'",
     ),
-    "of another authority": (of_another, "unable to get local issuer certificate"),
-    "with another's key": (with_another_key, "does not belong to the key"),
-    "cut off": (cut_off, "2 certificates begin, 1 are whole"),
+    "wrong CA": (of_another, "unable to get local issuer certificate"),
+    "wrong key": (with_another_key, "does not match the key"),
+    "truncated": (cut_off, "only 1 of 2 certificates are complete"),
 }
 
 
@@ -89,7 +89,7 @@ def test_what_does_not_work_is_not_taken(make: Make, why: str, tmp_path: Path, m
                 tls.renew()
     assert tls.server is before
     (alarm,) = tls.alarms
-    assert alarm.startswith("new certificates are not taken, those from before stay in use: ")
+    assert alarm.startswith("new certificates are not taken, the previous certificates stay in use: ")
     assert why in alarm
     place.put(authority.files("renewed"))
     assert tls.renew()
@@ -124,7 +124,7 @@ def test_an_authority_that_ends_soon_is_told(tmp_path: Path) -> None:
     files = TlsFiles(tmp_path / "ca/authority.crt", tmp_path / "ca/node.crt", tmp_path / "ca/node.key")
     (alarm,) = Tls(files, address=ADDRESS).alarms
     assert alarm.startswith(f"the authority ends in 2 days: {files.authority}")
-    # One that has not signed this certificate may end.
+    # An expiring CA that did not sign the node's certificate raises no alarm.
     long = Authority(tmp_path / "long")
     both = tmp_path / "both.crt"
     both.write_bytes(files.authority.read_bytes() + long.path.read_bytes())
@@ -133,7 +133,7 @@ def test_an_authority_that_ends_soon_is_told(tmp_path: Path) -> None:
 
 
 def intermediate(directory: Path) -> TlsFiles:
-    """A certificate of an intermediate authority, and that one alone in place of its root."""
+    """Returns TLS files issued by an intermediate CA. The CA file contains only the intermediate, without its root."""
     Authority(directory / "root", "root")
     root, middle = read_authority(directory / "root"), Authority(directory / "middle", "middle")
     own = read_authority(middle.directory)

@@ -1,4 +1,4 @@
-"""REST and the page by TLS: waitress behind a front that decrypts."""
+"""Tests for the REST API and the web UI over TLS."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def tls(authority: Authority) -> Tls:
 
 @pytest.fixture
 def server(tls: Tls) -> Iterator[RestServer]:
-    """It reads the keys for `reader`, by the name in his certificate."""
+    """Runs a REST server that grants read access to keys to the client certificate named `reader`."""
     listed = [Listed("reader", certificates=("reader",), rights=(Right(Kind.KEYS),))]
     with LocalNode() as node:
         keyring = AccessKeyring(Tokens(OLD, (OLD,), anonymous=False), listed)
@@ -111,9 +111,9 @@ def test_connections_that_end_early_leave_nothing(port: int, authority: Authorit
 
 
 ENDS = {
-    "the answer is all": b"GET /livez HTTP/1.0\r\n\r\n",
-    "a refusal, after which the client says no more": b"PUT /v1/kv/k HTTP/1.1\r\nContent-Length: 99999999\r\n\r\n",
-    "half a header": b"GET /livez HTTP/1.1\r\nHost: local",
+    "HTTP/1.0 request": b"GET /livez HTTP/1.0\r\n\r\n",
+    "rejected request without body": b"PUT /v1/kv/k HTTP/1.1\r\nContent-Length: 99999999\r\n\r\n",
+    "partial header": b"GET /livez HTTP/1.1\r\nHost: local",
     "nothing": b"",
 }
 

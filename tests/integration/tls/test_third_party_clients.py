@@ -1,4 +1,4 @@
-"""Clients that people have already, etcdctl and curl, work by TLS with their usual options."""
+"""Tests that etcdctl and curl work over TLS with their standard options."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_etcdctl_and_curl(ports: tuple[int, int], authority: Authority) -> None:
     shown = (f"--cert={client.certificate}", f"--key={client.key}")
     assert ran(*etcdctl, f"--cacert={authority.path}", "put", "k", "v").stdout == "OK\n"
     assert ran(*etcdctl, f"--cacert={authority.path}", *shown, "get", "k").stdout == "k\nv\n"
-    assert ran(*etcdctl, "--command-timeout=2s", "get", "k").returncode != 0, "it does not know the authority"
+    assert ran(*etcdctl, "--command-timeout=2s", "get", "k").returncode != 0, "etcdctl must reject an unknown CA"
     url = f"https://127.0.0.1:{rest}/v1/kv/k?raw"
     assert ran("curl", "-s", "--noproxy", "*", "--cacert", authority.path, url).stdout == "v"
-    assert ran("curl", "-s", "--noproxy", "*", url).returncode == 60, "curl's number for a certificate it does not know"
+    assert ran("curl", "-s", "--noproxy", "*", url).returncode == 60, "curl exits with 60 for an untrusted certificate"

@@ -1,4 +1,4 @@
-"""Configurations as text, for the tests."""
+"""Helpers that build cluster configurations for tests."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ artifact:
       - {address: 127.0.0.1, port: 35002, rest: 8002, wwwroot: /usr/share/rocinante/www}
       - {address: 127.0.0.1, port: 35003, rest: 8003, wwwroot: /usr/share/rocinante/www}
 """
-"""The configuration that always loads, verbatim."""
+"""The reference configuration, which every release must load unmodified."""
 
 
 def write(directory: Path, text: str | bytes) -> Path:
@@ -27,19 +27,19 @@ def write(directory: Path, text: str | bytes) -> Path:
 
 
 def cluster(*lines: str) -> str:
-    """A valid file with one controller and these lines in `cluster`."""
+    """Returns a valid single-node configuration file with `lines` appended to its `cluster` section."""
     head = "artifact:\n  cluster:\n    name: test\n    controllers: [{address: 127.0.0.1, port: 1, rest: 2}]\n"
     return head + "".join(f"    {line}\n" for line in lines)
 
 
 def controllers(*lines: str) -> str:
-    """A file with these controllers; the first one is on line 5."""
+    """Returns a configuration file with one `controllers` entry per argument, starting on line 5."""
     head = "artifact:\n  cluster:\n    name: test\n    controllers:\n"
     return head + "".join(f"      - {line}\n" for line in lines)
 
 
 def local(count: int) -> ClusterConfig:
-    """So many controllers on free ports of the loopback."""
+    """Returns a configuration with `count` nodes on free loopback ports."""
     ports = free_ports(2 * count)
     nodes = (Controller(f"node{i + 1}", "127.0.0.1", ports[2 * i], ports[2 * i + 1]) for i in range(count))
     return ClusterConfig("test", tuple(nodes))

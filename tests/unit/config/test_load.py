@@ -1,4 +1,4 @@
-"""Configuration files that load, and the message for each mistake."""
+"""Tests for loading valid configuration files and for the errors reported for invalid ones."""
 
 from __future__ import annotations
 
@@ -67,8 +67,7 @@ def test_a_missing_wwwroot_is_one_warning(tmp_path: Path) -> None:
     assert [node.wwwroot for node in config.controllers] == [None, None, None]
     assert len(warnings) == 1
     assert warnings[0].endswith(
-        f":6: artifact.cluster.controllers[0].wwwroot: {tmp_path}/gone is not a directory on this host: "
-        "the packaged page is served instead"
+        f":6: artifact.cluster.controllers[0].wwwroot: {tmp_path}/gone is not a directory on this host: serving the packaged web UI instead"
     )
     (tmp_path / "gone").mkdir()
     config, warnings = load_config(tmp_path / "cluster.yaml")
@@ -78,12 +77,12 @@ def test_a_missing_wwwroot_is_one_warning(tmp_path: Path) -> None:
 
 def test_an_even_number_of_controllers_is_a_warning(tmp_path: Path) -> None:
     text = controllers("{address: 10.0.0.1, port: 1, rest: 2}", "{address: 10.0.0.2, port: 1, rest: 2}")
-    assert "2 controllers tolerate the failure of 0, as 1 do: an odd number" in load_config(write(tmp_path, text))[1][0]
+    assert "2 nodes tolerate only 0 failed, the same as 1 nodes: use an odd number" in load_config(write(tmp_path, text))[1][0]
 
 
 def test_links_without_datacenters_are_a_warning(tmp_path: Path) -> None:
     (warning,) = load_config(write(tmp_path, cluster("links: {holdSeconds: 9}")))[1]
-    assert ":5: artifact.cluster.links: does nothing without datacenters: name the others there" in warning
+    assert ":5: artifact.cluster.links: has no effect without datacenters: list the remote datacenters there" in warning
     linked = cluster(
         "links: {holdSeconds: 9}", "datacenters: [{name: dc2, controllers: [{address: 10.0.0.2, port: 1}]}]"
     )
@@ -184,7 +183,7 @@ def test_words_that_yaml_would_turn_into_something_else(tmp_path: Path, line: st
 
 
 def scripted() -> dict[str, tuple[str, list[str]]]:
-    """The cases of mistakes.txt."""
+    """Returns the file content and the expected errors of each case in mistakes.txt, by case name."""
     cases = {}
     text = (Path(__file__).parent / "mistakes.txt").read_text()
     for case in text.split("=== ")[1:]:
@@ -195,17 +194,17 @@ def scripted() -> dict[str, tuple[str, list[str]]]:
 
 
 NOT_TEXT = """\
-1: not YAML: unacceptable character #x0000: special characters are not allowed in "<unicode string>", position 0"""
+1: invalid YAML: unacceptable character #x0000: special characters are not allowed in "<unicode string>", position 0"""
 WRONG: dict[str, tuple[str | bytes, list[str]]] = {
     **scripted(),
     "not UTF-8": (b"artifact:\n  cl\xff\n", ["2: is not UTF-8 text: save it as UTF-8"]),
     "binary": (b"\x00\x01\x02", [NOT_TEXT]),
-    "too deep": ("artifact: " + "[" * 100 + "]" * 100, ["1: not YAML: nested deeper than 16 levels"]),
-    "too many": (
+    "too deep": ("artifact: " + "[" * 100 + "]" * 100, ["1: invalid YAML: nested deeper than 16 levels"]),
+    "too many nodes": (
         controllers(*(f"{{address: 10.0.0.{i}, port: 1, rest: 2}}" for i in range(1, 66))),
-        ["4: artifact.cluster.controllers: expected a list of 1 to 64, got a list of 65"],
+        ["4: artifact.cluster.controllers: expected a list of 1 to 64 items, got a list of 65"],
     ),
-    "far too large": (
+    "huge number": (
         cluster(f"timers: {{tickMs: {'9' * 30}}}"),
         [f"5: artifact.cluster.timers.tickMs: expected ms from 1 to 1000, got '{'9' * 30}'"],
     ),
@@ -249,7 +248,7 @@ artifact:
 def test_endless_mistakes_are_counted(tmp_path: Path) -> None:
     found = problems(tmp_path, cluster(*(f"k{i}: 1" for i in range(150))))
     assert len(found) == bounds.CONFIG_PROBLEMS_MAX + 1
-    assert found[-1] == " and 50 more mistakes"
+    assert found[-1] == " and 50 more errors"
 
 
 @pytest.mark.parametrize(
@@ -259,7 +258,7 @@ def test_endless_mistakes_are_counted(tmp_path: Path) -> None:
         (lambda path: path, "cannot be read: Is a directory"),
         (lambda path: write(path, b" " * (bounds.CONFIG_FILE_BYTES_MAX + 1)), "is larger than 262144 bytes"),
     ],
-    ids=["missing", "a directory", "too large"],
+    ids=["missing", "directory", "too large"],
 )
 def test_a_file_that_cannot_be_read(tmp_path: Path, make: Any, message: str) -> None:
     with pytest.raises(ConfigError, match=message) as caught:
@@ -279,7 +278,7 @@ def test_aliases_work_and_do_not_multiply(tmp_path: Path) -> None:
 
 def test_too_many_values(tmp_path: Path) -> None:
     found = problems(tmp_path, "[" + "a," * 21_000 + "]")
-    assert found == ["1: not YAML: more than 20000 values"]
+    assert found == ["1: invalid YAML: more than 20000 values"]
 
 
 def test_the_example_loads_and_shows_every_option_with_its_default() -> None:
@@ -339,8 +338,8 @@ def test_as_editors_save_it(tmp_path: Path, encoding: str, end: str) -> None:
         ("127.0.0.1", None, 0, "cannot be read on this host: No such file or directory"),
         ("127.0.0.1", b"\xef\xbb\xbfexample-token-0123456789abcdef\r\n", 0o600, ""),
         ("127.0.0.1", "example-token-0123456789abcdef".encode("utf-16"), 0o600, ""),
-        ("127.0.0.1", b"example-token-0123456789abcdef", 0o644, "everybody on this host may use it: chmod o="),
-        ("127.0.0.1", b"short", 0o600, ":1: no token: expected"),
+        ("127.0.0.1", b"example-token-0123456789abcdef", 0o644, "is accessible to all users on this host: run chmod o="),
+        ("127.0.0.1", b"short", 0o600, ":1: invalid token: expected"),
     ],
 )
 def test_the_file_of_tokens_is_looked_at(

@@ -1,4 +1,4 @@
-"""Host names as addresses: their spelling, the node that they stand for, and where it listens."""
+"""Tests for host names as node addresses: normalization, identifying the local node, and listen addresses."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from tests.unit.config.helpers import controllers, local, write
 
 
 def named(config: ClusterConfig, *addresses: str, listen: tuple[str, ...] = ()) -> ClusterConfig:
-    """The same controllers under host names."""
+    """Returns a copy of `config` whose nodes have the given host names as their addresses."""
     nodes = zip(config.controllers, addresses, strict=False)
     return replace(config, controllers=tuple(replace(node, address=name, listen=listen) for node, name in nodes))
 
 
 def test_ids_are_those_of_earlier_versions() -> None:
-    """They are in data directories."""
+    """Node IDs are stored in data directories, so they must never change."""
     assert server_id("127.0.0.1", 35001) == 0xA74F70DC60FA9B31
     assert server_id("2001:DB8:0::1", 35001) == server_id("2001:db8::1", 35001)
 
@@ -56,7 +56,7 @@ def test_an_address_for_all_covers_others() -> None:
 
 
 def test_the_name_of_this_host_is_claimed(monkeypatch: pytest.MonkeyPatch) -> None:
-    # Addresses for documentation (RFC 5737) are on nobody's interface.
+    # Documentation addresses (RFC 5737) are never assigned to an interface.
     fake_resolver.use(monkeypatch, far="192.0.2.1", near="203.0.113.77 127.0.0.1", here="127.0.0.1")
     with claim(named(local(3), "far", "near", "here")) as mine:
         assert mine.controller.address == "near"
@@ -64,14 +64,14 @@ def test_the_name_of_this_host_is_claimed(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_a_resolver_that_is_slow_is_waited_for_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It answers only when all three names were asked for."""
+    """The fake resolver responds only once all three lookups are in progress."""
     together = threading.Barrier(3)
 
     def look_up(host: str) -> Addresses:
         try:
             together.wait(5)
         except threading.BrokenBarrierError:
-            raise OSError("the other names are not asked for") from None
+            raise OSError("the lookups did not run concurrently") from None
         return ("192.0.2.1",) if host == "slow1" else ("203.0.113.77", "127.0.0.1")
 
     monkeypatch.setattr(RESOLVER, "_look_up", look_up)
@@ -82,9 +82,9 @@ def test_a_name_without_an_address_may_get_one(monkeypatch: pytest.MonkeyPatch) 
     records = fake_resolver.use(monkeypatch, far="192.0.2.1")
     config = named(local(2), "far", "late")
     for name, said in (
-        ("node1", r"^cannot be node1: far is 192\.0\.2\.1, which is not an address of this host$"),
-        ("node2", r"^cannot be node2: late has no address yet: Name or service not known$"),
-        (None, r"^no controller of cluster test is free on this host \(node1: far is .*; node2: late has no address"),
+        ("node1", r"^cannot run as node1: far resolves to 192\.0\.2\.1, which is not an address of this host$"),
+        ("node2", r"^cannot run as node2: late cannot be resolved yet: Name or service not known$"),
+        (None, r"^no node of cluster test is available on this host \(node1: far resolves to .*; node2: late cannot be resolved"),
     ):
         with pytest.raises(ClaimError, match=said) as failed:
             claim(config, name)
@@ -109,10 +109,10 @@ def test_who_says_where_to_listen_needs_no_address(monkeypatch: pytest.MonkeyPat
 
 
 def test_an_old_record_does_not_make_a_node_another_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    """This is node2, in a container that got the address that node1 had before."""
+    """The process is node2 and runs in a container that was assigned the previous address of node1."""
     fake_resolver.use(monkeypatch, first="127.0.0.1", second="192.0.2.9")
     config = named(local(2), "first", "second")
-    with pytest.raises(ClaimError, match=r"node1: .* does not tell which node this is: say it by --name") as failed:
+    with pytest.raises(ClaimError, match=r"node1: cannot identify this node by its host name, .*: use --name") as failed:
         claim(config, listen=("0.0.0.0",))
     assert not failed.value.may_pass
     with claim(config, "node2", ("0.0.0.0",)) as mine:
@@ -141,8 +141,7 @@ def test_what_each_name_gives_now(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     }
     where = f"{path}:4: artifact.cluster.controllers: "
     assert warnings == [
-        f"{where}late has no address now (Name or service not known): the nodes will wait for it",
-        f"{where}node1 and node2 are both 192.0.2.1:1: each node must be here once",
-        f"{where}debian is 127.0.1.1 on this host, where other hosts cannot reach it: correct /etc/hosts, or say where "
-        "node3 listens (`listen`)",
+        f"{where}late cannot be resolved (Name or service not known): the nodes will wait for it",
+        f"{where}node1 and node2 both resolve to 192.0.2.1:1: each node must be listed only once",
+        f"{where}debian resolves to 127.0.1.1 on this host, which other hosts cannot reach: correct /etc/hosts, or set `listen` for node3",
     ]

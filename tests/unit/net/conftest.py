@@ -1,4 +1,4 @@
-"""All tests of the wire run with both libraries for HTTP/2."""
+"""Runs every network test with both HTTP/2 libraries."""
 
 from __future__ import annotations
 

@@ -27,8 +27,13 @@ def run(script: Script) -> None:
 
 
 class Echo:
-    """`/echo` answers with the request, `/count` a stream with how many bytes came, `/flood` sends until it is stopped,
-    `/sleep` never answers."""
+    """A gRPC service with four test methods.
+
+    - `/echo` responds with the request.
+    - `/count` responds with the total size of a request stream in bytes.
+    - `/flood` streams responses until it is canceled.
+    - `/sleep` never responds.
+    """
 
     def __init__(self) -> None:
         self.sent = 0

@@ -1,4 +1,5 @@
-"""The client of gRPC's own library with the interface of `rocinante.net.client`, for cases that both have to pass."""
+"""An adapter that gives the grpcio client the interface of `rocinante.net.client`, so that tests can run against
+both."""
 
 from __future__ import annotations
 
@@ -12,7 +13,7 @@ from rocinante.net.client import CallFailed
 from rocinante.net.codes import Status
 
 _ENDED: Final = (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.InvalidStateError)
-"""Errors of a write on a call that has ended. Only the call knows the reason."""
+"""Errors that grpcio raises for a write to a finished call. The actual status must be read from the call."""
 
 
 def _failed(code: Any, text: str | None) -> CallFailed:
@@ -20,7 +21,7 @@ def _failed(code: Any, text: str | None) -> CallFailed:
 
 
 class StockCall:
-    """See `client.OutgoingCall`."""
+    """A grpcio call with the interface of `client.OutgoingCall`."""
 
     def __init__(self, call: Any) -> None:
         self._call = call
@@ -42,7 +43,7 @@ class StockCall:
                 return message  # type: ignore[no-any-return]
             if await self._call.code() is grpc.StatusCode.OK:
                 return None
-        except (*_ENDED, asyncio.CancelledError):  # the latter also for a call that ended with the status CANCELLED
+        except (*_ENDED, asyncio.CancelledError):  # grpcio also raises CancelledError if the call's status is CANCELLED
             pass
         raise _failed(await self._call.code(), await self._call.details())
 
@@ -50,12 +51,12 @@ class StockCall:
         self._call.cancel()
 
     async def metadata(self) -> tuple[Any, Any]:
-        """The initial and the trailing metadata."""
+        """Returns the initial and the trailing metadata."""
         return await self._call.initial_metadata(), await self._call.trailing_metadata()
 
 
 class StockChannel:
-    """See `client.ClientCarrier`."""
+    """A grpcio channel with the interface of `client.ClientCarrier`."""
 
     def __init__(self, endpoint: str) -> None:
         self._channel = grpc.aio.insecure_channel(endpoint)

@@ -1,5 +1,6 @@
-"""`grpc.testing.TestService`, as gRPC's interoperability tests describe it (doc/interop-test-descriptions.md in gRPC's
-repository): the messages that they need, and the service for either server."""
+"""The messages and methods of `grpc.testing.TestService`, for both the built-in server and grpcio.
+
+The service is specified in doc/interop-test-descriptions.md in the gRPC repository."""
 
 from __future__ import annotations
 
@@ -120,7 +121,8 @@ class TestService(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no 
 
 
 class _Context:
-    """As much of `grpc.aio.ServicerContext` as the service needs, over a call of our own server."""
+    """Implements the subset of `grpc.aio.ServicerContext` that `TestService` uses, for a call on the built-in
+    server."""
 
     def __init__(self, call: IncomingCall) -> None:
         self._call = call
@@ -147,7 +149,7 @@ class _Context:
 
 
 def taking(service: TestService) -> Callable[[IncomingCall], None]:
-    """The service as an application of our own server."""
+    """Returns a call handler that runs `service` on the built-in server."""
 
     async def answer(handler: Any, call: IncomingCall, requests: Requests) -> None:
         context = _Context(call)

@@ -1,4 +1,4 @@
-"""A client's and a server's connection, wired together without a socket."""
+"""A client connection and a server connection that exchange bytes in memory."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ def whole(data: bytes) -> list[bytes]:
 
 
 class Pair:
-    """`pump` carries bytes until both are silent and gives what the client and the server were told."""
+    """A client connection linked to a server connection.
+
+    `pump` transfers bytes until both sides are idle, and returns the client's events and the server's events."""
 
     def __init__(self, cut: Cut = whole, **server: Any) -> None:
         self.now_s = 0.0

@@ -1,4 +1,4 @@
-"""Who may connect to a server that cannot serve yet, or will soon stop."""
+"""Tests for which clients a server accepts while it is not ready or is about to stop."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from tests.support.ca import Authority
 from tests.unit.net.echo_server import WAIT_S, eventually, run, serving
 
 OF_GO = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\0\0\0\4\0\0\0\0\0"
-"""The first bytes of a client in Go: no settings."""
+"""The first bytes that a Go client sends: the connection preface and an empty SETTINGS frame."""
 SETTINGS = 4
 
 
 @asynccontextmanager
 async def waiting(server: Server, port: int) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
-    """A client in Go that waits for the server."""
+    """Connects like a Go client and yields the streams once the server has deferred the connection."""
     before = sum(opening.waits for opening in server.openings)
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     writer.write(OF_GO)
@@ -40,10 +40,10 @@ async def waiting(server: Server, port: int) -> AsyncIterator[tuple[asyncio.Stre
 
 
 def test_programs_of_rocinante_are_known_by_their_settings() -> None:
-    assert is_of_rocinante({0xF7F7: 1, 6: 16384, 4: 4194304, 2: 0}), "a node of version 0.3.0"
-    assert is_of_rocinante({6: 16384, 4: 4194304, 2: 0}), "a node of version 0.2.0, a Python client of version 0.3.0"
-    assert not is_of_rocinante({2: 0, 3: 0, 4: 4194304, 5: 4194304, 6: 16384, 0xFE03: 1}), "gRPC's own library"
-    assert not is_of_rocinante({}), "a client in Go"
+    assert is_of_rocinante({0xF7F7: 1, 6: 16384, 4: 4194304, 2: 0}), "0.3.0 node"
+    assert is_of_rocinante({6: 16384, 4: 4194304, 2: 0}), "0.2.0 node or 0.3.0 Python client"
+    assert not is_of_rocinante({2: 0, 3: 0, 4: 4194304, 5: 4194304, 6: 16384, 0xFE03: 1}), "grpcio client"
+    assert not is_of_rocinante({}), "Go client"
 
 
 async def is_closed(reader: asyncio.StreamReader) -> bool:
@@ -116,9 +116,9 @@ def test_a_server_that_will_stop_finishes_calls_and_sends_clients_away() -> None
             unary = channel.unary_unary("/sleep")(b"", timeout=WAIT_S)
             await eventually(lambda: server.calls == 2)
             (asked,) = [call for each in server.connections for call in each.calls.values() if call.path == "/sleep"]
-            away = asyncio.create_task(server.send_away("it stops", notice_s=WAIT_S, finish_s=WAIT_S))
+            away = asyncio.create_task(server.send_away("shutting down", notice_s=WAIT_S, finish_s=WAIT_S))
             assert await stream.code() is grpc.StatusCode.UNAVAILABLE
-            assert await stream.details() == "it stops"
+            assert await stream.details() == "shutting down"
             with pytest.raises(grpc.aio.AioRpcError, match="failed to connect"):
                 await channel.unary_unary("/echo")(b"", timeout=WAIT_S)
             assert not away.done()
@@ -143,7 +143,7 @@ def test_third_party_client_may_pause_for_over_a_minute() -> None:
             for paused_s in (11, 20, 21, 100, 101):
                 connection.connection.look(began_s + paused_s)
             connection.connection.look(began_s + 125)
-            with pytest.raises(Broken, match="no answer to a ping"):
+            with pytest.raises(Broken, match="keepalive ping timed out"):
                 connection.connection.look(began_s + 126)
             writer.close()
 

@@ -1,4 +1,4 @@
-"""Names of the server that the HTTP/2 library refuses, and etcd's clients send."""
+"""Tests for `:authority` values that etcd clients send but the HTTP/2 library rejects."""
 
 from __future__ import annotations
 
@@ -16,15 +16,17 @@ from rocinante.net.server_connection import ServerConnection
 ODD = ("http://127.0.0.1:35001", "#initially=[http://127.0.0.1:35001;http://127.0.0.1:35002]", "a b/" * 50)
 
 CALLS = 100
-"""A client begins no more before it has heard from the server."""
+"""The maximum number of calls that a client starts before it has received anything from the server."""
 
 
 def asked(authority: str, piece: int, calls: int = 1) -> list[CallBegan]:
-    """What the server hears of calls by a client that names it so, when `piece` bytes come at a time."""
+    """Starts calls with the given `:authority` and returns the server's events for them.
+
+    The server receives the data in chunks of `chunk_bytes`."""
     client, server = ClientConnection(0, authority), ServerConnection(0)
     found: list[CallBegan] = []
     for number in range(calls):
-        # Each call has headers of its own, so that the client's table forgets the name now and then.
+        # Unique headers in each call periodically evict the authority from the client's HPACK table.
         client.call("/a.B/C", (("number", str(number)), ("long", f"{number}" * 100)), timeout_s=5 + number)
         data = b""
         while more := client.take():
@@ -51,7 +53,7 @@ def test_later_headers_stay_right(authority: str) -> None:
 
 
 def test_damaged_headers_are_for_the_library_to_refuse() -> None:
-    """Whatever stands where the name of the server does."""
+    """The HTTP/2 library must get to reject them, whichever bytes replace the `:authority` value."""
     client = ClientConnection(0, ODD[0])
     client.call("/a.B/C")
     data = client.take()

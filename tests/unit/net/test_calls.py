@@ -1,4 +1,4 @@
-"""Calls of all four kinds between two connections without I/O, and how they end when something is wrong."""
+"""Tests for all four gRPC call types and their failure modes, between two connections that perform no I/O."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ HEADERS = (
 
 
 def asked(pair: Pair, message: bytes = b"question", **options: Any) -> int:
-    """A call with one message, seen by the server."""
+    """Starts a call with one request message, delivers it to the server and returns the stream ID."""
     stream = pair.client.call(PATH, **options)
     pair.client.send(stream, message, last=True)
     pair.pump()
@@ -49,7 +49,7 @@ def asked(pair: Pair, message: bytes = b"question", **options: Any) -> int:
 
 
 def raw(pair: Pair, headers: tuple[tuple[bytes, bytes], ...], data: bytes = b"", *, ended: bool = True) -> int:
-    """A call that our own client would not make."""
+    """Starts a call with arbitrary headers and data, bypassing the client's checks, and returns the stream ID."""
     stream = pair.client._http2.request(headers)
     pair.client._http2.data(stream, data, ended=ended)
     return stream
@@ -60,7 +60,7 @@ def status(pair: Pair) -> tuple[Status, str]:
     return event.status, event.text
 
 
-# --- the four kinds
+# --- call types
 
 
 def test_a_unary_call() -> None:
@@ -184,8 +184,9 @@ def test_a_message_larger_than_the_window_comes() -> None:
 
 
 def test_uploads_that_are_cut_off_do_not_use_up_the_window() -> None:
-    """The library gives part of a frame away when its stream is reset: without mending, 2,000 of these close the
-    connection for every call that follows."""
+    """The HTTP/2 library leaks the window credit of a partial frame when its stream is reset.
+
+    Without the workaround, 2,000 aborted uploads block all later calls on the connection."""
     pair = Pair()
     for _ in range(2_000):
         stream = pair.client.call(PATH)
@@ -203,7 +204,7 @@ def test_uploads_that_are_cut_off_do_not_use_up_the_window() -> None:
     assert [event.message for event in pair.pump()[1] if isinstance(event, MessageCame)] == [message]
 
 
-# --- ends
+# --- call termination
 
 
 def test_a_client_that_cancels_is_heard_of_once() -> None:
@@ -259,7 +260,7 @@ def test_a_server_that_leaves_finishes_what_it_has() -> None:
     assert pair.server.is_over
 
 
-# --- what is wrong with a call is said to it, and the connection lives
+# --- an invalid call fails without closing the connection
 
 
 @pytest.mark.parametrize(
@@ -267,11 +268,11 @@ def test_a_server_that_leaves_finishes_what_it_has() -> None:
     [
         ((b"grpc-timeout", b"soon"), b"", Status.INTERNAL, "grpc-timeout: expected"),
         ((b"grpc-encoding", b"snappy"), b"", Status.UNIMPLEMENTED, "grpc-encoding: snappy: expected"),
-        ((b"a-bin", b"%"), b"", Status.INTERNAL, "metadata: a-bin: not base64"),
-        ((b"a", b"x" * 20_000), b"", Status.RESOURCE_EXHAUSTED, "metadata: 20"),
-        ((b"a", b"b"), b"\0\0\0\0\5abc", Status.INTERNAL, "cut off"),
+        ((b"a-bin", b"%"), b"", Status.INTERNAL, "metadata: a-bin: invalid base64 value"),
+        ((b"a", b"x" * 20_000), b"", Status.RESOURCE_EXHAUSTED, "metadata: size of 20"),
+        ((b"a", b"b"), b"\0\0\0\0\5abc", Status.INTERNAL, "is truncated"),
         ((b"a", b"b"), b"\0\xff\0\0\0", Status.RESOURCE_EXHAUSTED, "larger than"),
-        ((b"a", b"b"), b"\7\0\0\0\0", Status.INTERNAL, "the flag 7"),
+        ((b"a", b"b"), b"\7\0\0\0\0", Status.INTERNAL, "compression flag 7"),
     ],
 )
 def test_a_malformed_call(more: tuple[bytes, bytes], data: bytes, expected: Status, text: str) -> None:
@@ -305,7 +306,7 @@ def test_a_client_says_what_is_no_grpc_server() -> None:
     stream = asked(pair)
     pair.server._http2.answer(stream, ((b":status", b"503"), (b"content-type", b"text/html")))
     pair.server._http2.data(stream, b"<html>", ended=True)
-    assert status(pair) == (Status.UNAVAILABLE, "no answer of a gRPC server: HTTP status 503, no grpc-status")
+    assert status(pair) == (Status.UNAVAILABLE, "received a non-gRPC response: HTTP status 503, no grpc-status")
 
 
 def test_an_answer_without_a_status() -> None:
@@ -316,7 +317,7 @@ def test_an_answer_without_a_status() -> None:
     assert status(pair)[0] is Status.INTERNAL
 
 
-# --- signs of life and floods
+# --- keepalive and flood protection
 
 
 def test_a_silent_connection_is_asked_and_given_up() -> None:
@@ -332,7 +333,7 @@ def test_a_silent_connection_is_asked_and_given_up() -> None:
     pair.server.look(23.0)
     pair.server.look(24.0)
     pair.server.look(29.0)
-    with pytest.raises(Broken, match="no answer to a ping"):
+    with pytest.raises(Broken, match="keepalive ping timed out"):
         pair.server.look(30.0)
 
 
@@ -347,7 +348,7 @@ def test_who_was_asleep_itself_reads_before_it_judges() -> None:
 
 
 def test_who_takes_what_it_is_sent_lives() -> None:
-    """Over a slow line nothing may come from it for long."""
+    """On a slow link, a live peer may send nothing for a long time."""
     pair = Pair()
     pair.server.look(10.0)
     pair.server.moved(14.0)
@@ -359,7 +360,7 @@ def test_who_takes_what_it_is_sent_lives() -> None:
 
 
 def test_an_end_that_only_receives_shows_that_it_lives() -> None:
-    """Over a slow line the other end's ping waits behind the data, and would be answered too late."""
+    """On a slow link, the peer's ping is queued behind its data, so the acknowledgment would arrive too late."""
     pair = Pair()
     for now_s in range(10):
         pair.client.receive(b"", now_s)
@@ -391,7 +392,7 @@ def test_a_client_that_pings_too_often_is_told_to_calm_down() -> None:
 
 
 def test_pings_beside_answers_are_welcome() -> None:
-    """gRPC's clients measure the line so."""
+    """gRPC clients use such pings to estimate the bandwidth-delay product."""
     pair = Pair()
     for _ in range(50):
         stream = asked(pair)
@@ -414,7 +415,7 @@ def test_pings_while_one_large_answer_comes_are_welcome() -> None:
 
 
 def test_a_server_may_ping_whenever_it_gets_something() -> None:
-    """Those written in Go do. One that has nothing else to say is left."""
+    """Go servers do this. The client disconnects from a server that sends only pings."""
     pair = Pair()
 
     def pinged() -> None:
@@ -431,7 +432,7 @@ def test_a_server_may_ping_whenever_it_gets_something() -> None:
 
 
 def broken(flood: Callable[[], None], times: int) -> str:
-    """The reason with which the flooded side gives up."""
+    """Calls `flood` up to `times` times and returns the resulting connection error message, or "" if there is none."""
     try:
         for _ in range(times):
             flood()
@@ -457,7 +458,7 @@ def test_settings_and_empty_frames_without_end() -> None:
 
 def test_calls_begun_and_taken_back_without_end(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bounds, "RESETS_BURST", 100)
-    monkeypatch.setattr(bounds, "RESETS_PER_S", 1)  # by the library's own clock, whatever the speed of this machine
+    monkeypatch.setattr(bounds, "RESETS_PER_S", 1)  # the library uses its own clock; a low rate also works on slow hosts
     pair = Pair()
     for _ in range(1_000):
         stream = pair.client.call(PATH)
@@ -470,11 +471,11 @@ def test_calls_begun_and_taken_back_without_end(monkeypatch: pytest.MonkeyPatch)
         pair.client.receive(pair.server.take(), 0)
         if pair.server.is_over:
             return
-    pytest.fail("the server bears it")
+    pytest.fail("the server did not close the connection")
 
 
 def test_a_message_that_came_in_parts_does_not_slow_down_the_next() -> None:
-    """The way of a message that comes as one piece is open again when none has begun."""
+    """The fast path for unfragmented messages applies again as soon as no partial message is buffered."""
     pair = Pair(lambda data: [data[:-3], data[-3:]] if b"parts" in data else [data] if data else [])
     stream = pair.client.call(PATH)
     for message in (b"parts", b"whole"):
@@ -484,7 +485,7 @@ def test_a_message_that_came_in_parts_does_not_slow_down_the_next() -> None:
 
 
 def test_a_lost_connection_leaves_memory_without_the_garbage_collector() -> None:
-    """A node that deletes many keys takes all present objects from the collector for good."""
+    """A node that deletes many keys calls `gc.freeze`, after which existing reference cycles are never collected."""
     client, server = ClientConnection(0, "x"), ServerConnection(0)
     client.call("/a.B/C")
     server.receive(client.take(), 0)
@@ -500,12 +501,12 @@ def test_a_lost_connection_leaves_memory_without_the_garbage_collector() -> None
 
 
 def test_the_status_arrives_behind_any_amount_of_answers() -> None:
-    """The client has not ended its messages, so the server resets the call behind the status, and not before it."""
+    """The client has not half-closed, so the server resets the stream. The reset must follow the status."""
     for size in range(bounds.SOCKET_BYTES - 1_200, bounds.SOCKET_BYTES + 100, 25):
         pair = Pair()
         stream = pair.client.call(PATH)
         pair.client.send(stream, b"question")
         pair.pump()
         pair.server.send(stream, bytes(size))
-        pair.server.finish(stream, Status.UNAVAILABLE, "the server ends")
-        assert status(pair) == (Status.UNAVAILABLE, "the server ends"), size
+        pair.server.finish(stream, Status.UNAVAILABLE, "the server is shutting down")
+        assert status(pair) == (Status.UNAVAILABLE, "the server is shutting down"), size

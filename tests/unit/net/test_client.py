@@ -1,4 +1,4 @@
-"""Our client on real sockets, against our server and that of gRPC's library."""
+"""Tests for the built-in gRPC client on real sockets."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def dialled(port: int, **options: Any) -> AsyncIterator[ClientCarrier]:
 def test_nobody_there() -> None:
     async def script() -> None:
         with socket.socket() as taken:
-            taken.bind((HOST, 0))  # and does not listen
+            taken.bind((HOST, 0))  # bound, but not listening
             with pytest.raises(ConnectionError):
                 await dial(f"{HOST}:{taken.getsockname()[1]}")
 
@@ -45,7 +45,7 @@ def test_nobody_there() -> None:
 
 
 def test_large_messages_by_tls(tmp_path: Path) -> None:
-    """Many records and reads each; beside them small ones of another connection."""
+    """Each large message spans many TLS records and reads, while a second connection sends small messages."""
     tls = Authority(tmp_path).tls()
     large, small = bytes(range(256)) * 12_345, b"small"
 
@@ -76,8 +76,8 @@ def test_a_server_that_closes_ends_every_call_and_who_waits_for_room() -> None:
                 (await gone).transport.abort()
                 with pytest.raises(CallFailed, match="UNAVAILABLE: the connection was"):
                     await reading
-                await writing  # it was taken before; the next one is not
-                channel.is_full = True  # type: ignore[union-attr]  # as where much was under way
+                await writing  # this write was accepted before the disconnect; the next one fails
+                channel.is_full = True  # type: ignore[union-attr]  # simulates a full send buffer
                 with pytest.raises(CallFailed, match="UNAVAILABLE"):
                     await written.write(b"")
                 with pytest.raises(CallFailed, match="UNAVAILABLE"):
@@ -169,7 +169,7 @@ def test_a_port_that_the_kernel_connected_to_itself_is_nobody() -> None:
 def test_a_dial_that_is_given_up_in_the_moment_when_it_is_through_leaves_nothing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """uvloop closes such a connection without a word to it."""
+    """In this race, uvloop closes the transport without notifying the protocol."""
     made: list[ClientCarrier] = []
 
     async def script() -> None:

@@ -1,4 +1,4 @@
-"""Direct frames: messages that go past the HTTP/2 library, in their order, and only where they are allowed."""
+"""Tests for direct frames, which carry messages past the HTTP/2 library: ordering, and use only where allowed."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ PING = b"\0\0\x08\x06\0\0\0\0\0" + b"12345678"
 
 
 def split(parts: list[bytes]) -> tuple[list[tuple[int, bytes]], bytes]:
-    """(The direct frames, all that the library gets.)"""
+    """Returns the decoded direct frames and the remaining bytes, which go to the HTTP/2 library."""
     cutter, found, rest = Cutter(TYPE), [], b""
     for part in parts:
         for is_direct, data in cutter.cut(memoryview(part)):
@@ -52,7 +52,7 @@ def split(parts: list[bytes]) -> tuple[list[tuple[int, bytes]], bytes]:
     st.lists(st.integers(0, 200), max_size=8),
 )
 def test_any_cut_of_the_bytes_gives_the_same_frames(messages: list[bytes], cuts: list[int]) -> None:
-    """Each second message goes the library's way, in a frame of data."""
+    """Every second message is sent in a regular DATA frame."""
     sent, expected, library = PREFACE, [], PREFACE
     for number, message in enumerate(messages):
         if number % 2:
@@ -69,10 +69,10 @@ def test_any_cut_of_the_bytes_gives_the_same_frames(messages: list[bytes], cuts:
 @pytest.mark.parametrize(
     "frame",
     [framed(0, b"for nobody"), framed(1, b"")[:4] + b"\1" + framed(1, b"")[5:]],
-    ids=["of no call", "with a flag"],
+    ids=["stream 0", "flag set"],
 )
 def test_frames_that_nobody_sends(frame: bytes) -> None:
-    with pytest.raises(Broken, match="a direct frame of"):
+    with pytest.raises(Broken, match="invalid direct frame"):
         split([PREFACE + PING + frame])
 
 
@@ -104,8 +104,10 @@ def test_only_those_who_announce_them_send_any() -> None:
 
 
 class Taker:
-    """Keeps the messages of `/each`, which allows direct frames once it has seen the first one. `/slow` reads one by
-    one, and `/one` is a call with one request: neither takes any."""
+    """A gRPC service that records the request messages it receives.
+
+    `/each` allows direct frames after its first message. `/slow` iterates over the messages and `/one` is a unary
+    method; neither allows direct frames."""
 
     def __init__(self) -> None:
         self.came: list[bytes] = []
@@ -191,14 +193,14 @@ def test_small_and_large_messages_keep_their_order(is_tls: bool, tmp_path: Path)
 
 @pytest.mark.parametrize("path", ["/slow", "/one"])
 def test_a_call_that_has_not_allowed_them_ends_its_connection(path: str) -> None:
-    """Nothing that flow control does not count may wait at the server."""
+    """Direct frames bypass flow control, so the server must never queue them."""
 
     async def script() -> None:
         async with calling(path) as (taker, _channel, call):
             await call.write(b"first")
             await until(lambda: bool(taker.came) or path == "/one")
             assert not call.push_small(b"second")
-            call.direct_bytes_max = MESSAGE_BYTES_MAX  # as if the server had allowed them
+            call.direct_bytes_max = MESSAGE_BYTES_MAX  # pretend that the server allowed direct frames
             await until(lambda: call.push_small(b"second"))
             with pytest.raises(CallFailed):
                 await call.read()
@@ -233,7 +235,7 @@ def test_a_server_that_does_not_read_has_them_wait_at_the_client() -> None:
             transport = channel.transport
             assert transport is not None
             sent = 0
-            while call.push_small(bytes(MESSAGE_BYTES_MAX)):  # the loop does not turn, so nobody reads
+            while call.push_small(bytes(MESSAGE_BYTES_MAX)):  # the event loop is blocked, so the server does not read
                 sent += 1
                 assert sent < 10_000
             assert transport.get_write_buffer_size() < 2**20
@@ -245,7 +247,7 @@ def test_a_server_that_does_not_read_has_them_wait_at_the_client() -> None:
 
 
 class FullTransport(asyncio.Transport):
-    """Keeps what the socket did not take, until the test drains it."""
+    """A fake transport that buffers all writes, as if the socket were full, until the test clears the buffer."""
 
     def __init__(self, own: socket.socket) -> None:
         super().__init__({"socket": own})
@@ -259,7 +261,7 @@ class FullTransport(asyncio.Transport):
 
 
 class LaterLoop:
-    """Keeps what another thread asks it to call."""
+    """A fake event loop that records `call_soon_threadsafe` callbacks so that the test can run them later."""
 
     def __init__(self) -> None:
         self.due: list[Callable[[], object]] = []
@@ -269,7 +271,8 @@ class LaterLoop:
 
 
 def test_no_frame_comes_into_the_middle_of_another_one() -> None:
-    """The other thread's frame was written in part. Before the loop sends the rest, it writes a part of its own."""
+    """Another thread writes part of a frame, and the loop writes a partial frame of its own before it sends the
+    remainder."""
     near, far = socket.socketpair()
     with near, far:
         near.setblocking(False)
@@ -313,7 +316,7 @@ def test_nothing_follows_the_last_words_of_a_connection() -> None:
             assert call.push_small(b"second")
             assert channel.line is not None
             assert channel.line.write_frame(framed(call._stream, b"third"))
-            channel._give_up("no answer to a ping")
+            channel._give_up("keepalive ping timed out")
             assert not channel.line.write_frame(framed(call._stream, b"late"))
 
     run(script)
@@ -330,7 +333,7 @@ def test_without_a_descriptor_to_spare_the_loop_writes_alone(monkeypatch: pytest
 
 
 def test_another_thread_writes_whole_frames_between_those_of_the_loop() -> None:
-    """Small buffers, so that many writes are cut off in the middle."""
+    """A small send buffer causes many partial writes."""
 
     async def script() -> None:
         async with calling("/each") as (taker, channel, call):

@@ -1,4 +1,4 @@
-"""Calls that are answered as soon as their request has come, and those that take the usual way all the same."""
+"""Tests for the fast path, which responds as soon as a request arrives, and for the fallback to the regular path."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_a_call_that_is_given_up_before_its_request_leaves_nothing() -> None:
 
 
 def test_a_call_that_is_given_up_at_once_does_no_harm_to_the_others() -> None:
-    """A server that was busy for a moment finds the request and its end in one piece of data."""
+    """A briefly busy server receives the request and its cancellation in the same read."""
     line = Line()
     given_up, stays = (line.client.call(METHOD) for _ in range(2))
     line.client.send(given_up, b"ann", last=True)
@@ -79,7 +79,7 @@ def test_a_call_that_is_given_up_at_once_does_no_harm_to_the_others() -> None:
 
 
 def test_a_server_that_leaves_finishes_what_it_has() -> None:
-    """One answer waits for room at the client, and one request is still on its way."""
+    """One response is blocked by the client's flow-control window, and one request has not arrived yet."""
     line = Line()
     large, late = (line.client.call(METHOD) for _ in range(2))
     answered = b"a" * (4 * STREAM_WINDOW_BYTES)

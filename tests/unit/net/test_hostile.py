@@ -1,5 +1,6 @@
-"""Any bytes from a client without a token: they may only raise `Broken`, and the application gets the events of a call
-in their order."""
+"""Fuzz tests with arbitrary bytes from an unauthenticated peer.
+
+A connection may raise only `Broken`, and must report the events of each call in order."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The REST front and the small HTTP servers accept and refuse the same request heads."""
+"""Tests that the REST listener and the small HTTP servers accept and reject the same request heads."""
 
 from __future__ import annotations
 
@@ -57,7 +57,8 @@ def test_valid_head_is_parsed_only_when_complete(parse: Parser) -> None:
 
 
 def test_small_server_accepts_bytes_that_nginx_forwards() -> None:
-    """A refusal would let a client bypass its rate limit, because nginx admits a request if the agent fails."""
+    """Rejecting the request would let a client bypass its rate limit, because nginx admits a request if the agent
+    fails."""
     request = parse_small(b"GET /auth/shop?user=\xc3\xa9#1 HTTP/1.0\r\nX-User: \x01\xff\r\n\r\n")
     assert request is not None
     assert (request.query, request.headers[b"x-user"]) == (b"user=\xc3\xa9#1", b"\x01\xff")

@@ -1,4 +1,4 @@
-"""Messages of a call, taken by a function as they come."""
+"""Tests for delivering the messages of a call to a callback as they arrive."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def message(text: bytes, *, held: int = 1, last: bool = False) -> MessageCame:
 
 
 async def settle() -> None:
-    """Lets every task go on that can."""
+    """Yields to the event loop so that all runnable tasks can proceed."""
     for _ in range(3):
         await asyncio.sleep(0)
 
@@ -29,7 +29,7 @@ def test_each_message_is_taken_when_it_comes_and_makes_room_then() -> None:
         task = asyncio.create_task(inbox.each(taken.append))
         await settle()
         inbox.put(message(b"now"))
-        assert taken == released == [b"before", b"now"], "no task had to be woken"
+        assert taken == released == [b"before", b"now"], "delivery must not wait for a task to wake up"
         inbox.put(message(b"last", held=0, last=True))
         await task
         assert (taken[-1], released) == (b"last", [b"before", b"now"])

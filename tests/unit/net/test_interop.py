@@ -1,5 +1,7 @@
-"""gRPC's published interoperability cases, by their names there: our server with the client of gRPC's library, our
-client with its server, and ours with each other."""
+"""The official gRPC interoperability test cases, under their upstream names.
+
+Each case runs with the built-in server and the grpcio client, with the grpcio server and the built-in client, and with
+the built-in implementation on both sides."""
 
 from __future__ import annotations
 
@@ -111,7 +113,7 @@ async def empty_stream(channel: Channel, _: TestService) -> None:
 async def cancel_after_begin(channel: Channel, service: TestService) -> None:
     call = channel.call(path("StreamingInputCall"))
     await call.write(message("StreamingInputCallRequest"))
-    await asyncio.sleep(0.05)  # else it is taken back before it has gone out
+    await asyncio.sleep(0.05)  # otherwise the call is canceled before it is sent
     call.cancel()
     await eventually(lambda: service.inputs_ended == 1)
     with pytest.raises(CallFailed, match="CANCELLED"):
@@ -193,7 +195,7 @@ CASES: Final[list[Case]] = [
 ]
 
 
-@pytest.mark.parametrize(("server", "client"), PAIRS, ids=["lean-stock", "stock-lean", "lean-lean"])
+@pytest.mark.parametrize(("server", "client"), PAIRS, ids=["lean-grpcio", "grpcio-lean", "lean-lean"])
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.__name__)
 def test_case(case: Case, server: bool, client: bool) -> None:
     async def script() -> None:

@@ -1,4 +1,4 @@
-"""Messages out of bytes, however these are cut."""
+"""Tests for reassembling gRPC messages from arbitrarily split bytes."""
 
 from __future__ import annotations
 
@@ -61,10 +61,10 @@ def test_compressed_messages(encoding: str, pack: object) -> None:
         ("identity", b"\0\xff\xff\xff\xff", Status.RESOURCE_EXHAUSTED, "4294967295 vs"),
         ("gzip", packed(gzip.compress(b"a" * 101, mtime=0)), Status.RESOURCE_EXHAUSTED, "100 and more"),
         ("gzip", packed(gzip.compress(b"a" * 10**7, mtime=0)[:90]), Status.RESOURCE_EXHAUSTED, "100 and more"),
-        ("gzip", packed(gzip.compress(b"a", mtime=0)[:-1]), Status.INTERNAL, "cut off"),
-        ("gzip", packed(b"nonsense"), Status.INTERNAL, "not gzip"),
+        ("gzip", packed(gzip.compress(b"a", mtime=0)[:-1]), Status.INTERNAL, "is truncated"),
+        ("gzip", packed(b"nonsense"), Status.INTERNAL, "cannot decompress a gzip message"),
         ("identity", packed(b"a"), Status.INTERNAL, "without grpc-encoding"),
-        ("identity", b"\2\0\0\0\1a", Status.INTERNAL, "the flag 2"),
+        ("identity", b"\2\0\0\0\1a", Status.INTERNAL, "compression flag 2"),
     ],
 )
 def test_what_is_refused(encoding: str, data: bytes, status: Status, text: str) -> None:

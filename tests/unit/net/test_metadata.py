@@ -1,4 +1,4 @@
-"""Metadata, time limits and texts as headers."""
+"""Tests for encoding metadata, timeouts and status messages as HTTP/2 headers."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_base64_with_and_without_padding_and_several_values() -> None:
         ("b-bin", b"\0\1"),
         ("c-bin", b"\0\1,\0\1"),
     )
-    with pytest.raises(CallFault, match="metadata: a-bin: not base64"):
+    with pytest.raises(CallFault, match="metadata: a-bin: invalid base64 value"):
         metadata_of([(b"a-bin", b"%%%")])
 
 

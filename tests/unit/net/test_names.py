@@ -1,4 +1,4 @@
-"""Dialling a host name: looked up at each dial, all of its addresses tried."""
+"""Tests for dialing a host name: each dial resolves the name and tries all of its addresses."""
 
 from __future__ import annotations
 
@@ -21,7 +21,9 @@ Connect = Callable[[str], Awaitable[str]]
 
 
 class Line:
-    """Connections that are only words. An address in `silent` never answers, one in `refusing` does at once."""
+    """Simulates connection attempts and represents each connection by its address.
+
+    Addresses in `unresponsive` never respond, and addresses in `refusing` refuse the connection immediately."""
 
     def __init__(self, *, silent: str = "", refusing: str = "") -> None:
         self.silent, self.refusing = silent.split(), refusing.split()
@@ -50,11 +52,11 @@ def test_the_address_that_answers_is_found_behind_dead_ones(line: Line) -> None:
 def test_a_name_that_gives_no_address_fails_with_the_resolvers_reason() -> None:
     with pytest.raises(socket.gaierror) as failed:
         asyncio.run(Line().race(Names()))
-    assert why(failed.value) == "has no address yet (Name or service not known)"
+    assert why(failed.value) == "cannot be resolved yet (Name or service not known)"
 
 
 def test_a_lookup_without_memory_ends_and_the_next_one_may_work() -> None:
-    """Otherwise the name would count as being looked up for ever, and the peer would never be dialled again."""
+    """Otherwise the lookup would stay pending indefinitely, and the peer would never be dialed again."""
     answers = iter([MemoryError("out of memory")])
 
     def look_up(_host: str) -> Addresses:
@@ -74,7 +76,7 @@ def test_when_all_refuse_the_dial_ends() -> None:
 
 
 def test_a_node_that_moves_during_the_dial_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dialing, "AGAIN_S", 0.01)
+    monkeypatch.setattr(dialing, "RESOLVE_RETRY_S", 0.01)
     names, line = Names(node1="10.0.0.1"), Line(silent="10.0.0.1")
 
     async def moves() -> str:
@@ -88,7 +90,7 @@ def test_a_node_that_moves_during_the_dial_is_found(monkeypatch: pytest.MonkeyPa
 
 
 def test_a_connection_that_comes_too_late_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dialing, "NEXT_S", 0.0)
+    monkeypatch.setattr(dialing, "ATTEMPT_DELAY_S", 0.0)
     line, both = Line(), asyncio.Event()
 
     async def connect(address: str) -> str:
@@ -122,7 +124,7 @@ def test_a_resolver_that_hangs_is_asked_once_and_its_late_answer_is_used() -> No
             with pytest.raises(TimeoutError) as failed:
                 async with asyncio.timeout(0.01):
                     await resolver.resolve("node1")
-            assert why(failed.value, "node1:1", resolver) == "has no address yet (the resolver does not answer)"
+            assert why(failed.value, "node1:1", resolver) == "cannot be resolved yet (the DNS resolver is not responding)"
         goes_on.set()
         assert await resolver.resolve("node1") == ("10.0.0.1",)
         assert names.asked["node1"] == 1
@@ -158,7 +160,7 @@ def test_names_are_looked_up_together() -> None:
 
 
 def test_a_certificate_must_be_for_the_name_that_was_dialled(tmp_path: Path) -> None:
-    """The address of a name may belong to another node by now."""
+    """The resolved address may have been reassigned to another node."""
     authority = Authority(tmp_path)
     resolver = Resolver(Names(node1="127.0.0.1", node2="127.0.0.1"))
 
@@ -170,6 +172,6 @@ def test_a_certificate_must_be_for_the_name_that_was_dialled(tmp_path: Path) -> 
             channel.close()
             with pytest.raises(OSError) as failed:
                 await dial(f"node2:{port}", tls=authority.tls(), resolver=resolver)
-            assert "certificate is not accepted: Hostname mismatch" in why(failed.value)
+            assert "certificate failed verification: Hostname mismatch" in why(failed.value)
 
     run(scenario)

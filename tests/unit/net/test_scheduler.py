@@ -1,4 +1,4 @@
-"""The work of one turn of the loop, and its order."""
+"""Tests for the order in which callbacks run within one event loop iteration."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from rocinante.net.scheduler import Turn, turn_of
 
 
 class Loop:
-    """Counts its turns."""
+    """A fake event loop that counts its iterations."""
 
     def __init__(self) -> None:
         self.waiting: list[Callable[[], None]] = []
@@ -31,7 +31,7 @@ class Loop:
 
 def begun() -> tuple[Loop, Turn, list[str]]:
     loop = Loop()
-    return loop, Turn(loop), []  # type: ignore[arg-type]  # as much of a loop as it asks for
+    return loop, Turn(loop), []  # type: ignore[arg-type]  # the fake has all that the scheduler uses
 
 
 def test_what_follows_is_done_at_once_and_what_gathers_comes_last() -> None:
@@ -39,14 +39,14 @@ def test_what_follows_is_done_at_once_and_what_gathers_comes_last() -> None:
 
     def answer() -> None:
         done.append("answer")
-        made.soon(lambda: done.append("what it leads to"))
+        made.soon(lambda: done.append("follow-up"))
 
     made.last(lambda: done.append("send"))
     made.soon(answer)
     made.soon(lambda: done.append("another"))
     assert not done
     loop.run()
-    assert (done, loop.turns) == (["answer", "another", "what it leads to", "send"], 1)
+    assert (done, loop.turns) == (["answer", "another", "follow-up", "send"], 1)
 
 
 def test_what_no_other_waits_for_comes_when_all_has_gone_out() -> None:
@@ -60,27 +60,27 @@ def test_what_no_other_waits_for_comes_when_all_has_gone_out() -> None:
 
 def test_what_the_loop_itself_calls_needs_no_other_turn() -> None:
     loop, made, done = begun()
-    made.now(lambda: made.soon(lambda: done.append("what follows")))
-    assert (done, loop.turns) == (["what follows"], 0)
-    made.soon(lambda: done.append("due before"))
-    made.now(lambda: done.append("in its turn"))
+    made.now(lambda: made.soon(lambda: done.append("follow-up")))
+    assert (done, loop.turns) == (["follow-up"], 0)
+    made.soon(lambda: done.append("queued first"))
+    made.now(lambda: done.append("queued second"))
     assert len(done) == 1
     loop.run()
-    assert (done[1:], loop.turns) == (["due before", "in its turn"], 1)
+    assert (done[1:], loop.turns) == (["queued first", "queued second"], 1)
 
 
 def test_who_fails_is_told_of_and_keeps_nobody_from_his_turn() -> None:
     loop, made, done = begun()
     made.soon(lambda: done.append(str(1 // 0)))
-    made.soon(lambda: done.append("the next"))
+    made.soon(lambda: done.append("next"))
     with pytest.raises(ZeroDivisionError):
         loop.run()
     loop.run()
-    assert done == ["the next"]
+    assert done == ["next"]
 
 
 def test_who_never_ends_does_not_keep_the_sockets_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scheduler, "ACTS_MAX", 10)
+    monkeypatch.setattr(scheduler, "CALLBACKS_PER_ITERATION_MAX", 10)
     loop, made, done = begun()
 
     def again() -> None:

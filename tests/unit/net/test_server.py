@@ -1,4 +1,4 @@
-"""The server on real sockets, with our own client's connection and gRPC's library as clients."""
+"""Tests for the built-in gRPC server on real sockets."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.unit.net.echo_server import eventually, run, serving
 
 
 class Caller:
-    """Our own client's connection, driven by hand."""
+    """A `ClientConnection` on a socket whose reads and writes the test controls."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader, self.writer = reader, writer
@@ -38,7 +38,7 @@ class Caller:
         self.say()
         while not is_done(self.seen):
             data = await self.reader.read(2**20)
-            assert data, "the server has closed"
+            assert data, "the server closed the connection"
             self.connection.receive(data, 0)
             events = self.connection.events()
             self.seen += events
@@ -63,7 +63,7 @@ def test_who_does_not_read_is_sent_no_more() -> None:
             caller.connection.send(stream, bytes(100), last=True)
             caller.say()
             before = -1
-            while before != echo.sent or not before:  # until it stands still
+            while before != echo.sent or not before:  # wait until the server stops sending
                 before = echo.sent
                 await asyncio.sleep(0.1)
             assert echo.sent < bounds.STREAM_WINDOW_BYTES + 30 * limits.MIB
@@ -130,7 +130,7 @@ def test_bad_clients_do_not_fill_the_log(caplog: pytest.LogCaptureFixture) -> No
             await eventually(lambda: not server.connections)
 
     run(script)
-    assert [record.message.partition(":")[0] for record in caplog.records] == ["the connection from 127.0.0.1 ends"]
+    assert [record.message.partition(":")[0] for record in caplog.records] == ["closing the connection from 127.0.0.1"]
 
 
 def test_clients_that_come_and_go_badly_leave_nothing_behind() -> None:

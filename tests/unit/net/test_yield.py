@@ -1,4 +1,4 @@
-"""A sender of urgent news gives way to the threads that it has woken, unless that takes long."""
+"""Tests that the sender of an urgent message yields the CPU to the threads it woke, unless yielding is slow."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_nobody_gives_way_for_a_second_after_that_took_long(monkeypatch: pytest.
     for _ in range(3):
         giving_way()
     assert gave_way == 3
-    takes_s = 0.003  # a program on the same processor computes
+    takes_s = 0.003  # a CPU-bound process shares the CPU
     for _ in range(100):
         giving_way()
         now_s += 0.005

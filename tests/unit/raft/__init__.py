@@ -1,1 +1,1 @@
-"""Tests of the consensus core."""
+"""Tests for the Raft core."""

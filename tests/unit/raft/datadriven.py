@@ -1,7 +1,7 @@
-"""Plays golden files: scripts (a verb, `----`, what came of it) and tables (`what => result`, a line each).
+"""Runs golden files: scripts (commands, `----`, output) and tables (one `input => result` per line).
 
-Both are played into the text that they would be now. The tests compare it with the file, or write it there.
-"""
+Running a file regenerates its text with the current results. The tests compare that text with the file, or overwrite
+the file."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ FILES: Final = {
 
 
 def play(path: Path) -> str:
-    """The text of the file with the results that it has now."""
+    """Runs a golden file and returns its text with the current results."""
     text = path.read_text()
     return play_table(text) if path.parent.name == "tables" else play_script(text)
 
 
 def play_script(text: str) -> str:
-    """The script with the output that its verbs have now."""
+    """Runs a script and returns its text with the current output of each command."""
     stage = Stage()
     out: list[str] = []
     commands: list[str] = []
@@ -47,12 +47,12 @@ def play_script(text: str) -> str:
                 commands.append(line)
             if line.strip() or (out and out[-1] != ""):
                 out.append(line)
-    assert not commands, f"verbs without ----: {commands}"
+    assert not commands, f"commands without a ---- line: {commands}"
     return "\n".join(out).rstrip("\n") + "\n"
 
 
 def play_table(text: str) -> str:
-    """The table with the results that its rows have now, in one column."""
+    """Evaluates a table and returns its text with the current results, aligned in one column."""
     out: list[str] = []
     block: list[tuple[str, str]] = []
 

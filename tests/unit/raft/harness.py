@@ -1,14 +1,19 @@
-"""A whole cluster in memory, where nothing happens unless the test says so.
+"""A deterministic in-memory Raft cluster that tests advance one step at a time.
 
-A `Cluster` has nodes and a `Network`. A node has the core under test, a `Disk` and a `Machine` (the state machine).
-Every step is explicit: `process` takes a Ready and sends what may be sent at once; `persist` completes the oldest
-write, and only then sends what waited for it; `apply` feeds the machine; `deliver` hands over one message. So a test
-decides what is on disk when a node crashes, and in which order all of it happens. Nothing here reads a clock or a
-global source of randomness: the same calls give the same run.
+An `InMemoryCluster` consists of nodes and a `FakeNetwork`. Each node has the Raft core under test, a `FakeDisk` and a
+`FakeStateMachine`. Every step is explicit:
 
-The harness checks, whenever it can see it: persist before send, one leader a term, and that what was committed or
-applied anywhere is the same everywhere and for ever (`Oracle`).
-"""
+- `process` takes a Ready and sends the messages that do not depend on a write.
+- `persist` completes the oldest write and then sends the messages that were waiting for it.
+- `apply` applies committed entries to the state machine.
+- `deliver` delivers one message.
+
+A test therefore controls the order of events and the disk contents at a crash. The harness uses no clock and no global
+random state, so the same calls always produce the same run.
+
+The harness checks these invariants wherever it can observe them: state is persisted before dependent messages are sent,
+each term has at most one leader, and committed or applied entries are identical on all nodes and never change
+(`SafetyOracle`)."""
 
 from __future__ import annotations
 
@@ -34,7 +39,7 @@ from rocinante.raft.types import (
 
 
 def one_tick(raft: Raft) -> None:
-    """One tick; checks that it changes nothing when `quiet_ticks` says so."""
+    """Ticks `raft` once and checks that nothing changes if `quiet_ticks` predicted an idle tick."""
     before = raft.role, raft.term, raft.leader, raft.has_ready()
     quiet = raft.quiet_ticks
     raft.tick()
@@ -42,12 +47,12 @@ def one_tick(raft: Raft) -> None:
 
 
 Content = tuple[tuple[int, bytes], ...]
-"""The content of a snapshot: the machine's (index, data) pairs."""
+"""The (index, data) pairs of the state machine, as stored in a snapshot."""
 
 
 @dataclass
 class Disk:
-    """The state that survives a crash: hard state, snapshot with its content, and the log."""
+    """The state that survives a crash: the hard state, the snapshot with its content, and the log."""
 
     hard_state: HardState = field(default_factory=HardState)
     snapshot: SnapshotMeta = field(default_factory=SnapshotMeta)
@@ -55,18 +60,18 @@ class Disk:
     entries: list[Entry] = field(default_factory=list)
 
     def write(self, ready: Ready, content: Content | None) -> None:
-        """One synced write: the snapshot replaces the log, entries replace a conflicting suffix."""
+        """Performs one synced write. A snapshot replaces the log, and entries replace a conflicting suffix."""
         if ready.snapshot is not None:
-            assert content is not None, "a snapshot came without its content"
+            assert content is not None, "the snapshot has no content"
             self.snapshot, self.content, self.entries = ready.snapshot, content, []
         if ready.entries:
             first = ready.entries[0].index
             while self.entries and self.entries[-1].index >= first:
                 self.entries.pop()
-            assert first == (self.last_index + 1), f"a gap before {first}: the disk ends at {self.last_index}"
+            assert first == (self.last_index + 1), f"gap before entry {first}: the log on disk ends at index {self.last_index}"
             self.entries.extend(ready.entries)
         if ready.hard_state is not None:
-            assert ready.hard_state.term >= self.hard_state.term, "the stored term fell"
+            assert ready.hard_state.term >= self.hard_state.term, "the stored term decreased"
             if ready.hard_state.term == self.hard_state.term:
                 assert self.hard_state.vote in (0, ready.hard_state.vote), "the stored vote changed"
             self.hard_state = ready.hard_state
@@ -90,7 +95,8 @@ class Disk:
 
 @dataclass
 class Machine:
-    """The state machine: it remembers the data of its entries. `config` is the one after the last applied entry."""
+    """A state machine that records the data of applied entries. `config` is the membership as of the last applied
+    entry."""
 
     index: int = 0
     term: int = 0
@@ -114,7 +120,7 @@ class Machine:
 
 
 class Oracle:
-    """Checks all nodes against the guarantees of Raft (paper, figure 3)."""
+    """Checks all nodes against the Raft safety properties (Raft paper, figure 3)."""
 
     def __init__(self) -> None:
         self.leaders: dict[int, int] = {}
@@ -143,7 +149,7 @@ class Oracle:
         self.leaders[term] = node.id
         for index, entry in self.committed.items():  # leader completeness
             if index >= raft.log.first_index:
-                assert raft.log.term(index) == entry.term, f"leader {node.id} of term {term} lacks committed {index}"
+                assert raft.log.term(index) == entry.term, f"leader {node.id} of term {term} lacks committed entry {index}"
 
     def _look_at_committed(self, node: int, entry: Entry) -> None:
         known = self.committed.setdefault(entry.index, entry)
@@ -151,7 +157,7 @@ class Oracle:
 
 
 class Node:
-    """One member: core, disk, machine, and the work in between that is not done yet."""
+    """A cluster member: its Raft core, disk and state machine, and the pending writes and unapplied entries."""
 
     def __init__(self, cluster: Cluster, node_id: int, disk: Disk, options: RaftOptions, *, ready: bool = True) -> None:
         self.cluster = cluster
@@ -177,7 +183,7 @@ class Node:
         )
 
     def process(self) -> Ready:
-        """Takes a Ready: sends what needs no disk, queues the write and the entries to apply."""
+        """Takes a Ready, sends the messages that need no write, and queues the write and the committed entries."""
         ready = self.raft.ready()
         if self.cluster.on_ready is not None:
             self.cluster.on_ready(self, ready)
@@ -185,7 +191,7 @@ class Node:
             self.cluster.send(self, message)
         self.writes.append(ready)
         for entry in ready.committed:
-            assert self.disk.term(entry.index) == entry.term, f"{entry.index} is applied, but not on the own disk"
+            assert self.disk.term(entry.index) == entry.term, f"entry {entry.index} is being applied, but is not on the local disk"
             config = self.raft.apply_change(entry) if entry.kind is EntryKind.CONFIG else None
             self.to_apply.append((entry, config))
         self.reads.extend(ready.reads)
@@ -194,7 +200,7 @@ class Node:
         return ready
 
     def persist(self, count: int | None = None) -> int:
-        """Completes the oldest `count` writes, all by default. Returns how many."""
+        """Completes the oldest `count` writes (default: all) and returns the number completed."""
         done = 0
         while self.writes and done != count:
             ready = self.writes.popleft()
@@ -212,7 +218,7 @@ class Node:
         return done
 
     def apply(self, count: int | None = None) -> int:
-        """Feeds the machine the next `count` entries, all by default. Returns how many."""
+        """Applies the next `count` entries (default: all) to the state machine and returns the number applied."""
         done = 0
         while self.to_apply and done != count:
             self.machine.apply(*self.to_apply.popleft())
@@ -222,7 +228,8 @@ class Node:
         return done
 
     def compact(self, keep: int = 0) -> None:
-        """Makes a snapshot at the last applied entry, and drops the log but for the last `keep` entries before it."""
+        """Creates a snapshot at the last applied entry and compacts the log, keeping `keep` entries up to that
+        index."""
         meta, content = self.machine.snapshot()
         if meta.index <= self.disk.snapshot.index or self.writes or self.raft.log.pending_snapshot:
             return
@@ -232,7 +239,7 @@ class Node:
 
 
 class Network:
-    """Messages on their way, and the links that are cut. Order, loss and doubles are the test's decision."""
+    """Holds in-flight messages and partitioned links. The test controls reordering, loss and duplication."""
 
     def __init__(self) -> None:
         self.messages: list[Message] = []
@@ -241,7 +248,7 @@ class Network:
         self.dropped = 0
 
     def send(self, message: Message, content: Content | None = None) -> bool:
-        """Whether the message is on its way; on a cut link it is lost."""
+        """Queues a message and returns True, or drops it and returns False if the link is partitioned."""
         if (message.sender, message.to) in self.cut:
             self.dropped += 1
             return False
@@ -260,7 +267,7 @@ class Network:
 
 
 class Cluster:
-    """Nodes and the network between them."""
+    """A set of in-memory Raft nodes connected by a `FakeNetwork`."""
 
     def __init__(
         self,
@@ -272,7 +279,9 @@ class Cluster:
         index: int = 0,
         ready: bool = True,
     ) -> None:
-        """Nodes `ids` that all know `config` (all of them voters by default) and start from a snapshot at `index`."""
+        """Creates the nodes `ids`, each starting from a snapshot at `index` with the membership `config`.
+
+        By default, all nodes are voters."""
         ids = list(ids)
         self.random = Random(seed)
         self.options = options if options is not None else RaftOptions(election_ticks=10, heartbeat_ticks=1)
@@ -287,23 +296,23 @@ class Cluster:
             self.nodes[node_id] = Node(self, node_id, disk, self.options, ready=ready)
 
     def add_node(self, node_id: int, options: RaftOptions | None = None) -> Node:
-        """A new node that knows nothing, not even a configuration."""
+        """Adds a node with an empty disk and no membership configuration."""
         node = self.nodes[node_id] = Node(self, node_id, Disk(), options or self.options)
         return node
 
-    # --- one step each ------------------------------------------------------------------------------------------
+    # --- single steps
 
     def send(self, sender: Node, message: Message) -> None:
         check_persisted_before_send(sender, message)
         content = None
         if message.type is MessageType.SNAPSHOT:
-            assert message.snapshot == sender.disk.snapshot, "the leader sends a snapshot that it does not have"
+            assert message.snapshot == sender.disk.snapshot, "the leader sent a snapshot that is not on its disk"
             content = sender.disk.content
-        # A copy, as on a wire: the receiver does not see what the sender does to its message later.
+        # Send a copy, as a real network would, so that the receiver does not see later changes by the sender.
         self.network.send(replace(message), content)
 
     def deliver(self, position: int = 0, *, duplicate: bool = False) -> Message:
-        """Hands over the message at `position`; `duplicate`: it stays on its way too."""
+        """Delivers the in-flight message at `position`. With `duplicate`, a copy stays in flight."""
         message, content = self.network.take(position)
         if duplicate:
             self.network.send(replace(message), content)
@@ -318,17 +327,17 @@ class Cluster:
         return message
 
     def restart(self, node_id: int, *, options: RaftOptions | None = None, ready: bool = True) -> Node:
-        """Kills and starts a node: everything that was not written is lost."""
+        """Crashes and restarts a node, which loses everything that it has not persisted."""
         old = self.nodes[node_id]
         self.oracle.restarted(node_id)
         node = Node(self, node_id, old.disk, options or old.options, ready=ready)
         self.nodes[node_id] = node
         return node
 
-    # --- many steps ---------------------------------------------------------------------------------------------
+    # --- compound steps
 
     def turn(self, node: Node) -> bool:
-        """Does all that a node has to do now: Ready, write, apply. Returns whether there was anything."""
+        """Processes Readys, writes and committed entries until the node is idle. Returns whether there was any work."""
         busy = False
         while node.raft.has_ready() or node.writes or node.to_apply:
             busy = True
@@ -339,7 +348,7 @@ class Cluster:
         return busy
 
     def stabilize(self, only: Iterable[int] | None = None, *, limit: int = 10_000) -> None:
-        """Runs `only` these nodes (all by default) until they have nothing left to do."""
+        """Runs the nodes in `only` (default: all) and delivers their messages until they are idle."""
         chosen = set(self.nodes if only is None else only)
         for _ in range(limit):
             busy = False
@@ -353,22 +362,22 @@ class Cluster:
         raise AssertionError(f"not stable after {limit} messages")
 
     def tick(self, count: int = 1, only: Iterable[int] | None = None) -> None:
-        """Lets time pass for all (or `only` some) nodes, each tick followed by all that it causes."""
+        """Ticks the nodes in `only` (default: all) `count` times, and stabilizes the cluster after each tick."""
         for _ in range(count):
             for node_id in sorted(self.nodes if only is None else only):
                 one_tick(self.nodes[node_id].raft)
             self.stabilize()
 
-    # --- looking ------------------------------------------------------------------------------------------------
+    # --- inspection
 
     @property
     def leader(self) -> Node | None:
-        """The leader of the highest term, if there is one."""
+        """The leader with the highest term, or None if there is no leader."""
         leaders = [node for node in self.nodes.values() if node.raft.role is Role.LEADER]
         return max(leaders, key=lambda node: node.raft.term, default=None)
 
     def elect(self, node_id: int) -> Node:
-        """Makes `node_id` the leader, without time passing."""
+        """Elects `node_id` as the leader without advancing time."""
         node = self.nodes[node_id]
         node.raft.campaign()
         self.stabilize()
@@ -377,18 +386,18 @@ class Cluster:
 
 
 def check_persisted_before_send(node: Node, message: Message) -> None:
-    """The promises of a message must be on the sender's disk (dissertation, section 3.8)."""
+    """Checks that the state that a message promises is on the sender's disk (Raft dissertation, section 3.8)."""
     disk, kind = node.disk, message.type
     state = disk.hard_state
     if kind is MessageType.VOTE:
-        assert state.term >= message.term, f"{message} before its term is on disk"
-        assert state.term > message.term or state.vote == node.id, f"{message} before the own vote is on disk"
+        assert state.term >= message.term, f"{message} was sent before its term was persisted"
+        assert state.term > message.term or state.vote == node.id, f"{message} was sent before the candidate's own vote was persisted"
     elif kind is MessageType.VOTE_RESPONSE and not message.reject:
-        assert state.term >= message.term, f"{message} before its term is on disk"
-        assert state.term > message.term or state.vote == message.to, f"{message} before the vote is on disk"
+        assert state.term >= message.term, f"{message} was sent before its term was persisted"
+        assert state.term > message.term or state.vote == message.to, f"{message} was sent before the vote was persisted"
     elif kind is MessageType.APPEND_RESPONSE:
-        assert state.term >= message.term, f"{message} before its term is on disk"
+        assert state.term >= message.term, f"{message} was sent before its term was persisted"
         if not message.reject and state.term == message.term:
-            assert disk.last_index >= message.log_index, f"{message}, but the disk ends at {disk.last_index}"
+            assert disk.last_index >= message.log_index, f"{message} was sent, but the log on disk ends at index {disk.last_index}"
     elif kind in (MessageType.APPEND, MessageType.HEARTBEAT, MessageType.SNAPSHOT, MessageType.TIMEOUT_NOW):
-        assert state.term >= message.term, f"{message}: a leader whose term is not on its disk"
+        assert state.term >= message.term, f"{message} was sent before the leader's term was persisted"

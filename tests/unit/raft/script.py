@@ -1,9 +1,8 @@
-"""The language of the scripts in `scripts/`: one verb a line, and its output.
+"""The interpreter for the scripts in `scripts/`, which have one command per line.
 
-A script is a list of blocks: `#` comments, one or more verb lines, `----`, the output, an empty line. `Stage.run` does
-what a verb says and returns its lines. What happens inside a verb is told as it happens: Readys (`1: ...`), messages
-when they arrive (`1>2 ...`), changes of role. `quiet` and `loud` switch that off and on.
-"""
+A script is a sequence of blocks. Each block has `#` comments, one or more commands, `----`, the output and an empty
+line. `ScriptRunner.run` executes a command and returns its output. The output traces events in order: Readys (`1:
+...`), delivered messages (`1>2 ...`) and role changes. The `quiet` and `loud` commands disable and enable tracing."""
 
 from __future__ import annotations
 
@@ -43,7 +42,7 @@ _TRANSITIONS = {
 
 
 class Stage:
-    """One script's cluster."""
+    """Executes script commands against one in-memory cluster."""
 
     def __init__(self) -> None:
         self.cluster = Cluster([])
@@ -52,7 +51,7 @@ class Stage:
         self._told: dict[int, str] = {}
 
     def run(self, line: str) -> list[str]:
-        """Carries out one line and returns its output."""
+        """Executes one command line and returns its output lines."""
         self.lines = []
         verb, *words = line.split()
         plain = [word for word in words if "=" not in word]
@@ -65,10 +64,11 @@ class Stage:
         self._tell_roles()
         return self.lines or ["ok"]
 
-    # --- setting ------------------------------------------------------------------------------------------------
+    # --- setup
 
     def do_nodes(self, plain: list[str], named: Arguments) -> None:
-        """`nodes 3 learners=4 index=10 OPTION=...`: voters 1 to 3 (or voters=...), that start from a snapshot."""
+        """`nodes 3 learners=4 index=10 OPTION=...`: creates voters 1 to 3 (or `voters=...`) that start from a
+        snapshot."""
         voters = _ids(named.pop("voters")) if "voters" in named else set(range(1, int(plain[0]) + 1))
         learners = _ids(named.pop("learners", ""))
         index = int(named.pop("index", "0"))
@@ -77,7 +77,8 @@ class Stage:
         self._attach()
 
     def do_boot(self, plain: list[str], named: Arguments) -> None:
-        """`boot 1 2 3 term=4 vote=2 commit=1 entries=1,1,4`: nodes whose disks hold that; entries by their terms."""
+        """`boot 1 2 3 term=4 vote=2 commit=1 entries=1,1,4`: restarts nodes from this disk state; `entries` lists
+        terms."""
         terms = [int(term) for term in named.get("entries", "").split(",") if term]
         entries = [Entry(i, term, EntryKind.NORMAL, b"%d/%d" % (i, term)) for i, term in enumerate(terms, 1)]
         for word in plain:
@@ -96,7 +97,7 @@ class Stage:
         self._attach()
 
     def do_timeout(self, plain: list[str], _: Arguments) -> None:
-        """`timeout 1 4`: the election timeout that node 1 has drawn."""
+        """`timeout 1 4`: overrides the randomized election timeout of node 1 with 4 ticks."""
         self._node(plain[0]).raft.timeout = int(plain[1])
 
     def do_quiet(self, _plain: list[str], _: Arguments) -> None:
@@ -119,17 +120,18 @@ class Stage:
         self._node(plain[0]).raft.campaign()
 
     def do_tick(self, plain: list[str], _: Arguments) -> None:
-        """`tick 1 3`: three ticks of node 1, and nothing that follows from them yet."""
+        """`tick 1 3`: ticks node 1 three times without processing the resulting work."""
         for _tick in range(int(plain[1]) if len(plain) > 1 else 1):
             one_tick(self._node(plain[0]).raft)
             self._tell_roles()
 
     def do_pass(self, plain: list[str], _: Arguments) -> None:
-        """`pass 3`: three ticks for all, with all that follows from each."""
+        """`pass 3`: ticks all nodes three times and stabilizes the cluster after each tick."""
         self.cluster.tick(int(plain[0]) if plain else 1)
 
     def do_disk_progress(self, plain: list[str], _: Arguments) -> None:
-        """`disk-progress 1`: the disk of node 1 has completed other work than a write, such as a compaction."""
+        """`disk-progress 1`: reports that the disk of node 1 completed work other than a write, such as a
+        compaction."""
         self._node(plain[0]).raft.report_disk_progress()
 
     def do_request_sync(self, plain: list[str], _: Arguments) -> None:
@@ -140,11 +142,13 @@ class Stage:
             self._node(plain[0]).raft.propose(data.encode())
 
     def do_change(self, plain: list[str], _: Arguments) -> None:
-        """`change 1 v4 l5 r2 explicit`: add voter 4, add learner 5, remove 2."""
+        """`change 1 v4 l5 r2 explicit`: proposes to add voter 4, add learner 5 and remove node 2."""
         self._node(plain[0]).raft.propose_change(_change(plain[1:]))
 
     def do_slip(self, plain: list[str], _: Arguments) -> None:
-        """`slip 1 v4`, `slip 1 leave`: puts an unchecked change into the leader's log, without its result."""
+        """`slip 1 v4`, `slip 1 leave`: appends an unvalidated membership change to the leader's log.
+
+        The entry does not contain the resulting configuration."""
         change = ConfigChange(transition=Transition.LEAVE) if plain[1] == "leave" else _change(plain[1:])
         leader = self._node(plain[0]).raft
         leader.log.append(leader.term, EntryKind.CONFIG, encode_change(change))
@@ -162,14 +166,18 @@ class Stage:
         self._node(plain[0]).raft.transfer(int(plain[1]))
 
     def do_attend(self, plain: list[str], _: Arguments) -> None:
-        """`attend 1 2 yes counts`: somebody at node 2 watches, and node 2 finds out by itself what is committed."""
+        """`attend 1 2 yes counts`: subscribes node 2 to commit notices from leader 1, as if a client of node 2 were
+        watching.
+
+        `counts` means that node 2 infers the commit index itself."""
         self._node(plain[0]).raft.attend(int(plain[1]), plain[2] == "yes", "counts" in plain)
 
     def do_hurry(self, plain: list[str], _: Arguments) -> None:
         self._node(plain[0]).raft.hurry(int(plain[1]))
 
     def do_hasten(self, plain: list[str], _: Arguments) -> None:
-        """`hasten 1`: a caller of node 1 has waited for long; shows whether peers were spared until now."""
+        """`hasten 1`: makes node 1 replicate to all peers, as after a slow commit. Prints whether any peer was
+        deferred."""
         raft = self._node(plain[0]).raft
         self.lines.append("peers are spared" if raft.behaviour.spares_peers else "nobody is spared")
         raft.hasten(for_a_while=True)
@@ -201,7 +209,7 @@ class Stage:
     # --- steps --------------------------------------------------------------------------------------------------
 
     def do_process(self, plain: list[str], _: Arguments) -> None:
-        """Takes one Ready: sends, but does not write."""
+        """`process 1`: takes one Ready from node 1 and sends its messages, but does not persist it."""
         self._node(plain[0]).process()
 
     def do_persist(self, plain: list[str], _: Arguments) -> None:
@@ -211,14 +219,14 @@ class Stage:
         self._node(plain[0]).apply(int(plain[1]) if len(plain) > 1 else None)
 
     def do_turn(self, plain: list[str], _: Arguments) -> None:
-        """Readys, writes and applying, until the node has nothing left to do."""
+        """`turn 1`: processes Readys, writes and committed entries until node 1 is idle."""
         self.cluster.turn(self._node(plain[0]))
 
     def do_stabilize(self, plain: list[str], _: Arguments) -> None:
         self.cluster.stabilize([int(word) for word in plain] or None)
 
     def do_deliver(self, _plain: list[str], named: Arguments) -> None:
-        """`deliver from=1 to=2 type=APPEND count=1 duplicate=yes`: delivers the messages that match, in order."""
+        """`deliver from=1 to=2 type=APPEND count=1 duplicate=yes`: delivers the matching messages in order."""
         left = int(named.get("count", 1_000_000))
         twice = named.get("duplicate") == "yes"
         for message in [m for m in self.cluster.network.messages if _matches(m, named)][:left]:
@@ -233,14 +241,14 @@ class Stage:
                 self.lines.append("dropped " + show(message))
 
     def do_reverse(self, _plain: list[str], _: Arguments) -> None:
-        """Turns the order of all messages on their way round."""
+        """`reverse`: reverses the order of all in-flight messages."""
         self.cluster.network.messages.reverse()
 
     def do_isolate(self, plain: list[str], _: Arguments) -> None:
         self.cluster.network.isolate(int(plain[0]), self.cluster.nodes)
 
     def do_cut(self, plain: list[str], _: Arguments) -> None:
-        """`cut 1 2`: one way."""
+        """`cut 1 2`: drops future messages from node 1 to node 2, but not in the other direction."""
         self.cluster.network.cut.add((int(plain[0]), int(plain[1])))
 
     def do_heal(self, _plain: list[str], _: Arguments) -> None:
@@ -260,7 +268,7 @@ class Stage:
                 setattr(message, name, type(getattr(message, name))(int(value)))
         self.cluster.nodes[message.to].raft.step(message)
 
-    # --- looking ------------------------------------------------------------------------------------------------
+    # --- inspection
 
     def do_states(self, _plain: list[str], _: Arguments) -> None:
         for node in self.cluster.nodes.values():
@@ -271,7 +279,7 @@ class Stage:
             )
 
     def do_status(self, plain: list[str], _: Arguments) -> None:
-        """The leader's view of its peers."""
+        """`status 1`: prints the status of node 1 and, if it is the leader, the replication progress of each peer."""
         raft = self._node(plain[0]).raft
         status, leader = raft.status(), raft.behaviour if isinstance(raft.behaviour, Leader) else None
         self.lines.append(
@@ -327,7 +335,7 @@ class Stage:
             self.lines.append(f"{word}: {show_config(self._node(word).raft.config)}")
 
     def do_answers(self, _plain: list[str], _: Arguments) -> None:
-        """Runs every node's pending work, and shows only the answers to requests for votes."""
+        """`answers`: runs the pending work of every node and prints the in-flight vote and pre-vote responses."""
         for node in self.cluster.nodes.values():
             self.cluster.turn(node)
         answers = (MessageType.VOTE_RESPONSE, MessageType.PRE_VOTE_RESPONSE)
@@ -336,7 +344,7 @@ class Stage:
     def do_messages(self, _plain: list[str], _: Arguments) -> None:
         self.lines += [show(message) for message in self.cluster.network.messages]
 
-    # --- telling ------------------------------------------------------------------------------------------------
+    # --- tracing
 
     def _node(self, word: str) -> Node:
         return self.cluster.nodes[int(word)]
@@ -441,7 +449,7 @@ def show_config(config: Config) -> str:
 
 
 def show(message: Message) -> str:
-    """One line for a message: only the fields that count."""
+    """Formats a message as one line, with only the fields that are relevant to its type."""
     text = f"{message.sender}>{message.to} {message.type.name} term={message.term}"
     kind = message.type
     if kind is MessageType.APPEND:

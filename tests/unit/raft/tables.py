@@ -1,14 +1,13 @@
-"""The rows of the tables in `tables/`: one question to the arithmetic of quorums or memberships, and its answer.
+"""Evaluates the rows of the tables in `tables/`. Each row is one quorum or membership calculation.
 
-    vote    (1 2 3)&&(3 4 5) yes=1,2 no=3         an election's outcome
-    commit  (1 2 3) 1=9 2=5 3=1                   what is committed when these hold up to there
-    quorum  5                                     how many of five are a majority
-    change  (1 2 3) v4 r1 explicit                the configuration after a change, or why it is refused
-    config  (1 2) learners=(2)                    whether such a configuration can be
+    vote    (1 2 3)&&(3 4 5) yes=1,2 no=3         the result of an election
+    commit  (1 2 3) 1=9 2=5 3=1                   the commit index for these match indexes
+    quorum  5                                     the majority size for five voters
+    change  (1 2 3) v4 r1 explicit                the configuration after a change, or why it is rejected
+    config  (1 2) learners=(2)                    whether the configuration is valid
 
-A configuration is written as scripts show it: voters, outgoing voters behind `&&`, learners, staged learners (`next`),
-`autoleave`.
-"""
+Configurations use the same syntax as in scripts: voters, outgoing voters after `&&`, learners, staged learners (`next`)
+and `autoleave`."""
 
 from __future__ import annotations
 
@@ -35,7 +34,7 @@ _TRANSITIONS: Final = {
 
 
 def row(text: str) -> str:
-    """The answer to one row. Raises ValueError for a row that is none."""
+    """Evaluates one table row and returns the result. Raises ValueError if the row is malformed."""
     verb, _, rest = text.partition(" ")
     if verb not in _VERBS:
         raise ValueError(f"{text!r}: expected one of {', '.join(_VERBS)}")
@@ -46,7 +45,7 @@ def row(text: str) -> str:
 
 
 def parse_config(text: str) -> tuple[Config, list[str]]:
-    """The configuration at the beginning of `text`, and the words behind it."""
+    """Parses the configuration at the start of `text` and returns it with the remaining words."""
     found = _CONFIG.match(text)
     if found is None:
         raise ValueError(f"{text!r}: expected a configuration such as (1 2 3)&&(1) learners=(4) next=(3) autoleave")
@@ -86,7 +85,7 @@ def _change(text: str) -> str:
     config, words = parse_config(text)
     change = parse_change(words)
     after = next_config(config, change)
-    # The log entry carries the same configuration that the leader computed.
+    # The log entry must contain the configuration that the leader computed.
     assert decode_config(encode_change(change, after)) == after
     return show_config(after)
 
@@ -94,7 +93,7 @@ def _change(text: str) -> str:
 def _config(text: str) -> str:
     config, words = parse_config(text)
     if words:
-        raise ValueError(f"{text!r}: {words} is behind the configuration")
+        raise ValueError(f"{text!r}: trailing words {words} after the configuration")
     return f"{show_config(check_config(config))} holds"
 
 

@@ -1,4 +1,4 @@
-"""The contract of `Raft` with its caller: boots, errors, bounds, and that persist-before-send is really held."""
+"""Tests for the contract between `Raft` and its caller: startup, errors, limits and the persist-before-send rule."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def raft(**changes: Any) -> Raft:
     return Raft(values.pop("node_id", 1), options, **values)
 
 
-# --- boot -------------------------------------------------------------------------------------------------------
+# --- startup
 
 
 @pytest.mark.parametrize(
@@ -68,7 +68,8 @@ def test_an_id_of_nobody_is_refused() -> None:
 
 
 def test_changes_that_the_state_machine_holds_already_are_in_the_configuration() -> None:
-    """`applied` may be ahead of the snapshot: those entries are not handed out again, so the core reads them itself."""
+    """`applied` may be ahead of the snapshot. Those entries are not returned again, so the core must read them
+    itself."""
     cluster = Cluster([1])
     node = cluster.elect(1)
     node.raft.propose_change(ConfigChange((Change(ChangeKind.ADD_LEARNER, 2),)))
@@ -81,8 +82,8 @@ def test_changes_that_the_state_machine_holds_already_are_in_the_configuration()
 
 
 def test_a_leader_waits_for_its_own_disk_where_nothing_else_is_missing() -> None:
-    """Only then must the end of the write wake the driver: while followers' answers are missing, these wake it
-    anyway."""
+    """A completed write needs to wake the driver only if nothing else is outstanding. Otherwise the follower
+    acknowledgments will wake it."""
     cluster = Cluster([1, 2, 3])
     leader = cluster.elect(1)
     leader.raft.propose(b"x")
@@ -95,11 +96,11 @@ def test_a_leader_waits_for_its_own_disk_where_nothing_else_is_missing() -> None
     seen.append(leader.raft.awaits_disk)
     assert seen == [False, True, False]
     assert leader.raft.log.commit == leader.raft.log.last_index
-    assert Cluster([1]).elect(1).raft.awaits_disk, "there is nobody else to ask"
+    assert Cluster([1]).elect(1).raft.awaits_disk, "a single node waits only for its own disk"
 
 
 def test_a_leader_knows_who_still_needs_its_log() -> None:
-    """A follower that is being sent a snapshot needs only the log behind it."""
+    """A follower that is receiving a snapshot needs only the entries after it."""
     cluster = Cluster([1, 2, 3])
     leader = cluster.elect(1)
     assert leader.raft.behaviour.followed == 1
@@ -107,7 +108,7 @@ def test_a_leader_knows_who_still_needs_its_log() -> None:
     for data in (b"a", b"b"):
         leader.raft.propose(data)
         cluster.stabilize([1, 2])
-    assert leader.raft.behaviour.followed == 1, "3 was there a moment ago"
+    assert leader.raft.behaviour.followed == 1, "node 3 was recently active"
     leader.compact()
     cluster.network.cut.clear()
     cluster.tick(1, only=[1])
@@ -117,7 +118,7 @@ def test_a_leader_knows_who_still_needs_its_log() -> None:
     leader.raft.propose(b"c")
     cluster.stabilize([1, 2])
     assert leader.raft.behaviour.followed == 3
-    assert cluster.nodes[2].raft.behaviour.followed == 4, "who does not lead sends nobody anything"
+    assert cluster.nodes[2].raft.behaviour.followed == 4, "a follower retains no entries for peers"
 
 
 # --- requests ---------------------------------------------------------------------------------------------------
@@ -148,7 +149,7 @@ def test_pending_reads_are_bounded() -> None:
     leader = cluster.elect(1).raft
     leader.read_index(1)
     leader.read_index(2)
-    with pytest.raises(ReadNotPossible, match="pending already"):
+    with pytest.raises(ReadNotPossible, match="too many pending reads"):
         leader.read_index(3)
     cluster.stabilize()
     leader.read_index(3)
@@ -186,7 +187,7 @@ def test_an_idle_leader_sends_every_second_heartbeat() -> None:
     cluster.network.isolate(3, [1, 2])
     leader.raft.propose(b"missing at 3")
     cluster.stabilize()
-    assert count(100) == 50  # to 2; those to 3 are lost
+    assert count(100) == 50  # only those to node 2; the ones to node 3 are dropped
     assert leader.raft.role is Role.LEADER
 
 
@@ -199,7 +200,7 @@ def test_a_peer_that_answers_is_here_at_every_moment() -> None:
 
     cluster.stabilize()
     for _ in range(30):
-        cluster.tick(only=[1])  # each tenth is a check of the quorum
+        cluster.tick(only=[1])  # every tenth tick runs the quorum check
         assert here() == {2: True, 3: True}
         cluster.stabilize()
 
@@ -242,7 +243,7 @@ def test_a_removed_leader_gives_its_reads_back() -> None:
     assert leader.failed_reads == [7]
 
 
-# --- duties -----------------------------------------------------------------------------------------------------
+# --- caller obligations
 
 
 def test_what_was_not_made_cannot_be_persisted() -> None:
@@ -251,7 +252,7 @@ def test_what_was_not_made_cannot_be_persisted() -> None:
         node.persisted(1)
     number = node.ready().number
     node.persisted(number)
-    node.persisted(number)  # again does no harm
+    node.persisted(number)  # idempotent
 
 
 def test_one_acknowledgement_covers_all_writes_before_it() -> None:
@@ -284,7 +285,7 @@ def test_the_harness_objects_to_what_is_sent_before_it_is_on_disk(kind: MessageT
         check_persisted_before_send(node, Message(kind, 2, 1, 1, **fields))
 
 
-# --- forbidden steps: the last line of defence ------------------------------------------------------------------
+# --- safety checks against invalid transitions
 
 
 def test_only_a_candidate_becomes_leader() -> None:
@@ -296,13 +297,13 @@ def test_only_a_candidate_becomes_leader() -> None:
 
 def test_a_term_never_falls() -> None:
     node = raft(ready=True, hard_state=HardState(term=7))
-    with pytest.raises(FatalInconsistency, match="would fall from 7 to 6"):
+    with pytest.raises(FatalInconsistency, match="cannot decrease the term from 7 to 6"):
         node.become_follower(6, 0)
     assert node.term == 7
 
 
 def test_a_node_that_is_not_ready_is_never_given_a_message() -> None:
-    with pytest.raises(FatalInconsistency, match="not ready was given"):
+    with pytest.raises(FatalInconsistency, match="while the node is not ready"):
         raft().behaviour.step(Message(MessageType.HEARTBEAT, 1, 2, 1))
 
 
@@ -317,7 +318,7 @@ def test_only_a_change_is_applied_as_one() -> None:
         node.raft.apply_change(entry._replace(kind=EntryKind.NORMAL))
 
 
-# --- time and chance --------------------------------------------------------------------------------------------
+# --- timers and randomness
 
 
 def test_election_timeouts_are_drawn_from_the_whole_range() -> None:
@@ -353,13 +354,13 @@ def test_other_options_are_adopted_at_run_time() -> None:
     assert 100 <= follower.timeout < 200
     timeout = follower.timeout
     follower.adopt_options(slower)
-    assert follower.timeout == timeout, "what is the same is not drawn again"
+    assert follower.timeout == timeout, "unchanged options must keep the randomized timeout"
     turns = RaftOptions(rotation=RotationMode.TRANSFER, rotation_min_ticks=5, rotation_max_ticks=9)
     leader.adopt_options(turns)
     left = turn_left(leader)
     assert 5 <= left <= 9
     leader.adopt_options(replace(turns, max_pending_reads=turns.max_pending_reads + 1))
-    assert turn_left(leader) == left, "the turn under way goes on"
+    assert turn_left(leader) == left, "the current rotation interval must continue"
     leader.adopt_options(RaftOptions())
     assert turn_left(leader) == 0
     leader.tick()
@@ -397,7 +398,7 @@ def test_one_node_alone_does_not_rotate() -> None:
 
 
 def test_answers_that_a_leader_need_not_look_at_now() -> None:
-    """Once everything is committed, further acknowledgements change nothing."""
+    """Once all entries are committed, further acknowledgments change nothing."""
     cluster = Cluster([1, 2, 3])
     follower, leader = cluster.nodes[2].raft, cluster.elect(1).raft
     assert leader.behaviour.settled == leader.log.last_index == leader.log.commit

@@ -1,4 +1,4 @@
-"""The log by itself: cursors, sizes, conflicts, compaction, and logs that are found on disk."""
+"""Tests for `RaftLog`: indexes, sizes, conflicts, compaction and validation of stored logs."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_a_committed_entry_is_never_replaced() -> None:
     assert terms_of(it) == [1, 1, 1]
 
 
-@pytest.mark.parametrize(("first", "terms"), [(4, [1]), (3, [1])], ids=["a gap", "a term that falls"])
+@pytest.mark.parametrize(("first", "terms"), [(4, [1]), (3, [1])], ids=["gap", "decreasing term"])
 def test_what_does_not_follow_is_fatal(first: int, terms: list[int]) -> None:
     with pytest.raises(FatalInconsistency, match="cannot follow"):
         log([1, 2]).accept(entries(terms, first))
@@ -74,10 +74,10 @@ def test_compaction_keeps_the_tail_and_the_sizes() -> None:
     assert it.uncommitted_bytes == 5 + ENTRY_OVERHEAD_BYTES
     with pytest.raises(IndexError):
         it.entry(2)
-    assert not it.compact(1, SnapshotMeta(3, 2)), "an older snapshot changes nothing"
+    assert not it.compact(1, SnapshotMeta(3, 2)), "an older snapshot must be ignored"
     with pytest.raises(ValueError, match="applied"):
         it.compact(5, SnapshotMeta(5, 3))
-    with pytest.raises(ValueError, match="must not be after the snapshot"):
+    with pytest.raises(ValueError, match="expected index \\(5\\) <= snapshot index \\(4\\)"):
         it.compact(5, SnapshotMeta(4, 2))
     with pytest.raises(FatalInconsistency, match="has term"):
         it.compact(3, SnapshotMeta(4, 1))
@@ -89,7 +89,7 @@ def test_compaction_keeps_the_tail_and_the_sizes() -> None:
         (2, [1], (0, 0), 0, "entries are missing"),
         (1, [2, 1], (0, 0), 0, "follows"),
         (1, [0], (0, 0), 0, "follows"),
-        (1, [1, 1, 1], (2, 2), 0, "the snapshot 2"),
+        (1, [1, 1, 1], (2, 2), 0, "the snapshot has term 2"),
         (4, [1], (3, 2), 0, "follows a snapshot"),
         (1, [1, 1], (0, 0), 3, "stored entries were lost"),
         (1, [], (0, 0), 1, "stored entries were lost"),
@@ -103,18 +103,18 @@ def test_a_stored_log_that_cannot_be(
 
 
 def test_a_stored_log_with_a_hole_inside() -> None:
-    with pytest.raises(FatalInconsistency, match="follows 1"):
+    with pytest.raises(FatalInconsistency, match="follows entry 1"):
         RaftLog(SnapshotMeta(), (*entries([1]), *entries([1], 3)), commit=0, applied=0)
 
 
 def test_stored_entries_may_reach_back_behind_the_snapshot() -> None:
     it = log([1, 1, 2, 2], first=5, snapshot=(7, 2))
     assert (it.first_index, it.low, it.commit, it.applied, it.last_index) == (5, 5, 7, 7, 8)
-    assert not it.matches(4, 0), "the term before the first entry is not known"
+    assert not it.matches(4, 0), "the term before the first entry is unknown"
     assert it.matches(5, 1)
     it = log([1, 1], first=3, snapshot=(9, 2))
     assert (it.first_index, it.last_index, it.last_term) == (10, 9, 2), (
-        "entries that end before the snapshot are nothing"
+        "entries that end before the snapshot must be discarded"
     )
 
 
@@ -125,12 +125,12 @@ def test_restore_forgets_the_log_and_the_writes_in_flight() -> None:
     it.restore(SnapshotMeta(5, 3))
     assert (it.first_index, it.last_index, it.last_term, it.commit, it.persisted) == (6, 5, 3, 5, 0)
     it.written(1)
-    assert (it.persisted, it.pending_snapshot) == (0, 5), "the old write says nothing about the new log"
+    assert (it.persisted, it.pending_snapshot) == (0, 5), "a write from before the restore must be ignored"
     assert it.take_unhanded(2) == (SnapshotMeta(5, 3), ())
     assert not it.has_committed
     it.written(2)
     assert (it.persisted, it.applied, it.pending_snapshot) == (5, 5, 0)
-    with pytest.raises(FatalInconsistency, match="behind commit"):
+    with pytest.raises(FatalInconsistency, match="not ahead of commit index"):
         it.restore(SnapshotMeta(5, 3))
 
 
@@ -147,7 +147,7 @@ def test_two_restores_and_the_first_is_written() -> None:
 
 
 def test_a_random_log_agrees_with_a_plain_list() -> None:
-    """Appends, conflicts, commits, writes and compactions, against a model that is only a list."""
+    """Compares random appends, conflicts, commits, writes and compactions with a list-based model."""
     for seed in range(60):
         random = Random(seed)
         it, model, number, term, dropped = log([]), list[Entry](), 0, 1, 0
@@ -193,7 +193,7 @@ def test_a_random_log_agrees_with_a_plain_list() -> None:
     ],
 )
 def test_first_within(index: int, size_bytes: int, first: int) -> None:
-    """Entry n has n bytes of data here."""
+    """Entry n has n bytes of data."""
     it = log([1, 1, 1, 2, 2], commit=5)
     assert it.first_within(index, size_bytes) == first
     it.applying = it.applied = 5
@@ -212,7 +212,8 @@ def test_first_within(index: int, size_bytes: int, first: int) -> None:
     ],
 )
 def test_last_within(size_bytes: int, last: int) -> None:
-    """Entry n has n bytes of data; a compaction has left entries 3 to 5. The range always has at least one entry."""
+    """Entry n has n bytes of data, and entries 3 to 5 remain after compaction. The range always has at least one
+    entry."""
     it = log([1, 1, 1, 2, 2], commit=5)
     it.applying = it.applied = 5
     it.compact(2, SnapshotMeta(2, 1, Config(frozenset({1}))))
@@ -231,7 +232,7 @@ def test_data_left_on_the_disk_is_read_again() -> None:
     it = RaftLog(meta, written, commit=7, applied=0, read=read)
     held_bytes = 8 + 7 + 2 * ENTRY_OVERHEAD_BYTES
     it.leave(held_bytes)
-    assert it.entry(1).data, "it is not applied"
+    assert it.entry(1).data, "unapplied entries must not be evicted"
     it.applying = it.applied = 7
     it.leave(EVERYTHING)
     assert it.entry(1).data
@@ -245,12 +246,12 @@ def test_data_left_on_the_disk_is_read_again() -> None:
     assert it.slice(3, 6, 2 * ENTRY_OVERHEAD_BYTES + 7) == written[2:4]
     assert asked == [(2, 6), (3, 4)]
 
-    assert it.last_within(held_bytes) == 8, "what is on the disk alone takes no memory"
+    assert it.last_within(held_bytes) == 8, "evicted data must not count toward memory usage"
     it.compact(3, SnapshotMeta(7, 2, Config(frozenset({1}))))
     assert it.slice(4, 8, EVERYTHING) == written[3:]
     again = RaftLog(meta, [entry.left() for entry in written], commit=7, applied=0, read=read)
     assert again.take_committed(EVERYTHING, EVERYTHING) == written[:7]
-    with pytest.raises(FatalInconsistency, match="other entries"):
+    with pytest.raises(FatalInconsistency, match="differ from the entries that were written"):
         RaftLog(meta, [entry.left() for entry in written], commit=7, applied=0, read=lambda *_: written[1:2]).slice(
             1, 1, 1
         )

@@ -1,4 +1,4 @@
-"""A follower halts, and keeps its log, if the leader contradicts a committed entry."""
+"""Tests that a follower halts and keeps its log if the leader contradicts a committed entry."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_follower_halts_on_conflict_with_committed_entry(message: Message) -> No
     node.set_ready()
     node.step(Message(MessageType.VOTE, 1, 3, TERM + 1, 100, TERM, force=True))
     ready = node.ready()
-    assert "is not of term" in node.conflict
+    assert "does not have term" in node.conflict
     assert (node.role, node.log.last_index, node.log.commit) == (Role.NOT_READY, 9, 8)
     assert (ready.messages, ready.messages_after_persist, ready.entries) == ([], [], ())
 

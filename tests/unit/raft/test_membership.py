@@ -1,4 +1,4 @@
-"""Configurations: random changes keep the rules (by case: `tables/membership.txt`); and a change's bytes."""
+"""Tests for the invariants and the encoding of membership changes. Individual cases are in `tables/membership.txt`."""
 
 from __future__ import annotations
 
@@ -32,7 +32,9 @@ _TRANSITIONS = {
 
 
 def config(text: str) -> Config:
-    """`1 2 | 3 4 | 5 | 3 | auto`: voters, outgoing voters, learners, staged learners, leaves by itself."""
+    """Parses a configuration such as `1 2 | 3 4 | 5 | 3 | auto`.
+
+    The fields are voters, outgoing voters, learners, staged learners and auto-leave."""
     parts = [part.strip() for part in (text + "||||").split("|")]
     sets = [frozenset(int(word) for word in part.split()) for part in parts[:4]]
     return Config(sets[0], sets[1], sets[2], sets[3], parts[4] == "auto")
@@ -69,7 +71,7 @@ def test_random_changes_keep_the_rules() -> None:
     assert accepted > 300
 
 
-# --- bytes ------------------------------------------------------------------------------------------------------
+# --- encoding
 
 SAMPLES = [
     ConfigChange(),
@@ -90,7 +92,7 @@ def test_a_change_survives_its_encoding(sample: ConfigChange, result: Config | N
 
 
 def test_the_encoding_is_fixed() -> None:
-    """A log that was written yesterday is read tomorrow."""
+    """Later releases must be able to read existing logs."""
     sample = ConfigChange((Change(ChangeKind.ADD_LEARNER, 0x1122),), Transition.JOINT_IMPLICIT, b"ab")
     assert encode_change(sample, config("5 6 || 7")).hex() == (
         "01" "01" "01" "00000002" "01" "0000000000001122" "6162"  # format, transition, count, context; change; context
@@ -102,17 +104,17 @@ def test_the_encoding_is_fixed() -> None:
     ("data", "why"),
     [
         (b"", "too short"),
-        (b"\x02\x00\x00\x00\x00\x00\x00", "format 2 is not known"),
+        (b"\x02\x00\x00\x00\x00\x00\x00", "unknown format version 2"),
         (b"\x01\x00\x41\x00\x00\x00\x00", "at most 64"),
-        (b"\x01\x00\x00\xff\x00\x00\x00", "context: at most"),
+        (b"\x01\x00\x00\xff\x00\x00\x00", "context: expected at most"),
         (b"\x01\x00\x00\x00\x00\x00\x01", "expected at least 8 bytes"),
         (b"\x01\x09\x00\x00\x00\x00\x00", "9 is not a valid Transition"),
         (b"\x01\x00\x01\x00\x00\x00\x00" + b"\x07" + bytes(7) + b"\x01", "7 is not a valid ChangeKind"),
-        (b"\x01\x00\x01\x00\x00\x00\x00" + bytes(9), "expected an id"),
-        (b"\x01\x00\x00\x00\x00\x00\x00" + b"\x00", "config: 1 bytes are too short"),
+        (b"\x01\x00\x01\x00\x00\x00\x00" + bytes(9), "expected an ID"),
+        (b"\x01\x00\x00\x00\x00\x00\x00" + b"\x00", "config: 1 bytes is too short"),
         (b"\x01\x00\x00\x00\x00\x00\x00" + b"\x00\x01\x00\x00\x00", "config: expected 13 bytes"),
         (b"\x01\x00\x00\x00\x00\x00\x00" + b"\x02\x00\x00\x00\x00", "auto_leave: expected 0 or 1"),
-        (b"\x01\x00\x00\x00\x00\x00\x00" + b"\x00\x02\x00\x00\x00" + (bytes(7) + b"\x01") * 2, "named twice"),
+        (b"\x01\x00\x00\x00\x00\x00\x00" + b"\x00\x02\x00\x00\x00" + (bytes(7) + b"\x01") * 2, "duplicate node ID"),
         (
             b"\x01\x00\x00\x00\x00\x00\x00" + b"\x00\x00\x00\x01\x00" + bytes(7) + b"\x01",
             "voters: expected at least one",
@@ -149,11 +151,12 @@ def test_what_is_too_large_is_not_encoded() -> None:
         encode_change(ConfigChange(), Config(frozenset(range(1, 300))))
 
 
-# --- in the core ------------------------------------------------------------------------------------------------
+# --- applying changes in the core
 
 
 def test_a_change_that_nobody_checked_is_an_empty_entry() -> None:
-    """Unchecked changes have no result and may break the rules: they must change nothing, on all nodes alike."""
+    """An unvalidated change carries no resulting configuration and may violate invariants, so all nodes must ignore
+    it."""
     cluster = Cluster([1, 2, 3])
     leader = cluster.elect(1)
     for what in ("r1 r2 r3", "v3", "leave"):
@@ -167,7 +170,7 @@ def test_a_change_that_cannot_be_read_is_fatal() -> None:
     cluster = Cluster([1])
     leader = cluster.elect(1)
     leader.raft.log.append(leader.raft.term, EntryKind.CONFIG, b"nonsense")
-    with pytest.raises(FatalInconsistency, match="cannot be read"):
+    with pytest.raises(FatalInconsistency, match="cannot decode the membership change"):
         cluster.tick()
 
 
@@ -181,9 +184,9 @@ def test_changes_are_applied_once_and_in_order() -> None:
     [entry] = ready.committed
     with pytest.raises(FatalInconsistency, match="was not applied"):
         node.raft.applied_to(entry.index)
-    with pytest.raises(FatalInconsistency, match="not the next change"):
+    with pytest.raises(FatalInconsistency, match="not the next membership change"):
         node.raft.apply_change(Entry(99, 1, EntryKind.CONFIG, entry.data))
     assert show_config(node.raft.apply_change(entry)) == "(1) learners=(2)"
-    with pytest.raises(FatalInconsistency, match="not the next change"):
+    with pytest.raises(FatalInconsistency, match="not the next membership change"):
         node.raft.apply_change(entry)
     node.raft.applied_to(entry.index)

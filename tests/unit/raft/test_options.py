@@ -1,4 +1,4 @@
-"""`RaftOptions` can only be made with valid values; the error names the wrong one."""
+"""Tests that `RaftOptions` rejects invalid values with an error that names the option."""
 
 from __future__ import annotations
 

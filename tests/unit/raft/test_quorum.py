@@ -1,4 +1,4 @@
-"""Majority arithmetic: all small cases against a definition that is slow and obvious. The tables are in `tables/`."""
+"""Exhaustive tests of small quorums against a brute-force definition. Individual cases are in `tables/`."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_all_small_commits_against_the_definition() -> None:
 
 
 def test_any_two_quorums_of_neighbouring_configurations_meet() -> None:
-    """One-at-a-time changes are safe because these quorums overlap (dissertation, section 4.1)."""
+    """This overlap makes single-node changes safe (Raft dissertation, section 4.1)."""
     for size in range(1, 6):
         before, after = set(range(size)), set(range(size + 1))
         for yes in range(1 << (size + 1)):
@@ -51,7 +51,8 @@ def _subsets(ids: range) -> list[frozenset[int]]:
 
 
 def test_a_joint_quorum_meets_every_quorum_of_either_half() -> None:
-    """Joint configurations are safe because these quorums overlap (dissertation, 4.3): all pairs of halves of four."""
+    """This overlap makes joint consensus safe (Raft dissertation, section 4.3). Checks all pairs of subsets of four
+    nodes."""
     everybody = range(4)
     for new, old in product(_subsets(everybody), repeat=2):
         joint = Config(new, old)

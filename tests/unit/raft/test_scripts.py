@@ -1,7 +1,6 @@
-"""Runs the scripts in `scripts/` and the tables in `tables/`.
+"""Runs the golden files in `scripts/` and `tables/`.
 
-`ROCINANTE_REWRITE=1` writes them anew: read the difference before you commit it.
-"""
+Set `ROCINANTE_REWRITE=1` to regenerate them, and review the diff before committing."""
 
 from __future__ import annotations
 
@@ -24,7 +23,7 @@ def test_golden(name: str) -> None:
     if REWRITE:
         path.write_text(now)
     else:
-        assert now == path.read_text(), f"{name} has another outcome; ROCINANTE_REWRITE=1 writes it"
+        assert now == path.read_text(), f"the output of {name} changed; set ROCINANTE_REWRITE=1 to regenerate it"
 
 
 def test_there_are_scripts_and_tables() -> None:
@@ -40,9 +39,9 @@ def test_every_script_says_what_it_is_about() -> None:
 def test_the_table_of_behaviours_names_every_script_and_no_other() -> None:
     text = (HERE / "README.md").read_text()
     named = {word.strip("`") for word in text.replace("|", " ").replace(",", " ").split() if word.startswith("`")}
-    assert not [name for name in FILES if name not in named], "README.md does not say what these pin down"
+    assert not [name for name in FILES if name not in named], "README.md does not list these golden files"
     gone = [name for name in named if "_" in name and name.isidentifier() and name not in FILES]
-    assert not [name for name in gone if not name.startswith("test_")], "README.md names what is not there"
+    assert not [name for name in gone if not name.startswith("test_")], "README.md lists golden files that do not exist"
 
 
 def test_a_wrong_result_is_seen_and_rewritten() -> None:
@@ -56,7 +55,7 @@ def test_a_wrong_result_is_seen_and_rewritten() -> None:
 
 @pytest.mark.parametrize("text", ["votes (1)", "vote 1", "config (1) (2)"])
 def test_a_row_that_is_none(text: str) -> None:
-    with pytest.raises(ValueError, match=r"expected|behind"):
+    with pytest.raises(ValueError, match=r"expected|trailing"):
         row(text)
 
 
