@@ -13,12 +13,12 @@ import pytest
 from rocinante import native
 from tests.support.tools import ROOT
 
-SHOW = "from rocinante import native; print(native.in_use, native.why_not)"
+SHOW = "from rocinante import native; print(native.in_use, native.fallback_reason)"
 
 
 @pytest.fixture
 def clone(tmp_path: Path) -> Path:
-    """As much of one as it takes, with what was compiled here."""
+    """Provides a minimal copy of the source tree, including the built C extension."""
     for name in ("__init__.py", "version.py"):
         (tmp_path / "rocinante").mkdir(exist_ok=True)
         shutil.copy(ROOT / "rocinante" / name, tmp_path / "rocinante")
@@ -35,19 +35,19 @@ def show(place: Path, wanted: str = "", program: str = SHOW) -> str:
 
 
 def test_a_module_of_other_sources_is_not_used(clone: Path) -> None:
-    """After `git pull`, until it is compiled again."""
+    """The extension is outdated after `git pull`, until it is rebuilt."""
     assert show(clone) == "True"
     header = clone / "rocinante" / "native" / "index.h"
     header.write_text(header.read_text() + "\n")
-    assert show(clone) == "False it is of other sources: `make run` compiles it again"
-    assert "ImportError: rocinante.native: it is of other sources" in show(clone, "yes")
+    assert show(clone) == "False the extension is out of date: rebuild it with `make run`"
+    assert "ImportError: rocinante.native: the extension is out of date" in show(clone, "yes")
     for source in [*header.parent.glob("*.[ch]")]:
         source.unlink()
     assert show(clone) == "True", "an installed package has no sources"
 
 
 def test_it_can_be_left_out(clone: Path) -> None:
-    assert show(clone, "no") == "False ROCINANTE_COMPILED is no"
+    assert show(clone, "no") == "False disabled by ROCINANTE_COMPILED=no"
     (module,) = (clone / "rocinante" / "native").glob("_compiled*.so")
     module.write_bytes(b"of another machine")
     assert show(clone).startswith("False ")

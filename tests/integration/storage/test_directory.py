@@ -1,4 +1,4 @@
-"""The lock of a data directory excludes other processes."""
+"""Tests that the lock on a data directory excludes other processes."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ __all__ = ["used"]
 HOLDER = """
 import sys
 from rocinante.storage import open_disk
-from tests.unit.storage.helpers import ME
-engine = open_disk(sys.argv[1], ME)
+from tests.unit.storage.helpers import NODE_IDENTITY
+engine = open_disk(sys.argv[1], NODE_IDENTITY)
 print("held", flush=True)
 sys.stdin.read()
 engine.close()

@@ -1,4 +1,4 @@
-"""Storage under write failures from the kernel: a file size limit and a full disk."""
+"""Tests of storage with real write failures from the kernel: a file size limit and a full disk."""
 
 from __future__ import annotations
 
@@ -21,27 +21,27 @@ import resource, sys
 from pathlib import Path
 from rocinante.errors import StorageError
 from rocinante.raft.types import HardState
-from rocinante.storage import Write
-from tests.unit.storage.helpers import entry, meta, opened, snapshot
-engine, _ = opened(Path(sys.argv[1]))
+from rocinante.storage import LogWrite
+from tests.unit.storage.helpers import make_entry, make_snapshot_meta, open_and_load
+engine, _ = open_and_load(Path(sys.argv[1]))
 _, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
 resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, hard))
 index = 0
 try:
     while True:
-        engine.log.persist([Write(HardState(1, 1, 0), [entry(index + 1, data=bytes(1000))])])
+        engine.log.persist([LogWrite(HardState(1, 1, 0), [make_entry(index + 1, data=bytes(1000))])])
         index += 1
 except StorageError as error:
     print(index, error, sep="|")
 resource.setrlimit(resource.RLIMIT_FSIZE, (hard, hard))
 for attempt in (
-    lambda: engine.log.persist([Write(HardState(2, 2, 0))]),
-    lambda: engine.log.persist([Write(entries=[entry(index + 1)])]),
-    lambda: engine.log.compact(meta(1), 1),
+    lambda: engine.log.persist([LogWrite(HardState(2, 2, 0))]),
+    lambda: engine.log.persist([LogWrite(entries=[make_entry(index + 1)])]),
+    lambda: engine.log.compact(make_snapshot_meta(1), 1),
 ):
     try:
         attempt()
-        print("not refused")
+        print("not rejected")
     except StorageError as error:
         print(error)
 engine.close()
@@ -49,7 +49,7 @@ engine.close()
 
 
 def test_a_failed_write_is_final(tmp_path: Path) -> None:
-    """A limit on the file's size makes the kernel fail a real write (EFBIG), in the middle of a record."""
+    """A file size limit makes the kernel fail a real write (EFBIG) in the middle of a record."""
     path = tmp_path / "data"
     done = subprocess.run([sys.executable, "-c", LIMITED, str(path)], capture_output=True, text=True, check=True)
     first, *refusals = done.stdout.splitlines()
@@ -58,7 +58,7 @@ def test_a_failed_write_is_final(tmp_path: Path) -> None:
     assert "cannot write to the log in" in message
     assert "File too large" in message
     assert len(refusals) == 3
-    assert all("failed before and takes nothing more" in refusal for refusal in refusals)
+    assert all("rejects writes after an earlier failure" in refusal for refusal in refusals)
     found = reloaded(path)
     assert found.entries[: int(acknowledged)] == [entry(i, data=bytes(1000)) for i in range(1, int(acknowledged) + 1)]
     assert len(found.entries) <= int(acknowledged) + 1
@@ -67,9 +67,9 @@ def test_a_failed_write_is_final(tmp_path: Path) -> None:
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system of 4 MiB."""
+    """Mounts a 4 MiB file system."""
     if os.geteuid() != 0:
-        pytest.skip("needs root: mounts a file system")
+        pytest.skip("requires root to mount a file system")
     path = tmp_path / "disk"
     path.mkdir()
     mounted = subprocess.run(
@@ -82,7 +82,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 
 def fill(engine: Engine) -> tuple[list[Entry], str]:
-    """Write until the disk is full; what was acknowledged, and what was said."""
+    """Writes until the disk is full. Returns the acknowledged entries and the error message."""
     kept: list[Entry] = []
     while True:
         more = [entry(len(kept) + 1 + i, data=bytes(5000)) for i in range(3)]
@@ -104,13 +104,13 @@ def test_a_full_disk(small_disk: Path, tmp_path: Path) -> None:
     free = engine.disk_free_bytes()
     assert free is not None
     assert free < 20_000
-    with pytest.raises(StorageError, match="takes nothing more"):
+    with pytest.raises(StorageError, match="rejects writes after an earlier failure"):
         append(engine, len(kept) + 1, len(kept) + 1)
     with pytest.raises(StorageError, match="No space left on device"):
         snapshot(engine, 1, bytes(1_000_000))
     assert list((small_disk / "data" / "snapshots").iterdir()) == []
     engine.close()
-    with pytest.raises(DirectoryUnavailableError, match="No space left on device; make room and start again"):
+    with pytest.raises(DirectoryUnavailableError, match="No space left on device; free up disk space and restart the node"):
         opened(small_disk / "data")
     subprocess.run(["mount", "-o", "remount,size=64m", str(small_disk)], check=True)
     assert reloaded(small_disk / "data").entries[: len(kept)] == kept

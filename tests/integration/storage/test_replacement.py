@@ -1,4 +1,4 @@
-"""The replacement of a data directory's contents on mount points and on overlayfs."""
+"""Tests of replacing the contents of a data directory on a mount point and on overlayfs."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_replacement_works_where_the_directory_cannot_be_renamed(tmp_path: Path,
     for name in ("lower/node1/lost+found", "merged/node1", "upper", "work"):
         (tmp_path / name).mkdir(parents=True)
     program = (
-        f"import pathlib, {replace.__module__} as test; test.replace(pathlib.Path({str(tmp_path / 'merged/node1')!r}))"
+        f"import pathlib, {replace.__module__} as test; test.{replace.__name__}(pathlib.Path({str(tmp_path / 'merged/node1')!r}))"
     )
     script = f'(cd "$1" && {mount}) || exit 77; "$2" -c "$3"'
     command = ["unshare", "--mount", "sh", "-c", script, "sh", str(tmp_path), sys.executable, program]

@@ -16,7 +16,8 @@ def widths_of(kind: int) -> list[int]:
 
 
 def batch_of(kind: int, count: int, spans: list[int], seed: int) -> bytes:
-    """Records of numbers: what is in them is not looked at. `spans`: how many bytes of each field differ."""
+    """Generates a batch of random records that need not be valid flows. `spans` gives the number of low-order bytes
+    that vary in each field."""
     random = np.random.default_rng(seed)
     rows = np.zeros((count, sum(widths_of(kind))), np.uint8)
     at = 0

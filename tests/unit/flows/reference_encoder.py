@@ -1,8 +1,7 @@
-"""A second encoder, written from docs/internals/flow-format.md alone: the standard library, one flow at a time, nothing
-of ours.
+"""An independent flow encoder, written only from docs/internals/flow-format.md.
 
-What two encoders agree on byte for byte is what the document says, or both have misread it in the same way.
-"""
+It encodes one flow at a time with the standard library and imports nothing from Rocinante. If both encoders produce the
+same bytes, they either follow the specification or misread it in the same way."""
 
 from __future__ import annotations
 
@@ -12,9 +11,9 @@ from dataclasses import dataclass
 
 REVERSED, HAS_BACKEND, HAS_REPLY, BACKEND_V4, REPLY_V4 = 0x001, 0x020, 0x040, 0x080, 0x100
 WRITERS = 0x002 | 0x004 | 0x008 | 0x010
-"""The flags that the writer sets; the others are the layout's."""
+"""Flags that the writer of a flow sets. The encoder derives the others from the record layout."""
 End = tuple[bytes, int]
-"""Address and port."""
+"""A packed address and a port."""
 
 
 @dataclass
@@ -29,16 +28,16 @@ class Flow:
     updated_ms: int = 0
     mark: int = 0
     counters: tuple[int, int, int, int] = (0, 0, 0, 0)
-    """Packets and bytes of the original direction, of the reply."""
+    """Packets and bytes in the original direction, then in the reply direction."""
     backend: End | None = None
     reply: tuple[End, End] | None = None
-    """Source and destination."""
+    """Source and destination of the reply tuple."""
     name: str = ""
     data: bytes = b""
 
 
 def end(text: str) -> End:
-    """`192.0.2.1:80`, `[2001:db8::1]:80`."""
+    """Parses an endpoint such as `192.0.2.1:80` or `[2001:db8::1]:80`."""
     host, _, port = text.rpartition(":")
     if host.startswith("["):
         return socket.inet_pton(socket.AF_INET6, host[1:-1]), int(port)
@@ -46,14 +45,14 @@ def end(text: str) -> End:
 
 
 def key(flow: Flow) -> bytes:
-    """ "The key: which flow"."""
+    """Encodes the key of a flow (section "Key" of the specification)."""
     (a, a_port), (b, b_port) = sorted([flow.source, flow.destination])
     family = 4 if len(a) == 4 else 6
     return struct.pack(">HBB", flow.zone, family, flow.protocol) + a + b + struct.pack(">HH", a_port, b_port)
 
 
 def kind(flow: Flow) -> int:
-    """1, 2 or 3: the table of kinds, and the sentence below it."""
+    """Returns the batch kind of a flow (1, 2 or 3) according to the table of kinds in section "Batch"."""
     if flow.name or flow.data:
         return 3
     if len(flow.source[0]) == 16:
@@ -63,7 +62,7 @@ def kind(flow: Flow) -> int:
 
 
 def value(flow: Flow) -> bytes:
-    """ "The value: what is known of it"."""
+    """Encodes the value of a flow (section "Value" of the specification)."""
     narrow = kind(flow) == 1
     width = 4 if narrow else 16
     flags = flow.flags & WRITERS
@@ -94,7 +93,7 @@ def value(flow: Flow) -> bytes:
 
 
 def batches(flows: list[Flow]) -> list[bytes]:
-    """ "The batch: how they travel": one for each kind that occurs, by its number."""
+    """Encodes one batch for each kind that occurs, ordered by kind (section "Batch" of the specification)."""
     found = []
     for number in (1, 2, 3):
         some = [flow for flow in flows if kind(flow) == number]
@@ -111,7 +110,8 @@ def batches(flows: list[Flow]) -> list[bytes]:
 
 
 def packed(batch: bytes) -> bytes:
-    """ "Packed batches": columns of a batch of kind 1 or 2, written out one number at a time."""
+    """Packs a batch of kind 1 or 2 into columns, one integer at a time (section "Packed batches" of the
+    specification)."""
     number = batch[5]
     head = [2, 1, 1, 4, 4] if number == 1 else [2, 1, 1, 8, 8, 8, 8]
     address = [4] if number == 1 else [8, 8]

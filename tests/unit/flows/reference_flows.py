@@ -9,7 +9,7 @@ NUMBERS = ("deadline_ms", "updated_ms", "mark", "packets_original", "bytes_origi
 
 
 def plain(record: FlowRecord) -> reference_encoder.Flow:
-    """The same flow for the independent encoder."""
+    """Converts a flow record to the input type of the reference encoder."""
     original, reply = record.original, record.reply
     return reference_encoder.Flow(
         zone=original.zone,

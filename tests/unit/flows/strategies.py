@@ -1,4 +1,5 @@
-"""Random flows for Hypothesis: few addresses and ports, so that they meet, and every field at its edges."""
+"""Hypothesis strategies for flows and filters. They favor a few addresses and ports, to cause collisions, and the
+boundary values of each field."""
 
 from __future__ import annotations
 

@@ -38,7 +38,7 @@ def test_what_is_decoded_is_what_was_encoded(flows: list[FlowRecord]) -> None:
     decoded = [record for batch in batches for record in decode_batch(batch)]
     assert sorted(map(repr, decoded)) == sorted(map(repr, flows))
     kinds = [validate(batch).kind for batch in batches]
-    assert kinds == sorted(set(kinds)), "one batch a kind, in order"
+    assert kinds == sorted(set(kinds)), "expected one batch per kind, sorted by kind"
     for batch in batches:
         check(batch)
 
@@ -49,7 +49,7 @@ def test_one_batch_has_them_all_in_order(flows: list[FlowRecord]) -> None:
     assert decode_batch(together) == flows
     check(together)
     apart = encode_batch(flows)
-    assert (together in apart) == (len(apart) == 1), "the kind is the narrowest that holds them all"
+    assert (together in apart) == (len(apart) == 1), "expected the narrowest kind that fits all records"
 
 
 def test_mapped_addresses_are_plain_beside_others_too() -> None:
@@ -142,8 +142,8 @@ def test_a_batch_whose_structure_is_wrong_is_refused_at_once(batch: bytes, field
     assert caught.value.field == field
 
 
-K, V = 12, 12 + 16  # where the key and the value of the first record of an IPv4 batch begin
-W = 12 + 40  # where the value of the first record of an IPv6 batch begins
+K, V = 12, 12 + 16  # Offsets of the first key and the first value in an IPv4 batch.
+W = 12 + 40  # Offset of the first value in an IPv6 batch.
 
 
 @pytest.mark.parametrize(
@@ -154,14 +154,14 @@ W = 12 + 40  # where the value of the first record of an IPv6 batch begins
         (poke(GOOD_V4, K + 3, b"\1"), "key"),
         (poke(GOOD_V4, V + 20, b"\x80"), "flags"),
         (poke(GOOD_V4, V + 20, b"\0\xa0"), "flags"),  # BACKEND_V4 in a narrow value
-        (poke(GOOD_V4, V + 20, b"\0\0"), "backend"),  # no HAS_BACKEND, and yet bytes
+        (poke(GOOD_V4, V + 20, b"\0\0"), "backend"),  # backend bytes without HAS_BACKEND
         (poke(GOOD_V4, V + 22, b"\x0a"), "tcp_state"),
         (poke(GOOD_V4, V + 23, b"\1"), "reserved"),
         (poke(GOOD_V4, V + 62, b"\1"), "reply"),
         (poke(GOOD_V6, 12 + 2, b"\4"), "key"),
         (poke(GOOD_V6, W + 20, b"\0\x80"), "flags"),
         (poke(GOOD_V6, W + 74, b"\1"), "reply"),
-        (poke(poke(GOOD_V6, W + 20, b"\1\x40"), W + 79, b"\1"), "reply"),  # REPLY_V4, and more than 4 bytes
+        (poke(poke(GOOD_V6, W + 20, b"\1\x40"), W + 79, b"\1"), "reply"),  # REPLY_V4 with more than 4 address bytes
         (poke(GOOD_VARIABLE, 12, b"\x11"), "key"),
         (poke(GOOD_VARIABLE, 13, b"\0\x10"), "value"),
         (poke(GOOD_VARIABLE, 13, b"\xff"), "batch"),

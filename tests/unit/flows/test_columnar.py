@@ -1,4 +1,4 @@
-"""Packed batches: what they stand for, byte for byte, against the second encoder; and everything that is none."""
+"""Tests of packed batches: byte-for-byte agreement with the reference encoder, and rejection of malformed input."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.unit.flows.random_batches import batch_of, widths_of
 from tests.unit.flows.strategies import records
 
 DEADLINE_AT = {1: 16, 2: 40}
-"""Kind of batch → the deadline's place in a record."""
+"""Offset of the deadline in a record, by batch kind."""
 
 
 @given(
@@ -51,7 +51,7 @@ def test_the_second_encoder_packs_alike_and_nothing_is_lost(kind: int, count: in
         ]
         assert least(found, "deadline_ms") == min(deadlines)
     else:
-        assert found is batch, "not worth it: it stays as it is"
+        assert found is batch, "a batch that is not worth packing must be returned unchanged"
     assert bytes(unpacked(found)) == batch
 
 
@@ -69,7 +69,7 @@ def test_a_packed_batch_is_no_batch_to_those_who_have_not_unpacked_it() -> None:
 GOOD = batch_of(1, 64, [0, 0, 0, 2, 4, 2, 1, 3, 2, 0, 1, 1], 3)
 PACKED = bytes(packed(GOOD))
 FIRST_WIDTH, A_WIDTH = 12, 12 + 3 + 2 + 2
-"""Where the columns zone and a begin."""
+"""Offsets of the columns `zone` and `a` in `PACKED`."""
 
 
 def changed(at: int, value: bytes) -> Callable[[], bytes]:
@@ -77,14 +77,14 @@ def changed(at: int, value: bytes) -> Callable[[], bytes]:
 
 
 def wider() -> bytes:
-    """Column a, of two bytes a record, written with four."""
+    """Returns `PACKED` with column `a` encoded in four bytes per record instead of two."""
     start = A_WIDTH + 5
     two = np.frombuffer(PACKED, ">u2", 64, start)
     return PACKED[:A_WIDTH] + b"\4" + PACKED[A_WIDTH + 1 : start] + two.astype(">u4").tobytes() + PACKED[start + 128 :]
 
 
 def shifted() -> bytes:
-    """Column a with a base one lower, and all differences one higher."""
+    """Returns `PACKED` with the base of column `a` decreased by one and all of its deltas increased by one."""
     start = A_WIDTH + 5
     base = int.from_bytes(PACKED[A_WIDTH + 1 : start]) - 1
     two = np.frombuffer(PACKED, ">u2", 64, start) + 1
@@ -92,21 +92,21 @@ def shifted() -> bytes:
 
 
 REFUSED: list[tuple[str, Callable[[], bytes], str]] = [
-    ("a version that nobody knows", changed(4, b"\2"), "version"),
+    ("unknown version", changed(4, b"\2"), "version"),
     ("reserved bytes", changed(6, b"\0\1"), "reserved"),
     ("no records", changed(8, bytes(4)), "count"),
-    ("more records than allowed", changed(8, (65_537).to_bytes(4)), "count"),
-    ("more than its columns have", changed(8, (65).to_bytes(4)), "batch: "),
-    ("fewer than its columns have", changed(8, (63).to_bytes(4)), "batch: "),
-    ("a width that is none", changed(FIRST_WIDTH, b"\3"), "the column zone says a width of 3"),
-    ("wider than the field", changed(FIRST_WIDTH, b"\4"), "the column zone says a width of 4"),
-    ("wider than it has to be", wider, "the column a is not packed as it should be"),
-    ("a base that is not the least", shifted, "the column a is not packed as it should be"),
-    ("beyond the field", changed(A_WIDTH + 1, b"\xff\xff\xff\xff"), "the column a is beyond what the field holds"),
-    ("cut off", lambda: PACKED[:-1], "batch: "),
-    ("cut off in a column", lambda: PACKED[:400], "batch: ends within the column a_port"),
-    ("cut off in the first column", lambda: PACKED[:14], "batch: "),
-    ("a byte more", lambda: PACKED + b"\0", "batch: "),
+    ("count above limit", changed(8, (65_537).to_bytes(4)), "count"),
+    ("count too high for columns", changed(8, (65).to_bytes(4)), "batch: "),
+    ("count too low for columns", changed(8, (63).to_bytes(4)), "batch: "),
+    ("invalid width", changed(FIRST_WIDTH, b"\3"), "the column zone says a width of 3"),
+    ("width exceeds field", changed(FIRST_WIDTH, b"\4"), "the column zone says a width of 4"),
+    ("width not minimal", wider, "the column a is not packed as it should be"),
+    ("base not minimum", shifted, "the column a is not packed as it should be"),
+    ("value overflows field", changed(A_WIDTH + 1, b"\xff\xff\xff\xff"), "the column a is beyond what the field holds"),
+    ("truncated", lambda: PACKED[:-1], "batch: "),
+    ("truncated in column", lambda: PACKED[:400], "batch: ends within the column a_port"),
+    ("truncated in first column", lambda: PACKED[:14], "batch: "),
+    ("trailing byte", lambda: PACKED + b"\0", "batch: "),
 ]
 
 
@@ -124,7 +124,7 @@ def test_what_unpacks_to_more_than_the_bound_is_refused() -> None:
 
 
 def test_a_few_bytes_cannot_stand_for_many_records() -> None:
-    """Otherwise a limit on bytes would not limit the work that they cause."""
+    """Without a maximum ratio, a limit on the request size would not limit the work that a request causes."""
     same = struct.pack(">4sBBHI", b"RFB1", 1, 1, 0, 1000) + bytes(90) * 1000
     assert packed(same) is same
     with pytest.raises(FlowError, match="more than 16 times is not packed"):
@@ -140,12 +140,12 @@ def test_whatever_is_flipped_it_is_refused_or_packs_to_itself(at: int, bit: int)
     except FlowError:
         return
     if is_packed(bytes(batch)):
-        assert bytes(packed(fixed)) == bytes(batch), "one set of records, one packed batch"
+        assert bytes(packed(fixed)) == bytes(batch), "a set of records must have exactly one packed encoding"
 
 
 @given(flows=st.lists(records(), min_size=1, max_size=8), data=st.data())
 def test_columns_are_the_batch_and_show_what_breaks_a_rule(flows: list[FlowRecord], data: st.DataObject) -> None:
-    """Valid records, and the same with a byte changed somewhere: by columns as by the batch that they stand for."""
+    """Keys, values and validation results agree between both forms, for valid records and after random bit flips."""
     for batch in encode_batch(flows * 20):
         if batch[5] == BatchKind.VARIABLE:
             continue
@@ -154,7 +154,7 @@ def test_columns_are_the_batch_and_show_what_breaks_a_rule(flows: list[FlowRecor
             changed[at] ^= 1 << data.draw(st.integers(0, 7))
         columns = columns_of(packed(bytes(changed)))
         if columns is None:
-            continue  # it was not worth packing
+            continue  # not worth packing
         key_bytes = {1: 16, 2: 40}[changed[5]]
         keys, values = split(payload(bytes(changed)), key_bytes)
         assert columns.has_suspects() == (native.compiled.find_invalid_record(bytes(changed)) >= 0)

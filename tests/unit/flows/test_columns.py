@@ -1,4 +1,4 @@
-"""Columns, objects and an encoder that was written from the document alone give the same bytes."""
+"""Tests that `FlowColumns`, `FlowRecord` objects and the reference encoder all produce the same bytes."""
 
 from __future__ import annotations
 
@@ -30,7 +30,8 @@ from tests.unit.flows.strategies import records
 
 
 def in_columns(flows: Sequence[FlowRecord]) -> FlowColumns:
-    """The same flows as lists, addresses packed and mixed. Rows without a backend or a reply have some values there."""
+    """Converts flows to list columns with packed addresses of mixed families. Rows without a backend or a reply tuple
+    get placeholder values."""
     nothing = [bytes(len(flow.original.source)) for flow in flows]
     backends = [flow.backend or Backend(none, 9) for flow, none in zip(flows, nothing, strict=True)]
     replies = [flow.reply or FlowTuple(0, 0, none, 9, none, 8) for flow, none in zip(flows, nothing, strict=True)]
@@ -61,12 +62,12 @@ def test_columns_and_objects_and_the_independent_encoder_agree(flows: list[FlowR
     batches = encode_columns(in_columns(fixed)) if fixed else []
     assert batches == encode_batch(fixed) == reference_encoder.batches([plain(flow) for flow in fixed])
     turned = [decode_columns(batch) for batch in batches]
-    assert [encode_columns(found) for found in turned] == [[batch] for batch in batches], "and back again"
+    assert [encode_columns(found) for found in turned] == [[batch] for batch in batches], "decoded columns must encode to the same batch"
     assert sum(len(found) for found in turned) == len(fixed)
 
 
 def test_the_ways_to_write_a_column() -> None:
-    """A column may be anything that numpy takes, or one value for all rows."""
+    """A column can be anything that numpy accepts, or a scalar that applies to all rows."""
     expected = encode_batch(
         [
             FlowRecord(FlowTuple.from_text("udp", f"10.0.0.{n}:{n}", "192.0.2.1:53", zone=3), updated_ms=2**64 - n)
@@ -80,7 +81,7 @@ def test_the_ways_to_write_a_column() -> None:
         memoryview(array.array("Q", [0x0A000001, 0x0A000002, 0x0A000003])),
         ["10.0.0.1", b"\x0a\0\0\2", "10.0.0.3"],
         np.array(["10.0.0.1", "10.0.0.2", "10.0.0.3"]),
-        np.array(["10.0.0.1", " 10.0.0.2", "10.0.0.3"], object),  # as pandas has text
+        np.array(["10.0.0.1", " 10.0.0.2", "10.0.0.3"], object),  # how pandas stores strings
         np.array([[10, 0, 0, 1], [10, 0, 0, 2], [10, 0, 0, 3]], np.uint8),
         np.frombuffer(b"\x0a\0\0\1\x0a\0\0\2\x0a\0\0\3", "V4"),
     ]
@@ -134,34 +135,34 @@ SIX = ["2001:db8::1", "2001:db8::2"]
         ({"mark": np.array([0.0, np.nan])}, "records[1].mark: is empty"),
         ({"source": ["10.0.0.1", float("nan")]}, "records[1].source: is empty"),
         ({"source": ["10.0.0.1:7", "10.0.0.2:65536"]}, "records[1].source: port '65536' is not in 0 to 65535"),
-        ({"protocol": 6, "source": ["10.0.0.1:7", "10.0.0.2"]}, "records[1].source: has no port, and other rows have"),
+        ({"protocol": 6, "source": ["10.0.0.1:7", "10.0.0.2"]}, "records[1].source: has no port, but other rows do"),
         ({"mark": np.array([0.0, 1e30])}, "records[1].mark: 1e+30 is not a whole number"),
         ({"mark": np.array(["2026-12-24", "2026-12-25"], "M8[s]")}, "records[0].mark: "),
         ({"updated_ms": [datetime(2026, 12, 24), 0]}, "records[0].updated_ms: datetime.datetime(2026, 12, 24, 0, 0)"),
-        ({"backend": ["10.0.0.1", ""], "has_backend": True}, "records[1].backend: is empty, and has_backend is set"),
+        ({"backend": ["10.0.0.1", ""], "has_backend": True}, "records[1].backend: is empty, but has_backend is set"),
         ({"backend": ["10.0.0.1:80", "::1:x"]}, "records[1].backend: '::1:x' is not an IP address"),
-        ({"backend": "10.0.0.1:80", "backend_port": 81}, "backend_port: is given twice"),
+        ({"backend": "10.0.0.1:80", "backend_port": 81}, "backend_port: is specified twice"),
         ({"mark": ["a", "b"]}, "records[0].mark: 'a' is not a whole number"),
         ({"mark": [str(1 << 64), "2"]}, "records[0].mark: 18446744073709551616 is not in 0 to"),
-        ({"mark": [1, 2, 3]}, "mark: has the shape (3,); expected one value, or 2"),
+        ({"mark": [1, 2, 3]}, "mark: has shape (3,); expected a scalar, or 2"),
         ({"deadline_ms": [2**64 - 1, -1]}, "records[1].deadline_ms: -1 is not in 0 to"),
         ({"protocol": ["tcp", "tpc"]}, "records[1].protocol: 'tpc' is neither a number nor one of icmp, tcp"),
         ({"tcp_state": ["ESTABLISHED", "UP"]}, "records[1].tcp_state: 'UP' is not one of NONE"),
         ({"tcp_state": [0, 10]}, "records[1].tcp_state: 10 is not in 0 to 9"),
         ({"flags": [0, 0x200]}, "records[1].flags: 0x200 has unknown bits"),
         ({"source": ["10.0.0.1", "10.0.0.256"]}, "records[1].source: '10.0.0.256' is not an IP address"),
-        ({"source": [b"1234", b"12345"]}, "records[1].source: b'12345' is neither text nor 4 or 16 bytes"),
-        ({"source": np.zeros((2, 5), np.uint8)}, "source: has the shape (2, 5)"),
+        ({"source": [b"1234", b"12345"]}, "records[1].source: b'12345' is neither a string nor 4 or 16 bytes"),
+        ({"source": np.zeros((2, 5), np.uint8)}, "source: has shape (2, 5)"),
         ({"source": [1, 1 << 32]}, "records[1].source: 4294967296 is not in 0 to 4294967295"),
-        ({"destination": SIX}, "records[0].destination: its address is not of the family"),
+        ({"destination": SIX}, "records[0].destination: must have the same address family"),
         ({"destination": ["10.0.0.1"] * 3}, "destination: has 3 addresses; the other columns have 2 rows"),
-        ({"backend": ["10.0.0.1", "::1"]}, "records[1].backend: is IPv6 behind an IPv4 flow"),
-        ({"backend": ["10.0.0.1", "::1"], "has_backend": [1, 2]}, "has_backend: is not a column of true and false"),
-        ({"has_backend": [True, False]}, "backend: is missing, and has_backend is set"),
+        ({"backend": ["10.0.0.1", "::1"]}, "records[1].backend: is IPv6 in an IPv4 flow"),
+        ({"backend": ["10.0.0.1", "::1"], "has_backend": [1, 2]}, "has_backend: is not a boolean column"),
+        ({"has_backend": [True, False]}, "backend: is missing, but has_backend is set"),
         ({"backend": "10.0.0.1", "backend_port": 65536}, "records[0].backend_port: 65536"),
         ({"reply_source": "10.0.0.1"}, "reply_destination: is missing"),
-        ({"reply_source": "10.0.0.1", "reply_destination": "::1"}, "records[0].reply_destination: its address is not"),
-        ({"reply_source": SIX, "reply_destination": SIX}, "records[0].reply_source: is IPv6 behind"),
+        ({"reply_source": "10.0.0.1", "reply_destination": "::1"}, "records[0].reply_destination: must have the same address family"),
+        ({"reply_source": SIX, "reply_destination": SIX}, "records[0].reply_source: is IPv6 in an IPv4 flow"),
         (
             {"reply_source": 1, "reply_destination": 2, "reply_source_port": [1, 1]},
             "records[1].reply_destination_port: for ICMP",
@@ -173,7 +174,7 @@ SIX = ["2001:db8::1", "2001:db8::2"]
                 "backend": np.full((2, 16), 7, np.uint8),
                 "backend_is_v4": [False, True],
             },
-            "records[1].backend: is said to be IPv4, and the last 12 bytes are not zero",
+            "records[1].backend: is flagged as IPv4, but its last 12 bytes are not zero",
         ),
     ],
 )
@@ -191,19 +192,19 @@ NAN: Final = float("nan")
     [
         {"backend": ["10.0.0.9:80", None]},
         {"backend": ["10.0.0.9:80", ""]},
-        {"backend": np.array(["10.0.0.9:80", NAN], object)},  # as pandas has it
+        {"backend": np.array(["10.0.0.9:80", NAN], object)},  # how pandas stores a missing value
         {"backend": ["10.0.0.9", None], "backend_port": np.array([80.0, NAN])},
         {"backend": ["10.0.0.9", ""], "backend_port": ["80", None]},
     ],
 )
 def test_rows_without_a_backend(backend: dict[str, Any]) -> None:
-    """A file of flows has empty cells for them."""
+    """In a file of flows, rows without a backend have empty cells."""
     (batch,) = encode_columns(columns(**backend))
     assert [flow.backend for flow in decode_batch(batch)] == [(b"\x0a\0\0\x09", 80), None]
 
 
 def test_no_row_has_a_backend() -> None:
-    """pandas makes floats of a column without any value."""
+    """pandas represents a column without any values as floats."""
     (batch,) = encode_columns(columns(backend=np.array([NAN, NAN]), backend_port=np.array([NAN, NAN])))
     assert [flow.backend for flow in decode_batch(batch)] == [None, None]
 
@@ -225,7 +226,7 @@ def test_addresses_with_ports() -> None:
 
 
 def test_rows_without_a_backend_are_not_looked_at() -> None:
-    """Their backend's bytes are zero, whatever the column has for them."""
+    """The backend is encoded as zero bytes, regardless of the value in the column."""
     flows = columns(backend=["10.0.0.9", "::1"], has_backend=[True, False], backend_port=[80, 81])
     (batch,) = encode_columns(flows)
     first, second = decode_batch(batch)

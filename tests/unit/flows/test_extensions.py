@@ -1,4 +1,4 @@
-"""Facts of a connection beside the fields of its record."""
+"""Tests of flow extensions, which store additional connection attributes in the application data of a record."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_no_facts_take_no_bytes() -> None:
 
 
 def test_a_fact_that_is_too_long_is_refused() -> None:
-    with pytest.raises(ValueError, match="256 bytes; at most 255"):
+    with pytest.raises(ValueError, match="256 bytes; the maximum is 255"):
         pack_extras({200: bytes(256)})
 
 

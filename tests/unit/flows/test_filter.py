@@ -1,4 +1,4 @@
-"""What a filter matches, and its bytes in a command: read back as they were written, and nothing else is read."""
+"""Tests of flow filters: matching, and the round trip and validation of their binary encoding in commands."""
 
 from __future__ import annotations
 
@@ -146,7 +146,7 @@ def test_what_is_written_is_read(asked: FlowFilter) -> None:
 
 
 def test_a_network_of_backends_has_no_bytes() -> None:
-    with pytest.raises(ValueError, match="no bytes"):
+    with pytest.raises(ValueError, match="cannot encode a filter that matches backends by network"):
         encode_filter(FlowFilter.parse(backend="10.0.0.0/24"))
 
 

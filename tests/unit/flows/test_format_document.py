@@ -1,4 +1,4 @@
-"""docs/internals/flow-format.md says what the code does: its vectors are encoded and decoded, its tables compared."""
+"""Tests that docs/internals/flow-format.md matches the code: its test vectors, tables and limits."""
 
 from __future__ import annotations
 

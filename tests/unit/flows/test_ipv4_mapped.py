@@ -1,4 +1,5 @@
-"""A mapped address (::ffff:192.0.2.1), as dual-stack sockets report it, is that of IPv4, however it is given."""
+"""Tests that IPv4-mapped addresses (::ffff:192.0.2.1), which dual-stack sockets report, are treated as IPv4 in every
+input form."""
 
 from __future__ import annotations
 
@@ -59,7 +60,7 @@ def test_columns_become_ipv4_too() -> None:
 
 
 def test_columns_whose_backend_is_ipv6_stay_columns() -> None:
-    """Behind a key of IPv4 they would have none."""
+    """Columns cannot represent an IPv4 flow with an IPv6 backend."""
     flows = FlowColumns(
         source=[MAPPED.source], destination=[MAPPED.destination], protocol=6, backend=[V6], backend_port=1
     )

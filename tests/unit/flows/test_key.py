@@ -1,5 +1,6 @@
-"""Keys, and endpoints as text: what could be read in two ways, or lacks its port, is refused with the right spelling. A
-group's name stands for a zone."""
+"""Tests of flow keys, endpoint parsing, and the mapping from group names to zones.
+
+An endpoint that is ambiguous or lacks a port must be rejected with an error that shows the correct syntax."""
 
 from __future__ import annotations
 
@@ -50,7 +51,7 @@ def test_key_to_the_byte(protocol: str, source: str, destination: str, key: str)
     [
         (("tpc", "10.0.0.1:1", "10.0.0.2:1"), "protocol"),
         (("256", "10.0.0.1:1", "10.0.0.2:1"), "protocol"),
-        ((None, "10.0.0.1:1", "10.0.0.2:1"), "protocol"),  # an empty cell of a CSV file
+        ((None, "10.0.0.1:1", "10.0.0.2:1"), "protocol"),  # an empty cell in a CSV file
         (("tcp", "10.0.0.1:65536", "10.0.0.2:1"), "source"),
         (("tcp", "10.0.0.1:x", "10.0.0.2:1"), "source"),
         (("tcp", "10.0.0.1:99999999999999999999", "10.0.0.2:1"), "source"),
@@ -91,7 +92,7 @@ def test_a_tuple_reads_well() -> None:
     assert str(FlowTuple.from_text("tcp", "10.0.0.2:1234", "10.0.0.1:80")) == "tcp 10.0.0.2:1234 > 10.0.0.1:80"
     assert str(FlowTuple.from_text("99", "::1", "[::2]:3", 7)) == "99 [::1]:0 > [::2]:3 zone 7"
     assert FlowTuple.from_text("udp", ("10.0.0.2", 5), ("10.0.0.1", 53)) == "udp 10.0.0.2:5 > 10.0.0.1:53"
-    assert FlowTuple.from_text("udp", ("10.0.0.2", 5.0), "10.0.0.1:53.0") == "udp 10.0.0.2:5 > 10.0.0.1:53", "of pandas"
+    assert FlowTuple.from_text("udp", ("10.0.0.2", 5.0), "10.0.0.1:53.0") == "udp 10.0.0.2:5 > 10.0.0.1:53", "pandas supplies ports as floats"
     assert FlowTuple.from_text("udp", ("::1", 5, 0, 0), ("::2", 53, 0, 0)) == "udp [::1]:5 > [::2]:53"
 
 
@@ -150,7 +151,7 @@ def test_protocols_without_ports_need_none() -> None:
 
 
 def test_a_name_has_the_same_zone_everywhere_and_always() -> None:
-    """The numbers are in the keys of stored flows: they never change."""
+    """Zone numbers are part of stored flow keys, so the mapping must never change."""
     assert [zone_of(name) for name in ("site-a", "site-b", "0")] == [50722, 54935, 62466]
 
 
@@ -162,5 +163,5 @@ def test_all_zones_are_those_of_groups() -> None:
 
 @pytest.mark.parametrize("name", ["", "two words", "-a", "a" * 64, "ä", "a/b"])
 def test_what_is_no_name_is_refused(name: str) -> None:
-    with pytest.raises(FlowError, match="is no name: letters, digits"):
+    with pytest.raises(FlowError, match="is not a valid group name: use at most 63 letters, digits"):
         zone_of(name)

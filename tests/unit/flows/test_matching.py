@@ -1,4 +1,4 @@
-"""A filter selects the same records from a whole batch as one by one."""
+"""Tests that filtering a batch selects the same records as matching each record individually."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def test_as_one_by_one(some: list[FlowRecord], asked: FlowFilter) -> None:
         selected = select_batch(batch, info_of(batch), asked)
         assert (decode_batch(selected) if selected else []) == expected
         if all(wanted):
-            assert selected is batch, "nothing is copied"
+            assert selected is batch, "a batch that matches completely must not be copied"
 
 
 @given(st.lists(records(), min_size=1, max_size=30), FILTERS)

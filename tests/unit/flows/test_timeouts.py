@@ -1,5 +1,6 @@
-"""A record gets the update time and the deadline that it lacks, this by its zone, protocol and state: many at a time as
-one by one."""
+"""Tests of filling in the missing update time and deadline of a flow record.
+
+The timeout depends on the zone, the protocol and the state. Batch processing must agree with per-record processing."""
 
 from __future__ import annotations
 
@@ -35,7 +36,7 @@ def flow(protocol: str | int, *, zone: int = 0, address: str = "192.0.2.1", **fi
 
 
 def stamped(*flows: FlowRecord, timeouts: Timeouts = TIMEOUTS) -> list[FlowRecord]:
-    """All of them, whatever their kind, in the order of encode_batch."""
+    """Fills in the times of flows of any kind, and returns the flows in the order of `encode_batch`."""
     found = []
     for batch in encode_batch(flows):
         info = validate_batch(batch, records_max=65_536, bytes_max=1 << 23)
@@ -58,7 +59,7 @@ def test_tcp_by_state(state: TcpState) -> None:
 @pytest.mark.parametrize(
     ("protocol", "before", "after"),
     [
-        # protocol, its time-out, and that once an answer was seen
+        # protocol, timeout before a reply was seen, timeout after a reply was seen
         ("udp", "udp", "udp_stream"),
         (136, "udp", "udp_stream"),
         (47, "gre", "gre_stream"),
@@ -85,11 +86,11 @@ def test_zones(zone: int, expected: int) -> None:
     ("updated_ms", "expected_s"),
     [
         (NOW_MS, 100),
-        (NOW_MS - 99_000, 1),  # counted from the last news
-        (0, 100),  # … from now where there is none,
-        (NOW_MS - 100_000, 100),  # … where it would be over already,
+        (NOW_MS - 99_000, 1),  # measured from the last update
+        (0, 100),  # measured from now if there is no update time,
+        (NOW_MS - 100_000, 100),  # if the deadline would already have passed,
         (1_000, 100),
-        (NOW_MS + 60_000, 100),  # … or is still to come
+        (NOW_MS + 60_000, 100),  # or if the update time is in the future
         (2**64 - 1, 100),
     ],
 )
@@ -108,7 +109,7 @@ def test_a_deadline_that_is_stated_stays_and_so_does_none() -> None:
     stated = [replace(flow("udp"), deadline_ms=deadline) for deadline in (1, NOW_MS + 5, NO_DEADLINE)]
     (batch,) = encode_batch(stated)
     info = validate_batch(batch, records_max=9, bytes_max=9999)
-    assert TIMEOUTS.stamp(batch, info, NOW_MS) is batch, "nothing to do, nothing copied"
+    assert TIMEOUTS.stamp(batch, info, NOW_MS) is batch, "a complete batch must not be copied"
     mixed = [stated[0], flow("udp"), stated[1], flow("icmp"), stated[2]]
     assert [record.deadline_ms - NOW_MS for record in stamped(*mixed)] == [
         1 - NOW_MS,
@@ -155,4 +156,4 @@ def test_a_packed_batch_is_stamped_as_what_it_stands_for() -> None:
         done = TIMEOUTS.stamp_any(given, NOW_MS, **bounds)
         assert done == packed(TIMEOUTS.stamp(fixed, validate_batch(fixed, **bounds), NOW_MS))
         assert unpacked(done) == TIMEOUTS.stamp_any(fixed, NOW_MS, **bounds)
-        assert TIMEOUTS.stamp_any(done, NOW_MS, **bounds) is done, "nothing to do, nothing copied"
+        assert TIMEOUTS.stamp_any(done, NOW_MS, **bounds) is done, "a complete batch must not be copied"

@@ -1,1 +1,1 @@
-"""The compiled module beside numpy: the same input gives the same bytes, rows and refusals."""
+"""Tests that the C extension and the numpy fallback produce the same bytes, rows and errors for the same input."""

@@ -1,4 +1,5 @@
-"""`each_way` runs a test over the module in C and over `native.fallback`. `compiled` is for tests of the one in C."""
+"""Fixtures that select the backend: `each_way` runs a test with the C extension and with `native.fallback`, and
+`compiled` requires the C extension."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""`make sanitize`: the compiled module under the address and the undefined-behaviour sanitizer, in a copy of the tree.
+"""Implements `make sanitize`: builds the C extension with AddressSanitizer and UndefinedBehaviorSanitizer in a copy of
+the tree.
 
-Its own tests, and those of what uses it, run with it. Any read or write beside what it was given ends the run with the
-place in the C source.
-"""
+It then runs the tests of the extension and of the code that uses it. An out-of-bounds read or write aborts the run and
+reports its location in the C source."""
 
 from __future__ import annotations
 

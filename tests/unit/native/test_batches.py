@@ -1,4 +1,4 @@
-"""Batches: packed, unpacked, checked and refused alike."""
+"""Tests that the C extension and the fallback pack, unpack, validate and reject flow batches identically."""
 
 from __future__ import annotations
 
@@ -52,7 +52,8 @@ def test_numbers_of_any_width(kind: int, count: int, spans: list[int], seed: int
 
 @given(flows=st.lists(records(), min_size=1, max_size=8), data=st.data())
 def test_records_with_some_bits_turned(flows: list[FlowRecord], data: st.DataObject) -> None:
-    """In the records, where a rule may be broken, and in their packed form, where the columns may be."""
+    """Flips bits in the records, which may make them invalid, and in the packed batch, which may corrupt its
+    columns."""
     for batch in encode_batch(flows * 20):
         changed = bytearray(batch)
         for at in data.draw(st.lists(st.integers(12, len(batch) - 1), max_size=2)):
@@ -65,7 +66,7 @@ def test_records_with_some_bits_turned(flows: list[FlowRecord], data: st.DataObj
 
 
 class Accepting:
-    """A call whose caller may do everything, and a node that gives each flow a deadline."""
+    """A request context with an unrestricted principal. Also acts as the node, which gives each flow a deadline."""
 
     by, datacenter = ANYBODY, "dc1"
     timeouts = Timeouts(dict.fromkeys(TIMEOUT_NAMES, 60))
@@ -81,7 +82,7 @@ class Accepting:
 def test_a_batch_that_needs_nothing_is_accepted_as_it_is(
     flows: list[FlowRecord], is_lasting: bool, data: st.DataObject
 ) -> None:
-    """The quick look finds the same as the long one, also for records with some bits turned."""
+    """The fast path agrees with full validation, even after random bit flips."""
     asked = cast("Asking", Accepting())
     lasting = [replace(flow, deadline_ms=flow.deadline_ms or 5, updated_ms=flow.updated_ms or 4) for flow in flows]
     for batch in encode_batch(lasting if is_lasting else flows):

@@ -1,5 +1,5 @@
-"""Functions of `native.compiled` against others that do the same: checksums and searches, the keys of single flows, and
-frames of the log."""
+"""Compares functions of `native.compiled` with reference implementations: checksums, key search, single flow keys and
+WAL frames."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.usefixtures("each_way")
 
 @given(st.binary(max_size=400), st.integers(0, 40), st.integers(0, 2**32 - 1))
 def test_a_checksum_is_zlibs(data: bytes, first: int, before: int) -> None:
-    """Of every length, from wherever it begins, behind anything."""
+    """Covers all lengths, start offsets and initial values."""
     part = memoryview(data)[first:]
     assert native.crc32(part, before) == zlib.crc32(part, before)
     assert native.crc32(part) == zlib.crc32(part)
@@ -56,7 +56,7 @@ def slowly(data: bytes) -> int:
 
 
 def test_known_values() -> None:
-    """RFC 3720, appendix B.4."""
+    """The vectors are from RFC 3720, appendix B.4."""
     assert crc32c(b"", 1) == 0
     assert crc32c(b"123456789", 4) == 0xE3069283
     assert crc32c(bytes(32), 32) == 0x8A9136AA
@@ -110,7 +110,7 @@ WEB = FlowTuple.from_text("tcp", "10.0.0.1:7", "10.0.0.2:443")
 
 
 def asked_key(flow: Any) -> bytes:
-    """As a mirror's `get` has it."""
+    """Computes the key of a flow in the same way as a mirror's `get`."""
     return single_key(flow) or key_of(flow)
 
 
@@ -129,12 +129,12 @@ def test_tuples(flow: FlowTuple) -> None:
 @pytest.mark.parametrize(
     "odd",
     [
-        pytest.param(WEB._replace(source_port=True), id="a truth"),
-        pytest.param(WEB._replace(source_port=7.0), id="a fraction"),
-        pytest.param(WEB._replace(source="10.0"), id="text"),
-        pytest.param(WEB._replace(source=None), id="nothing"),
-        pytest.param(tuple(WEB), id="a plain tuple"),
-        pytest.param(WEB.key(), id="a key"),
+        pytest.param(WEB._replace(source_port=True), id="bool port"),
+        pytest.param(WEB._replace(source_port=7.0), id="float port"),
+        pytest.param(WEB._replace(source="10.0"), id="string address"),
+        pytest.param(WEB._replace(source=None), id="missing address"),
+        pytest.param(tuple(WEB), id="plain tuple"),
+        pytest.param(WEB.key(), id="packed key"),
     ],
 )
 def test_what_is_no_tuple_of_a_flow(odd: Any) -> None:

@@ -1,4 +1,4 @@
-"""`gc_untrack_changes`: versions of keys that the garbage collector does not look at."""
+"""Tests of `gc_untrack_changes`, which hides key versions from the garbage collector."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The hash index against a dict: full buckets and pages, lanes that were left, splits."""
+"""Tests the hash index against a dict model, including full buckets and pages, tombstones and page splits."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LANES, PAGE_BUCKETS = 8, 128
 @pytest.fixture
 def in_c(each_way: str) -> None:
     if each_way != "compiled":
-        pytest.skip("only the index in C has pages and checks its arguments")
+        pytest.skip("only the C index has pages and validates its arguments")
 
 
 @settings(max_examples=100)
@@ -56,13 +56,14 @@ def test_what_comes_and_goes_for_long_is_a_dict() -> None:
 
 
 def skewed(mixed: int) -> int:
-    """As `skewed` of index.c."""
+    """Reimplements `skewed` from index.c."""
     return mixed * ((mixed * ((mixed * 0x14189375 >> 32) + 0x3A1CAC08) >> 32) + 0xB1CAC083) >> 32
 
 
 def of_tag(tag: int, other: int = 0) -> int:
-    """A key that has this tag, or the next one where no hash comes to it, where the secrets are those below: `other`
-    has no say in it."""
+    """Returns a key with the given tag, or with the next tag if no hash maps to it.
+
+    Assumes the fixed secrets of the tests below. `salt` changes the key without affecting its tag."""
     mixed = bisect_left(range(1 << 32), tag, key=skewed)
     mixed ^= mixed >> 16
     mixed = mixed * pow(0x9E3779B1, -1, 1 << 32) & 0xFFFFFFFF
@@ -70,7 +71,7 @@ def of_tag(tag: int, other: int = 0) -> int:
 
 
 def in_bucket(number: int, numbers: Iterable[int]) -> list[int]:
-    """Keys whose tags are these numbers of buckets, and end in one bucket's; as many as there are."""
+    """Returns keys that all map to one bucket, one for each value in `multiples` whose tag some hash produces."""
     tags = (PAGE_BUCKETS * n + number for n in numbers)
     return [of_tag(tag) for tag in tags if skewed(bisect_left(range(1 << 32), tag, key=skewed)) == tag]
 
@@ -82,14 +83,14 @@ def in_bucket(number: int, numbers: Iterable[int]) -> list[int]:
         in_bucket(PAGE_BUCKETS - 1, range(1, 400 << 12, 1 << 12)),
         [of_tag(7, n) for n in range(1, 400)],
     ],
-    ids=["one bucket", "one bucket of the first page for long", "one tag"],
+    ids=["same bucket", "same bucket across splits", "same tag"],
 )
 def test_keys_that_meet_in_the_same_places(meeting: list[int]) -> None:
     indexed = Indexed(secrets=(0).to_bytes(8, "little") + (1 << 32).to_bytes(8, "little") + bytes(16))
     indexed.put(meeting[: len(meeting) // 2])
     indexed.check(meeting)
     indexed.drop(meeting[: len(meeting) // 4])
-    assert indexed.index.counts[2], "these stood in buckets that were full"
+    assert indexed.index.counts[2], "deleting from full buckets must leave tombstones"
     indexed.check(meeting)
     indexed.put([*meeting, *meeting[::3]])
     indexed.check([1, 2, 3])
@@ -97,7 +98,8 @@ def test_keys_that_meet_in_the_same_places(meeting: list[int]) -> None:
 
 @pytest.mark.usefixtures("in_c")
 def test_a_page_that_is_full_is_split_before_its_turn() -> None:
-    """The tags differ in their place in a page, and in the bits next to that: all are in one for long."""
+    """The tags differ only in their position within a page and in the adjacent bits, so they share a page across many
+    splits."""
     indexed = Indexed(secrets=(0).to_bytes(8, "little") + (1 << 32).to_bytes(8, "little") + bytes(16))
     keys = list(dict.fromkeys(of_tag(n << 18) for n in range(1, LANES * PAGE_BUCKETS + 200)))
     for number in keys[::3]:
@@ -109,7 +111,7 @@ def test_a_page_that_is_full_is_split_before_its_turn() -> None:
 
 @pytest.mark.usefixtures("in_c")
 def test_an_index_that_cannot_grow_says_so() -> None:
-    """More keys of one tag than a page has lanes: nobody finds them who does not know the secrets."""
+    """Inserts more keys with one tag than a page has slots. Such keys cannot be found without knowing the secrets."""
     indexed = Indexed(secrets=bytes(32))
     count = LANES * PAGE_BUCKETS + 1
     rows = np.full(count, -1, np.int64)
@@ -170,7 +172,8 @@ def test_keys_may_stand_apart() -> None:
 
 
 def test_another_index_over_the_same_arrays_goes_on() -> None:
-    """For processes that share a table: who reads has the arrays read-only, and is told the counts."""
+    """Processes that share a table work like this: a reader maps the arrays read-only and receives the counts from the
+    writer."""
     indexed = Indexed()
     indexed.put(list(range(5_000)))
     indexed.drop(list(range(0, 5_000, 3)))
@@ -204,8 +207,8 @@ def test_what_is_no_index_is_refused() -> None:
 
 @pytest.mark.usefixtures("in_c")
 def test_lanes_that_were_left_do_not_gather() -> None:
-    """A table of one size for long, whose flows come and go: without sweeping every bucket would have been full once,
-    and every look-up would go through a whole page."""
+    """Simulates churn in a table of constant size. Without sweeping, every bucket would eventually contain a tombstone,
+    and every lookup would scan an entire page."""
     some, indexed, fresh = random.Random(6), Indexed(), iter(range(1, 1 << 30))
     indexed.put([next(fresh) for _ in range(5_600)])
     pages, most = indexed.index.pages, 0
@@ -221,7 +224,7 @@ def test_lanes_that_were_left_do_not_gather() -> None:
 
 @pytest.mark.parametrize("secret", [64 << 32, (1 << 36) // 2 + 1, (1 << 36) // 5 + 1], ids=hex)
 def test_keys_that_follow_each_other_spread_over_the_pages_whatever_the_secret(secret: int) -> None:
-    """Multiply-shift alone puts them into few pages, which would have to be split again and again."""
+    """Multiply-shift hashing alone would put them into a few pages, which would be split repeatedly."""
     indexed = Indexed(secrets=secret.to_bytes(8, "little") + random.Random(2).randbytes(24))
     indexed.put(list(range(1, 5_601)))
     assert indexed.index.pages < 2 * 5_600 // PAGE_ROWS

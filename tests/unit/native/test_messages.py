@@ -1,4 +1,4 @@
-"""Messages between nodes: C and protobuf give the same bytes, and read the same from them."""
+"""Tests that the C extension and protobuf encode and decode peer messages identically."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ CHANGE = encode_change(ConfigChange((Change(ChangeKind.ADD_LEARNER, 7),)))
 
 @st.composite
 def messages(draw: st.DrawFn, numbers: st.SearchStrategy[int] = NUMBERS) -> Message:
-    """With entries that follow on one another mostly."""
+    """Generates Raft messages whose entries are usually contiguous."""
     start, term = draw(NUMBERS), draw(NUMBERS)
     entries = []
     for at in range(draw(st.one_of(st.integers(0, 4), st.sampled_from([64, 65])))):
@@ -46,7 +46,7 @@ def bytes_of(*sent: Message) -> bytes:
 
 
 def read_by_protobuf(raw: bytes) -> Any:
-    """The messages, or the type of what is wrong."""
+    """Returns the decoded Raft messages, the type of the decoding error, or None if the batch contains other frames."""
     try:
         batch = pb.PeerBatch.FromString(raw)
         if batch.HasField("hello") or any(frame.WhichOneof("message") != "raft" for frame in batch.messages):
@@ -65,7 +65,7 @@ def test_the_same_bytes_and_messages(sent: list[Message]) -> None:
         len(message.entries) <= 64 and all(entry.kind is not EntryKind.CONFIG for entry in message.entries)
         for message in expected
     ):
-        assert read == expected, "the usual messages are read in C"
+        assert read == expected, "common messages must be decoded in C"
 
 
 @given(messages(ODD))
@@ -89,7 +89,8 @@ def test_any_bytes(raw: bytes) -> None:
 
 
 def test_what_is_left_to_protobuf() -> None:
-    """Snapshots and membership changes, whose content is checked; and whatever is not the core's."""
+    """These are snapshots and membership changes, whose content must be validated, and all frames that are not Raft
+    messages."""
     change = Entry(8, 3, EntryKind.CONFIG, CHANGE)
     assert decode_batch(bytes_of(Message(MessageType.APPEND, 1, 2, 3, 7, 2, (change,)))) is None
     assert decode_batch(bytes_of(Message(MessageType.SNAPSHOT, 1, 2, 3))) is None

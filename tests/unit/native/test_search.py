@@ -1,4 +1,5 @@
-"""Lists and counts of flows by a filter: the compiled module finds what numpy does, and what the filter means."""
+"""Tests that filtered flow lists and counts agree between the C extension, the numpy fallback and
+`FlowFilter.matches`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""The compiled module works on Python 3.11 whichever later Python built it. `glue.h` explains the two rules."""
+"""Tests that the C extension still works on Python 3.11 when it is built with a later version. `glue.h` explains the
+two rules."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Tables of two processes, one compiled and one with numpy: the same rows hold the same bytes, whatever comes."""
+"""Differential tests of flow tables: after any sequence of operations, the C extension and the numpy fallback store the
+same bytes in the same rows."""
 
 from __future__ import annotations
 
@@ -20,7 +21,7 @@ CAPACITY = 60_000
 
 
 class Both:
-    """One table in each way. What is done to one is done to the other, and must come to the same."""
+    """One table per backend. Each operation is applied to both tables, which must stay identical."""
 
     def __init__(self, key_bytes: int, some: random.Random) -> None:
         self.some = some
@@ -39,15 +40,15 @@ class Both:
                 work(store)
 
     def batch(self, count: int, keys: int) -> bytes:
-        """Records of `keys` different keys, so that some stand more than once."""
+        """Returns `count` records drawn from `keys` distinct keys, so that some keys repeat."""
         numbers = np.array([self.some.randrange(keys) for _ in range(count)], np.uint64)
         raw = np.zeros((count, self.key_bytes), np.uint8)
         raw[:, :8] = numbers.view(np.uint8).reshape(-1, 8)
         return self.records(raw)
 
     def again(self, count: int) -> bytes:
-        """The keys of rows that follow each other, as they were written: also of those that are free now. Some have
-        changed places."""
+        """Returns a batch with the keys of consecutive rows, including rows that are now free. The keys are in row
+        order except for a few swaps."""
         store = self.stores[0]
         first = self.some.randrange(max(1, store.used))
         raw = store.keys[first : min(first + count, store.used)].view(np.uint8).reshape(-1, self.key_bytes).copy()
@@ -107,9 +108,9 @@ class Both:
     def check(self) -> None:
         one, other = self.stores
         used = one.used
-        for name in ("used", "live", "over", "outside", "outside_bytes", "live_bytes"):
+        for name in ("used", "live", "superseded_count", "overflow", "overflow_bytes", "live_bytes"):
             assert getattr(one, name) == getattr(other, name), name
-        for name in ("keys", "slots", "states", "changed"):
+        for name in ("keys", "slots", "states", "change_indexes"):
             assert getattr(one, name)[:used].tobytes() == getattr(other, name)[:used].tobytes(), name
         assert one._earliest.tobytes() == other._earliest.tobytes()
         assert one._free.all.tolist() == other._free.all.tolist()
@@ -144,7 +145,7 @@ def test_the_same_rows_have_the_same_bytes(key_bytes: int, seed: int) -> None:
 
 @pytest.mark.parametrize("seed", [1, 2])
 def test_rows_are_remembered_as_they_were(seed: int) -> None:
-    """Without values outside and marks, which take another way."""
+    """Uses no overflow values or marks, because they take a different code path."""
     some = random.Random(seed)
     both = Both(16, some)
     first, *later = [both.batch(5_000, 20_000) for _ in range(3)]

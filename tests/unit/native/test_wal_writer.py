@@ -1,4 +1,4 @@
-"""`NativeWalWriter` of the C extension: the WAL writer thread executes writes without holding the GIL."""
+"""Tests of `NativeWalWriter`, with which the WAL writer thread executes writes without holding the GIL."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.usefixtures("compiled")
 
 
 class Waiting:
-    """A thread that waits again and again, until it is told to stop."""
+    """A thread that waits for handed-off writes in a loop until it is stopped, and queues each result."""
 
     def __init__(self, handover: Handover) -> None:
         self.handover = handover

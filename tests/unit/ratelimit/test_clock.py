@@ -1,5 +1,5 @@
-"""All processes begin a window at the same time, whatever their hosts' clocks say. The recently refused keys, which
-processes publish for people."""
+"""Tests of `WindowClock`, which starts windows at the same time in all processes regardless of their host clocks, and
+of the recently limited keys that processes publish for operators."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ BEGAN_MS = 1_800_000_000_000
 
 
 class Host:
-    """`true_ms` is what the cluster's clock shows."""
+    """A host with a skewed wall clock. `true_ms` is the cluster time."""
 
     def __init__(self, wall_off_ms: float) -> None:
         self.true_ms = float(BEGAN_MS)
@@ -58,11 +58,11 @@ def test_a_datacenter_that_is_ahead_is_followed_until_it_is_silent() -> None:
     host = Host(9_000)
     host.clock.heard(stamp(host.true_ms + 2_000))
     host.ask(1, 1)
-    assert 1_990 < host.off_ms < 2_280, "also if it was heard before the cluster had told its time"
+    assert 1_990 < host.off_ms < 2_280, "a timestamp received before the first clock sync must count"
     host.clock.heard(stamp(host.true_ms + 1_000))
     assert 1_990 < host.off_ms < 2_280
     host.clock.heard(stamp(host.true_ms + 300_000))
-    assert 1_990 < host.off_ms < 2_280, "such a stamp is that of an entry that was cleared"
+    assert 1_990 < host.off_ms < 2_280, "the timestamp of a cleared entry must be ignored"
     for _ in range(2):
         host.true_ms += AHEAD_PERIOD_MS + 1
         host.clock.heard(stamp(host.true_ms - 5_000))
@@ -70,7 +70,7 @@ def test_a_datacenter_that_is_ahead_is_followed_until_it_is_silent() -> None:
 
 
 def test_a_datacenter_that_is_cut_off_is_not_followed_for_ever() -> None:
-    """Otherwise processes that start later would have other windows."""
+    """Otherwise processes that start later would use different windows."""
     host = Host(0)
     host.ask(1, 1)
     host.clock.heard(stamp(host.true_ms + 5_000))
@@ -82,7 +82,7 @@ def test_a_datacenter_that_is_cut_off_is_not_followed_for_ever() -> None:
 
 
 def stamp(at_ms: float) -> int:
-    """A stamp of about this time that is none of a clear."""
+    """Returns a timestamp close to `at_ms` that cannot be mistaken for the timestamp of a clear."""
     made = int(at_ms * 1000)
     return made if made % (1 << 20) > 1 << 18 else made + (1 << 18)
 
@@ -92,7 +92,7 @@ YEAR = window_at(365 * 86_400, NOW_MS)
 
 
 def shown(refusals: Refusals) -> dict[str, int]:
-    """Key → units, of those that were refused since the last call."""
+    """Returns the rejected units of each key that was limited since the last call."""
     _, rows = refusals.entries(NOW_MS, 1.0)
     return {each.key: each.refused for each in merged(filter(None, (limited_of(row, NOW_MS) for row in rows)))}
 
@@ -122,7 +122,7 @@ def test_refusals_that_did_not_reach_the_cluster_are_published_once_more() -> No
     note(refusals, "ann")
     assert shown(refusals) == {"ann": 2, "bob": 1}
     refusals.lost()
-    assert shown(refusals) == {"ann": 2}, "bob was refused too long ago"
+    assert shown(refusals) == {"ann": 2}, "the rejection of bob is too old to be republished again"
     assert shown(refusals) == {}
 
 

@@ -1,5 +1,7 @@
-"""Processes that count for themselves, and publish through a table that loses, delays and repeats. What people see of a
-limited key leads to the place where it is counted."""
+"""Tests of rate limit counters: processes count locally and publish through a table that loses, delays and duplicates
+writes.
+
+Also tests that the displayed text of a limited key can be mapped back to its counter."""
 
 from __future__ import annotations
 
@@ -35,7 +37,7 @@ def test_names_and_keys_are_told_apart() -> None:
 
 
 class Process:
-    """One process. What it published is in the table's log, which it reads as far as `at`."""
+    """A rate-limiting process. It publishes to the table's log, which it has read up to `log_position`."""
 
     starts = 0
 
@@ -45,13 +47,18 @@ class Process:
         self.counts = LimitCounts(Process.starts.to_bytes(8))
         self.let_through: Counter[bytes] = Counter()
         self.known: Counter[bytes] = Counter()
-        """The part of those units that the table has."""
+        """The part of `admitted` that has been written to the table."""
         self.at = 0
         self.read_anew()
 
     def publish(self, outcome: str) -> None:
-        """`outcome`: "written", "lost", "full": only entries that were there, or "unknown": written, but the answer was
-        lost."""
+        """Publishes the changed counts with a simulated outcome.
+
+        - "written": the write succeeds.
+        - "lost": nothing is written.
+        - "full": only existing entries are updated.
+        - "unknown": the write succeeds, but its response is lost.
+        """
         known, new = map(self.encoded, self.counts.changed())
         self.write(known if outcome == "full" else known + new, outcome)
 
@@ -62,7 +69,7 @@ class Process:
         if outcome != "lost":
             for made in batches:
                 if outcome == "full":
-                    assert self.table.entries.keys() >= set(made.keys), "the cluster has no room for it"
+                    assert self.table.entries.keys() >= set(made.keys), "a full table accepts no new keys"
                 self.table.write(made.keys, made.data)
                 for _, digest, _ in map(split_key, made.keys):
                     self.known[digest] = self.let_through[digest]
@@ -74,7 +81,7 @@ class Process:
             self.at += 1
 
     def read_anew(self) -> None:
-        """Reads the whole table, as after a lost connection."""
+        """Reads the entire table, as after a lost connection."""
         others = self.counts.others_anew()
         mine = others.heard(list(self.table.entries), list(self.table.entries.values()), NOW_MS)
         self.counts.use(others)
@@ -92,19 +99,19 @@ class Table:
         self.entries.update(zip(keys, data, strict=True))
 
     def carry_out(self, processes: list[Process], what: str, number: int, *more: Any) -> None:
-        """One of STEPS, except for "take"."""
+        """Executes one step from `STEPS`. "take" steps are left to the caller."""
         if what == "publish":
             processes[number].publish(more[0])
-        elif what == "hear":
+        elif what == "receive":
             processes[number].hear(more[0])
-        elif what == "read anew":
+        elif what == "reload":
             processes[number].read_anew()
         elif what == "restart":
             processes[number] = Process(self)
 
     def settle(self, processes: list[Process]) -> None:
-        """Lets all processes publish and read until each knows all counts."""
-        for _ in range(2):  # an answer that was lost leads to one more write
+        """Makes all processes publish and receive until each has all counts."""
+        for _ in range(2):  # a lost response causes one more write
             for process in processes:
                 process.publish("written")
             for process in processes:
@@ -117,8 +124,8 @@ STEPS = st.lists(
     st.one_of(
         st.tuples(st.just("take"), PROCESS, KEY, st.integers(0, 4), st.booleans()),
         st.tuples(st.just("publish"), PROCESS, st.sampled_from(["written", "written", "lost", "full", "unknown"])),
-        st.tuples(st.just("hear"), PROCESS, st.integers(1, 3)),
-        st.tuples(st.just("read anew"), PROCESS),
+        st.tuples(st.just("receive"), PROCESS, st.integers(1, 3)),
+        st.tuples(st.just("reload"), PROCESS),
         st.tuples(st.just("restart"), PROCESS),
     ),
     max_size=80,
@@ -131,7 +138,7 @@ def test_no_unit_is_counted_twice_or_forgotten(steps: Steps) -> None:
     table = Table()
     processes = [Process(table) for _ in range(3)]
     gone: Counter[bytes] = Counter()
-    """Units that were published by processes which have ended."""
+    """Units published by processes that have since exited."""
     for what, number, *more in steps:
         process = processes[number]
         everything = sum((each.let_through for each in processes), Counter(gone))
@@ -141,7 +148,7 @@ def test_no_unit_is_counted_twice_or_forgotten(steps: Steps) -> None:
             if allowed or already_used:
                 process.let_through[key] += units
             if not allowed:
-                assert everything[key] + units > LIMIT, "refused too early"
+                assert everything[key] + units > LIMIT, "rejected below the limit"
         elif what == "restart":
             gone += process.known
         table.carry_out(processes, what, number, *more)
@@ -156,7 +163,7 @@ def test_no_unit_is_counted_twice_or_forgotten(steps: Steps) -> None:
 @settings(max_examples=100, deadline=None)
 @given(STEPS, STEPS, PROCESS, PROCESS)
 def test_a_clear_holds_for_everybody(before: Steps, after: Steps, clearing: int, writing: int) -> None:
-    """Units that a process counted before it heard of the clear do not come back, also with a write on its way."""
+    """Units that a process counted before it received the clear do not reappear, even if a write was in flight."""
     table = Table()
     processes = [Process(table) for _ in range(3)]
     for what, number, *more in before:
@@ -182,7 +189,7 @@ def test_units_come_back_but_never_more_than_are_counted() -> None:
     assert one.counts.take(WINDOW, KEYS[0], LIMIT, 3) == (False, 8)
     one.publish("written")
     other.hear(9)
-    assert other.counts.give_back(WINDOW, KEYS[0], 3) == (3, 5), "another process had taken them"
+    assert other.counts.give_back(WINDOW, KEYS[0], 3) == (3, 5), "units taken by another process must be refundable"
     assert other.counts.give_back(WINDOW, KEYS[0], 100) == (5, 0)
     assert other.counts.give_back(WINDOW, KEYS[0], 1) == (0, 0)
     assert other.counts.give_back(WINDOW, KEYS[1], 1) == (0, 0)
@@ -190,7 +197,7 @@ def test_units_come_back_but_never_more_than_are_counted() -> None:
     one.hear(9)
     assert one.counts.take(WINDOW, KEYS[0], LIMIT, 10) == (True, 10)
     third = Process(table)
-    assert third.counts.take(WINDOW, KEYS[0], LIMIT, 0) == (True, 0), "what is not published yet is not known"
+    assert third.counts.take(WINDOW, KEYS[0], LIMIT, 0) == (True, 0), "unpublished units must not be visible"
     one.publish("written")
     third.hear(9)
     assert third.counts.take(WINDOW, KEYS[0], LIMIT, 1) == (False, 10)
@@ -201,7 +208,7 @@ def test_usage_that_has_already_happened_is_counted_beyond_the_limit() -> None:
     assert counts.take(WINDOW, KEYS[0], LIMIT, 8, already_used=True) == (True, 8)
     assert counts.take(WINDOW, KEYS[0], LIMIT, 8, already_used=True) == (False, 16)
     assert counts.take(WINDOW, KEYS[0], LIMIT, 0) == (False, 16)
-    for _ in range(3):  # as Envoy may state them
+    for _ in range(3):  # Envoy may report values this large
         assert not counts.take(WINDOW, KEYS[1], LIMIT, 2**64 - 1, already_used=True)[0]
     (batch,) = counts.encoded(counts.changed()[1], NOW_MS, most=9)
     other = LimitCounts(b"another1")
@@ -241,7 +248,7 @@ def test_windows_that_are_over_are_forgotten_and_the_keys_are_bounded() -> None:
             counts.tidy(NOW_MS)
     assert counts.keys == 100
     assert counts.uncounted == 50
-    assert not counts.take(WINDOW, digest_of(b"", b"7"), 1, 1)[0], "those that are known count"
+    assert not counts.take(WINDOW, digest_of(b"", b"7"), 1, 1)[0], "tracked keys must still be limited"
     counts.tidy(ends_ms(WINDOW) + bounds.KEPT_MS)
     assert counts.keys == counts.waiting == 0
     assert not counts.free()
@@ -249,7 +256,7 @@ def test_windows_that_are_over_are_forgotten_and_the_keys_are_bounded() -> None:
 
 
 def test_windows_that_are_over_give_their_memory_back_in_small_parts() -> None:
-    """One call for each batch has to be enough, also with a limit per second."""
+    """One call per batch must be enough, even with per-second limits."""
     counts = LimitCounts(b"12345678")
     for second in range(100):
         for number in range(10):
@@ -301,12 +308,12 @@ def test_a_full_process_still_knows_the_others_after_it_has_read_them_anew() -> 
     keys, data = [entry_key(WINDOW, digest, b"another1") for digest in digests], [encode_count(10, 0)] * 6
     for _ in range(2):
         others = counts.others_anew()
-        for at in range(6):  # as many batches
+        for at in range(6):  # one batch per key
             others.heard(keys[at : at + 1], data[at : at + 1], NOW_MS)
         counts.use(others)
         counts.tidy(NOW_MS)
         allowed = [counts.take(WINDOW, digest, LIMIT, 1)[0] for digest in digests]
-        assert allowed == [False] * 3 + [True] * 3, "further ones pass uncounted"
+        assert allowed == [False] * 3 + [True] * 3, "keys beyond the capacity must pass uncounted"
     assert counts.uncounted == 6
 
 
@@ -342,7 +349,7 @@ def test_usage_beyond_a_limit_is_urgent_until_others_know_that_it_is_exceeded() 
 
 @pytest.mark.parametrize("processes", [3, 60])
 def test_counts_that_may_wait_let_nothing_through_beyond_the_limit(processes: int) -> None:
-    """All processes publish only what is urgent, and hear it at once."""
+    """All processes publish only urgent counts, and receive them immediately."""
     table, limit = Table(), 5_000
     some = [Process(table) for _ in range(processes)]
     for each in some:
@@ -372,7 +379,7 @@ ENTRIES = st.lists(st.tuples(WORDS, st.text("ab.,= é", max_size=6)), min_size=1
 
 @given(WORDS, ENTRIES, st.text("ab._", max_size=4))
 def test_the_text_of_a_request_leads_to_its_count(domain: str, entries: list[tuple[str, str]], rule: str) -> None:
-    """A rule is named after its keys, and may show values, too."""
+    """The name of a rule consists of its descriptor keys and may also include values."""
     counted = [(key.encode(), value.encode()) for key, value in entries]
     name, text = f"{domain}.{entries[0][0]}{rule}", text_of_entries(counted).decode()
     assert digest_of_entries(domain.encode(), counted) in digests_of_text(name, text)

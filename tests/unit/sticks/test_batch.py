@@ -1,4 +1,4 @@
-"""Entries in columns: what was written is read, and noise is refused with a reason."""
+"""Tests of the columnar encoding of stick table entries: round trips, and rejection of invalid input."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_noise_is_refused_or_is_another_batch(entries: list[StickEntry], data: s
         ([StickEntry(b"", b"d" * 8193)], "data of 8193"),
         ([StickEntry(b"", b"", -1)], "negative"),
     ],
-    ids=["none", "long-key", "long-data", "ended"],
+    ids=["empty", "long-key", "long-data", "negative-ttl"],
 )
 def test_what_no_batch_can_have_is_said(entries: list[StickEntry], problem: str) -> None:
     with pytest.raises(StickError, match=problem):

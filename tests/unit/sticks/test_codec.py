@@ -1,4 +1,4 @@
-"""Tables and values, against what a stock HAProxy 2.6 sends."""
+"""Tests the encoding of stick table definitions and values against bytes sent by an unmodified HAProxy 2.6."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_a_definition_of_haproxy() -> None:
 def test_types_of_a_later_haproxy_are_left_out_and_named() -> None:
     later = StickTable("t", KeyType.INT, 4, 0, (Column(TYPES[2]),))
     announced = table_bytes(later)
-    bits = announced.index(bytes((4, 4)), 2) + 1  # behind the key's type and length
+    bits = announced.index(bytes((4, 4)), 2) + 1  # after the key type and the key length
     assert announced[bits] == 4
     with_more = announced[:bits] + varint(4 | 1 << 40 | 1 << 41) + announced[bits + 1 :] + b"what they say"
     assert read_table(with_more) == (later, (40, 41))

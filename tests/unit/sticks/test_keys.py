@@ -1,4 +1,4 @@
-"""Keys as people write them, and as they are shown."""
+"""Tests of parsing and formatting stick table keys as text."""
 
 from __future__ import annotations
 
@@ -73,10 +73,10 @@ KEYS = st.one_of(
 
 @given(KEYS)
 def test_any_text_key_is_found_by_what_is_shown(key: bytes) -> None:
-    """In JSON, on a terminal, and by HAProxy."""
+    """Covers the text as it appears in JSON, on a terminal and in HAProxy."""
     text = USERS.key_text(key)
     is_plain, looks_escaped = text == key.decode(errors="replace"), re.search(rb"\\[xuUtnr]", key)
-    if is_plain or not looks_escaped:  # one key with both cannot be told from others
+    if is_plain or not looks_escaped:  # a key with both invalid bytes and literal escape sequences is ambiguous
         assert key in USERS.keys(text)
     if is_plain and not looks_escaped:
         assert key in USERS.keys(shown(text))
@@ -89,9 +89,9 @@ def test_haproxys_own_way_to_show_a_key() -> None:
 def test_the_plain_text_comes_first() -> None:
     assert USERS.key(r"C:\x86") == rb"C:\x86"
     assert USERS.keys(r"C:\x86") == [rb"C:\x86", b"C:\x86", "C:\x86".encode()]
-    assert USERS.keys(r"caf\xe9") == [rb"caf\xe9", b"caf\xe9"], "é is shown as it is"
+    assert USERS.keys(r"caf\xe9") == [rb"caf\xe9", b"caf\xe9"], "é is never displayed as an escape sequence"
     assert USERS.key("caf\udce9") == b"caf\xe9"
-    assert b"\\x00\x80" in USERS.keys(r"\x00\x80"), "no key has a zero, so it was not escaped"
+    assert b"\\x00\x80" in USERS.keys(r"\x00\x80"), "keys contain no zero bytes, so this escape sequence must be literal"
     assert USERS.keys(r"\ud800\U00ffffff") == [rb"\ud800\U00ffffff"]
     full = b"\xe9" * 40
     assert USERS.keys(USERS.key_text(full)) == [full]

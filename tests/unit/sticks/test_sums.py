@@ -1,4 +1,4 @@
-"""Sums of several load balancers' counters, and the search for entries by their figures."""
+"""Tests of aggregating counters from several load balancers, and of filtering entries by their values."""
 
 from __future__ import annotations
 

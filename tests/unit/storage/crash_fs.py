@@ -1,9 +1,9 @@
-"""Files in memory whose power can go at any call: what was not synced is lost, kept, or kept in part.
+"""An in-memory file system that can simulate a power loss at any call. Unsynced data is then lost, kept, or partly
+kept.
 
-A write reaches the disk in sectors, in any order. A failed sync takes the pages for written, as the kernel does: they
-can be read until the power goes, and are on the disk only if they are written, and synced, once more. Names are durable
-when their directory was synced.
-"""
+The sectors of a write reach the disk in any order. As in the kernel, a failed sync marks the pages clean: they remain
+readable until the power loss, but become durable only if they are written and synced again. Directory entries are
+durable once their directory has been synced."""
 
 from __future__ import annotations
 
@@ -17,16 +17,18 @@ from rocinante.storage.wal_files import File, Folder, Mark
 SECTOR_BYTES: Final = 512
 PAGE_BYTES: Final = 4096
 Undo = tuple[int, bytes]
-"""Where something was written, and what was there before."""
+"""The offset of a write and the bytes that it replaced."""
 
 
 class PowerCut(BaseException):
-    """Nothing of the software runs on."""
+    """Simulates the abrupt end of the process. It is not an `Exception`, so that error handlers do not catch it."""
 
 
 def lose_writes(unsynced: Sequence[Undo], write: Callable[[int, bytes], None], random: Random, share: float) -> None:
-    """Undo a part of these writes, sector by sector; `share` is what the disk had come to. A sector is as it was at
-    some moment."""
+    """Undoes a random subset of the unsynced writes, sector by sector.
+
+    `persisted_fraction` is the probability that a sector write reached the disk. Each sector ends up with content that
+    it had at some point."""
     done: set[int] = set()
     for at, before in reversed(unsynced):
         for sector in range(at // SECTOR_BYTES, (at + len(before) - 1) // SECTOR_BYTES + 1):
@@ -44,7 +46,7 @@ class Inode:
         self.data = bytearray()
         self.unsynced: list[Undo] = []
         self.only_cached: dict[int, bytes] = {}
-        """By page: what the disk has in place of what can be read."""
+        """The on-disk content of pages that differ from the page cache after a failed sync, by page number."""
 
     def write(self, piece: bytes, at: int) -> None:
         self.grow(at + len(piece))
@@ -116,7 +118,7 @@ class MemoryFile(File):
 
 
 class MemoryFolder(Folder):
-    """`call` is called before each change of the disk, and may raise."""
+    """An in-memory WAL directory. `before_io` is called before each change to the disk and may raise an exception."""
 
     path = Path("/memory")
 
@@ -124,7 +126,7 @@ class MemoryFolder(Folder):
         self.call = call
         self.files: dict[str, Inode] = {}
         self._durable: dict[str, Inode] = {}
-        """The names that the disk has."""
+        """The directory entries that have been synced."""
 
     def names(self) -> Sequence[str]:
         return sorted(self.files)
@@ -152,7 +154,7 @@ class MemoryFolder(Folder):
         return sum(len(inode.data) for inode in self.files.values())
 
     def power_cut(self, random: Random, share: float) -> None:
-        """`share`: how much of what was not synced had reached the disk."""
+        """Simulates a power loss. `persisted_fraction` is the fraction of unsynced changes that reached the disk."""
         for name in {*self.files, *self._durable}:
             if name not in self._durable and random.random() >= share:
                 del self.files[name]
@@ -164,7 +166,7 @@ class MemoryFolder(Folder):
 
 
 class MemoryMark(Mark):
-    """Is never synced."""
+    """An in-memory high-water mark. Like the real one, it is never synced."""
 
     def __init__(self) -> None:
         self.descriptor, self.sequence = -1, 0
@@ -182,6 +184,6 @@ class MemoryMark(Mark):
         return
 
     def power_cut(self, random: Random, share: float) -> None:
-        """Any older number may be there."""
+        """Simulates a power loss, after which the mark may contain any earlier sequence number."""
         if random.random() >= share:
             self.sequence = random.randint(0, self.sequence)

@@ -11,7 +11,7 @@ from tests.unit.storage.helpers import append, opened
 
 @pytest.fixture
 def used(tmp_path: Path) -> Path:
-    """A directory with ten entries in it."""
+    """Provides a data directory whose log has ten entries."""
     engine, _ = opened(tmp_path / "data")
     append(engine, 1, 10, commit=5)
     engine.close()

@@ -1,4 +1,4 @@
-"""Makers and readers for the storage tests."""
+"""Helpers that create and read logs and snapshots for the storage tests."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def entry(index: int, term: int = 1, data: bytes | None = None) -> Entry:
 
 
 def data(index: int, term: int) -> bytes:
-    """The data of entry `index` of `term`. Its length varies, so that records fall across blocks."""
+    """Returns the payload for entry `index` in `term`. Its length varies, so that records cross block boundaries."""
     return b"%d/%d " % (index, term) * (1 + (index * 7919 + term) % 200)
 
 
@@ -40,7 +40,7 @@ def snapshot(engine: Engine, index: int, content: bytes = b"state", term: int = 
 
 
 def opened(path: Path) -> tuple[Engine, Loaded]:
-    """The engine of a directory with what it loaded; the engine is closed when the load fails."""
+    """Opens a data directory and returns the storage and its loaded log. Closes the storage if loading fails."""
     engine = open_disk(path, ME)
     try:
         return engine, engine.log.load()

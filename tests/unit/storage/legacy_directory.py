@@ -1,4 +1,4 @@
-"""Data directories as version 0.1.0 made them: the log is in LevelDB."""
+"""Creates data directories in the format of version 0.1.0, which stores the log in LevelDB."""
 
 from __future__ import annotations
 
@@ -37,7 +37,8 @@ def encode_numbers(numbers: HardState | Bounds) -> bytes:
 def make_older(
     path: Path, entries: Sequence[Entry] = (), hard: HardState | None = None, snapshot: SnapshotMeta | None = None
 ) -> Path:
-    """A complete one with these entries: table files, and a write-ahead log."""
+    """Creates an initialized legacy data directory with the given entries, spread over SSTables and LevelDB's
+    write-ahead log."""
     for part in (path, path / "log", path / "snapshots"):
         part.mkdir(parents=True)
     content = {"format": FORMAT, "cluster": format_id(ME.cluster_id), "node": format_id(ME.node_id)}

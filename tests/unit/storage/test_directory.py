@@ -1,4 +1,5 @@
-"""The owner of a data directory, and its creation: a refusal is one line, says what to do, and changes nothing."""
+"""Tests of data directory ownership and initialization. A rejection must be one line, state what to do, and leave the
+directory unchanged."""
 
 from __future__ import annotations
 
@@ -30,15 +31,15 @@ def tree(path: Path) -> list[str]:
 @pytest.mark.parametrize(
     ("other", "message"),
     [
-        (ME._replace(cluster_id=7), "belongs to cluster 00000000000000c1, this is cluster 0000000000000007"),
-        (ME._replace(node_id=7), "belongs to node ffffffffffffffff, this is node 0000000000000007"),
-        (ME._replace(datacenter="dc2"), "belongs to datacenter dc1, this is datacenter dc2"),
+        (ME._replace(cluster_id=7), "belongs to cluster 00000000000000c1, but this is cluster 0000000000000007"),
+        (ME._replace(node_id=7), "belongs to node ffffffffffffffff, but this is node 0000000000000007"),
+        (ME._replace(datacenter="dc2"), "belongs to datacenter dc1, but this is datacenter dc2"),
     ],
 )
-@pytest.mark.parametrize("readable", [True, False], ids=["identity.json", "the log"])
+@pytest.mark.parametrize("readable", [True, False], ids=["identity.json", "WAL header"])
 def test_anothers_directory_is_refused(used: Path, other: Identity, message: str, readable: bool) -> None:
     if not readable:
-        # Somebody edited identity.json: the log itself still knows.
+        # Even if identity.json was edited, the log still records its owner.
         content = json.loads((used / "identity.json").read_text())
         content |= {"cluster": f"{other.cluster_id:x}", "node": f"{other.node_id:x}", "datacenter": other.datacenter}
         (used / "identity.json").write_text(json.dumps(content))
@@ -52,14 +53,14 @@ def test_anothers_directory_is_refused(used: Path, other: Identity, message: str
 def test_a_newer_format_is_refused(used: Path) -> None:
     identity = used / "identity.json"
     identity.write_text(identity.read_text().replace('"format": 5', '"format": 8'))
-    with pytest.raises(DataDirectoryError, match="is of data format 8, this software knows 7: start the newer version"):
+    with pytest.raises(DataDirectoryError, match="is of data format 8, but this version supports only formats up to 7: start the newer version"):
         open_disk(used, ME)
 
 
 def test_an_older_format_that_is_not_read_any_more_is_refused(used: Path) -> None:
     identity = used / "identity.json"
     identity.write_text(identity.read_text().replace('"format": 5', '"format": 1'))
-    with pytest.raises(DataDirectoryError, match="is of data format 1, which this version does not read any more"):
+    with pytest.raises(DataDirectoryError, match="is of data format 1, which this version no longer supports"):
         open_disk(used, ME)
 
 
@@ -67,18 +68,18 @@ def test_rules_in_the_log_keep_the_versions_out_that_do_not_know_them(
     used: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     identity = used / "identity.json"
-    identity.write_text(identity.read_text().replace('"format": 5', '"format": 4'))  # as that version left it
+    identity.write_text(identity.read_text().replace('"format": 5', '"format": 4'))  # as written by version 0.2.0
     for number, rules in ((11, 2), (12, 3)):
         engine, _ = opened(used)
         engine.log.persist([Write(entries=[Entry(number, 1, EntryKind.RULES, rules.to_bytes(4))])])
         engine.close()
         assert reloaded(used).entries[-1].index == number
         with monkeypatch.context() as older:
-            older.setattr(directory, "DATA_FORMAT", 4)  # of version 0.2.0, which knows rules 1 and 2
+            older.setattr(directory, "DATA_FORMAT", 4)  # as in release 0.2.0, which supports cluster versions 1 and 2
             if rules == 2:
                 assert reloaded(used).entries[-1].index == number
             else:
-                with pytest.raises(DataDirectoryError, match="is of data format 5, this software knows 4"):
+                with pytest.raises(DataDirectoryError, match="is of data format 5, but this version supports only formats up to 4"):
                     reloaded(used)
 
 
@@ -93,7 +94,7 @@ def test_a_newer_format_in_an_older_log_is_refused(tmp_path: Path) -> None:
 def test_a_directory_of_something_else_is_left_alone(tmp_path: Path) -> None:
     (tmp_path / "photo.jpg").write_bytes(b"dear")
     with pytest.raises(
-        DataDirectoryError, match=r"not empty and not a data directory of Rocinante \(it holds 'photo.jpg'"
+        DataDirectoryError, match=r"not empty and is not a Rocinante data directory \(it contains 'photo.jpg'"
     ):
         open_disk(tmp_path, ME, cleanup_on_failure=True)
     assert tree(tmp_path) == ["photo.jpg"]
@@ -109,7 +110,7 @@ def test_a_log_without_its_identity_is_not_taken_for_new(used: Path) -> None:
 @pytest.mark.parametrize("content", ["", "{", "[]", '{"format": 1}', '{"format": "x"}', "\udcff"])
 def test_an_identity_that_cannot_be_understood(used: Path, content: str) -> None:
     (used / "identity.json").write_bytes(content.encode(errors="surrogateescape"))
-    with pytest.raises(DataDirectoryError, match=r"identity.json cannot be understood; a damaged node must not vote"):
+    with pytest.raises(DataDirectoryError, match=r"cannot parse .*identity.json; a damaged node must not vote"):
         open_disk(used, ME)
 
 
@@ -168,17 +169,17 @@ class Breaks(Exception):
     pass
 
 
-FIRST_STARTS = {"new parents": "a/b/data", "an existing, empty directory": "data"}
+FIRST_STARTS = {"missing parents": "a/b/data", "existing empty directory": "data"}
 
 
 @pytest.mark.parametrize("name", FIRST_STARTS)
-@pytest.mark.parametrize("step", ["Mark.advance", "SegmentLog.initialize", "DataDirectory.complete"])
+@pytest.mark.parametrize("step", ["HighWaterMark.advance", "SegmentLog.initialize", "LockedDataDirectory.mark_initialized"])
 def test_a_first_start_that_fails_half_way(
     tmp_path: Path, name: str, step: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The failure is made by hand: a step raises what a full disk would."""
+    """Injects the error of a full disk into one initialization step."""
     path = tmp_path / FIRST_STARTS[name]
-    if name == "an existing, empty directory":
+    if name == "existing empty directory":
         path.mkdir()
     before = tree(tmp_path)
 
@@ -188,18 +189,19 @@ def test_a_first_start_that_fails_half_way(
     owner, attribute = step.split(".")
     with monkeypatch.context() as patch:
         patch.setattr({each.__name__: each for each in (Mark, SegmentLog, DataDirectory)}[owner], attribute, fail)
-        with pytest.raises(DirectoryUnavailableError, match=r"No space left on device; make room and start again$"):
+        with pytest.raises(DirectoryUnavailableError, match=r"No space left on device; free up disk space and restart the node$"):
             open_disk(path, ME, cleanup_on_failure=True)
         assert tree(tmp_path) == before
         with pytest.raises(DirectoryUnavailableError):
             open_disk(path, ME, cleanup_on_failure=False)
     assert "identity.json" in tree(path)
-    # Nothing was ever acknowledged from the half-made directory: it is made again.
+    # A partly initialized directory has never acknowledged a write, so it is safe to initialize it again.
     assert reloaded(path).fresh
 
 
 def test_a_first_start_that_was_cut_off_before_it_claimed_the_directory(tmp_path: Path) -> None:
-    """Found by killing the first start at each of its calls to the disk (tests/faults/test_crash_points.py)."""
+    """A first start can leave this file if it is killed before it claims the directory (see
+    tests/faults/test_crash_points.py)."""
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / ".identity.json").write_text('{"form')
     engine, found = opened(tmp_path / "data")
@@ -222,7 +224,7 @@ def test_a_start_that_is_abandoned_after_the_open(tmp_path: Path, cleanup: bool)
     engine = open_disk(tmp_path / "data", ME, cleanup_on_failure=cleanup)
     engine.log.load()
     append(engine, 1, 1)
-    # The node keeps a file of its own there.
+    # The node stores a file of its own in the directory.
     (tmp_path / "data" / "CATCHING-UP").write_bytes(b"")
     engine.abandon()
     assert (tmp_path / "data").exists() is not cleanup

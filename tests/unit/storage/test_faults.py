@@ -1,4 +1,4 @@
-"""A damaged log: what was acknowledged is there, or the node is told that it is not."""
+"""Tests of corrupt logs: either all acknowledged writes are recovered, or loading fails with an error."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.unit.storage.legacy_directory import make_older
 
 
 def written(path: Path) -> Loaded:
-    """Writes, a compaction, a restart and more writes; what is in the directory then."""
+    """Writes entries, compacts the log, restarts and writes more entries. Returns the resulting log."""
     engine, _ = opened(path)
     for start in range(1, 2000, 20):
         batch = [entry(i, data=data(i, 1)) for i in range(start, start + 20)]
@@ -35,7 +35,7 @@ def written(path: Path) -> Loaded:
     for index in range(2001, 2011):
         append(engine, index, index, commit=index - 1)
     engine.close()
-    found = reloaded_copy(path, path.with_name("first look"))
+    found = reloaded_copy(path, path.with_name("intact copy"))
     assert isinstance(found, Loaded)
     assert span(found.entries) == (1001, 2010)
     return found
@@ -43,7 +43,7 @@ def written(path: Path) -> Loaded:
 
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Loaded]:
-    """A data directory with a log of several files, and what is in it."""
+    """Provides a data directory whose log spans several WAL segments, and the contents of that log."""
     path = tmp_path_factory.mktemp("whole") / "data"
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(limits, "LOG_SEGMENT_BYTES", 256 * limits.KIB)
@@ -54,20 +54,21 @@ def whole(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Loaded]:
 
 @pytest.fixture(scope="module")
 def older(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Loaded]:
-    """The same as version 0.1.0 made it: table files, and a write-ahead log."""
+    """Provides a data directory in the format of version 0.1.0, with SSTables and a LevelDB write-ahead log, and the
+    contents of its log."""
     path = tmp_path_factory.mktemp("older") / "data"
     log = [entry(index, data=data(index, 1)) for index in range(151, 2011)]
     make_older(path, log, HardState(1, 1, 2009), meta(1000))
-    found = reloaded_copy(path, path.with_name("first look"))
+    found = reloaded_copy(path, path.with_name("intact copy"))
     assert isinstance(found, Loaded)
     assert span(found.entries) == (1001, 2010)
-    assert list((path / "log").glob("*.ldb"))  # how many there are LevelDB decides, which merges them when it likes
+    assert list((path / "log").glob("*.ldb"))  # the number of SSTables depends on when LevelDB compacts
     assert sum(log.stat().st_size for log in (path / "log").glob("*.log")) > 500
     return path, found
 
 
 def reloaded_copy(path: Path, copy: Path, damage: Callable[[Path], None] = lambda _: None) -> Loaded | str:
-    """The log that a damaged copy of the directory loads, or the message of its refusal."""
+    """Copies the directory, corrupts the copy and loads it. Returns the log, or the error message if it is rejected."""
     shutil.copytree(path, copy)
     damage(copy)
     try:
@@ -83,7 +84,8 @@ def newest(path: Path, pattern: str) -> Path:
 
 
 def cut(pattern: str, keep: float | int) -> Callable[[Path], None]:
-    """Truncate the newest such file to a fraction, or by so many bytes where `keep` is negative."""
+    """Returns a function that truncates the newest matching file to the fraction `keep`, or by `-keep` bytes if `keep`
+    is negative."""
 
     def damage(path: Path) -> None:
         file = newest(path, pattern)
@@ -118,7 +120,7 @@ def zeros(pattern: str) -> Callable[[Path], None]:
 
 
 def end_of_the_log(path: Path) -> tuple[Path, int]:
-    """The file that was written last, and where its last frame ends."""
+    """Returns the most recently written segment and the offset at which its last frame ends."""
     engine, _ = opened(path)
     assert isinstance(engine.log, SegmentLog)
     name, end = engine.log._segments[-1].name, engine.log._end
@@ -127,7 +129,7 @@ def end_of_the_log(path: Path) -> tuple[Path, int]:
 
 
 def last_write(change: Callable[[bytes], bytes]) -> Callable[[Path], None]:
-    """Change the last bytes of the last write."""
+    """Returns a function that applies `change` to the last 10 bytes of the last write."""
 
     def damage(path: Path) -> None:
         file, end = end_of_the_log(path)
@@ -143,39 +145,39 @@ def cut_the_last_write(path: Path) -> None:
 
 
 DAMAGES = {
-    "the last write cut": cut_the_last_write,
-    "the last write in part": last_write(lambda _: bytes(10)),
-    "the newest file without its writes": lambda path: os.truncate(end_of_the_log(path)[0], HEADER_BYTES),
-    "the newest file emptied": cut("log/*.seg", 0),
-    "the newest file gone": unlink("log/*.seg"),
-    "the newest file zeroed": zeros("log/*.seg"),
-    "the oldest file gone": unlink_oldest("log/*.seg"),
-    "the mark emptied": cut("log/mark", 0),
-    "half of the mark": cut("log/mark", 0.5),
-    "the mark zeroed": zeros("log/mark"),
-    "the mark gone": unlink("log/mark"),
-    "the log emptied": unlink_all("log/*"),
+    "last write truncated": cut_the_last_write,
+    "last write torn": last_write(lambda _: bytes(10)),
+    "newest segment header only": lambda path: os.truncate(end_of_the_log(path)[0], HEADER_BYTES),
+    "newest segment empty": cut("log/*.seg", 0),
+    "newest segment deleted": unlink("log/*.seg"),
+    "newest segment zeroed": zeros("log/*.seg"),
+    "oldest segment deleted": unlink_oldest("log/*.seg"),
+    "mark empty": cut("log/mark", 0),
+    "mark truncated": cut("log/mark", 0.5),
+    "mark zeroed": zeros("log/mark"),
+    "mark deleted": unlink("log/mark"),
+    "log directory empty": unlink_all("log/*"),
 }
 DAMAGES_OLDER = {
-    "write-ahead log cut by a byte: LevelDB drops the tail in silence": cut("log/*.log", -1),
-    "write-ahead log emptied": cut("log/*.log", 0),
-    "write-ahead log gone": unlink("log/*.log"),
-    "newest table cut": cut("log/*.ldb", -1),
-    "newest table zeroed": zeros("log/*.ldb"),
-    "newest table gone": unlink("log/*.ldb"),
-    "manifest gone": unlink("log/MANIFEST-*"),
-    "CURRENT emptied": cut("log/CURRENT", 0),
-    "the mark emptied": cut("mark", 0),
-    "the mark gone": unlink("mark"),
-    "the log emptied": unlink_all("log/*"),
+    "WAL truncated by one byte, which LevelDB ignores": cut("log/*.log", -1),
+    "WAL empty": cut("log/*.log", 0),
+    "WAL deleted": unlink("log/*.log"),
+    "newest SSTable truncated": cut("log/*.ldb", -1),
+    "newest SSTable zeroed": zeros("log/*.ldb"),
+    "newest SSTable deleted": unlink("log/*.ldb"),
+    "manifest deleted": unlink("log/MANIFEST-*"),
+    "CURRENT empty": cut("log/CURRENT", 0),
+    "mark empty": cut("mark", 0),
+    "mark deleted": unlink("mark"),
+    "log directory empty": unlink_all("log/*"),
 }
 
 
 @pytest.mark.parametrize(
-    ("made", "name"), [*(("whole", name) for name in DAMAGES), *(("older", name) for name in DAMAGES_OLDER)]
+    ("made", "name"), [*(("wal_directory", name) for name in DAMAGES), *(("legacy_directory", name) for name in DAMAGES_OLDER)]
 )
 def test_a_damaged_directory_is_refused(request: pytest.FixtureRequest, tmp_path: Path, made: str, name: str) -> None:
-    damage = (DAMAGES if made == "whole" else DAMAGES_OLDER)[name]
+    damage = (DAMAGES if made == "wal_directory" else DAMAGES_OLDER)[name]
     message = reloaded_copy(request.getfixturevalue(made)[0], tmp_path / "copy", damage)
     assert isinstance(message, str), f"loaded {span(message.entries)}"
     assert "move its directory away and start it again" in message
@@ -187,8 +189,8 @@ def test_a_damaged_directory_is_refused(request: pytest.FixtureRequest, tmp_path
 def test_a_flipped_bit_in_an_older_log_is_refused_or_harmless(
     older: tuple[Path, Loaded], tmp_path: Path, pattern: str
 ) -> None:
-    """Some bits do not matter (padding, deleted entries): then everything must be there. Most are refused. The tests of
-    power cuts do the same with the log of this version."""
+    """Most bit flips are detected. If one hits unused bytes (padding, deleted entries), the log must load intact.
+    test_power_loss.py runs the same check on the current log format."""
     path, sound = older
     choose = random.Random(SEED)
     refused = 0
@@ -203,16 +205,17 @@ def test_a_flipped_bit_in_an_older_log_is_refused_or_harmless(
 
         found = reloaded_copy(path, tmp_path / "copy", flip)
         refused += isinstance(found, str)
-        assert isinstance(found, str) or found == sound, f"seed {SEED}, trial {trial}: a wrong log was taken"
-    assert refused, f"seed {SEED}: none of 25 refused"
+        assert isinstance(found, str) or found == sound, f"seed {SEED}, trial {trial}: a corrupt log was accepted"
+    assert refused, f"seed {SEED}: none of the 25 bit flips was detected"
 
 
 @pytest.mark.parametrize("index", [151, 1000, 1001, 1500])
-@pytest.mark.parametrize(("made", "pattern"), [("whole", "*.seg"), ("older", "*.ldb")])
+@pytest.mark.parametrize(("made", "pattern"), [("wal_directory", "*.seg"), ("legacy_directory", "*.ldb")])
 def test_a_flipped_bit_in_an_entry_is_refused(
     request: pytest.FixtureRequest, tmp_path: Path, made: str, pattern: str, index: int
 ) -> None:
-    """Every copy of it that the files hold is damaged; entries kept behind the snapshot count too."""
+    """Corrupts every stored copy of the entry. Entries that are retained before the snapshot index must be verified
+    too."""
 
     def flip(path: Path) -> None:
         found = 0

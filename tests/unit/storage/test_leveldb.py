@@ -1,4 +1,4 @@
-"""The ordered store for keys, on real files: its survival of crashes, its refusals, its messages."""
+"""Tests of the LevelDB key store on real files: crash recovery, corruption detection and error messages."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ _NOBODY: Final = 65534
 
 @pytest.fixture(autouse=True, params=["compiled", "plyvel"])
 def database(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Both read and write the same files."""
+    """Runs each test with the C extension and with plyvel, which use the same file format."""
     if request.param == "plyvel":
         monkeypatch.delattr(native.compiled, "NativeLevelDb", raising=False)
     elif not native.in_use:
-        pytest.skip("the module is not compiled")
+        pytest.skip("the C extension is not built")
 
 
 def test_what_is_settled_is_there_without_a_clean_end(tmp_path: Path) -> None:
-    """Also where LevelDB's own log, which is not synced, is lost."""
+    """They survive even if LevelDB's own log, which is not synced, is lost."""
     stores = OrderedStores(tmp_path / "keys")
     store = stores.make()
     store.write([(b"a", b"1"), (b"b", b"2")])
@@ -57,7 +57,7 @@ def test_large_items_come_in_parts(tmp_path: Path) -> None:
 
 
 def table_of(tmp_path: Path) -> tuple[str, Path, list[tuple[bytes, bytes]]]:
-    """The name of a store that is closed, its one table, and the items in it."""
+    """Creates and closes a store with one SSTable. Returns the store name, the SSTable path and the items."""
     stores = OrderedStores(tmp_path / "keys")
     store = stores.make()
     items = [(b"%05d" % number, os.urandom(100)) for number in range(1_000)]
@@ -87,7 +87,7 @@ def test_damage_is_reported_when_it_is_read(tmp_path: Path) -> None:
 
 
 def test_damage_never_hides_an_item(tmp_path: Path) -> None:
-    """Wherever it is in a table: in the items, in the bloom filter, in the index."""
+    """Corrupts the data blocks, the bloom filter and the index of an SSTable in turn."""
     name, table, items = table_of(tmp_path)
     content = table.read_bytes()
     for at in range(len(content) - 2_500, len(content), 250):
@@ -135,9 +135,10 @@ def test_what_a_power_cut_left_of_unsettled_writes_stops_no_start(tmp_path: Path
 
 
 def test_a_store_opens_after_root_has_read_it() -> None:
-    """`snapshot save --data-dir` opens the stores of a stopped node, and LevelDB makes a new log of its own then."""
+    """`snapshot save --data-dir` opens the stores of a stopped node, which makes LevelDB create a new log file owned by
+    that user."""
     is_root = os.geteuid() == 0
-    with TemporaryDirectory() as place:  # pytest's directories are closed to other users
+    with TemporaryDirectory() as place:  # other users cannot access pytest's directories
         path = Path(place) / "keys"
         stores = OrderedStores(path)
         store = stores.make()
@@ -169,8 +170,8 @@ def test_a_store_that_is_missing_is_damage(tmp_path: Path) -> None:
 
 
 def test_reclaiming_costs_nothing_where_there_is_nothing(tmp_path: Path) -> None:
-    """Each call would write LevelDB's memory to the disk, and sync it. A restored cluster leaves out a billion
-    revisions, which are thousands of empty ranges."""
+    """Otherwise each call would flush and sync LevelDB's memtable. A restored cluster skips a billion revisions, which
+    results in thousands of empty ranges."""
     store = OrderedStores(tmp_path / "keys").make()
 
     def files() -> dict[str, int]:
@@ -189,7 +190,7 @@ def test_reclaiming_costs_nothing_where_there_is_nothing(tmp_path: Path) -> None
 
 
 def test_what_one_way_wrote_the_other_reads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The compiled module and plyvel: a node may get or lose its C compiler."""
+    """A node can switch between the C extension and plyvel when a C compiler is installed or removed."""
     stores = OrderedStores(tmp_path / "keys")
     store = stores.make()
     items = [(b"%05d" % number, os.urandom(100)) for number in range(2_000)]
@@ -212,7 +213,7 @@ def test_each_way_of_reading_tells_when_it_was(tmp_path: Path) -> None:
     store.write([(b"a", b"1"), (b"r", b"2")])
     for database, key in ((store._db, b"a"), (store._values, b"r")):
         for read in (
-            lambda: database.get(key),  # noqa: B023  (called at once)
+            lambda: database.get(key),  # noqa: B023  # (called immediately)
             lambda: database.get_all([key]),  # noqa: B023
             lambda: database.seek_all([key], [b"z"]),  # noqa: B023
             lambda: database.scan(key, b"z", 1, 1),  # noqa: B023
@@ -253,7 +254,7 @@ def test_a_table_that_was_copied_while_it_was_written_is_refused(tmp_path: Path)
 
 
 def test_the_text_that_leveldb_writes_of_its_work_does_not_grow(tmp_path: Path) -> None:
-    """Version 0.3.0 has left such a text, and may open the store again."""
+    """Version 0.3.0 leaves an info log file behind, and may open the store again after a downgrade."""
     stores = OrderedStores(tmp_path / "keys")
     name = stores.make().name
     stores.close()

@@ -1,4 +1,4 @@
-"""The contract of all log stores, and tests for the one on a disk."""
+"""Contract tests for all log stores, and tests that are specific to the on-disk WAL."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ON_A_DISK = pytest.mark.parametrize("engine", ["segments"], indirect=True)
 
 
 def again(engine: Engine) -> Loaded:
-    """The result of a fresh read of the store."""
+    """Loads the log from the store again."""
     return engine.log.load()
 
 
@@ -41,14 +41,15 @@ def test_everything_written_is_read_back(engine: Engine) -> None:
     assert not found.fresh
 
 
-# Each row: groups of writes (term, first, last), a group persisted at once; then (index, term) of what must be there.
+# Each case has groups of writes (term, first, last), where each group is persisted in one call, and the expected
+# (index, term) pairs.
 SUFFIXES = {
     "append": ([[(1, 1, 3)], [(1, 4, 5)]], [(1, 1), (2, 1), (3, 1), (4, 1), (5, 1)]),
-    "shorter suffix deletes the rest": ([[(1, 1, 9)], [(2, 3, 4)]], [(1, 1), (2, 1), (3, 2), (4, 2)]),
+    "shorter suffix truncates": ([[(1, 1, 9)], [(2, 3, 4)]], [(1, 1), (2, 1), (3, 2), (4, 2)]),
     "same length": ([[(1, 1, 3)], [(2, 2, 3)]], [(1, 1), (2, 2), (3, 2)]),
-    "the whole log": ([[(1, 1, 3)], [(2, 1, 1)]], [(1, 2)]),
+    "entire log": ([[(1, 1, 3)], [(2, 1, 1)]], [(1, 2)]),
     "append and conflict in one group": ([[(1, 1, 9), (2, 4, 5)]], [(1, 1), (2, 1), (3, 1), (4, 2), (5, 2)]),
-    "conflict, then longer, in one group": (
+    "conflict and append in one group": (
         [[(1, 1, 4)], [(2, 2, 2), (2, 3, 5)]],
         [(1, 1), *((i, 2) for i in range(2, 6))],
     ),
@@ -68,10 +69,10 @@ def test_a_conflicting_suffix_is_replaced(engine: Engine, name: str) -> None:
 @pytest.mark.parametrize(
     ("writes", "complaint"),
     [
-        ([Write(entries=entries(5, 6))], "entry 5 does not follow on a log of 1 to 3"),
-        ([Write(entries=(entry(4), entry(6)))], "entry 6 comes where 5 was due"),
-        ([Write(entries=entries(4, 4)), Write(entries=entries(6, 6))], "entry 6 does not follow on a log of 1 to 4"),
-        ([Write(snapshot=meta(9), entries=entries(9, 9))], "entry 9 does not follow on a log of 10 to 9"),
+        ([Write(entries=entries(5, 6))], "cannot append entry 5 to a log with entries 1 to 3"),
+        ([Write(entries=(entry(4), entry(6)))], "not contiguous: got entry 6, expected 5"),
+        ([Write(entries=entries(4, 4)), Write(entries=entries(6, 6))], "cannot append entry 6 to a log with entries 1 to 4"),
+        ([Write(snapshot=meta(9), entries=entries(9, 9))], "cannot append entry 9 to a log with entries 10 to 9"),
     ],
 )
 def test_a_gap_is_refused_and_changes_nothing(engine: Engine, writes: list[Write], complaint: str) -> None:
@@ -101,7 +102,7 @@ def test_compaction_keeps_what_it_was_told_to(engine: Engine) -> None:
 
 
 @ON_A_DISK
-@pytest.mark.parametrize(("index", "keep_from"), [(101, 50), (80, 82), (80, 0)], ids=["beyond the log", "a gap", "0"])
+@pytest.mark.parametrize(("index", "keep_from"), [(101, 50), (80, 82), (80, 0)], ids=["past end of log", "gap", "0"])
 def test_a_compaction_that_loses_entries_is_refused(engine: Engine, index: int, keep_from: int) -> None:
     append(engine, 1, 100, commit=80)
     snapshot(engine, 50)
@@ -112,7 +113,7 @@ def test_a_compaction_that_loses_entries_is_refused(engine: Engine, index: int, 
 
 
 def test_a_compaction_that_was_overtaken_changes_nothing(engine: Engine) -> None:
-    """The leader's snapshot came while the node's own, older one was being written."""
+    """A snapshot from the leader arrives while the node is still writing an older snapshot of its own."""
     append(engine, 1, 100, commit=80)
     snapshot(engine, 120)
     engine.log.persist([Write(HardState(1, 1, 120), snapshot=meta(120))])
@@ -147,7 +148,7 @@ def test_files_are_used_again_and_the_disk_stays_flat(tmp_path: Path, monkeypatc
             engine.snapshots.prune(2)
             sizes.append(engine.log.size_bytes())
         names |= set((tmp_path / "data" / "log").glob("*.seg"))
-    # 33 MB went through; what is live is 2.4 MB, and some files are kept for later.
+    # 33 MB were written. 2.4 MB are live, and a few segments are kept for reuse.
     assert max(sizes) < 8_000_000
     assert len(names) < 60
     found = again(engine)
@@ -159,7 +160,7 @@ def test_files_are_used_again_and_the_disk_stays_flat(tmp_path: Path, monkeypatc
 def test_as_many_files_are_kept_as_the_log_takes_and_the_others_go_one_by_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """To delete many at once would hold up the writes behind them."""
+    """Deleting many segments at once would delay the writes that follow."""
     monkeypatch.setattr(limits, "LOG_SEGMENT_BYTES", 64 * limits.KIB)
     engine, _ = opened(tmp_path)
     last = 0
@@ -179,7 +180,7 @@ def test_as_many_files_are_kept_as_the_log_takes_and_the_others_go_one_by_one(
     most = files()
     assert most >= 20
     compacted(120)
-    assert files() <= most + 1, "they are used again"
+    assert files() <= most + 1, "segments must be reused"
     compacted(1)
     compacted(12)
     before = files()

@@ -1,4 +1,5 @@
-"""The log of version 0.1.0 takes the newest form at the start, whole, wherever that is cut off."""
+"""Tests that a LevelDB log from version 0.1.0 is migrated completely at startup, even if the migration is interrupted
+at any point."""
 
 from __future__ import annotations
 
@@ -59,7 +60,8 @@ CALLS = (*WRITES, ("os", "fsync"), ("shutil", "rmtree"), ("Path", "rename"))
 def cut_at(
     call: int, patch: pytest.MonkeyPatch, fault: BaseException, calls: tuple[tuple[str, str], ...] = CALLS
 ) -> Iterator[int]:
-    """The call of this number to the disk, and each after it, fails."""
+    """Makes disk call number `call` and all later ones raise `fault`. Yields once after patching, and then yields the
+    number of calls made."""
     made = 0
 
     def counted(real: Any) -> Any:
@@ -106,14 +108,14 @@ def test_a_move_that_is_cut_off_anywhere_is_repeated_without_harm(tmp_path: Path
         assert reloaded(copy).entries == [*LOG[50:], entry(311, 3)], f"call {call}"
         shutil.rmtree(copy)
     assert cuts > 10
-    assert moved >= 2, "some cuts came after the new log was the one that counts"
+    assert moved >= 2, "some crashes must occur after the switch to the new log"
 
 
 def test_without_room_the_old_log_stays(tmp_path: Path) -> None:
     path = make_older(tmp_path / "data", LOG, HARD, meta(200))
     with pytest.MonkeyPatch.context() as patch:
         next(cut_at(5, patch, OSError(28, "No space left on device"), WRITES))
-        with pytest.raises(DirectoryUnavailableError, match="make room and start again"):
+        with pytest.raises(DirectoryUnavailableError, match="free up disk space and restart the node"):
             open_disk(path, ME)
     assert form(path) == FORMAT
     assert span(reloaded(path).entries) == (201, 310)

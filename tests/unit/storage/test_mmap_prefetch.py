@@ -1,4 +1,4 @@
-"""The care for mapped files, as the system shows it in /proc."""
+"""Tests of SSTable prefetching, observed through /proc/self/smaps."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from rocinante.storage.mmap_prefetch import MappedFiles
 
 SMAPS = Path("/proc/self/smaps")
 SIZE = 3 * (1 << 20) + 4096
-pytestmark = pytest.mark.skipif(not SMAPS.exists(), reason="the system does not show it")
+pytestmark = pytest.mark.skipif(not SMAPS.exists(), reason="/proc/self/smaps is not available")
 
 
 @pytest.fixture
 def keys(tmp_path: Path) -> Iterator[Path]:
-    """A directory with two mapped files, and one of the same size beside it."""
+    """Provides a directory with two memory-mapped files. A third one of the same size is in a sibling directory."""
     held = []
     for name in ("keys [1]/values/9.ldb", "keys [1]/10.ldb", "keys [1].old/11.ldb"):
         path = tmp_path / name
@@ -33,7 +33,7 @@ def keys(tmp_path: Path) -> Iterator[Path]:
 
 
 def state(path: Path) -> tuple[int, bool]:
-    """How many bytes of the file are mapped, and whether it is read at random."""
+    """Returns the resident size of the file's mapping in bytes, and whether it is advised for random access."""
     found = re.search(re.escape(str(path)) + r"\n((?:\w+:.*\n)+)", SMAPS.read_text())
     assert found is not None
     size = re.search(r"^Rss: +(\d+) kB", found[1], re.MULTILINE)
@@ -62,7 +62,7 @@ def test_a_thread_cares_for_them_once_a_look_up_had_to_wait(keys: Path) -> None:
     files.has_read(0.0)
     assert not files._working.locked()
     files.has_read(1.0)
-    with files._working:  # when it is done
+    with files._working:  # wait for the prefetch to finish
         assert state(keys / "10.ldb") == (SIZE, False)
 
 

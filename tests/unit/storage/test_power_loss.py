@@ -1,5 +1,7 @@
-"""The log under power cuts, kills and failed syncs at every call: what was acknowledged is found, and nothing else but
-perhaps the one write that was under way. The files are in memory (crash_fs.py), so thousands of cuts take a second."""
+"""Tests the WAL with power losses, process kills and failed syncs at every disk call.
+
+Recovery must return all acknowledged writes and nothing else, except possibly the one write that was in progress. The
+files are in memory (crash_fs.py), so thousands of crashes take about a second."""
 
 from __future__ import annotations
 
@@ -20,9 +22,9 @@ from tests.unit.storage.crash_fs import MemoryFolder, MemoryMark, PowerCut
 from tests.unit.storage.helpers import ME, entry, meta
 
 SEGMENT_BYTES: Final = 8192
-"""A header and a few writes, so that most scripts need several."""
+"""Fits a header and a few writes, so that most scenarios span several segments."""
 HELD_BYTES: Final = 2000
-"""The data of most entries are on the disk alone."""
+"""Size of the entry cache. It is small, so that most payloads must be read from disk."""
 
 
 @pytest.fixture(autouse=True)
@@ -31,7 +33,7 @@ def short_runs(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Snapshots:
-    """All that a log asks for are there."""
+    """A snapshot store in which every snapshot that the log checks is intact."""
 
     recorded_index = 0
 
@@ -46,7 +48,7 @@ class Snapshots:
 
 
 class Model(NamedTuple):
-    """The content of a log."""
+    """The expected contents of a log."""
 
     hard: HardState = HardState(1, 0, 0)
     snapshot: SnapshotMeta = SnapshotMeta()
@@ -71,7 +73,7 @@ class Model(NamedTuple):
 
 
 class Step(NamedTuple):
-    """A call of the log, and what it holds after it."""
+    """An operation on the log, and the expected contents afterward."""
 
     call: Callable[[SegmentLog], None]
     after: Model
@@ -88,7 +90,8 @@ def compact(model: Model, snapshot: SnapshotMeta, keep_from: int) -> Step:
 
 
 def some_step(model: Model, random: Random) -> Step:
-    """Any that a node may take: it commits, overwrites what is not committed, compacts, gets a snapshot."""
+    """Returns a random operation that a node could perform: append and commit, vote, overwrite uncommitted entries,
+    compact, or install a snapshot."""
     term, vote, commit = model.hard
     kind = random.random()
     if kind < 0.15 and commit > model.snapshot.index:
@@ -117,7 +120,7 @@ def some_step(model: Model, random: Random) -> Step:
 
 
 class Machine:
-    """One log, its disk, and what it must hold."""
+    """A log on an in-memory disk, with fault injection and the most recently recovered contents."""
 
     def __init__(self, random: Random) -> None:
         self._random = random
@@ -140,7 +143,7 @@ class Machine:
             raise self._fault
 
     def fail_at(self, call: int, fault: BaseException) -> None:
-        """Raises `fault` at this call to the disk, counted from now on. 0: never."""
+        """Raises `fault` at disk call number `call`, counted from now. 0 disables the fault."""
         self._countdown, self._fault = call or -1, fault
 
     def power_cut(self, share: float) -> None:
@@ -148,7 +151,7 @@ class Machine:
         self.mark.power_cut(self._random, share)
 
     def load(self) -> Model:
-        """The log as a new process loads it."""
+        """Loads the log as a restarted process would, and returns its contents."""
         self._countdown = -1
         self.log = self._new()
         loaded = self.log.load()
@@ -157,13 +160,13 @@ class Machine:
         committed = [entry for entry in loaded.entries if entry.index <= loaded.hard_state.commit]
         assert sum(len(entry.data) for entry in committed) <= HELD_BYTES
         entries = tuple(whole(self.log, loaded.entries))
-        # The entries that are kept below the snapshot are not told: the model looks at those behind it.
+        # `load` does not return the entries retained before the snapshot, so the model covers only those after it.
         self.found = Model(loaded.hard_state, loaded.snapshot, loaded.snapshot.index + 1, entries)
         return self.found
 
 
 def seen(model: Model) -> Model:
-    """The model as a start reports it."""
+    """Returns the part of the model that loading the log reports."""
     behind = model.snapshot.index + 1
     hard = model.hard._replace(commit=max(model.hard.commit, model.snapshot.index))
     return Model(hard, model.snapshot, behind, model.entries[behind - model.first :])
@@ -189,21 +192,21 @@ def test_the_log_is_what_a_simple_model_says() -> None:
         if random.random() < 0.2:
             assert machine.load() == seen(model), f"seed {SEED}, step {number}"
     room = 5 * (most_bytes + SEGMENT_BYTES)
-    assert machine.folder.size_bytes() < room, f"seed {SEED}: spare files are kept for what the log takes, not more"
+    assert machine.folder.size_bytes() < room, f"seed {SEED}: spare segments must be limited by the size of the log"
 
 
-CUTS = {"lost": 0.0, "in part": 0.5, "kept": 1.0}
+CUTS = {"lost": 0.0, "partly kept": 0.5, "kept": 1.0}
 
 
 @pytest.mark.parametrize("end", ["power", "kill, then power", "failed call, then power"])
 @pytest.mark.parametrize("cut", CUTS)
 def test_an_end_at_any_call_loses_nothing_acknowledged(cut: str, end: str) -> None:
-    """Again and again on one disk, each time on top of what the last end left."""
+    """Crashes repeatedly on the same disk, so that each run starts from the state that the previous crash left."""
     random = Random(SEED)
     machine, model = Machine(random), Model()
     machine.log.persist([Write(model.hard)])
     for life in range(120):
-        where = f"seed {SEED}, life {life}"
+        where = f"seed {SEED}, run {life}"
         under_way = model
         machine.fail_at(random.randint(1, 25), PowerCut() if "failed" not in end else OSError(5, "Input/output error"))
         try:
@@ -217,7 +220,8 @@ def test_an_end_at_any_call_loses_nothing_acknowledged(cut: str, end: str) -> No
         if end == "power":
             machine.power_cut(CUTS[cut])
         else:
-            # The next process finds what the kernel has, and others rely on it: from then on it must be on the disk.
+            # The next process reads unsynced data from the page cache, and its peers rely on that data, so loading must
+            # make it durable.
             found = machine.load()
             assert found in (seen(model), seen(under_way)), where
             model = under_way if found == seen(under_way) else model
@@ -230,7 +234,7 @@ def test_an_end_at_any_call_loses_nothing_acknowledged(cut: str, end: str) -> No
 
 @pytest.mark.parametrize("cut", CUTS)
 def test_an_end_at_each_call_of_a_start(cut: str) -> None:
-    """A start writes, too."""
+    """Recovery also writes to the disk."""
     for call in range(1, 12):
         random = Random(SEED)
         machine, model = Machine(random), Model()
@@ -249,7 +253,8 @@ def test_an_end_at_each_call_of_a_start(cut: str) -> None:
 
 
 def test_a_flipped_bit_in_what_was_acknowledged_is_refused() -> None:
-    """This holds with an older mark, too: then each write but the last one is protected by those behind it."""
+    """This also holds with a stale high-water mark: every write except the last is then protected by the writes after
+    it."""
     random = Random(SEED)
     refused = 0
     for trial in range(150):
@@ -271,7 +276,8 @@ def test_a_flipped_bit_in_what_was_acknowledged_is_refused() -> None:
         except DataDirectoryError:
             refused += 1
         else:
-            # In the room behind a header or the last write; or, without the mark, the last write.
+            # The flip hit the padding after a header, the unused space after the last write, or, with a stale mark, the
+            # last write itself.
             possible = (seen(before), seen(model)) if old_mark else (seen(model),)
             assert found in possible, f"seed {SEED}, trial {trial}"
     assert refused > 60
@@ -283,7 +289,7 @@ def test_what_cannot_be_read_again_is_said() -> None:
     assert [each.index for each in machine.log.read(2, 7)] == [2, 3, 4, 5, 6, 7]
     (file,) = machine.folder.files.values()
     file.data[machine.log._end - 1] ^= 1
-    with pytest.raises(StorageError, match="entry 2 any more: it is damaged"):
+    with pytest.raises(StorageError, match=r"cannot read entry 2: WAL segment .* is corrupt"):
         machine.log.read(2, 7)
-    with pytest.raises(StorageError, match="entry 9 is not in the log"):
+    with pytest.raises(StorageError, match="entry 9 is no longer in the log"):
         machine.log.read(9, 9)

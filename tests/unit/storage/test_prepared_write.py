@@ -1,4 +1,4 @@
-"""A write that the driver prepares (`SegmentLog.place`) is in the log like any other."""
+"""Tests that a write from `SegmentLog.prepare_write`, which the Raft driver uses, is stored like any other write."""
 
 from __future__ import annotations
 
@@ -42,10 +42,10 @@ def test_persist_writes_all_that_is_more_than_a_few_further_entries(tmp_path: Pa
 def test_a_log_takes_nothing_after_a_placed_write_has_failed(tmp_path: Path) -> None:
     engine, _ = opened(tmp_path / "data")
     append(engine, 1, 3)
-    assert "no room" in str(place(engine, 4, 4).failed(OSError(28, "no room")))
-    with pytest.raises(StorageError, match="failed before"):
+    assert "disk full" in str(place(engine, 4, 4).failed(OSError(28, "disk full")))
+    with pytest.raises(StorageError, match="rejects writes after an earlier failure"):
         engine.log.place(Write(HardState(1, 1, 0), entries(5, 5)))
-    with pytest.raises(StorageError, match="failed before"):
+    with pytest.raises(StorageError, match="rejects writes after an earlier failure"):
         append(engine, 5, 5)
     engine.close()
 
@@ -74,7 +74,7 @@ def test_small_writes_go_into_zeros_that_cost_no_sync_and_no_entry(tmp_path: Pat
         else:
             engine.log.persist([Write(HardState(1, 0, 0), (entry,))])
             persisted.append(entry.index)
-    assert persisted == [1, 27, 42, 43]  # the first of each 256 KiB, the large one, and the one behind that
+    assert persisted == [1, 27, 42, 43]  # the first write of each 256 KiB, the large write, and the write after it
     engine.close()
     engine, loaded = opened(tmp_path / "data")
     assert list(loaded.entries) == written

@@ -1,4 +1,4 @@
-"""The replacement of a data directory's contents, with a crash at every step."""
+"""Tests of replacing the contents of a data directory, with a crash at every step."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ IDENTITY = Identity(1, 2, "dc1", "test", "")
 
 
 class Crash(BaseException):
-    """Stands for the end of the process."""
+    """Simulates the abrupt end of the process."""
 
 
 @pytest.mark.parametrize("renames_directories", [True, False], ids=["plain", "overlay"])
@@ -45,7 +45,7 @@ def test_crash_at_any_step_loses_nothing_and_is_repaired_by_a_retry(
             and Path(source).parent.name == "node1"
             and Path(source).name in ("log", "snapshots")
         ):
-            raise OSError(errno.EXDEV, "from the lower layer")
+            raise OSError(errno.EXDEV, "directory is in the lower overlayfs layer")
         real(source, target)
 
     monkeypatch.setattr(os, "rename", crashing(rename))

@@ -1,4 +1,4 @@
-"""Snapshots: nothing is visible before it is whole, and nothing damaged is ever taken for whole."""
+"""Tests of snapshot stores: a snapshot is visible only when it is complete, and corruption is always detected."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Engine]:
     engine.close()
 
 
-@pytest.mark.parametrize("content", [b"", b"x", CONTENT], ids=["empty", "one byte", "a megabyte"])
+@pytest.mark.parametrize("content", [b"", b"x", CONTENT], ids=["empty", "1 byte", "1 MiB"])
 def test_what_was_written_is_read(engine: Engine, content: bytes) -> None:
     written = snapshot(engine, 5, content)
     assert (written.size_bytes, written.digest) == (len(content), blake2b(content, digest_size=32).digest())
@@ -86,7 +86,7 @@ def test_its_digest_is_made_when_somebody_asks(tmp_path: Path) -> None:
 
 
 def of_the_first_version(directory: Path) -> Path:
-    """A snapshot of CONTENT as version 0.1.0 wrote it: it ends with the digest, by which it is checked."""
+    """Writes a snapshot of `CONTENT` in the format of version 0.1.0, which is verified with a trailing digest."""
     encoded = encode_meta(meta(5))
     head = b"ROCISNAP" + struct.pack(">II", 1, len(encoded)) + encoded + struct.pack(">Q", len(CONTENT))
     path = directory / file_name(meta(5))
@@ -103,7 +103,7 @@ def test_those_of_the_first_version_are_read(tmp_path: Path) -> None:
 
 
 def test_a_long_one_is_synced_while_it_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise the log's next sync would wait for the whole snapshot."""
+    """Otherwise the next WAL sync would have to wait for the entire snapshot."""
     engine, _ = opened(tmp_path)
     monkeypatch.setattr(bounds, "SNAPSHOT_SYNC_BYTES", 3000)
     synced: list[int] = []
@@ -126,7 +126,7 @@ def test_a_long_one_is_synced_while_it_is_written(tmp_path: Path, monkeypatch: p
 
 @pytest.mark.parametrize("longer", [0, 1, 5000, 3 << 20])
 def test_a_large_one_is_whole_also_over_a_longer_file(tmp_path: Path, longer: int) -> None:
-    """Its blocks go past the kernel's cache where that can be done, and its beginning is written last."""
+    """The blocks bypass the page cache where possible, and the start of the file is written last."""
     content = os.urandom((2 << 20) + longer)
     spare = tmp_path / ".writing-spare"
     spare.write_bytes(bytes(4 << 20))
@@ -188,7 +188,7 @@ def test_pruning_keeps_the_newest(engine: Engine) -> None:
 
 
 def test_pruning_keeps_what_a_restart_needs(tmp_path: Path) -> None:
-    """The disk thread is behind: it has recorded 20, will record 30, then 40."""
+    """The WAL writer lags behind: it has recorded snapshot 20, and has yet to record 30 and 40."""
     engine, _ = opened(tmp_path)
     append(engine, 1, 50)
     for index in (10, 20, 30, 40):
@@ -219,7 +219,7 @@ def test_one_that_was_pruned_while_it_is_read_goes_on(tmp_path: Path) -> None:
 
 
 def test_the_room_of_a_large_one_is_used_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The file is not reused while it is being read, or while it has another name, as in a copy that was made by
+    """A file is not recycled while it is being read, or while it has another hard link, as in a backup made with
     links."""
     monkeypatch.setattr(bounds, "SNAPSHOT_SPARE_BYTES_MIN", 1000)
     engine, _ = opened(tmp_path / "data")
@@ -238,9 +238,9 @@ def test_the_room_of_a_large_one_is_used_again(tmp_path: Path, monkeypatch: pyte
     pruned(10, CONTENT)
     first = numbers()
     pruned(20, CONTENT[:5000])
-    assert len(numbers()) == 2, "the first is kept"
+    assert len(numbers()) == 2, "the first file must be kept for recycling"
     pruned(30, CONTENT[:7000])
-    assert numbers() > first, "it is the newest now, and the second is kept"
+    assert numbers() > first, "the first file must hold the newest snapshot, and the second must be kept for recycling"
     reader = engine.snapshots.read(engine.snapshots.list()[-1], 1000)
     begun = next(reader)
     for index in (40, 50, 60):
@@ -262,7 +262,7 @@ def test_what_a_crash_left_half_written_is_removed_at_the_next_open(tmp_path: Pa
     engine, _ = opened(tmp_path)
     sink = engine.snapshots.create(meta(5))
     sink.write(CONTENT)
-    engine.close()  # The sink is simply forgotten, as by a crash.
+    engine.close()  # Leave the snapshot unfinished, as a crash would.
     assert len(list((tmp_path / "snapshots").iterdir())) == 1
     engine, _ = opened(tmp_path)
     assert list((tmp_path / "snapshots").iterdir()) == []
@@ -305,7 +305,8 @@ damages = pytest.mark.parametrize("damage", DAMAGES, ids=lambda damage: damage._
 
 
 def compacted(path: Path, keep_from: int) -> list[Path]:
-    """A node with snapshots of 20 and 30 and the log from `keep_from` to 40; its snapshot files."""
+    """Creates a data directory with snapshots at indexes 20 and 30 and log entries from `keep_from` to 40. Returns the
+    snapshot files."""
     engine, _ = opened(path)
     append(engine, 1, 40, commit=35)
     for index in (20, 30):
@@ -344,7 +345,7 @@ def test_a_damaged_newest_snapshot_with_the_log_behind_it(tmp_path: Path, damage
     damage(compacted(tmp_path, keep_from=15)[1])
     engine, found = opened(tmp_path)
     assert (found.snapshot.index, span(found.entries), found.hard_state.commit) == (20, (21, 40), 35)
-    # The log is whole and goes on as before: the next snapshot may be taken.
+    # The log is intact, so appends and the next snapshot work as usual.
     append(engine, 41, 50, commit=45)
     snapshot(engine, 45, CONTENT)
     engine.log.compact(meta(45), 41)
@@ -363,7 +364,8 @@ def test_a_missing_newest_snapshot(tmp_path: Path, keep_from: int) -> None:
 
 
 def test_a_snapshot_that_the_log_does_not_know_of_is_not_used(tmp_path: Path) -> None:
-    """A crash came between the file and the record of it: the file is void, for the log may contradict it."""
+    """Simulates a crash after the file was written but before the log recorded it. The file must not be used, because
+    the log may conflict with it."""
     compacted(tmp_path, keep_from=31)
     engine, _ = opened(tmp_path)
     snapshot(engine, 99)

@@ -1,4 +1,4 @@
-"""Which positions a history covers, and where it forks from a copy."""
+"""Tests of `EpochHistory`: which positions it covers, and where it forks from a replica."""
 
 from __future__ import annotations
 
@@ -47,4 +47,4 @@ def test_incomplete_copy_does_not_stand_for_a_complete_one():
     merged = REWOUND.merged(incomplete)
     assert covers(merged, *incomplete.recovered_as[-1])
     assert not covers(merged, 40, 300)
-    assert not covers(merged, *incomplete._replace(holder="dc3").recovered_as[-1]), "it may lack other flows"
+    assert not covers(merged, *incomplete._replace(holder="dc3").recovered_as[-1]), "another datacenter's replica may lack different flows"

@@ -1,4 +1,4 @@
-"""Reserved arrays on systems other than Linux, where a client's mirror uses them."""
+"""Tests of memory-mapped arrays on systems other than Linux, where a client's mirror uses them."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ def test_reserve_uses_no_linux_constants_on_macos(monkeypatch: pytest.MonkeyPatc
         patch.setattr(sys, "platform", "darwin")
         module = runpy.run_path(mmap_array.__file__)
     monkeypatch.setattr(mmap, "mmap", Recording)
-    array = module["reserve"](10_000, np.uint64)
-    module["populate"](array, 0, array.nbytes)
-    module["large_pages"](array, 0)
+    array = module["reserve_array"](10_000, np.uint64)
+    module["prefault_pages"](array, 0, array.nbytes)
+    module["advise_huge_pages"](array, 0)
     assert calls == [("mmap", mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)]
     assert not array.any()

@@ -1,4 +1,4 @@
-"""The stores of rows, against a plain dict; and that which row a flow has does not depend on the process."""
+"""Tests `RowStore` against a dict model, and checks that row assignment is the same in every process."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def slot_of(value: int, deadline_ms: int = 0) -> bytes:
 
 
 class Model:
-    """A store and the dict that it must be."""
+    """A row store, paired with a dict of its expected contents."""
 
     def __init__(self) -> None:
         self.store = RowStore(KEY, SLOT, CAPACITY)
@@ -72,7 +72,7 @@ class Model:
 
 
 def contents(frozen: FrozenRows, rows: int = 7) -> dict[bytes, bytes]:
-    """The content of a frozen store, read in pieces."""
+    """Reads the contents of a frozen view in chunks."""
     found: dict[bytes, bytes] = {}
     for first in range(0, frozen.used, rows):
         piece = frozen.piece(first, first + rows)
@@ -137,12 +137,13 @@ def test_a_large_store_is_a_dict_too() -> None:
 
 
 def test_the_row_of_a_flow_depends_on_what_was_done_alone() -> None:
-    """Two processes have different secrets; a cursor and an expiry mean rows."""
+    """Processes have different hash secrets, but must agree on rows because cursors and expiry commands refer to row
+    numbers."""
     models = [Model(), Model()]
     for model in models:
         some = random.Random(8)
         for _ in range(40):
-            numbers = [some.randrange(900) for _ in range(some.choice((2, 200)))]  # keys stand twice in a batch
+            numbers = [some.randrange(900) for _ in range(some.choice((2, 200)))]  # batches contain duplicate keys
             model.put([(key, slot_of(some.randrange(99))) for key in keys_of(numbers)])
             model.delete(keys_of(some.randrange(900) for _ in range(80)))
     first, second = (model.store for model in models)
@@ -154,7 +155,7 @@ def test_the_row_of_a_flow_depends_on_what_was_done_alone() -> None:
 
 
 def test_one_flow_by_itself_is_written_as_a_batch_of_one_is() -> None:
-    """Nodes that do the one and nodes that do the other have the same rows."""
+    """Nodes must end up with the same rows regardless of which method they use."""
     one, batch = Model(), Model()
     some = random.Random(9)
     for step in range(400):
@@ -191,8 +192,8 @@ def test_deadlines_are_what_values_begin_with() -> None:
 
 @pytest.mark.parametrize("name", WAYS)
 def test_what_is_due_is_found_whatever_was_written(name: str) -> None:
-    """Also of rows that end later, or earlier, than when somebody looked; and what ended elsewhere is kept as long as
-    its slot says."""
+    """Covers deadlines that move earlier or later after a scan. A superseded flow is kept until the deadline in its
+    slot."""
     some, last = random.Random(6), 0
     with way(name):
         model = Model()
@@ -228,7 +229,7 @@ def test_the_memory_of_free_rows_places_goes_back() -> None:
 
 @pytest.mark.parametrize(("key_bytes", "slot_bytes"), [(8, 16), (24, 40)])
 def test_records_of_any_layout(monkeypatch: pytest.MonkeyPatch, key_bytes: int, slot_bytes: int) -> None:
-    """A store knows nothing of flows but what `rows.py` says that every record has."""
+    """A store relies only on the record properties that `rows.py` documents, not on the flow format."""
     monkeypatch.setitem(globals(), "KEY", key_bytes)
     monkeypatch.setitem(globals(), "SLOT", slot_bytes)
     test_one_flow_by_itself_is_written_as_a_batch_of_one_is()
