@@ -1,4 +1,4 @@
-"""Small bounds for the key store."""
+"""Fixtures that shrink the limits of the key store."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from rocinante.state.kv import index, mvcc
 
 @pytest.fixture
 def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Makes the pieces so small that each boundary is met often."""
-    for name in ("KV_PIECE_KEYS", "KV_BLOCK_KEYS"):
+    """Shrinks the chunk and batch sizes so that tests often cross their boundaries."""
+    for name in ("KV_CHUNK_KEYS", "KV_BLOCK_KEYS"):
         monkeypatch.setattr(bounds, name, 4)
-    for name in ("KV_WRITE_CHANGES", "KV_SWEEP_CHANGES", "KV_RECALL_KEYS"):
+    for name in ("KV_WRITE_CHANGES", "KV_SWEEP_CHANGES", "KV_CACHE_WARMUP_KEYS"):
         monkeypatch.setattr(bounds, name, 3)
     monkeypatch.setattr(bounds, "KV_TOGETHER_BYTES", 600)
     monkeypatch.setattr(bounds, "KV_DELETE_STEP_KEYS", 2)

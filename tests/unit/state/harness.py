@@ -1,4 +1,4 @@
-"""A state machine, driven as a node drives it: one entry a command."""
+"""Test harness that applies commands to a state machine as a node would, with one log entry per command."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from rocinante.state.versions import NEWEST, encode_rules
 
 
 class Driver:
-    """Numbers the entries. `events` are those of the last one."""
+    """Applies commands to a state machine as consecutive log entries. `events` holds the events of the last entry."""
 
     def __init__(self, machine: StateMachine | None = None) -> None:
         self.machine = machine if machine is not None else StateMachine()
@@ -32,7 +32,7 @@ class Driver:
         return applied
 
     def changed(self) -> bool:
-        """Whether the last entry changed something that watchers see."""
+        """Returns whether the last entry produced events for watchers."""
         return self.events is not None
 
     def outcome(
@@ -43,7 +43,7 @@ class Driver:
         return applied.outcomes[0].result
 
     def do(self, kind: int, body: bytes = b"", session: int = 0, seq: int = 0, ack: int = 0) -> Result:
-        """The result; an error is raised."""
+        """Applies one command and returns its result, or raises its error."""
         outcome = self.outcome(kind, body, session, seq, ack)
         if isinstance(outcome, RocinanteError):
             raise outcome
@@ -80,8 +80,9 @@ class Driver:
 
 
 class Between:
-    """A lock for one thread. `other` is called before it gets the lock and after it gives it back, as if another thread
-    had been faster."""
+    """Lock wrapper that simulates a competing thread in a single-threaded test.
+
+    It calls `interleave` before acquiring the lock and after releasing it."""
 
     def __init__(self, lock: AbstractContextManager[object], other: Callable[[], object]) -> None:
         self._lock, self._other = lock, other
@@ -106,7 +107,7 @@ def content(machine: StateMachine, chunk_bytes: int = 1 << 20) -> list[bytes]:
 
 
 def copy(machine: StateMachine) -> StateMachine:
-    """Another machine, from a snapshot of this one."""
+    """Returns a new state machine restored from a snapshot of `machine`."""
     made = StateMachine()
     made.restore(content(machine))
     return made

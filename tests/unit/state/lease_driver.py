@@ -1,4 +1,4 @@
-"""Drives a state machine with lease commands."""
+"""Test driver that applies lease commands to a state machine."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from rocinante.state.versions import NEWEST, encode_rules
 from tests.unit.state.harness import Driver
 
 TERM = 1
-"""The term of all entries that the driver makes."""
+"""Raft term of every entry that the driver creates."""
 WALL_MS = 1_700_000_000_000
 
 
 class Leases(Driver):
-    """`now_ms` is what the proposer believes the cluster's time to be."""
+    """Driver for lease commands. The `now_ms` arguments are the proposer's estimate of the cluster time."""
 
     def __init__(self, rules: int = NEWEST.number) -> None:
         super().__init__()
-        self.move_on(rules)
+        self.upgrade(rules)
 
-    def move_on(self, rules: int) -> None:
+    def upgrade(self, rules: int) -> None:
         self.machine.move_on(next(self._indexes), TERM, encode_rules(rules))
 
     def grant(self, lease: int, ttl_s: int, now_ms: int = WALL_MS) -> None:
@@ -32,7 +32,8 @@ class Leases(Driver):
         assert self.do(Kind.LEASE_KEEP, encode_leases(now_ms, leases)) == len(leases)
 
     def uptime(self, uptime_ms: int, *over: int, behind: int = 0, term: int = TERM) -> object:
-        """The uptime command of a leader that has applied everything, or the log up to `behind`."""
+        """Applies the uptime command of a leader that has applied the log up to `applied_index` (by default, all of
+        it)."""
         said = Uptime(term, behind or self.machine.position.index, uptime_ms)
         return self.do(Kind.UPTIME, encode_uptime(said, over))
 

@@ -1,4 +1,4 @@
-"""State machines that apply by the newest rules, and commands of links for them."""
+"""Helpers that create state machines at the latest cluster version and apply link commands to them."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.unit.state.harness import Driver
 
 
 class Cluster(Driver):
-    """Keeps what its entries changed, as the bounded history of a node does."""
+    """Driver that records the events of its entries, like the bounded event history of a node."""
 
     def __init__(self, machine: StateMachine | None = None) -> None:
         super().__init__(machine)
@@ -44,12 +44,13 @@ class Cluster(Driver):
         return [change for each in events for change in each.flows if change.origin == origin]
 
     def between(self, index: int, until: int, origin: str) -> bytes:
-        """The changes after one log index up to another, as another datacenter gets them."""
+        """Encodes the changes after log index `index` and up to `until`, as another datacenter would receive them."""
         return encode_changes(merged(self.since(index, origin, until)))[0]
 
     def pieces(self, origin: str, since: int = 0) -> Iterator[tuple[bytes, ExportPiece]]:
-        """Yields the pieces of the whole table, or of the changes since a log index. Before each piece come the changes
-        up to the time at which it was read."""
+        """Yields the export chunks of the full table, or of the changes since a log index.
+
+        Each chunk is preceded by the changes up to the index at which it was read."""
         cursor, told = b"", self.machine.position.index
         while True:
             piece = self.machine.export_piece(origin, cursor, 0, since)
@@ -66,7 +67,7 @@ def driver() -> Cluster:
 
 
 def linked(incarnation: int = 7) -> Cluster:
-    """One that others may ask what changed."""
+    """Returns a cluster that tracks flow changes, so that other datacenters can request them."""
     made = driver()
     assert made.do(Kind.LINK_INCARNATION, encode_incarnation(incarnation)) == 1
     return made
@@ -89,7 +90,7 @@ def delete(to: Driver, origin: str, *flows: FlowRecord) -> None:
 
 
 def delete_where(to: Driver, asked: FlowFilter) -> Deletion:
-    """Proposes one range of rows after the other, as a leader does."""
+    """Deletes the matching flows by applying one row range after another, as a leader does."""
     deletion = Deletion(to.machine, asked)
     while not deletion.complete:
         body = deletion.step()
@@ -128,8 +129,9 @@ def imports(
     source_ms: int = 0,
     here_ms: int = 0,
 ) -> object:
-    """Import from where the machine is, by default up to the next index of the source. `source`: the datacenter from
-    which the changes come, if it is another one than their origin."""
+    """Applies an import from the current link position to `next_position` (by default, the next index of the source).
+
+    `source` is the datacenter that sends the changes, if it is not their origin."""
     expected = place(to, origin)
     following = following or LinkPlace(7, expected.index + 1)
     encoded = changes if isinstance(changes, bytes) else encode_changes(changes)[0]
@@ -147,7 +149,7 @@ def imports(
 
 
 def table(of: StateMachine, origin: str = "dc1") -> dict[bytes, bytes]:
-    """The machine's flows of an origin, also those past their deadline."""
+    """Returns all flows of an origin, including those past their deadline."""
     found: dict[bytes, bytes] = {}
     for store in of._state.tables.tables[origin].stores.values() if origin in of._state.tables.tables else ():
         for row in store.held(0, store.used).tolist():
@@ -156,14 +158,14 @@ def table(of: StateMachine, origin: str = "dc1") -> dict[bytes, bytes]:
 
 
 class Link:
-    """One cluster takes over the flows of another, as a leader does."""
+    """Simulated link that imports the flows of one cluster into another, as a leader does."""
 
     def __init__(self, source: Cluster, here: Cluster, origin: str, incarnation: int = 7) -> None:
         self.source, self.here, self.origin, self.incarnation = source, here, origin, incarnation
         self.syncs = self.records = 0
 
     def live(self) -> None:
-        """All that the source's history has behind the place."""
+        """Imports all changes in the source's history after the current link position."""
         at, head = place(self.here, self.origin), self.source.machine.position.index
         assert not at.part
         if head > at.index:
@@ -173,7 +175,7 @@ class Link:
         assert imports(self.here, changes, following, origin=self.origin, flags=flags) == 1
 
     def whole(self) -> Iterator[None]:
-        """Takes over the whole table, one part a step."""
+        """Imports the full table, yielding after each part."""
         self.syncs += 1
         for part, (changes, piece) in enumerate(self.source.pieces(self.origin), 1):
             flags = ImportFlags.BEGIN if part == 1 else ImportFlags.NONE
@@ -184,7 +186,7 @@ class Link:
             yield
 
     def changed(self) -> Iterator[None]:
-        """Takes over the changes since the place, one part a step; `records` counts their records."""
+        """Imports the changes since the link position, yielding after each part. Counts their records in `records`."""
         begun = place(self.here, self.origin)
         assert self.source.machine.knows_changes(self.origin, begun.index)
         for part, (changes, piece) in enumerate(self.source.pieces(self.origin, begun.index), CHANGES_PART + 1):
@@ -195,7 +197,7 @@ class Link:
             yield
 
     def sweep(self) -> None:
-        """Proposes sweeps, as a leader does, until nothing is left to be swept."""
+        """Applies sweep commands, as a leader does, until no marked rows remain."""
         while self.here.machine.imports[self.origin].sweeping:
             page = self.here.machine.flows_marked(self.origin)
             assert page.rows is not None

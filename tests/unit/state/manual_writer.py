@@ -1,4 +1,4 @@
-"""A key writer without a thread, for tests that control when keys reach the disk."""
+"""Key writer without a thread, for tests that control when keys reach the disk."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from rocinante.state.machine import StateMachine
 
 
 class Writer(KeyWriter):
-    """Does its work when it is asked, without a thread."""
+    """Key writer that works only when the test calls it, without a background thread."""
 
     def _aside(self, keys: DiskKeys) -> None:
         self._reclaim(keys)
@@ -22,7 +22,7 @@ class Writer(KeyWriter):
 
 
 def saved(machine: StateMachine, writer: Writer) -> list[bytes]:
-    """A snapshot as a node takes it for itself."""
+    """Takes a local snapshot as a node does, and returns its chunks."""
     with machine.freeze() as frozen:
         writer.settle(frozen.revision)
         base = [b"".join(frozen.drain())]

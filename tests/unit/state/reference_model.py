@@ -1,4 +1,4 @@
-"""Random writes of keys, and what a plain dictionary has after each of them."""
+"""Generates random key writes and tracks the expected state after each one in a dictionary."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.unit.state.harness import Driver
 
 KEYS: Final = [b"k%02d" % number for number in range(24)]
 Row = tuple[bytes, int, int, int]
-"""The value of a key, its create and mod revision, and its version."""
+"""Value, create revision, mod revision and version of a key."""
 
 
 def rows_of(pairs: Sequence[kv_pb2.KeyValue]) -> dict[bytes, Row]:
@@ -20,12 +20,13 @@ def rows_of(pairs: Sequence[kv_pb2.KeyValue]) -> dict[bytes, Row]:
 
 
 class Written:
-    """Writes to an empty machine."""
+    """Applies random writes to an initially empty state machine and to a reference model."""
 
     def __init__(self, machine: StateMachine, random: Random) -> None:
         self.driver, self.random = Driver(machine), random
         self.rows: list[dict[bytes, Row]] = [{}, {}]
-        """The keys at each revision. A revision is here before the machine has it, so any thread may look it up."""
+        """Expected keys at each revision. A revision is added before the state machine applies it, so any thread can
+        look it up."""
 
     def write(self) -> None:
         match self.random.randrange(10):

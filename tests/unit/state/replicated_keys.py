@@ -1,5 +1,6 @@
-"""Datacenters as state machines, and links of keys between them that go on step by step, as `server/api/grpc/link_export.py`
-and `server/links/puller.py` do it."""
+"""Simulates key replication between datacenters, each represented by one state machine.
+
+The links advance one step at a time and mirror `server/api/grpc/link_export.py` and `server/links/puller.py`."""
 
 from __future__ import annotations
 
@@ -29,7 +30,7 @@ _numbers = iter(range(1, 1 << 40))
 
 
 class Datacenter(Cluster):
-    """A cluster of one state machine. `history` is what its nodes keep of what was applied."""
+    """Cluster that consists of one state machine. `history` holds the applied events that its nodes retain."""
 
     def __init__(self, name: str, *prefixes: bytes) -> None:
         super().__init__()
@@ -37,7 +38,7 @@ class Datacenter(Cluster):
         self._begin(StateMachine())
 
     def _begin(self, machine: StateMachine) -> None:
-        """With what this machine has, as a cluster that has not been there before."""
+        """Starts a new cluster incarnation from the state of `machine`."""
         super().__init__(machine)
         self.kept_after = machine.position.index
         machine.move_on(next(self._indexes), 1, encode_rules(NEWEST.number))
@@ -60,11 +61,11 @@ class Datacenter(Cluster):
         self.do(Kind.LINK_TIME, encode_link_time(now_ms))
 
     def forget_history(self) -> None:
-        """Forgets the history, as if it had been long ago."""
+        """Discards the event history, as if it had aged out."""
         self.history, self.kept_after = [], self.machine.position.index
 
     def replace(self, *ranges: tuple[bytes, bytes], puts: Iterable[bytes] = ()) -> None:
-        """A transaction that deletes ranges, and then puts keys."""
+        """Applies a transaction that deletes `ranges` and then puts keys."""
         request = rpc_pb2.TxnRequest()
         for first, stop in ranges:
             delete = request.success.add().request_delete_range
@@ -79,8 +80,10 @@ class Datacenter(Cluster):
 
 
 class KeyLink:
-    """`here` takes what `there` wrote. Each step is one message; a link that breaks goes on from the place in the
-    state."""
+    """Simulated link through which `local` imports the key writes of `remote`.
+
+    Each step transfers one message. After a disconnect, the link resumes from the position stored in the state
+    machine."""
 
     def __init__(self, here: Datacenter, there: Datacenter, origin: str = "") -> None:
         self.here, self.there, self.origin = here, there, origin or there.name
@@ -91,7 +94,7 @@ class KeyLink:
         self._steps = None
 
     def step(self) -> bool:
-        """Whether there was something to do."""
+        """Runs one step of the link and returns whether it had work to do."""
         if self._steps is None:
             self._steps = self._run()
         done = next(self._steps, None)
@@ -103,7 +106,7 @@ class KeyLink:
         for _ in range(10_000):
             if not self.step():
                 return
-        raise AssertionError("a link that never ends")
+        raise AssertionError("the link did not become idle")
 
     def _run(self) -> Iterator[bool]:
         here, there = self.here, self.there
@@ -134,7 +137,7 @@ class KeyLink:
                 yield False
 
     def _table(self) -> Iterator[int]:
-        """The index at which it is whole is the last that is given."""
+        """Runs a full sync step by step. The last value yielded is the index at which the table is complete."""
         machine = self.there.machine
         begun = LinkPlace(self.here.machine.keys_since, next(_numbers), 1)
         if not self._import(begun, b"", ImportFlags.BEGIN):
@@ -148,7 +151,7 @@ class KeyLink:
             merge_seen(told, {prefix: table.seen})
             while (piece := machine.key_piece(table)) is not None:
                 if at < self.there.kept_after:
-                    yield 0  # it fell behind what the other side keeps
+                    yield 0  # the sync fell behind the history that the source retains
                     return
                 changes = self._changes(at, piece.index, told)
                 at = piece.index
@@ -188,7 +191,7 @@ def mesh(*datacenters: Datacenter) -> list[KeyLink]:
 
 
 def hub(one: Datacenter, middle: Datacenter, other: Datacenter) -> list[KeyLink]:
-    """Those at the ends hear of each other through the one in the middle."""
+    """Returns links over which the two outer datacenters replicate through `middle`."""
     through = [KeyLink(one, middle, other.name), KeyLink(other, middle, one.name)]
     return [*mesh(one, middle), *mesh(middle, other), *through]
 
@@ -201,11 +204,12 @@ def settle(links: list[KeyLink]) -> None:
         moved = [link.step() for link in links]
         if not any(moved):
             return
-    raise AssertionError("they do not come to rest")
+    raise AssertionError("the links did not become idle")
 
 
 def live(datacenters: Sequence[Datacenter], links: list[KeyLink], chance: Random, steps: int) -> None:
-    """Random writes, deletions, clocks, broken links and lost states. At the end, all have the same keys."""
+    """Runs random writes, deletions, clock changes, disconnects and state losses, then checks that all datacenters have
+    the same keys."""
     names = [b"k/%d" % number for number in range(chance.choice((5, 8)))]
     backup: list[list[bytes]] = [[] for _ in datacenters]
     now_ms = [1000, 1000, 1000 + chance.choice([0, 500])]
@@ -251,7 +255,7 @@ def frames(*made: Frame) -> bytes:
 
 
 def told(writes: Iterable[KeyWrites]) -> list[object]:
-    """The writes without their order, and without the way in which they were made."""
+    """Returns the writes in a form that is independent of their order and of how they were produced."""
     found: list[object] = []
     for origin, prefix, entries, seen, floor, late in writes:
         more = [] if late is None else [entry for part in late.parts(2) for entry in part]

@@ -1,4 +1,4 @@
-"""Random requests for keys that often hit something, and sometimes something forbidden."""
+"""Generates random KV requests that often match existing keys and are sometimes invalid."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ KINDS: Final[dict[type[Message], Kind]] = {
 
 
 class Requests:
-    """`revision` is about the present one, which the test sets."""
+    """Generator of random KV requests. The test keeps `revision` close to the current revision."""
 
     def __init__(self, random: Random, keys: Sequence[bytes] = KEYS, ends: Sequence[bytes] = ENDS) -> None:
         self._random, self._keys, self._ends = random, keys, ends
@@ -106,7 +106,7 @@ class Requests:
             case _:
                 request.lease = some.choice([0, 1])
         if some.random() < 0.05:
-            request.version = 1  # an operand that is not the target's
+            request.version = 1  # an operand that does not match the target
         return request
 
     def operation(self, depth: int) -> rpc_pb2.RequestOp:

@@ -1,4 +1,5 @@
-"""A long, seeded history of entries of every kind, good and bad, in which things meet."""
+"""Generates a long, seeded sequence of valid and invalid log entries of every kind that affect the same keys and
+flows."""
 
 from __future__ import annotations
 
@@ -33,8 +34,10 @@ from tests.unit.state.requests import Requests
 
 
 class History:
-    """Makes random entries. The test that applies them sets the revision, so that requests are near it, and the
-    links."""
+    """Generator of random log entries.
+
+    The test calls `observe` after applying each entry, so that requests stay close to the current revision and link
+    positions."""
 
     def __init__(self, seed: int) -> None:
         self._random = random.Random(seed)

@@ -1,4 +1,4 @@
-"""Random requests that write single keys, with and without a condition, and some that are a little more."""
+"""Generates random single-key writes, with and without conditions, plus some slightly more complex requests."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from rocinante.pb.etcd import rpc_pb2 as pb
 
 KEYS: Final = (b"a", b"k/1", b"k/2", b"k/" + b"long" * 50, b"k/" + b"x" * 1022)
 LEASES: Final = (5, 6)
-"""There is only the first one."""
+"""Only the first of these leases exists."""
 VALUES: Final = (b"", b"v", b"value" * 50, b"large" * 4000)
 Request = pb.PutRequest | pb.DeleteRangeRequest | pb.TxnRequest
 
 
 @contextmanager
 def general() -> Iterator[None]:
-    """Leaves these writes to the way that serves every request."""
+    """Disables the fast path for single writes, so that they use the general request path."""
     with (
         patch.object(native.compiled, "parse_write", lambda _kind, _body: None),
         patch.object(native.compiled, "parse_writes", lambda _entry: ([], 0)),
@@ -52,7 +52,7 @@ def delete(some: Random, key: bytes) -> pb.DeleteRangeRequest:
 
 
 def txn(some: Random, key: bytes, revision: int) -> pb.TxnRequest:
-    """`revision`: about the present one, with which it compares."""
+    """Returns a random transaction that compares against revisions close to `revision`."""
     request, names = pb.TxnRequest(), ("version", "create_revision", "mod_revision", "value", "lease")
     for _ in range(some.choice((0, 1, 1, 1, 1, 1, 1, 1, 2))):
         target = some.randrange(5)
@@ -88,7 +88,7 @@ def write(some: Random, revision: int) -> Request:
 
 
 def damaged(some: Random, body: bytes) -> bytes:
-    """Some bytes of the request are others, or missing, or there twice."""
+    """Returns the encoded request with some bytes replaced, removed or inserted."""
     raw = bytearray(body)
     for _ in range(some.randrange(3)):
         at = some.randrange(min(len(raw), 60) + 1)

@@ -13,14 +13,14 @@ KEYS = [number.to_bytes(4) for number in range(4)]
 
 
 class Linked:
-    """One that takes the changes of others."""
+    """State machine that imports the stick table changes of other datacenters."""
 
     def __init__(self, name: str, rules: int = 2) -> None:
         self.name = name
         self.driver: Driver = driver(rules=rules)
         self.told: list[StickChange] = []
         self.reached: dict[str, int] = {}
-        """Datacenter → how many of its changes were taken over."""
+        """Number of changes imported so far, by datacenter."""
 
     def imports(self, origin: str, source: str, changes: bytes, here_ms: int, part: int = 0) -> None:
         after = LinkPlace(7, place(self.driver, origin).index + 1, part)
@@ -29,14 +29,15 @@ class Linked:
 
 
 class Datacenter(Linked):
-    """Its clock is wrong by some seconds."""
+    """Datacenter whose clock is skewed by `ahead_ms`."""
 
     def __init__(self, name: str, ahead_ms: int, rules: int = 2) -> None:
         super().__init__(name, rules)
         self.ahead_ms = ahead_ms
 
     def keep(self) -> None:
-        """Keeps the changes of the last entry that began in this datacenter: other datacenters ask only for these."""
+        """Records the changes of the last entry that originated in this datacenter, since other datacenters request
+        only those."""
         if self.driver.events is not None:
             self.told += [change for change in self.driver.events.sticks if not change.via]
 
@@ -44,14 +45,15 @@ class Datacenter(Linked):
         self.imports(other.name, other.name, changes, now_ms + self.ahead_ms)
 
     def follow(self, other: Datacenter, now_ms: int, most: int, again: int) -> None:
-        """The next changes of another one, and some that it has had already."""
+        """Imports up to `limit` new changes from `other`, preceded by up to `overlap` changes that were already
+        imported."""
         at = self.reached.get(other.name, 0)
         changes = other.told[max(0, at - again) : at + most]
         self.take(other, other.driver.machine.encode_sticks(changes, now_ms + other.ahead_ms), now_ms)
         self.reached[other.name] = min(len(other.told), at + most)
 
     def take_all(self, other: Datacenter, now_ms: int) -> None:
-        """The whole table of another one."""
+        """Imports all stick table entries of `other`."""
         place = None
         while True:
             piece = other.driver.machine.stick_piece(place, now_ms + other.ahead_ms)

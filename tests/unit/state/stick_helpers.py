@@ -21,11 +21,11 @@ TABLES = (
 )
 NOW_MS = 1_790_000_000_000
 Found = dict[tuple[StickTable, str, bytes], tuple[bytes, int | None]]
-"""Table, source, key → data, time left."""
+"""Maps (table, source, key) to (data, remaining time)."""
 
 
 def driver(machine: StateMachine | None = None, rules: int = 2) -> Driver:
-    """One whose state applies by these rules, or newer ones."""
+    """Returns a driver whose state machine is at `cluster_version` or later."""
     made = Driver(machine)
     if made.machine.rules.number < rules:
         made.machine.move_on(made.machine.position.index + 1, 1, encode_rules(rules))
@@ -43,7 +43,7 @@ def put(
     seen: int = 0,
     counted: int | None = None,
 ) -> None:
-    """`counted`: so many of them count; None: all."""
+    """Puts the entries and checks that the command reports `expected_count` of them (by default, all)."""
     body = encode_put(now_ms, table_bytes(table), source, writer, encode_entries(entries), seen)
     assert by.do(Kind.STICK_PUT, body) == (len(entries) if counted is None else counted)
 

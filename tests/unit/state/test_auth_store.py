@@ -1,4 +1,4 @@
-"""Users and roles as state: refused changes, and snapshots."""
+"""Tests for users and roles in the state machine: rejected changes and snapshots."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_a_snapshot_has_them() -> None:
     changed(driver, pb.AuthDisableRequest())
     assert digest(other) != digest(driver.machine)
     other.skip(1000, 1000)
-    assert other.accounts.enabled, "a restored cluster has them, too"
+    assert other.accounts.enabled, "a restored cluster keeps its auth state"
 
 
 def test_a_password_never_comes_as_it_was_typed() -> None:
@@ -84,7 +84,7 @@ def test_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_users_command_under_a_clients_session_may_come_again() -> None:
-    """It was refused for what had changed meanwhile, and never carried out."""
+    """The command was rejected because the auth store had changed, so it was never executed."""
     driver = filled()
     driver.do(Kind.SESSION_OPEN, session=5)
     put = pb.PutRequest(key=b"k").SerializeToString()

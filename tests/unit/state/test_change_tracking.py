@@ -1,4 +1,4 @@
-"""A state's memory of changed flows, for datacenters that were away."""
+"""Tests for flow change tracking, which lets a disconnected datacenter catch up incrementally."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def change(cluster: Cluster, some: random.Random, entries: int) -> None:
 def test_it_is_known_of_a_row_whether_it_changed_behind_a_place(
     changed: int, place: int, index: int, is_since: bool
 ) -> None:
-    """The test has places where the 32-bit numbers begin again."""
+    """Includes positions at which the 32-bit indexes wrap around."""
     rows = np.array([changed & 0xFFFFFFFF], np.uint32)
     assert changed_since(rows, place, index).tolist() == [is_since]
 
@@ -70,11 +70,11 @@ def test_who_has_no_links_remembers_nothing_and_who_begins_anew_forgets() -> Non
         assert not store.changed[: store.used].any()
 
 
-# --- a datacenter that was away
+# --- catching up after a disconnect
 
 
 def cut(*numbers: int) -> tuple[Cluster, Cluster, Link]:
-    """The source, where these flows go on, another cluster that has them, and the link, whose history is gone."""
+    """Returns a source cluster with these flows, a replica that has imported them, and the link between the two."""
     source, here = linked(), driver()
     link = Link(source, here, "dc1")
     put(source, "dc1", *(flow(number, 1, 1000) for number in numbers or range(100)))
@@ -96,12 +96,12 @@ def test_what_changed_travels_once_and_what_was_deleted_is_gone() -> None:
     put(source, "dc1", flow(2, 5, 1000), flow(200, 5))
     catch_up(link)
     assert table(here.machine) == table(source.machine)
-    assert link.records == 3 + 2, "three that are there, two that are not"
+    assert link.records == 3 + 2, "expected three live flows and two tombstones"
     assert place(here) == (7, source.machine.position.index, 0)
 
 
 def test_who_has_an_older_copy_is_told_of_a_flow_that_got_an_earlier_end_and_ended() -> None:
-    """A flow that ended at the deadline which the copy knows is not told: it ends there by itself."""
+    """A flow that expired at the deadline known to the replica is not sent, because the replica expires it too."""
     source, here, link = cut()
     put(source, "dc1", flow(1, 2, 50), flow(7, 2, 50), flow(4, 2, 60), flow(5, 3, 50))
     put(source, "dc1", flow(4, 3, 2000), flow(5, 4, 70))
@@ -127,9 +127,9 @@ def test_beyond_a_share_of_the_flows_nobody_knows_what_is_gone(monkeypatch: pyte
     now = machine.position.index
     assert not machine.knows_changes("dc1", begun)
     assert machine.knows_changes("dc1", now - 40)
-    assert machine.knows_changes("dc2", begun), "another one has its own"
+    assert machine.knows_changes("dc2", begun), "each origin has its own tombstones"
     assert not machine.knows_changes("dc1", now + 1)
-    with pytest.raises(OutOfRange, match="gone"):
+    with pytest.raises(OutOfRange, match=r"deletions of origin .* are no longer available"):
         machine.export_piece("dc1", b"", 0, begun)
     assert copy(machine).knows_changes("dc1", now - 40)
     assert not copy(machine).knows_changes("dc1", begun)
@@ -167,7 +167,7 @@ def test_whoever_was_away_has_what_the_source_has_whatever_changed_meanwhile(
             if some.random() < 0.1:
                 write()
             if some.random() < 0.02:
-                break  # it begins again from where it was
+                break  # the next sync restarts from the previous position
         else:
             link.live()
             assert live(here) == live(source)

@@ -1,4 +1,4 @@
-"""Deleting by filter: in ranges of rows, the same on every node, exactly what the filter means."""
+"""Tests that deletion by filter works in row ranges, is deterministic and removes exactly the matching flows."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_exactly_what_the_filter_means_goes(conditions: dict[str, object], monke
     log = len(driver.log)
     deletion = delete_where(driver, asked)
     assert deletion.deleted == len(meant)
-    for data in driver.log[log:]:  # another replica, from a snapshot
+    for data in driver.log[log:]:  # replay on a replica restored from a snapshot
         other.apply(other.position.index + 1, 1, data)
     assert digest(other) == digest(driver.machine)
     now_hidden = {(origin, record.key) for origin in ("dc1", "dc2") for record in records} - meant
@@ -98,7 +98,7 @@ def test_what_was_written_meanwhile_is_left_where_it_does_not_match() -> None:
     again = Deletion(driver.machine, FlowFilter.parse(backend="old"))
     body = again.step()
     assert body is not None
-    put(driver, "dc1", flow(2, name="new"))  # between the look and the command
+    put(driver, "dc1", flow(2, name="new"))  # between the scan and the command
     assert driver.do(Kind.FLOW_DELETE_WHERE, body) == 0
     assert driver.machine.flows_count() == 6
 

@@ -1,4 +1,5 @@
-"""Equal entries, equal states: whatever else a node does in between (snapshots, restarts from them, reads, watches)."""
+"""Tests that the same entries produce the same state, regardless of snapshots, restores, reads and watches in
+between."""
 
 from __future__ import annotations
 
@@ -23,15 +24,15 @@ EVERYTHING = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0")
 
 @pytest.fixture(autouse=True)
 def _small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """So small that every bound is met in a few hundred entries."""
+    """Lowers the limits so that a few hundred entries reach all of them."""
     for name, value in (
         ("SESSIONS_MAX", 4),
         ("SESSION_WINDOW_MAX", 6),
         ("SESSION_RESULT_BYTES_MAX", 4000),
         ("SESSION_IDLE_MS_MAX", 60_000),
-        ("KV_PIECE_KEYS", 3),
+        ("KV_CHUNK_KEYS", 3),
         ("KV_COMPACT_STEP_CHANGES", 5),
-        ("FLOW_PIECE_RECORDS", 16),
+        ("FLOW_CHUNK_RECORDS", 16),
     ):
         monkeypatch.setattr(module_of(name), name, value)
 
@@ -54,7 +55,7 @@ def events(machine: StateMachine) -> object:
 def test_replicas_stay_equal_whatever_else_they_do(seed: int, rules: int) -> None:
     some, history = random.Random(seed), History(seed)
     plain, busy = StateMachine(), StateMachine()
-    with way("fallback"):  # so replicas of both kinds are compared, where there is a compiled module
+    with way("fallback"):  # compares the Python fallback with the C extension, if that is available
         restored = StateMachine()
     for machine in (plain, restored, busy):
         machine.move_on(1, 1, encode_rules(rules))
@@ -81,11 +82,11 @@ def test_replicas_stay_equal_whatever_else_they_do(seed: int, rules: int) -> Non
             assert digest(plain) == digest(restored) == digest(busy), where
             assert plain.kv_range(EVERYTHING) == restored.kv_range(EVERYTHING) == busy.kv_range(EVERYTHING), where
             assert events(plain) == events(restored) == events(busy), where
-    assert errors > 50, "the history has much that is refused"
+    assert errors > 50, "the scenario must include many rejected commands"
     assert plain.flows_count() > 50
     assert bool(plain.imports) == (rules > 1)
     assert bool(plain.uptime_ms) == (rules > 2)
-    assert plain.revision > 40, "the history has many writes of keys"
+    assert plain.revision > 40, "the scenario must include many key writes"
     for frozen, at_freeze in held:
         assert frozen.digest() == at_freeze
         frozen.close()
@@ -93,7 +94,7 @@ def test_replicas_stay_equal_whatever_else_they_do(seed: int, rules: int) -> Non
 
 @pytest.mark.parametrize("seed", range(3))
 def test_what_is_refused_changes_nothing(seed: int) -> None:
-    """Bare commands, one an entry: after an error the state is what it was, but for the position."""
+    """After an entry whose sessionless commands all fail, the state is unchanged except for the log position."""
     history = History(seed + 100)
     machine = StateMachine()
     machine.move_on(1, 1, encode_rules(NEWEST.number))
@@ -105,7 +106,7 @@ def test_what_is_refused_changes_nothing(seed: int) -> None:
         results = [outcome.result for outcome in applied.outcomes]
         if results and all(isinstance(result, RocinanteError) for result in results):
             if any(session and before.has_session(session) for session, _, _ in applied.outcomes):
-                continue  # A session keeps the error.
+                continue  # A session stores the error.
             before.apply(index, 1, b"")
             assert digest(machine) == digest(before), f"seed {seed}, entry {index}"
             assert applied.events is None

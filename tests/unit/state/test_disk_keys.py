@@ -1,4 +1,5 @@
-"""Keys on the disk answer as those in memory do, whatever was written, evicted, compacted, and lost in a power cut."""
+"""Tests that the on-disk key store behaves like the in-memory one across writes, eviction, compaction and power
+loss."""
 
 from __future__ import annotations
 
@@ -56,7 +57,7 @@ def test_it_answers_as_the_store_in_memory(stores: Any, near: int, seed: int) ->
 
 
 def defer(pair: Pair) -> None:
-    """Many random writes. At least one deletion is deferred."""
+    """Applies many random writes and checks that at least one deletion was deferred."""
     deferred = 0
     for number in range(400):
         pair.step()
@@ -77,7 +78,7 @@ def test_in_memory_a_deferred_deletion_answers_as_one_that_is_done(seed: int) ->
 def test_other_datacenters_hear_the_same_of_a_deferred_deletion(
     seed: int, many: int, stores: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Only some of the keys travel. The digest has their stamps."""
+    """Only some of the keys are replicated. The digest covers their write stamps."""
     monkeypatch.setattr(bounds, "LINK_BULK_KEYS", many)
     pair = Pair(stores, 4000, Random(seed))
     pair.both("do", Kind.LINK_KEYS, encode_link_keys("here", (b"b", b"k39")))
@@ -86,7 +87,7 @@ def test_other_datacenters_hear_the_same_of_a_deferred_deletion(
 
 @contextmanager
 def snapshot(machine: StateMachine) -> Iterator[bytes]:
-    """The snapshot that a node writes for itself."""
+    """Yields the snapshot that a node writes for its own use."""
     with machine.freeze() as frozen:
         assert frozen.keys_name
         keys = machine._state.store.keys
@@ -99,7 +100,7 @@ def snapshot(machine: StateMachine) -> Iterator[bytes]:
 def test_after_a_power_cut_the_log_behind_the_last_snapshot_brings_the_same_state(
     seed: int, near: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """This holds for any part of the unsynced writes that the power cut leaves, even with holes."""
+    """Any subset of the unsynced writes may survive the power loss, even a non-contiguous one."""
     random, stores = Random(seed), MemoryStores()
     monkeypatch.setattr(bounds, "LINK_BULK_KEYS", 1)
     pair = Pair(stores, near, random)
@@ -112,7 +113,7 @@ def test_after_a_power_cut_the_log_behind_the_last_snapshot_brings_the_same_stat
         with snapshot(machine) as own:
             pair.keys.settle(machine.revision)
             at, compacted = len(pair.disk.log), machine._state.store.compacted
-        pair.look()  # the values before the events may be swept after this
+        pair.look()  # compaction may remove the events' previous values after this point
         machine._state.store.saved = compacted
         pair.compare()
         for _ in range(random.randint(0, 40)):
@@ -138,7 +139,7 @@ def test_after_a_power_cut_the_log_behind_the_last_snapshot_brings_the_same_stat
 
 
 def refill(pair: Pair) -> None:
-    """Does the idle work of the thread `keys`, while the node is written to."""
+    """Runs the idle work of the `keys` thread, interleaved with writes."""
     keys, machine = pair.keys, pair.disk.machine
     steps = 100
     while (
@@ -157,7 +158,7 @@ def refill(pair: Pair) -> None:
 
 
 def recall(pair: Pair) -> bool:
-    """A step of it, while entries are applied between the two halves."""
+    """Runs one cache warmup step, and applies entries between its read and apply phases."""
     if (found := pair.keys.recall_some()) is None:
         return False
     while pair.random.random() < 0.4:
@@ -168,7 +169,7 @@ def recall(pair: Pair) -> bool:
 
 @pytest.mark.skipif(not native.in_use, reason=native.why_not)
 def test_after_a_start_writes_soon_need_no_look_up_on_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Not for the version before, and not for a key that does not exist."""
+    """Neither a key's previous version nor a nonexistent key requires a lookup."""
     stores = MemoryStores()
     pair = Pair(stores, 0, Random(1))
     names = [b"key/%03d" % number for number in range(100)]
@@ -199,7 +200,7 @@ def test_after_a_start_writes_soon_need_no_look_up_on_the_disk(monkeypatch: pyte
 
 
 def test_a_table_that_grows_while_it_is_read_back_stays_on_the_disk() -> None:
-    """Otherwise its keys would take any amount of memory until all are there."""
+    """Otherwise, the reload could use unbounded memory before it completes."""
     near = 20_000
     pair = Pair(MemoryStores(), near, Random(9))
     for number in range(20):
@@ -267,7 +268,7 @@ def test_the_whole_content_is_made_of_a_snapshot_that_names_its_keys(stores: Any
 
 
 def test_the_keys_of_many_small_leases_are_looked_up_together() -> None:
-    """Otherwise a node that starts with a million leases is busy with them for an hour."""
+    """Otherwise, a node that starts with a million leases would spend an hour on them."""
     stores = MemoryStores()
     driver = Driver(begun(DiskSource(stores, 0)))
     driver.machine.move_on(1, 1, encode_rules(3))
@@ -288,7 +289,7 @@ def test_the_keys_of_many_small_leases_are_looked_up_together() -> None:
 
 @pytest.mark.parametrize("on_disk", [False, True])
 def test_old_changes_leave_the_memory_as_fast_as_new_ones_come(monkeypatch: pytest.MonkeyPatch, on_disk: bool) -> None:
-    """Also if each entry has more changes than one step removes."""
+    """This also holds if each entry has more changes than one step removes."""
     monkeypatch.setattr(bounds, "KV_COMPACT_STEP_CHANGES", 4)
     driver = Driver(begun(DiskSource(MemoryStores(), 0)) if on_disk else None)
     request = rpc_pb2.TxnRequest()
@@ -307,7 +308,7 @@ def test_old_changes_leave_the_memory_as_fast_as_new_ones_come(monkeypatch: pyte
 
 @pytest.mark.parametrize("on_disk", [False, True])
 def test_readers_that_follow_on_each_other_do_not_hold_up_a_compaction(on_disk: bool) -> None:
-    """On a busy node, there is always one."""
+    """A busy node always has at least one active reader."""
     driver = Driver(begun(DiskSource(MemoryStores(), 0)) if on_disk else None)
     machine, store = driver.machine, driver.machine._state.store
     readers = [PinnedView(store, machine.lock)]
@@ -325,7 +326,7 @@ def test_readers_that_follow_on_each_other_do_not_hold_up_a_compaction(on_disk: 
 
 
 def test_a_replaced_store_is_removed_when_its_last_reader_ends(tmp_path: Path) -> None:
-    """Not when the garbage collector comes: until then, the disk would have to hold all keys twice."""
+    """Removal must not wait for the garbage collector, because the disk holds all keys twice until then."""
     pair = Pair(OrderedStores(tmp_path / "keys"), 0, Random(7))
     for _ in range(20):
         pair.step()
@@ -338,7 +339,7 @@ def test_a_replaced_store_is_removed_when_its_last_reader_ends(tmp_path: Path) -
             assert len(list((tmp_path / "keys").iterdir())) == 2
             assert len(reader.located(reader.revision, iter).mains)
         del reader
-        pair.disk.events, pair.events = None, []  # they read the values before them when somebody looks at them
+        pair.disk.events, pair.events = None, []  # events load their previous values lazily from the store
         assert [path.name for path in (tmp_path / "keys").iterdir()] == [pair.keys.name]
     finally:
         gc.enable()
@@ -346,8 +347,8 @@ def test_a_replaced_store_is_removed_when_its_last_reader_ends(tmp_path: Path) -
 
 
 def test_blocks_that_lost_most_keys_are_merged_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node looks for such blocks after each entry. If it found the same ones again, a large table that lost most of
-    its keys would slow down every write."""
+    """A node checks for sparse blocks after each entry. If it found the same ones again, a large table that lost most
+    of its keys would slow down every write."""
     monkeypatch.setattr(bounds, "KV_BLOCK_KEYS", 64)
     keys = [b"%05d" % number for number in range(3200)]
     fences = Fences(blocks_of(keys))
@@ -378,13 +379,13 @@ def test_a_deletion_that_goes_on_changes_no_count_at_an_older_revision() -> None
 
 
 def test_room_comes_back_in_few_steps_however_many_revisions_were_left_out() -> None:
-    """`snapshot restore --skip` takes any number."""
+    """`snapshot restore --skip` accepts any number."""
     steps = Records(MemoryStores().make()).reclaim(1 << 62, [])
     assert 1 < sum(1 for _ in steps) < 20_000
 
 
 def test_a_deleted_key_stays_away_if_a_crash_undoes_the_removal_of_its_value() -> None:
-    """Keys and values have a database each, and each loses other parts of what was not synced."""
+    """Keys and values are in separate databases, which can lose different unsynced writes."""
     stored = MemoryStores().make()
     found, put = Records(stored), Version(2, 0, 2, 1, b"value", 0)
     changes = [Change(b"k", put, None), Change(b"k", Version(3, 0, 0, 0, None, 0), put)]
@@ -413,7 +414,7 @@ def test_a_deletion_that_left_memory_before_it_was_written_is_in_a_snapshot() ->
 
 
 def test_nobody_waits_while_a_large_deletion_is_written(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is one revision, so the disk has all of it or nothing."""
+    """The deletion is a single revision, so it reaches the disk entirely or not at all."""
     monkeypatch.setattr(bounds, "KV_UNWRITTEN_BYTES_MAX", 4_000)
     stores = MemoryStores()
     source = DiskSource(stores, 0)
@@ -443,11 +444,11 @@ def test_nobody_waits_while_a_large_deletion_is_written(monkeypatch: pytest.Monk
 
 
 def test_only_the_new_versions_of_a_key_are_looked_at_for_a_snapshot() -> None:
-    """The machine's lock is held for that, and a key may have a million."""
+    """The scan holds the state machine lock, and a key can have a million versions."""
 
     class Versions(list[Version]):
         def __iter__(self) -> Iterator[Version]:
-            raise AssertionError("all of them are looked at")
+            raise AssertionError("iterated over all versions of the key")
 
     versions = Versions(Version(main, 0, 1, main, b"", 0) for main in range(1, 1001))
     for after, until, numbers in ((990, 995, range(991, 996)), (1000, 2000, ()), (0, 1, (1,)), (5, 5, ())):
@@ -455,7 +456,8 @@ def test_only_the_new_versions_of_a_key_are_looked_at_for_a_snapshot() -> None:
 
 
 def test_old_versions_of_a_key_leave_memory_together() -> None:
-    """One that is written all the time has hundreds of thousands there, and the rest moves up each time."""
+    """A frequently written key has hundreds of thousands of versions in memory, and each removal shifts the remaining
+    ones."""
     removals = []
 
     class Versions(list[Version]):

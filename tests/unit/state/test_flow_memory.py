@@ -1,4 +1,4 @@
-"""The memory of flows: how it is counted, limited, and given back."""
+"""Tests for how flow memory is accounted, limited and released."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.unit.state.link_helpers import delete_where, put
 
 MIB = 1024 * 1024
 V4_BYTES, V6_BYTES, OUTSIDE_BYTES = 106, 166, 150
-"""The sizes in docs/internals/flow-format.md."""
+"""Sizes documented in docs/internals/flow-format.md."""
 
 
 def flow(number: int, *, data: bytes = b"", v6: bool = False) -> FlowRecord:
@@ -37,7 +37,7 @@ def test_the_count_is_what_the_document_says() -> None:
             ([flow(2)], 3 * V4_BYTES + V6_BYTES),
         ]
     ):
-        # Of one key in both a fixed and a variable batch, encode_batch puts the fixed one first.
+        # Put one at a time: if a key is in both a fixed and a variable batch, `encode_batch` emits the fixed one first.
         for record in records:
             put(driver, "dc1", record)
         assert machine.flows_bytes() == expected, f"step {step}"
@@ -76,14 +76,14 @@ def test_a_table_that_empties_gives_its_memory_back_in_steps() -> None:
     head, width = pattern[:12], 90
     for turn in range(8):
         batch = bytearray(pattern)
-        batch[12::width] = bytes([turn]) * 65_536  # another zone
+        batch[12::width] = bytes([turn]) * 65_536  # use a different zone
         driver.do(Kind.FLOW_PUT, encode_put("dc1", bytes(batch)))
     assert pattern.startswith(head)
     full = psutil.Process().memory_info().rss
     frozen = driver.machine.freeze()
     delete_where(driver, FlowFilter())
     assert driver.machine.flows_count() == 0
-    assert list(driver.machine.release_memory()) == [], "a snapshot still reads it"
+    assert list(driver.machine.release_memory()) == [], "the table is still in use by a snapshot"
     put(driver, "dc1", flow(1))
     frozen.close()
     steps = list(driver.machine.release_memory())

@@ -1,4 +1,4 @@
-"""Causal order of flow writes, capacity, and the digest of a copy."""
+"""Tests for the causal order of flow writes, capacity accounting and replica digests."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.unit.state.link_helpers import Cluster, delete, flow, gone, imports, 
 
 
 def found(cluster, record):
-    """Returns the origin, deadline and timestamp that a look-up finds."""
+    """Looks up the flow and returns its origin, deadline and timestamp."""
     entry = cluster.machine.flows_get([record.key], 0)[0]
     return entry and (entry.origin, *times_ms(entry.value))
 
@@ -42,7 +42,7 @@ def test_put_wins_over_a_record_from_a_faster_clock(form):
     imports(here, gone(flow(1, 500)))
     put(here, "dc2", flow(1, 101))
     imports(here, gone(flow(1, 500), origin="dc3"), origin="dc3")
-    assert found(here, flow(1)) == ("dc2", 0, 500), "a late deletion of the replaced record does not end it"
+    assert found(here, flow(1)) == ("dc2", 0, 500), "a late deletion of the replaced record must not delete the new one"
 
 
 def test_put_after_a_recovery_wins_over_the_recovered_record():

@@ -1,4 +1,4 @@
-"""The FLOW_* commands and the reads of flows, through the state machine."""
+"""Tests for the FLOW_* commands and flow reads of the state machine."""
 
 from __future__ import annotations
 
@@ -52,11 +52,11 @@ def test_a_batch_is_put_and_told_as_it_is() -> None:
     assert driver.events is not None
     assert driver.events.flows == (FlowChanges(FlowChange.PUT, "dc1", batch),)
     assert driver.machine.flows_counts() == {"dc1": 2}
-    assert found(driver.machine, flow(1)) == ("dc1", flow(1, updated_ms=9)), "of one key the later record counts"
+    assert found(driver.machine, flow(1)) == ("dc1", flow(1, updated_ms=9)), "the last record for a key wins"
 
 
 def various(number: int, more: int = 0, *, wide: bool = False) -> FlowRecord:
-    """Records that differ as much as real ones do."""
+    """Returns a record whose fields vary as much as those of real flows."""
     made = flow(number, updated_ms=(number + more) << 24, deadline_ms=(number + more + 1) << 25)
     made.bytes_original = number << 28
     if wide:
@@ -96,12 +96,12 @@ def test_a_lookup_asks_all_origins_and_takes_the_newest() -> None:
     put(driver, "dc2", flow(1, updated_ms=20), flow(2, updated_ms=5))
     put(driver, "dc0", flow(1, updated_ms=20))
     machine = driver.machine
-    assert found(machine, flow(1)) == ("dc0", flow(1, updated_ms=20)), "of equally new ones the first name"
+    assert found(machine, flow(1)) == ("dc0", flow(1, updated_ms=20)), "ties go to the first origin by name"
     assert found(machine, flow(2)) == ("dc1", flow(2, updated_ms=10))
     assert found(machine, flow(2), origin="dc2") == ("dc2", flow(2, updated_ms=5))
     assert found(machine, flow(2), origin="dc9") is None
     assert found(machine, flow(3)) is None
-    assert sorted(record.updated_ms for record in listed(machine)) == [10, 20], "a list gives what a look-up gives"
+    assert sorted(record.updated_ms for record in listed(machine)) == [10, 20], "a list returns the same records as lookups"
     assert len(listed(machine, flow_filter=FlowFilter(origin="dc2"))) == 2
     assert machine.flows_count() == 5
 
@@ -131,7 +131,7 @@ def test_deleting_counts_what_was_there() -> None:
     assert driver.events.flows == (FlowChanges(FlowChange.DELETE, "dc1", keys=gone, updated=updated),)
     assert driver.do(Kind.FLOW_DELETE, encode_delete("dc1", keys)) == 0
     assert not driver.changed()
-    assert driver.do(Kind.FLOW_DELETE, encode_delete("", [flow(1).key, flow(3).key])) == 2, "every origin"
+    assert driver.do(Kind.FLOW_DELETE, encode_delete("", [flow(1).key, flow(3).key])) == 2, "an empty origin means all origins"
     assert driver.machine.flows_counts() == {}
 
 
@@ -187,12 +187,12 @@ def test_a_list_finds_what_stays_exactly_once_while_the_tables_change(monkeypatc
         (batch,) = encode_batch(fresh)
         driver.do(Kind.FLOW_PUT, encode_put("dc1", batch))
         driver.do(Kind.FLOW_DELETE, encode_delete("", gone))
-        nodes = [driver.machine, copy(driver.machine)]  # a cursor means the same on every node
+        nodes = [driver.machine, copy(driver.machine)]  # a cursor is valid on every node
     assert all(seen.count(key) == 1 for key in stays)
 
 
 def test_a_page_is_bounded_in_what_it_looks_at(monkeypatch: pytest.MonkeyPatch) -> None:
-    for bound, value in (("FLOW_PIECE_RECORDS", 50), ("FLOW_SEARCH_ROWS", 50), ("FLOW_SEARCH_SHARE", 1)):
+    for bound, value in (("FLOW_CHUNK_RECORDS", 50), ("FLOW_SEARCH_ROWS", 50), ("FLOW_SEARCH_ROWS_PER_RECORD", 1)):
         monkeypatch.setattr(bounds, bound, value)
     monkeypatch.setattr(bounds, "FLOW_SCAN_RECORDS_MAX", 100)
     driver = Driver()

@@ -1,4 +1,4 @@
-"""Conditional and partial flow writes in the state machine."""
+"""Tests for conditional and partial flow writes in the state machine."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ A, B = "10.0.0.1:80", "10.0.0.2:80"
 
 
 def update(cluster, options, records, origin="dc2"):
-    """Returns (written, origin, record) for each record."""
+    """Applies a flow update and returns (applied, origin, record) for each record."""
     batch = records if isinstance(records, bytes) else encode_together(records)
     response = cluster.do(Kind.FLOW_UPDATE, encode_update(options, encode_put(origin, batch)))
     return [
@@ -52,7 +52,7 @@ def test_claim_keeps_the_first_backend_until_it_expires(count):
     assert backends(update(cluster, CLAIM._replace(deadline_ms=2000), ipv4(count, backend=A))) == {(True, A)}
     events = len(cluster.history)
     assert backends(update(cluster, CLAIM._replace(now_ms=1999), ipv4(count, backend=B))) == {(False, A)}
-    assert len(cluster.history) == events, "watchers see no lost claim"
+    assert len(cluster.history) == events, "a lost claim produces no event"
     assert backends(update(cluster, CLAIM._replace(now_ms=2000), ipv4(count, backend=B))) == {(True, B)}
 
 

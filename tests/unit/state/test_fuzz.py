@@ -1,4 +1,4 @@
-"""`apply` answers any bytes in an entry, and refused commands change nothing."""
+"""Fuzz tests: `apply` handles arbitrary bytes in an entry, and rejected commands change nothing."""
 
 from __future__ import annotations
 
@@ -49,7 +49,8 @@ STICKS = [StickEntry(number.to_bytes(4), b"\x01\x02\x03\x04\x05\x02s1") for numb
 
 
 def _start() -> tuple[list[bytes], LinkPlace]:
-    """With a link in the midst of a whole table, at the place that is returned, and one that is to be swept."""
+    """Returns a snapshot with one link in the middle of a full sync and one that awaits a sweep, and the position of
+    the first link."""
     driver = moved_on()
     driver.do(Kind.LINK_KEYS, encode_link_keys("dc1", (b"b", b"c")))
     at = LinkPlace(driver.machine.keys_since, 6, 1)
@@ -135,7 +136,7 @@ def check(machine: StateMachine, data: bytes) -> None:
 
 
 def digest_of_rest(machine: StateMachine) -> bytes:
-    """Everything but the first section, which has the position."""
+    """Returns the snapshot without its first section, which contains the log position."""
     whole = b"".join(content(machine))
     return whole[8 + 5 + int.from_bytes(whole[9:13]) + 4 :]
 
@@ -167,7 +168,7 @@ def test_an_entry_that_is_cut_off_is_refused_as_a_whole() -> None:
     data = command.pack([good, good])
     for cut in range(1, len(data)):
         if cut == len(data) // 2:
-            continue  # Exactly one command: a whole entry.
+            continue  # Exactly one command remains, which is a valid entry.
         applied = driver.machine.apply(cut, 1, data[:cut])
         assert [type(result) for _, _, result in applied.outcomes] == [InvalidArgument]
     assert driver.machine.revision == 1
@@ -176,7 +177,7 @@ def test_an_entry_that_is_cut_off_is_refused_as_a_whole() -> None:
 
 def test_a_transaction_nested_too_deep_is_refused() -> None:
     body = b""
-    for _ in range(2000):  # success: [RequestOp{request_txn: …}], by hand, for protobuf itself refuses to make it
+    for _ in range(2000):  # encodes success: [RequestOp{request_txn: …}] manually, because protobuf rejects this depth
         inner = b"\x22" + varint(len(body)) + body
         body = b"\x12" + varint(len(inner)) + inner
     driver = Driver()
@@ -193,7 +194,7 @@ def test_entries_go_forward_only() -> None:
 
 
 def test_every_good_command_does_something(machine: StateMachine) -> None:
-    """The valid commands must work, or their changed copies would only be noise."""
+    """The seed commands must be valid. Otherwise, mutating them would be no better than random input."""
     for kind, body in BODIES.items():
         machine.restore(START)
         if kind in (Kind.SESSION_OPEN, Kind.SESSION_CLOSE, Kind.CLOCK, Kind.LINK_TIME):

@@ -1,5 +1,5 @@
-"""Behaviour that the comparison with etcd cannot show: our own limits, reads in pieces, compaction by steps, paging,
-and the numbers that a restored cluster leaves out."""
+"""Tests for KV behavior that the comparison with etcd cannot cover: Rocinante's own limits, chunked reads, incremental
+compaction, paging, and the revisions that a restored cluster skips."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def test_an_answer_that_is_too_large_is_refused_with_advice(monkeypatch: pytest.
     copied = copy(driver.machine)
     assert driver.get(b"3") == bytes(1000)
     driver.put(b"new")
-    assert driver.machine.revision == 7, "what was begun has been undone"
+    assert driver.machine.revision == 7, "the partial transaction must be rolled back"
     assert [pair[0] for pair in keys_at_keys(driver)] == [b"0", b"1", b"2", b"3", b"4", b"new"]
     assert copied.revision == 6
     assert before != digest(driver.machine)
@@ -97,7 +97,7 @@ def keys_at_keys(driver: Driver) -> list[tuple[bytes, int]]:
 
 
 def test_compacting_again_and_again_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A sweep that is overtaken by the next compaction, tombstones of exactly the compacted revision among them."""
+    """Covers a sweep that the next compaction overtakes, including tombstones at exactly the compacted revision."""
     monkeypatch.setattr(bounds, "KV_COMPACT_STEP_CHANGES", 2)
     driver = Driver()
     for number in range(200):
@@ -116,7 +116,8 @@ def test_compacting_again_and_again_leaves_nothing_behind(monkeypatch: pytest.Mo
 
 
 def test_a_compaction_removes_a_few_versions_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Even if a single key has all of them: a counter may be written a million times between two compactions."""
+    """This holds even if all versions belong to one key: a counter can be written a million times between two
+    compactions."""
     monkeypatch.setattr(bounds, "KV_COMPACT_STEP_CHANGES", 5)
     driver = Driver()
     for _ in range(500):
@@ -230,7 +231,7 @@ def test_a_large_deletion_lets_others_read_while_it_is_prepared() -> None:
 @pytest.mark.parametrize("answer", [rpc_pb2.RangeResponse, rpc_pb2.DeleteRangeResponse])
 @pytest.mark.parametrize("keys_only", [False, True])
 def test_both_ways_to_encode_make_the_same_answer(answer: type[rpc_pb2.RangeResponse], keys_only: bool) -> None:
-    """The compiled module and protobuf."""
+    
     numbers = (1, 127, 128, 1 << 40)
     pairs = [
         (key, Version(number, 3, number, number, value, lease))
@@ -297,14 +298,14 @@ def test_no_numbers_are_left_out_while_somebody_reads_an_older_revision() -> Non
 
 
 class Changes(list[Change]):
-    """A list that nobody may walk through from its beginning."""
+    """List that fails the test if it is iterated from the start."""
 
     def __iter__(self) -> Iterator[Change]:
-        raise AssertionError("the walk takes longer the longer the history is")
+        raise AssertionError("iterated from the start, which takes time proportional to the history length")
 
 
 def test_the_newest_revisions_are_found_without_the_older_ones() -> None:
-    """The machine's lock is held meanwhile, and a watch that resumes asks for a thousand revisions at a time."""
+    """The read holds the state machine lock, and a resuming watch requests a thousand revisions at a time."""
     history = History()
     for revision in range(2, 102):
         history.extend([Change(b"k%d" % sub, Version(revision, sub, revision, 1, b"", 0), None) for sub in range(3)])

@@ -1,4 +1,4 @@
-"""Keys on the disk may have more values than the memory holds, so a reader never has many of them at once."""
+"""Tests that readers load only a few values at a time, since the values on disk may not fit in memory."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ def value_of(number: int) -> bytes:
 
 
 class Values:
-    """A table of large values, of which a reader may have a few at a time."""
+    """On-disk table of large values that counts how many values are read."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.read = 0
-        monkeypatch.setattr(bounds, "KV_PIECE_BYTES", MOST_BYTES, raising=False)
+        monkeypatch.setattr(bounds, "KV_CHUNK_BYTES", MOST_BYTES, raising=False)
         monkeypatch.setattr(bounds, "RANGE_RESPONSE_BYTES_MAX", MOST_BYTES)
         self.driver = Driver(begun(DiskSource(MemoryStores(), 0)))
         for number in range(KEYS):
@@ -62,7 +62,7 @@ def test_a_range_that_is_too_large_for_an_answer_is_not_read_in_full(values: Val
         values.driver.machine.kv_range(rpc_pb2.RangeRequest(key=b"k", range_end=b"l"))
     with pytest.raises(ResourceExhausted):
         values.driver.delete(b"k", b"l", prev_kv=True)
-    assert 0 < values.read <= 2 * 2 * MOST_BYTES // VALUE_BYTES, "each has read more than twice what it may answer"
+    assert 0 < values.read <= 2 * 2 * MOST_BYTES // VALUE_BYTES, "the requests read more than twice the response size limit"
 
 
 @pytest.mark.parametrize("order", [rpc_pb2.RangeRequest.ASCEND, rpc_pb2.RangeRequest.DESCEND])
@@ -114,7 +114,7 @@ def test_a_snapshot_for_others_reads_few_values_at_a_time(values: Values) -> Non
 
 
 def test_changes_that_a_node_keeps_for_watches_do_not_keep_values_from_the_disk(values: Values) -> None:
-    """Their size does not count these values, so thousands of them might fill the memory."""
+    """The accounted size of an event excludes these values, so thousands of events could exhaust memory."""
     for key, before, is_kept in ((b"k008", VALUE_BYTES, False), (b"other", 0, True)):
         values.driver.put(key, b"small")
         assert values.driver.events is not None

@@ -1,5 +1,6 @@
-"""Deletions of large ranges, which are carried out after their answer. `test_disk_keys.py` compares them with others in
-every state."""
+"""Tests for large range deletions, which are executed after the response is sent.
+
+`test_disk_keys.py` compares them with immediate deletions in every state."""
 
 from __future__ import annotations
 
@@ -29,7 +30,7 @@ def filled(keys: int) -> Driver:
 
 
 def steps(machine: StateMachine) -> int:
-    """Carries out everything that is outstanding."""
+    """Runs all pending deletion steps and returns their number."""
     made = 0
     while machine.delete_some():
         made += 1
@@ -37,7 +38,7 @@ def steps(machine: StateMachine) -> int:
 
 
 def test_the_number_of_keys_can_be_read_in_the_middle_of_a_step(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The driver reads it without a lock, before it applies an entry."""
+    """The driver reads the count without a lock before it applies an entry."""
     driver = filled(100)
     machine, stored, counts = driver.machine, driver.machine._state.store.stored, list[int]()
     driver.delete(b"k", b"l")
@@ -54,7 +55,7 @@ def test_the_number_of_keys_can_be_read_in_the_middle_of_a_step(monkeypatch: pyt
 
 
 def test_only_some_deletions_are_under_way_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise reads would become slower and slower."""
+    """Otherwise, reads would become progressively slower."""
     monkeypatch.setattr(bounds, "KV_DEFERRED_MAX", 2)
     driver, depths = filled(300), set()
     for number in range(10):
@@ -73,7 +74,7 @@ def test_entries_carry_it_out_where_nobody_else_does() -> None:
 
 
 def test_a_write_between_any_two_steps_is_kept() -> None:
-    """Also the one after the last step, when the store below takes over."""
+    """This includes a write after the last step, when the base backend takes over."""
     for moment in range(100):
         driver, moments = filled(24), count()
         machine = driver.machine

@@ -1,4 +1,4 @@
-"""Leases end by the uptime that their leader says, and by rules 2 by the cluster's time."""
+"""Tests for lease expiry, which uses the leader's uptime, or the cluster time at cluster version 2."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def test_a_lease_lives_for_its_time_from_when_the_leader_has_applied_it() -> Non
     before = made.machine.position.index
     made.grant(7, 10)
     assert made.left_ms(7) == 10_000
-    made.uptime(55_000, 7, behind=before)  # it looked at its clock before it knew the lease
+    made.uptime(55_000, 7, behind=before)  # the leader read its clock before it applied the grant
     assert made.left_ms(7) == 10_000
     made.uptime(56_000, 7)
     made.uptime(65_999, 7)
@@ -57,7 +57,7 @@ def test_no_wall_clock_counts() -> None:
     made.clock(WALL_MS + 20_000)
     made.keep(7, now_ms=WALL_MS + 3_600_000)
     made.uptime(2_000)
-    assert made.do(Kind.LEASE_EXPIRE, encode_leases(WALL_MS + 7_200_000, [7])) == 0, "by the clocks of rules 2"
+    assert made.do(Kind.LEASE_EXPIRE, encode_leases(WALL_MS + 7_200_000, [7])) == 0, "wall-clock expiry applies only to cluster version 2"
     assert made.left_ms(7) == 10_000
 
 
@@ -104,7 +104,7 @@ def test_each_lease_has_its_whole_time_once_more_when_the_rules_change() -> None
     assert (made.left_ms(7), made.left_ms(8)) == (10_000, 60_000)
     with pytest.raises(InvalidArgument):
         made.uptime(5)
-    made.move_on(3)
+    made.upgrade(3)
     assert (made.left_ms(7), made.left_ms(8)) == (10_000, 10_000)
     made.uptime(made.machine.uptime_ms + 1_000)
     made.uptime(made.machine.uptime_ms + 10_000, 7, 8)
@@ -115,7 +115,7 @@ def test_a_session_is_idle_by_the_uptime_too() -> None:
     made = Leases(rules=2)
     made.clock(WALL_MS)
     made.do(Kind.SESSION_OPEN, session=5)
-    made.move_on(3)
+    made.upgrade(3)
     made.clock(WALL_MS + 2 * SESSION_IDLE_MS_MAX)
     made.uptime(made.machine.uptime_ms + SESSION_IDLE_MS_MAX)
     assert made.machine.has_session(5)
@@ -125,7 +125,7 @@ def test_a_session_is_idle_by_the_uptime_too() -> None:
 
 
 def test_many_that_end_at_once_take_a_command_each_few_thousand(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Leases that are due are found without a look at all others each time."""
+    """Finding the expired leases must not scan all other leases each time."""
     made = Leases()
     leases = made.machine._state.leases
     for lease in range(1, 100_001):
@@ -146,15 +146,15 @@ def test_many_that_end_at_once_take_a_command_each_few_thousand(monkeypatch: pyt
 
 @pytest.mark.parametrize("body", [b"", bytes(23), bytes(25)])
 def test_an_uptime_that_cannot_be_read_is_refused(body: bytes) -> None:
-    """It must not end the node."""
+    """A malformed command must not crash the node."""
     assert isinstance(Leases().outcome(Kind.UPTIME, body), InvalidArgument)
 
 
-# --- rules 2: until all nodes are upgraded
+# --- cluster version 2, which applies until all nodes are upgraded
 
 
 def test_by_rules_2_it_lives_on_from_the_clusters_time_whoever_renews_it() -> None:
-    """A node that was asleep for a while is behind."""
+    """The renewing node's clock can lag, for example after the node was suspended."""
     made = Leases(rules=2)
     made.clock(WALL_MS)
     made.grant(7, 10)
@@ -165,20 +165,20 @@ def test_by_rules_2_it_lives_on_from_the_clusters_time_whoever_renews_it() -> No
 
 
 def test_by_rules_2_the_time_without_a_leader_does_not_count() -> None:
-    """A lease cannot be renewed without a leader. While there always is one it ends in time, even if the leader
-    changes."""
+    """A lease cannot be renewed without a leader. As long as there is a leader, the lease expires on time, even across
+    leader changes."""
     leases = StateMachine()._state.leases
     leases.grant(1, 10, 100_000)
     leases.said(99_000, 101_000, 1)
     for now_ms in range(102_000, 106_000, 1_000):
         leases.said(now_ms - 1_000, now_ms, now_ms)
-    assert leases.end_of(leases.all[1]) == 111_000, "what was before its time does not count"
+    assert leases.end_of(leases.all[1]) == 111_000, "an outage before the grant must not extend the lease"
     leases.grant(2, 10, 105_000)
     leases.said(105_000, 125_000, 7)
     assert leases.due(130_999, 10) == []
     assert leases.due(132_000, 10) == [1]
     leases.renew([1], 127_000)
-    assert leases.due(136_001, 10) == [2], "one that was renewed since has its usual time"
+    assert leases.due(136_001, 10) == [2], "a lease renewed after the outage has its normal TTL"
     assert leases.end_of(leases.all[1]) == 137_000
 
 
@@ -192,7 +192,7 @@ def test_by_rules_2_of_many_times_without_a_leader_the_sum_is_known() -> None:
 
 
 def test_a_held_lease_remembers_a_key_only_when_it_loses_it() -> None:
-    """A digest of a large table may hold the leases for minutes, while services register again and again."""
+    """A digest of a large table can pin the leases for minutes, while services keep re-registering."""
     state = Leases()
     state.grant(7, 60)
     leases = state.machine._state.leases

@@ -1,10 +1,9 @@
-"""Changes of a linked origin are taken over once and in order, whoever sends them again. Its flows end by their
-source's time, wherever they are read.
+"""Tests that the changes of a linked origin are imported exactly once and in order, even if they are resent, and that
+its flows expire by the source's clock on every read path.
 
-Several leaders pull the same flows at once, deposed ones too; their commands are lost, late and doubled. The log does
-to commands what is done here: it takes some, in any order and more than once. Whatever it takes, the table here only
-ever has what the source's had, and what a last puller brings is all of it.
-"""
+Several leaders, including deposed ones, can pull the same flows concurrently, and their commands can be lost, delayed
+or duplicated. These tests model the log by applying some of the commands, in any order and more than once. The replica
+must only ever contain records that the source had, and a final puller must bring it fully up to date."""
 
 from __future__ import annotations
 
@@ -97,8 +96,8 @@ def test_a_change_that_is_none_is_left_out_and_counted() -> None:
     better, _ = encode_changes(puts(flow(2)))
     bad = [
         good[:5] + b"X" + good[6:],  # not a batch
-        b"\x02" + good[1:],  # what ends does not travel
-        b"\x01\0\0\0\x03\x10ab",  # no whole key
+        b"\x02" + good[1:],  # expirations are not replicated
+        b"\x01\0\0\0\x03\x10ab",  # truncated key
         b"\x01\0\0\0\0",
         b"\0\0\0\0\0",
     ]
@@ -130,7 +129,7 @@ def test_a_full_table_refuses_all_of_it(monkeypatch: pytest.MonkeyPatch) -> None
     assert not here.changed()
     assert here.machine.imports == {}
     assert here.machine.flows_count() == 0
-    assert digest(here.machine) != before, "the position moved"
+    assert digest(here.machine) != before, "the log position still advances"
 
 
 def test_nobody_else_writes_under_a_linked_origin() -> None:
@@ -192,24 +191,25 @@ def test_who_has_the_last_change_of_an_origin_has_all_there_is_of_it() -> None:
     now = source.machine.position.index
     assert source.machine.index_to_have("dc1", now) == written
     assert source.machine.index_to_have("dc1", written - 1) == written - 1
-    assert source.machine.index_to_have("dc1", now + 1) == now + 1, "nobody knows yet what will be there"
+    assert source.machine.index_to_have("dc1", now + 1) == now + 1, "the content of a future entry is unknown"
     source.do(Kind.FLOW_EXPIRE, encode_expire(9, Rows("dc1", 16, 0, 9)))
     assert table(source.machine) == {}
-    assert source.machine.index_to_have("dc1", source.machine.position.index) == written, "they end everywhere alike"
+    assert source.machine.index_to_have("dc1", source.machine.position.index) == written, "expiry is not replicated, since every datacenter expires flows itself"
     delete(source, "dc2", flow(1))
     now = source.machine.position.index
     source.machine.restore(content(source.machine))
-    assert source.machine.index_to_have("dc2", now) == now, "when it was is not in a snapshot"
+    assert source.machine.index_to_have("dc2", now) == now, "a snapshot does not store the index of the last change"
 
 
 HOUR = 3_600_000
 NOW = 10 * HOUR
-"""Of this cluster; the source's clock is an hour behind."""
+"""Current time of the local cluster. The source's clock is one hour behind."""
 
 
 @pytest.fixture
 def here() -> Cluster:
-    """Its own flow 1 and dc1's 2 end in 30 s, by the time of each; dc1's 12 never ends."""
+    """Returns a cluster in which local flow 1 and dc1's flow 2 expire in 30 s, each by its origin's clock. dc1's flow
+    12 never expires."""
     made = driver()
     made.machine.links.hold_ms = 120_000
     put(made, "dc2", flow(1, 5, NOW + 30_000))
@@ -218,7 +218,7 @@ def here() -> Cluster:
 
 
 def seen(machine: StateMachine, now_ms: int) -> set[int]:
-    """The flows that are there by every way of reading, which must agree."""
+    """Returns the numbers of the visible flows, and checks that all read paths agree."""
     numbers = (1, 2, 12)
     keys = [flow(number).key for number in numbers]
     every = FlowFilter()
@@ -245,9 +245,9 @@ def test_a_silent_source_stands_still_for_a_while(here: Cluster) -> None:
     machine = here.machine
     assert seen(machine, NOW) == {1, 2, 12}
     assert seen(machine, NOW + 60_000) == {2, 12}
-    assert seen(machine, NOW + 149_999) == {2, 12}, "30 s, and 120 s in which nothing was heard"
+    assert seen(machine, NOW + 149_999) == {2, 12}, "30 s of lifetime plus 120 s of hold time"
     assert seen(machine, NOW + 150_000) == {12}
-    assert seen(machine, 0) == {1, 2, 12}, "0: no deadline counts"
+    assert seen(machine, 0) == {1, 2, 12}, "time 0 disables deadline checks"
     assert machine.origin_now_ms("dc1", NOW + 121_000) == NOW - HOUR + 1_000
     assert machine.origin_now_ms("dc2", NOW) == NOW
 
@@ -270,7 +270,7 @@ def test_expiry_uses_the_same_time(here: Cluster) -> None:
 
 
 def test_time_in_which_nobody_listened_was_no_silence(here: Cluster) -> None:
-    """All nodes were down, and came back with a clock that is an hour ahead."""
+    """All nodes were down and restarted with a clock that is one hour ahead."""
     machine = here.machine
     machine.links.began_ms = NOW + HOUR
     assert machine.origin_now_ms("dc1", NOW + HOUR) == NOW - HOUR
@@ -279,14 +279,15 @@ def test_time_in_which_nobody_listened_was_no_silence(here: Cluster) -> None:
     with machine.freeze() as frozen:
         snapshot = list(frozen.chunks())
     machine.restore(snapshot)
-    assert machine.origin_now_ms("dc1", NOW + HOUR) == NOW - HOUR, "it is this node's, whatever the state is"
+    assert machine.origin_now_ms("dc1", NOW + HOUR) == NOW - HOUR, "the start time is node-local and survives a restore"
 
 
 INCARNATION = 7
 
 
 class Puller:
-    """One leader's work: commands from the place that it found, one behind the other, whatever becomes of them."""
+    """Simulated leader that generates consecutive import commands from its initial link position, whether or not they
+    are applied."""
 
     def __init__(self, source: Cluster, here: Cluster, dice: random.Random) -> None:
         self._source, self._dice = source, dice
@@ -367,7 +368,7 @@ def test_whatever_the_log_takes_the_table_is_the_sources(seed: int, monkeypatch:
 
 
 def newer_than_source(here: Cluster, source: Cluster) -> list[bytes]:
-    """Flows whose record here is of a later time than any that the source has: there can be none."""
+    """Returns the keys whose local record is newer than the source's. There must be none."""
     there = table(source.machine)
     return [
         key
@@ -377,7 +378,8 @@ def newer_than_source(here: Cluster, source: Cluster) -> list[bytes]:
 
 
 def test_what_two_pullers_bring_of_what_changed_does_not_mix(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One was slow, and its first part has an older version of a flow: the rest of the other one is none to follow."""
+    """The slow puller's first part has an older version of a flow, so the other puller's remaining parts must not
+    continue it."""
     monkeypatch.setattr(limits, "FLOW_BATCH_ROWS", 1)
     dice, source, here = random.Random(1), linked(INCARNATION), driver()
     link = Link(source, here, "dc1")

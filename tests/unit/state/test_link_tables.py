@@ -1,5 +1,7 @@
-"""A whole table from another datacenter: old flows are found until the source has said that everything came. A flow
-that moved to another datacenter and ended there is not found again from the old record."""
+"""Tests for the full sync of a flow table from another datacenter, and for flows that move between datacenters.
+
+Old flows stay visible until the source reports that the sync is complete. A flow that moved to another datacenter and
+ended there must not reappear through its old record."""
 
 from __future__ import annotations
 
@@ -60,7 +62,7 @@ def test_only_what_did_not_come_is_swept_and_only_in_the_end() -> None:
     here = filled()
     assert imports(here, puts(*(flow(number) for number in range(50))), LinkPlace(0, 99, 1), flags=BEGIN) == 1
     assert len(table(here.machine)) == 100
-    assert here.machine.flows_marked("dc1").rows is None, "not before everything came"
+    assert here.machine.flows_marked("dc1").rows is None, "nothing is swept before the sync completes"
     assert here.do(Kind.LINK_SWEEP, encode_sweep(Rows("dc1", 16, 0, 100))) == 0
     assert imports(here, puts(flow(60), flow(200)), LinkPlace(8, 1000), flags=WHOLE) == 1
     assert len(table(here.machine)) == 101
@@ -95,12 +97,12 @@ def test_a_sync_in_which_everything_came_needs_no_sweep() -> None:
     here.do(Kind.FLOW_EXPIRE, encode_expire(1, Rows("dc1", 16, 0, 9)))
     assert is_sweeping(here)
     imports(here, puts(flow(3)))
-    assert not is_sweeping(here), "whatever takes the last mark away"
+    assert not is_sweeping(here), "any command that clears the last mark ends the sweep"
 
 
 @pytest.mark.parametrize("seed", range(6))
 def test_tables_are_equal_after_a_sync_under_writes_and_so_are_replicas(seed: int) -> None:
-    """`here` has a second replica, which is restored from a snapshot again and again, and a third that is frozen."""
+    """`local` has a second replica that is repeatedly restored from a snapshot, and a third that is frozen."""
     some = random.Random(seed)
     source, here = driver(), driver()
     link = Link(source, here, "dc1")
@@ -173,7 +175,7 @@ def test_a_deletion_by_filter_leaves_linked_flows_alone() -> None:
     put(here, "dc0", flow(5))
     assert delete_all(here, "") == 3
     assert len(table(here.machine)) == 2
-    assert delete_all(here, "dc1") == 2, "unless it names their origin"
+    assert delete_all(here, "dc1") == 2, "a filter that names the origin deletes its flows"
     assert not table(here.machine)
 
 
@@ -188,7 +190,7 @@ def test_a_copy_that_nobody_wants_is_dropped_and_ends_nothing() -> None:
     here.do(Kind.LINK_SET, encode_link_set("dc1", LinkSet.PAUSE))
     assert delete_all(here, "dc1") == 3
     assert here.machine.flows_counts() == {"dc2": 2}
-    assert place(here) == LinkPlace(), "who resumes it gets all of them again, however soon"
+    assert place(here) == LinkPlace(), "a resumed link must start with a full sync, however short the pause"
 
 
 def test_a_snapshot_has_the_links_and_a_restored_cluster_is_another_one() -> None:
@@ -229,7 +231,7 @@ class Pair:
                 link.live()
 
     def whole(self) -> None:
-        """Takes over both whole tables, as when the histories no longer reach back to the cut."""
+        """Runs a full sync in both directions, as when the histories no longer reach back to the partition."""
         self.one.history.clear()
         self.two.history.clear()
         for link in self.links:
@@ -238,7 +240,7 @@ class Pair:
             link.sweep()
 
     def found(self, record: FlowRecord, now_ms: int = 0) -> list[str]:
-        """The origins whose record the two find."""
+        """Looks up the flow in both datacenters and returns the origin of each result."""
         entries = [cluster.machine.flows_get([record.key], now_ms)[0] for cluster in (self.one, self.two)]
         many = [cluster.machine.flows_get([record.key] * 9, now_ms)[5] for cluster in (self.one, self.two)]
         packed = [cluster.machine.flows_lookup(record.key, now_ms) for cluster in (self.one, self.two)]
@@ -266,7 +268,7 @@ def test_a_flow_that_moved_and_ended_does_not_reappear(pair: Pair, number: int, 
     if not is_cut:
         pair.live()
         assert pair.found(flow(number), 50) == ["dc2", "dc2"]
-        assert pair.found(flow(number), 100) == ["", ""], "before the expiry has come that far, too"
+        assert pair.found(flow(number), 100) == ["", ""], "the flow is hidden even before the expiry command is applied"
     key_bytes = len(flow(number).key)
     if ends == "deleted":
         delete(pair.two, "dc2", flow(number))
@@ -276,14 +278,14 @@ def test_a_flow_that_moved_and_ended_does_not_reappear(pair: Pair, number: int, 
     assert pair.found(flow(number))[1] == ""
     if is_cut:
         pair.links[0].live()
-        assert pair.found(flow(number)) == ["dc1", ""], "one cannot know it yet"
+        assert pair.found(flow(number)) == ["dc1", ""], "dc1 cannot know about the move yet"
         pair.whole()
     assert pair.found(flow(number))[1] == ""
     pair.live()
     assert pair.found(flow(number)) == ["", ""]
     for cluster in (pair.one, pair.two):
         assert not any(flow(number).key in table(cluster.machine, origin) for origin in ("dc1", "dc2"))
-        assert not cluster.machine._state.tables.count_over(), "nothing is left of it"
+        assert not cluster.machine._state.tables.count_over(), "no superseded record remains"
         assert digest(copy(cluster.machine)) == digest(cluster.machine)
 
 
@@ -295,10 +297,10 @@ def test_the_old_record_is_not_taken_again_before_its_datacenter_knows(pair: Pai
     for _ in range(2):
         for _ in to_two.whole():
             assert pair.found(flow(1)) == ["dc1", ""]
-        assert not pair.two.machine.imports["dc1"].sweeping, "the source has all of them still"
+        assert not pair.two.machine.imports["dc1"].sweeping, "the source still has all of the flows"
     put(pair.one, "dc1", flow(1, 30))
     to_two.live()
-    assert pair.found(flow(1)) == ["dc1", "dc1"], "it moved back"
+    assert pair.found(flow(1)) == ["dc1", "dc1"], "the flow moved back to dc1"
     for _ in to_one.whole():
         pass
     pair.live()
@@ -324,26 +326,26 @@ def test_what_is_over_goes_with_its_deadline(pair: Pair) -> None:
     assert machine.flows_due(9000, origin="dc1").due == 2
     pair.two.do(Kind.FLOW_EXPIRE, encode_expire(9000, Rows("dc1", 16, 0, 9)))
     assert pair.two.events is not None
-    assert [list(change.keys) for change in pair.two.events.flows] == [[flow(2).key]], "flow 1 was told already"
+    assert [list(change.keys) for change in pair.two.events.flows] == [[flow(2).key]], "the deletion of flow 1 was already published"
     assert not machine._state.tables.count_over()
 
 
 def test_behind_a_hub_the_table_of_a_third_one_says_what_ended_there(pair: Pair) -> None:
-    """The hub heard that the flow moved to dc3, and ended there, while the link to dc1 was cut."""
+    """While its link to dc1 was down, the hub learned that the flow moved to dc3 and ended there."""
     third, hub = driver(), pair.two
     to_hub = Link(third, hub, "dc3")
     put(third, "dc3", flow(1, 20))
     to_hub.live()
     delete(third, "dc3", flow(1))
     to_hub.live()
-    assert pair.found(flow(1)) == ["dc1", ""], "one cannot know it yet"
+    assert pair.found(flow(1)) == ["dc1", ""], "dc1 cannot know about the move yet"
     for _ in Link(hub, pair.one, "dc3").whole():
         pass
     assert pair.found(flow(1)) == ["", ""]
 
 
 def test_a_sweep_ends_nobody_elses_flows(pair: Pair) -> None:
-    """A source that begins anew, and empty, has not ended what moved to it once."""
+    """A source that restarts empty has not ended the flows that once moved to it."""
     put(pair.two, "dc2", flow(1, 20))
     pair.live()
     fresh = driver()
@@ -366,19 +368,19 @@ def test_a_takeover_makes_flows_ones_own(pair: Pair) -> None:
     mine = {key: unpack_record(key, value) for key, value in table(two.machine, "dc2").items()}
     assert mine[flow(1).key] == flow(1, 11, 9500)
     assert mine[flow(2).key] == flow(2, 11, 9500, backend_name="web")
-    assert mine[flow(3).key] == flow(3, 11), "one's own newer record stays"
-    assert two.machine.flows_shown() == len(table(two.machine, "dc2")), "what a node's status says"
+    assert mine[flow(3).key] == flow(3, 11), "a newer local record is kept"
+    assert two.machine.flows_shown() == len(table(two.machine, "dc2")), "this is the count in the node status"
     assert two.do(Kind.LINK_TAKE, encode_take(Rows("dc1", 16, 0, 9), "dc2", 500)) == 0
     two.do(Kind.LINK_SET, encode_link_set("dc1", LinkSet.RESUME))
     pair.whole()
-    assert pair.found(flow(1)) == ["dc2", "dc2"], "its datacenter is back, with what it had"
+    assert pair.found(flow(1)) == ["dc2", "dc2"], "dc1 has returned with its old records"
     delete(two, "dc2", flow(1))
     pair.live()
     assert pair.found(flow(1)) == ["", ""]
 
 
 def test_a_flow_that_never_ends_does_not_end_by_a_takeover(pair: Pair) -> None:
-    """Nor one that is so near to the greatest time, or was updated then."""
+    """A flow whose deadline or update time is at or near the maximum must not expire because of a takeover."""
     last = U64_MAX - 1
     put(pair.one, "dc1", flow(5, 20, U64_MAX), flow(6, 20, U64_MAX, backend_name="web"), flow(9, U64_MAX, last))
     put(pair.one, "dc1", flow(8, U64_MAX, last, backend_name="web"))
@@ -395,17 +397,19 @@ def test_a_takeover_of_a_forgotten_origin_leaves_nothing(pair: Pair) -> None:
     put(pair.two, "dc2", flow(4, 9), flow(1, 50))
     delete(pair.two, "dc2", flow(1))
     pair.two.do(Kind.LINK_SET, encode_link_set("dc1", LinkSet.FORGET))
-    assert pair.two.do(Kind.LINK_TAKE, encode_take(Rows("dc1", 16, 0, 9), "dc2")) == 2, "not what has ended"
+    assert pair.two.do(Kind.LINK_TAKE, encode_take(Rows("dc1", 16, 0, 9), "dc2")) == 2, "flows that have ended are not taken over"
     assert pair.two.machine.flows_counts() == {"dc2": 3}
 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_both_find_the_same_after_any_history(seed: int) -> None:
-    """Flows are written, moved and ended here and there, while the links are up, late, or cut for long."""
+    """Flows are written, moved and deleted in both datacenters while the links are up, delayed or partitioned for a
+    long time."""
     some, pair = random.Random(seed), Pair()
     pair.live()
     newest: dict[int, tuple[str, int]] = {}
-    """Number of a flow → (datacenter that wrote the last record, its time; 0: it has ended)."""
+    """Maps a flow number to the datacenter that wrote its last record and that record's time (0 if the flow has
+    ended)."""
     sides = (("dc1", pair.one, "dc2", pair.two), ("dc2", pair.two, "dc1", pair.one))
     for now_ms in range(1, 400):
         number = some.randrange(30)
@@ -418,7 +422,7 @@ def test_both_find_the_same_after_any_history(seed: int) -> None:
             is_unheard = key in table(there.machine, other) and key not in rows(cluster, other)
             if cluster.do(Kind.FLOW_DELETE, encode_delete(origin, [key])) and newest.get(number, ("",))[0] == origin:
                 newest[number] = (origin, 0)
-                if is_unheard:  # a record that was not here when the flow ended may be found again after a long cut
+                if is_unheard:  # a record that had not arrived when the flow ended can reappear after a long partition
                     del newest[number]
         draw = some.random()
         if draw < 0.2:
@@ -434,13 +438,13 @@ def test_both_find_the_same_after_any_history(seed: int) -> None:
 
 
 def rows(of: Cluster, origin: str) -> set[bytes]:
-    """The keys of all rows, also of those that are OVER."""
+    """Returns the keys of all rows, including superseded ones."""
     stores = [store for table in of.machine._state.tables.of(origin) for store in table.stores.values()]
     return {key for store in stores for key in store.keys[np.flatnonzero(store.states[: store.used])].tolist()}
 
 
 def test_a_flow_that_is_over_twice_counts_once(pair: Pair) -> None:
-    """It comes and ends again before the other datacenter has heard of the first time."""
+    """The flow is created and deleted a second time before the other datacenter learns of the first."""
     for updated_ms in (20, 30):
         put(pair.two, "dc2", flow(1, updated_ms))
         delete(pair.two, "dc2", flow(1, updated_ms))

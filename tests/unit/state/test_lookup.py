@@ -1,5 +1,6 @@
-"""The packed look-up gives what looking one by one gives: the same flows, the same origins, whatever the kinds. Flows
-that were stored with mapped addresses (::ffff:192.0.2.1) are found, counted and deleted as those of IPv4."""
+"""Tests that a packed lookup returns the same flows and origins as single lookups, for every record kind.
+
+Flows stored with IPv4-mapped addresses (::ffff:192.0.2.1) must be found, counted and deleted as IPv4 flows."""
 
 from __future__ import annotations
 
@@ -48,7 +49,7 @@ def together(driver: Driver, keys: list[bytes], origin: str = "") -> list[tuple[
 
 
 def opened(answer: PackedFlows) -> list[tuple[str, FlowRecord] | None]:
-    """As docs/internals/flow-format.md has it."""
+    """Decodes a packed lookup response as specified in docs/internals/flow-format.md."""
     fixed = iter(decode_batch(answer.batch) if answer.batch else [])
     variable = iter(decode_batch(answer.variable) if answer.variable else [])
     made = [
@@ -63,7 +64,8 @@ def opened(answer: PackedFlows) -> list[tuple[str, FlowRecord] | None]:
 @pytest.mark.parametrize("wide", [False, True], ids=["IPv4", "IPv6"])
 @pytest.mark.parametrize("origins", [1, 3])
 def test_as_one_by_one(wide: bool, origins: int) -> None:
-    """Flows of every kind, past their deadline or not, owned by several, newer here or there, with some in none."""
+    """Covers every record kind, expired and live flows, missing flows, and flows in several origins with different
+    update times."""
     rng = random.Random(7)
     table = Driver()
     for number in range(origins):
@@ -80,7 +82,7 @@ def test_as_one_by_one(wide: bool, origins: int) -> None:
         put(table, f"dc{number}", *some)
     keys = [record(at, wide).key for at in range(650)]
     rng.shuffle(keys)
-    keys += keys[:50]  # a key may be asked for twice
+    keys += keys[:50]  # a request may contain duplicate keys
     expected = one_by_one(table, keys)
     assert together(table, keys) == expected
     assert {None if one is None else one[0] for one in expected} == {
@@ -105,14 +107,14 @@ GOOD = record(1, False).key
 @pytest.mark.parametrize(
     ("packed", "told"),
     [
-        (b"", "packed_keys: 0 bytes"),
-        (GOOD[:-1], "packed_keys: 15 bytes are no keys of 16 or 40 each"),
-        (GOOD + record(1, True).key, "packed_keys: 56 bytes"),
-        (GOOD[:2] + b"\5" + GOOD[3:], "packed_keys: 16 bytes"),
+        (b"", "packed_keys: the 0 bytes"),
+        (GOOD[:-1], r"packed_keys: the 15 bytes are not a sequence of IPv4 keys \(16 bytes each\) or IPv6 keys \(40 bytes each\)"),
+        (GOOD + record(1, True).key, "packed_keys: the 56 bytes"),
+        (GOOD[:2] + b"\5" + GOOD[3:], "packed_keys: the 16 bytes"),
         (GOOD + GOOD[:4] + b"\xff" + GOOD[5:], r"packed_keys\[1\]: the endpoints are not in canonical order"),
         (GOOD + GOOD[:2] + b"\6" + GOOD[3:], r"packed_keys\[1\]: family 6"),
         (GOOD + GOOD[:3] + b"\1" + GOOD[4:], r"packed_keys\[1\]: for ICMP"),
-        (GOOD * 32_769, "packed_keys: 32769 flows; one look-up takes at most 32768"),
+        (GOOD * 32_769, "packed_keys: has 32769 keys, but a lookup accepts at most 32768"),
     ],
 )
 def test_what_are_no_keys_is_refused_by_number(packed: bytes, told: str) -> None:
@@ -142,7 +144,7 @@ def flow(number: int, *, v6_backend: bool = False) -> FlowRecord:
 
 
 def as_stored(*records: FlowRecord) -> bytes:
-    """The batch that a foreign client made of sockets' addresses."""
+    """Returns the batch that a third-party client would build from IPv4-mapped socket addresses."""
     (batch,) = encode_batch(records)
     keys, values = split(payload(batch), 16)
     made = fixed_batch(with_mapped(keys), widened(values))
@@ -152,7 +154,8 @@ def as_stored(*records: FlowRecord) -> bytes:
 
 @pytest.fixture
 def driver() -> Driver:
-    """Flows 1 to 9 stored mapped, 10 to 19 plain, 3 both ways, and one of IPv6."""
+    """Returns a driver with flows 1 to 9 stored as IPv4-mapped, 10 to 19 as IPv4, flow 3 in both forms, and one IPv6
+    flow."""
     made = Driver()
     made.do(Kind.FLOW_PUT, encode_put("dc1", as_stored(*map(flow, range(1, 10)))))
     (v6,) = encode_batch([FlowRecord(FlowTuple.from_text("udp", "[2001:db8::1]:5", "[2001:db8::2]:5"), updated_ms=1)])

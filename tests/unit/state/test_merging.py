@@ -1,4 +1,4 @@
-"""Changes that are merged leave the same table as all of them, one after the other."""
+"""Tests that coalesced flow changes produce the same table as applying the original changes in order."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.unit.state.link_helpers import driver, flow, gone, imports, put, puts
 
 
 def changes(seed: int, width: int) -> list[FlowChanges]:
-    """Puts and deletes of few flows, many times."""
+    """Returns many puts and deletes of a small set of flows."""
     dice = random.Random(seed)
     made = []
     for step in range(1, 40):
@@ -62,7 +62,7 @@ def test_the_table_is_the_same(seed: int, width: int) -> None:
 @pytest.mark.parametrize("width", [4, 16])
 @pytest.mark.parametrize("count", [600, 3000])
 def test_large_batches_that_overlap(count: int, width: int) -> None:
-    """They are packed as they are written."""
+    """Large batches are packed when they are written."""
     given = []
     for step in range(3):
         records = [
@@ -82,7 +82,7 @@ def test_large_batches_that_overlap(count: int, width: int) -> None:
 
 
 def test_that_a_flow_ended_is_told_also_where_it_was_written_again() -> None:
-    """The end also deletes another datacenter's older record, so it must be told."""
+    """The deletion also removes another datacenter's older record, so it must be sent."""
     once, again = flow(1, 20), flow(1, 30)
     few = merged([*puts(once), *gone(once), *puts(again)])
     assert [change.kind for change in few] == [FlowChange.DELETE, FlowChange.PUT]
@@ -104,7 +104,7 @@ def test_what_has_a_name_stays_in_its_place() -> None:
 
 
 def test_a_merged_batch_is_one_that_may_be_applied() -> None:
-    """Of IPv6, whose records are the largest, a part may have more than one batch holds."""
+    """IPv6 records are the largest, so one part can contain more of them than fit in a batch."""
     count = 60_000
     keys = np.zeros(count, KEY_FIELDS[KEY_V6_BYTES])
     keys["family"], keys["a_low"], keys["b"] = 6, np.arange(count), 1
@@ -116,7 +116,7 @@ def test_a_merged_batch_is_one_that_may_be_applied() -> None:
 
 
 def test_large_batches_stay_as_they_are_where_few_flows_can_stand_twice() -> None:
-    """To merge them costs more than it saves."""
+    """Coalescing them would cost more than it saves."""
     pattern = fresh(FlowPlan(batch=2_000)).pattern()
     large = [
         FlowChanges(FlowChange.PUT, "dc1", pattern.made(at, request=False).stamped(1)) for at in (0, 1_000)
@@ -125,4 +125,4 @@ def test_large_batches_stay_as_they_are_where_few_flows_can_stand_twice() -> Non
     assert merged(large, 10_000) != large
     assert merged(puts(flow(1)) * 3, 10_000) != puts(flow(1)) * 3
     plain = [change._replace(written=change.batch) for change in large]
-    assert merged(plain, 100_000) != plain, "they are packed then"
+    assert merged(plain, 100_000) != plain, "unpacked batches are still packed"

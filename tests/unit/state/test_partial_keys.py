@@ -1,5 +1,6 @@
-"""A node starts with all of its keys, or not at all: from a copy that was made while it ran, after files have lost
-their end, and after the system gave LevelDB no file."""
+"""Tests that a node starts with all of its keys or not at all.
+
+Covers a copy taken while the node was running, truncated files, and LevelDB failing to create a file."""
 
 from __future__ import annotations
 
@@ -31,7 +32,7 @@ from tests.unit.state.reference_model import Row, Written, rows_of
 
 
 class Running:
-    """A state machine with its keys in files, and what else its node has on the disk: a snapshot, and the log."""
+    """State machine with its keys in files, together with the snapshot and log that its node would keep on disk."""
 
     def __init__(self, path: Path, random: Random) -> None:
         self.stores = OrderedStores(path)
@@ -57,7 +58,7 @@ class Running:
 
 
 def started(path: Path, base: list[bytes], log: list[bytes], near: int) -> dict[bytes, Row]:
-    """The keys of a node that starts from these files. Raises what ends its start."""
+    """Starts a node from these files and returns its keys. Raises any error that prevents startup."""
     stores = OrderedStores(path)
     source = DiskSource(stores, near)
     machine = StateMachine(source)
@@ -76,7 +77,7 @@ def started(path: Path, base: list[bytes], log: list[bytes], near: int) -> dict[
 
 
 def test_a_copy_of_a_running_node_has_all_keys_or_is_refused(tmp_path: Path) -> None:
-    """The copy takes the directories in a random order, while the node goes on."""
+    """The directories are copied in random order while the node keeps writing."""
     whole = refused = 0
     for seed in range(30):
         random, place = Random(seed), tmp_path / str(seed)
@@ -87,7 +88,7 @@ def test_a_copy_of_a_running_node_has_all_keys_or_is_refused(tmp_path: Path) -> 
         base, log, rows = node.base, list[bytes](), dict[bytes, Row]()
         (store,) = (place / "keys").iterdir()
         for path in random.sample([place, store, store / "values"], 3):
-            if path == place:  # it stands for the snapshot and the log
+            if path == place:  # represents copying the snapshot and the log
                 base, log, rows = node.base, node.written.driver.log[node.at :], node.written.rows[-1]
                 node.go_on()
                 continue
@@ -111,7 +112,7 @@ def test_a_copy_of_a_running_node_has_all_keys_or_is_refused(tmp_path: Path) -> 
 
 @pytest.mark.parametrize("database", [".", "values"])
 def test_a_list_of_files_that_lost_its_end_is_refused(tmp_path: Path, database: str) -> None:
-    """LevelDB reads it up to there, and opens."""
+    """LevelDB itself reads the manifest up to the truncation and opens successfully."""
     node = Running(tmp_path / "keys", Random(1))
     for _ in range(3):
         node.written.write()
@@ -143,7 +144,8 @@ def no_descriptors(_store: Path) -> Iterator[None]:
 
 @contextmanager
 def in_the_way(store: Path) -> Iterator[None]:
-    """Directories have the names of LevelDB's next logs. To LevelDB that is the same as a disk without free inodes."""
+    """Creates directories with the names of LevelDB's next log files. To LevelDB, this looks like a disk without free
+    inodes."""
     last = max(int(path.stem) for path in store.glob("*.log"))
     made = [store / f"{number:06d}.log" for number in range(last + 1, last + 4)]
     for path in made:
@@ -172,7 +174,7 @@ def test_without_new_files_there_is_no_snapshot_and_nothing_is_lost(
 
 
 def test_without_a_table_the_store_takes_nothing_more(tmp_path: Path) -> None:
-    """LevelDB does not try again."""
+    """LevelDB does not retry."""
     stores = OrderedStores(tmp_path / "keys")
     store = stores.make()
     store.write([(b"a", b"1")])
@@ -213,7 +215,7 @@ def test_a_missing_value_is_damage_unless_a_compaction_removed_it() -> None:
 
 
 def test_version_0_3_0_marks_only_the_keys() -> None:
-    """It may have written the data, before this version or after it."""
+    """Version 0.3.0 marks only the keys database. It may have written the store before or after this version did."""
     stored = MemoryStores().make()
     found = Records(stored)
 

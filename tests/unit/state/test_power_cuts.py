@@ -1,9 +1,8 @@
-"""Keys on the disk after a power cut at any moment.
+"""Tests that the on-disk keys survive a power loss at any moment.
 
-Keys and values have a database each. Each keeps the first of its unsynced writes, and the two may stop at different
-places. So the node is restarted after every single write of either of them, while large deletions are carried
-out, versions are removed and a snapshot of the leader is loaded. Its keys are compared with a plain dictionary.
-"""
+Keys and values are in separate databases. Each retains a prefix of its unsynced writes, and the two prefixes can end at
+different points. The tests therefore restart the node after every write to either database, while it executes large
+deletions, compacts versions and loads a snapshot from the leader. The keys are then compared with a reference model."""
 
 from __future__ import annotations
 
@@ -23,15 +22,16 @@ pytestmark = pytest.mark.usefixtures("small_pieces")
 
 
 class Node:
-    """A node whose power is cut at each write. It goes on, and another one starts from what the disk would have."""
+    """Node that simulates a power loss at every write. It keeps running while a second node starts from what the disk
+    would contain."""
 
     def __init__(self, random: Random, near_bytes_max: int) -> None:
         self.random, self.near_bytes_max = random, near_bytes_max
         self.stores = MemoryStores()
         self.base = content(StateMachine())
-        """The snapshot from which a start begins."""
+        """Snapshot from which a restart begins."""
         self.at = 0
-        """The number of entries in it."""
+        """Number of log entries that the snapshot includes."""
         self.cuts = 0
         self.machine, self.writer = self.start(self.stores, self.base)
         self.written = Written(self.machine, random)
@@ -62,13 +62,13 @@ class Node:
         self.base, self.at = saved(self.machine, self.writer), at
 
     def replace(self) -> None:
-        """The leader sends a snapshot, which is durable before it is loaded."""
+        """Simulates a snapshot from the leader, which is durable before it is loaded."""
         self.base, self.at = content(self.machine), len(self.written.driver.log)
-        self.stores.on_write = self.cut  # no entry is applied meanwhile
+        self.stores.on_write = self.cut  # no entries are applied during a restore
         self.machine.restore(self.base)
         self.stores.on_write = self.wrote
 
-    # --- power cuts
+    # --- power loss
 
     def wrote(self) -> None:
         self.cut()

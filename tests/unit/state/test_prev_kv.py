@@ -1,4 +1,5 @@
-"""The values of a large deletion that are read beside it are those that the state machine would have read."""
+"""Tests that the previous values of a large deletion, which are read outside the state machine, match those that it
+would have read."""
 
 from __future__ import annotations
 
@@ -23,25 +24,25 @@ from tests.unit.state.two_stores import begun
 
 KEYS = 40
 NAMES = [b"%02d" % number for number in range(KEYS)]
-NEAR = pytest.mark.parametrize("near", [None, 0, 3000, 1_000_000])
-"""The memory for keys of a store on the disk; None: a store in memory."""
+NEAR = pytest.mark.parametrize("cache_bytes", [None, 0, 3000, 1_000_000])
+"""Cache size of an on-disk key store, in bytes. None selects an in-memory store."""
 
 
 @pytest.fixture(autouse=True)
 def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, value in (("KV_PIECE_KEYS", 3), ("KV_BLOCK_KEYS", 4), ("KV_DELETE_STEP_KEYS", 5)):
+    for name, value in (("KV_CHUNK_KEYS", 3), ("KV_BLOCK_KEYS", 4), ("KV_DELETE_STEP_KEYS", 5)):
         monkeypatch.setattr(bounds, name, value)
     monkeypatch.setattr(bounds, "KV_VALUES_AT_ONCE_KEYS", 2)
     monkeypatch.setattr(bounds, "KV_DELETE_AT_ONCE_KEYS", 4)
     monkeypatch.setattr(mvcc, "_LITTLE", 5)
 
 
-def machine_with(near: int | None) -> StateMachine:
-    return StateMachine() if near is None else begun(DiskSource(MemoryStores(), near))
+def machine_with(cache_bytes: int | None) -> StateMachine:
+    return StateMachine() if cache_bytes is None else begun(DiskSource(MemoryStores(), cache_bytes))
 
 
 class Deletions(Requests):
-    """Its deletions are of ranges, and most of them ask for the values."""
+    """Request generator whose deletions cover ranges and usually set `prev_kv`."""
 
     def delete(self) -> rpc_pb2.DeleteRangeRequest:
         some = self._random
@@ -59,17 +60,17 @@ def carry_out(driver: Driver, request: Write) -> Answer:
 
 @NEAR
 @pytest.mark.parametrize("is_txn", [False, True])
-def test_the_values_are_those_that_the_state_machine_would_have_read(near: int | None, *, is_txn: bool) -> None:
-    random = Random(f"{near} {is_txn}")
+def test_the_values_are_those_that_the_state_machine_would_have_read(cache_bytes: int | None, *, is_txn: bool) -> None:
+    random = Random(f"{cache_bytes} {is_txn}")
     requests = Deletions(random, NAMES, NAMES)
-    plain, other = Driver(), Driver(machine_with(near))
+    plain, other = Driver(), Driver(machine_with(cache_bytes))
     beside = again = 0
     for _ in range(400):
         request, machine = requests.txn() if is_txn else requests.delete(), other.machine
         is_large = machine.kv_deletes_many(request)
         with closing(machine.kv_deleted(request)) as deleted:
             asked = request
-            with suppress(InvalidArgument):  # the state machine refuses it, too
+            with suppress(InvalidArgument):  # the state machine rejects it too
                 asked = without_values(request) if is_large and deleted.look() else request
             for _ in range(random.choice((0, 3, 20))):
                 name, value = random.choice(NAMES), random.randbytes(random.choice((0, 30)))
@@ -99,7 +100,7 @@ def test_the_values_are_those_that_the_state_machine_would_have_read(near: int |
         name = random.choice(NAMES)
         for driver in (plain, other):
             driver.put(name, b"later")
-        with closing(machine.kv_deleted(request)) as retry:  # it gets the same outcome
+        with closing(machine.kv_deleted(request)) as retry:  # a retry gets the same outcome
             again += 1
             assert with_values(answer, retry.values(answer)) == expected
     assert beside == again > 20
@@ -107,8 +108,8 @@ def test_the_values_are_those_that_the_state_machine_would_have_read(near: int |
     assert digest(plain.machine) == digest(other.machine)
 
 
-def filled(near: int | None, keys: int = KEYS) -> Driver:
-    driver = Driver(machine_with(near))
+def filled(cache_bytes: int | None, keys: int = KEYS) -> Driver:
+    driver = Driver(machine_with(cache_bytes))
     for number in range(keys):
         driver.put(b"%02d" % number, bytes(100))
     return driver
@@ -118,8 +119,8 @@ EVERYTHING = rpc_pb2.DeleteRangeRequest(key=b"0", range_end=b"\0", prev_kv=True)
 
 
 @NEAR
-def test_a_retry_reads_them_after_a_restart_but_not_after_a_compaction(near: int | None) -> None:
-    driver = filled(near)
+def test_a_retry_reads_them_after_a_restart_but_not_after_a_compaction(cache_bytes: int | None) -> None:
+    driver = filled(cache_bytes)
     answer = carry_out(driver, without_values(EVERYTHING))
     assert isinstance(answer, rpc_pb2.DeleteRangeResponse)
     for machine in (driver.machine, copy(driver.machine)):
@@ -132,23 +133,23 @@ def test_a_retry_reads_them_after_a_restart_but_not_after_a_compaction(near: int
 
 
 @NEAR
-def test_values_that_do_not_fit_into_an_answer_are_refused(monkeypatch: pytest.MonkeyPatch, near: int | None) -> None:
-    driver = filled(near)
+def test_values_that_do_not_fit_into_an_answer_are_refused(monkeypatch: pytest.MonkeyPatch, cache_bytes: int | None) -> None:
+    driver = filled(cache_bytes)
     with closing(driver.machine.kv_deleted(EVERYTHING)) as deleted:
         assert deleted.look()
         monkeypatch.setattr(bounds, "RANGE_RESPONSE_BYTES_MAX", 1000)
         driver.put(b"00", b"others")
-        with pytest.raises(OutcomeUnknown):  # they have become too large since
+        with pytest.raises(OutcomeUnknown):  # the values have become too large since the first read
             deleted.values(carry_out(driver, without_values(EVERYTHING)))
-    driver = filled(near)
+    driver = filled(cache_bytes)
     with closing(driver.machine.kv_deleted(EVERYTHING)) as deleted, pytest.raises(ResourceExhausted):
         deleted.look()
 
 
 @NEAR
-def test_no_entry_and_no_step_looks_at_many_keys(monkeypatch: pytest.MonkeyPatch, near: int | None) -> None:
-    """So no writer waits for long, however many keys are deleted."""
-    driver = filled(near, 90)
+def test_no_entry_and_no_step_looks_at_many_keys(monkeypatch: pytest.MonkeyPatch, cache_bytes: int | None) -> None:
+    """This bounds how long a writer waits, however many keys are deleted."""
+    driver = filled(cache_bytes, 90)
     looked_at = 0
 
     def counted(real: Callable[..., object], size: Callable[[object], int]) -> Callable[..., object]:

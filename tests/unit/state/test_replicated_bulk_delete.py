@@ -1,4 +1,5 @@
-"""Large deletions of keys that travel. Their stamps are made in steps, and nobody can tell when a step runs."""
+"""Tests for large deletions of replicated keys. Their write stamps are created in steps, whose timing must not be
+observable."""
 
 from __future__ import annotations
 
@@ -32,7 +33,8 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Twins(Datacenter):
-    """A cluster of two nodes. One carries out large deletions in steps, at random moments, the other one at once."""
+    """Cluster of two nodes. One executes large deletions in steps at random times, and the other executes them
+    immediately."""
 
     def __init__(self, name: str, chance: Random) -> None:
         self._chance = chance
@@ -49,7 +51,7 @@ class Twins(Datacenter):
             self.twin = copy(self.machine)
         applied = super().entry(*commands)
         self.deferred += self.machine.is_deleting
-        bounds.KV_DELETE_AT_ONCE_KEYS = NEVER  # type: ignore[misc]  # `small_steps` puts it back
+        bounds.KV_DELETE_AT_ONCE_KEYS = NEVER  # type: ignore[misc]  # `small_steps` restores it
         self._told.append((applied, self.twin.apply(applied.index, 1, self.log[-1])))
         bounds.KV_DELETE_AT_ONCE_KEYS = 0  # type: ignore[misc]
         for _ in range(self._chance.choice((0, 0, 0, 1, 3))):
@@ -89,12 +91,13 @@ def filled(here: Datacenter, keys: int = 9) -> None:
 
 
 def conflicts(here: Datacenter) -> list[tuple[bytes, bytes, int]]:
-    """The key, the value that lost, and the size of the one that won."""
+    """Returns the key, the losing value and the size of the winning value of each conflict."""
     return sorted((each.key, each.lost.value, each.won.size) for each in here.machine.key_conflicts())
 
 
 def apart() -> tuple[Datacenter, Datacenter, list[KeyLink]]:
-    """Two datacenters. The second has written k/3 before the first deleted all keys, and neither knows of it."""
+    """Returns two datacenters and their links. The second wrote k/3 before the first deleted all keys, and neither
+    change is replicated yet."""
     one, two = Datacenter("dc1"), Datacenter("dc2")
     links = mesh(one, two)
     filled(one)
@@ -107,7 +110,7 @@ def apart() -> tuple[Datacenter, Datacenter, list[KeyLink]]:
 
 
 def test_a_write_from_elsewhere_is_compared_with_a_deletion_that_waits_for_its_step() -> None:
-    """By the clocks, one of the writes is older than the deletion and one is newer. Neither knew of it."""
+    """By timestamp, one write is older than the deletion and the other is newer. Both are concurrent with it."""
     one, two, links = apart()
     two.time(6000)
     two.put(b"k/4", b"newer")
@@ -125,7 +128,7 @@ def test_a_write_from_elsewhere_is_compared_with_a_deletion_that_waits_for_its_s
 
 
 def test_a_whole_table_has_the_deletions_that_wait_for_their_steps() -> None:
-    """A datacenter that was away has written one of the keys meanwhile. The deletion was later."""
+    """A disconnected datacenter wrote one of the keys, but the deletion has a later timestamp."""
     one, two, _ = apart()
     one.forget_history()
     assert one.machine.is_deleting
@@ -135,7 +138,7 @@ def test_a_whole_table_has_the_deletions_that_wait_for_their_steps() -> None:
 
 
 def test_forgotten_deletions_count_as_late_as_the_latest_of_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A clock was ahead. The deletion of what was written by it has a time beyond that."""
+    """A key was written with a clock that was ahead, so its deletion has an even later timestamp."""
     monkeypatch.setattr(bounds, "LINK_DELETES_MAX", 2)
     one, two, away = datacenters = [Datacenter(name) for name in ("dc1", "dc2", "dc3")]
     links = mesh(*datacenters)
@@ -156,12 +159,12 @@ def test_forgotten_deletions_count_as_late_as_the_latest_of_them(monkeypatch: py
     KeyLink(two, away).finish()
     settle(links)
     found = {datacenter.get(b"k/3") for datacenter in datacenters}
-    assert found == {b"of one that knew nothing"}, "its deletion is not remembered everywhere"
+    assert found == {b"of one that knew nothing"}, "not every datacenter still has the tombstone"
 
 
 @pytest.mark.parametrize("kind", [Kind.LINK_INCARNATION, Kind.LINK_KEYS])
 def test_a_new_name_or_other_prefixes_find_all_stamps(kind: Kind) -> None:
-    """The twin has carried out the deletion at once."""
+    """The twin node executed the deletion immediately."""
     here = Twins("dc1", Random(2))
     filled(here)
     here.machine._state.tables.links.incarnation = 0
@@ -215,10 +218,10 @@ def test_with_another_state_a_node_no_longer_tells_of_a_deletion_that_it_has_beg
 
 
 def test_by_older_rules_all_stamps_are_made_at_once() -> None:
-    """Nodes of an older version do so, too."""
+    """This matches the behavior of nodes that run an older release."""
     found = []
     for at_once in (0, NEVER):
-        bounds.KV_DELETE_AT_ONCE_KEYS = at_once  # type: ignore[misc]  # `small_steps` puts it back
+        bounds.KV_DELETE_AT_ONCE_KEYS = at_once  # type: ignore[misc]  # `small_steps` restores it
         driver = Driver()
         driver.machine.move_on(next(driver._indexes), 1, encode_rules(2))
         driver.do(Kind.LINK_KEYS, encode_link_keys("dc1", (PREFIX,)))

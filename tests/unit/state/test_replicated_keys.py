@@ -1,4 +1,4 @@
-"""Keys that travel: three datacenters come to the same, whatever happens in which order."""
+"""Tests that replicated keys converge across three datacenters, in any order of events."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def three_of_them() -> tuple[Datacenter, Datacenter, Datacenter]:
 
 @pytest.mark.parametrize("seed", range(60))
 def test_three_datacenters_come_to_the_same(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Random writes, deletions, clocks, broken links and absences, with little room for the records of deletions."""
+    """Runs random writes, deletions, clock changes, disconnects and outages, with a low limit on tombstones."""
     monkeypatch.setattr(bounds, "LINK_DELETES_MAX", random.Random(seed).choice([1, 3, 1000]))
     monkeypatch.setattr(bounds, "KV_PIECE_KEYS", 2)
     chance = random.Random(seed)
@@ -56,7 +56,7 @@ def test_a_key_that_both_wrote_without_knowing_is_a_conflict_with_both_values() 
         assert (conflict.key, conflict.lost) == (b"k/a", Side("dc1", 5000, b"one", 3))
         assert conflict.won == Side("dc2", 5001, (b"two" * 1000)[:1024], 3000)
         assert sum(datacenter.machine.key_conflict_counts.values()) == 1
-    one.put(b"k/a", b"third")  # knows of both
+    one.put(b"k/a", b"third")  # this write has seen both
     settle(links)
     assert [len(datacenter.machine.key_conflicts()) for datacenter in datacenters] == [1, 1, 1]
 
@@ -65,7 +65,7 @@ def test_a_key_that_both_wrote_without_knowing_is_a_conflict_with_both_values() 
 def test_a_key_whose_lease_expires_leaves_the_later_write_of_another_datacenter(
     at_ms: int, left: dict[bytes, bytes]
 ) -> None:
-    """Which was made while the link was cut. An earlier one is gone, as it would be without the lease."""
+    """The remote write happens while the link is down. An earlier one is lost, as it would be without the lease."""
     one, two = Datacenter("dc1"), Datacenter("dc2")
     one.time(5000)
     two.time(at_ms)
@@ -112,8 +112,8 @@ def test_an_overwrite_wins_over_what_it_has_seen_whatever_the_clocks_say() -> No
 def test_who_writes_a_key_again_has_seen_the_deletion_that_was_found_by_what_is_missing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The key went while the table came, in the stream of another datacenter than the one that deleted it, whose clock
-    is ahead."""
+    """The key is deleted during the full sync of another origin. The datacenter that deletes it has a clock that is
+    ahead."""
     monkeypatch.setattr(bounds, "KV_PIECE_KEYS", 2)
     one, middle, other = datacenters = three_of_them()
     links = hub(*datacenters)
@@ -140,7 +140,7 @@ def test_who_writes_a_key_again_has_seen_the_deletion_that_was_found_by_what_is_
 
 @pytest.mark.parametrize("records", [0, 1, 1000])
 def test_what_was_deleted_stays_deleted_after_a_long_absence(records: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also where the records of the deletions are gone, and the one that was away has written since."""
+    """This holds even if the tombstones were evicted and the offline datacenter has written since."""
     monkeypatch.setattr(bounds, "LINK_DELETES_MAX", records)
     one, two, away = datacenters = three_of_them()
     links = mesh(*datacenters)
@@ -232,7 +232,7 @@ def test_a_transaction_arrives_as_one_revision_that_watchers_see() -> None:
 
 
 def test_many_keys_that_do_not_travel_are_deleted_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A transaction may put a key that travels beside it. Keys that travel are deleted at once, since each gets a
+    """The same transaction may put a replicated key. Replicated keys are deleted immediately, since each needs a write
     stamp."""
     monkeypatch.setattr(bounds, "KV_DELETE_AT_ONCE_KEYS", 20)
     one, two, _ = three_of_them()

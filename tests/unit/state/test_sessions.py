@@ -1,4 +1,4 @@
-"""Client sessions: at most once, and bounded."""
+"""Tests for client sessions: at-most-once execution and resource limits."""
 
 from __future__ import annotations
 
@@ -178,15 +178,15 @@ def test_idle_sessions_end_by_the_states_own_time() -> None:
     driver.clock(1_001 + idle)
     assert [driver.machine.has_session(session) for session in (1, 2)] == [True, False]
     driver.clock(5)
-    assert driver.machine.now_ms == 1_001 + idle, "time does not go back"
+    assert driver.machine.now_ms == 1_001 + idle, "cluster time never goes backward"
     driver.clock(2_001 + idle)
     assert driver.machine.sessions_count() == 0
 
 
 @given(st.data())
 def test_each_command_is_carried_out_at_most_once(data: st.DataObject) -> None:
-    """Retries, concurrent seqs, acks, a small window, snapshots in between: a put is seen once or not at all, and a
-    retry that is answered is answered as the first time."""
+    """With retries, concurrent sequence numbers, acks, a small window and snapshots, each put is applied at most once,
+    and a successful retry returns the original result."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(limits, "SESSION_WINDOW_MAX", 4)
         patch.setattr(bounds, "SESSION_RESULT_BYTES_MAX", 8 * 200)
@@ -230,7 +230,7 @@ def test_a_refused_command_is_refused_again_even_when_it_could_now_be_done(drive
 
 
 def test_a_session_that_is_in_use_survives_the_first_clock_and_one_after_a_long_absence() -> None:
-    """A new cluster's time begins at 0: its first clock must not end the sessions that were opened before it."""
+    """A new cluster's time starts at 0, so its first clock command must not expire the sessions opened before it."""
     driver, idle = Driver(), limits.SESSION_IDLE_MS_MAX
     wall_ms = 1_800_000_000_000
     driver.do(Kind.SESSION_OPEN, session=1)
@@ -239,9 +239,9 @@ def test_a_session_that_is_in_use_survives_the_first_clock_and_one_after_a_long_
     driver.clock(wall_ms + 60_000)
     driver.do(Kind.SESSION_OPEN, session=2)
     driver.clock(wall_ms + 3 * idle)
-    assert driver.machine.sessions_count() == 1, "the one that was not used since, ended"
+    assert driver.machine.sessions_count() == 1, "the unused session has expired"
     driver.clock(wall_ms + 4 * idle)
-    assert driver.machine.sessions_count() == 1, "an hour of idleness is not more than an hour"
+    assert driver.machine.sessions_count() == 1, "a session expires only after more than one hour of idleness"
     driver.clock(wall_ms + 4 * idle + 1)
     assert driver.machine.sessions_count() == 0
 

@@ -1,4 +1,4 @@
-"""Writes of single keys have a way of their own, and outcomes, events and states are the same as on the general one."""
+"""Tests that the fast path for single-key writes produces the same outcomes, events and state as the general path."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ SESSION = 7
 
 class Replica(Driver):
     def __init__(self, machine: StateMachine, how: Callable[[], AbstractContextManager[None]], rules: int) -> None:
-        """`how` surrounds each entry."""
+        """Creates a replica that applies each entry inside `apply_context()`."""
         super().__init__(machine)
         self._how = how
         machine.move_on(next(self._indexes), 1, encode_rules(rules))
         self.do(Kind.SESSION_OPEN, session=SESSION)
 
     def all(self, commands: list[bytes]) -> tuple[list[bytes], Any, Any]:
-        """Their outcomes, and the events."""
+        """Applies the commands as one entry and returns their outcomes and events."""
         with self._how():
             applied = self.entry(*commands)
         outcomes = [made if isinstance(made, bytes) else encode_outcome(made) for _, _, made in applied.outcomes]
@@ -55,7 +55,7 @@ def replicas(rules: int) -> list[Replica]:
 
 
 def other(some: Random, revision: int) -> tuple[Kind, bytes]:
-    """A command between them that changes what they find."""
+    """Returns a command of another kind that changes the state that the writes see."""
     match some.randrange(4):
         case 0:
             return Kind.LINK_TIME, encode_link_time(some.randrange(1 << 40))
@@ -101,7 +101,7 @@ def test_every_way_gives_the_same_bytes(seed: int, is_linked: bool) -> None:
 
 
 def slowly(data: bytes) -> tuple[list[Any], int]:
-    """What `native.compiled.parse_writes` reads, command by command."""
+    """Computes the expected result of `native.compiled.parse_writes`, one command at a time."""
     runs: list[Any] = []
     at, following = 0, (0, 0, 0)
     try:

@@ -1,4 +1,4 @@
-"""A read that waits for a slow disk holds up nobody: it does not hold the machine's lock meanwhile."""
+"""Tests that a read never holds the state machine lock while it waits for a slow disk."""
 
 from __future__ import annotations
 
@@ -44,14 +44,14 @@ def _linked(machine: StateMachine) -> int:
 
 READS: Final[dict[str, tuple[Callable[[StateMachine], int], int]]] = {
     "one key": (lambda machine: len(machine.kv_range(_range(key=KEYS[3])).kvs), 1),
-    "an older revision": (lambda machine: len(machine.kv_range(_range(key=KEYS[3], revision=5)).kvs), 1),
-    "a range": (lambda machine: len(machine.kv_range(_range(key=b"k", range_end=b"l")).kvs), len(KEYS)),
-    "a transaction": (_txn, 1),
+    "older revision": (lambda machine: len(machine.kv_range(_range(key=KEYS[3], revision=5)).kvs), 1),
+    "range": (lambda machine: len(machine.kv_range(_range(key=b"k", range_end=b"l")).kvs), len(KEYS)),
+    "transaction": (_txn, 1),
     "many gets": (lambda machine: len(list(filter(None, machine.kv_newest(KEYS)[1]))), len(KEYS)),
     "events": (lambda machine: sum([len(each.events) for each in machine.kv_events_since(2).changes]), 2 * len(KEYS)),
-    "a lease": (lambda machine: len(machine.lease(LEASE, keys=True).keys), len(KEYS)),  # type: ignore[union-attr]
+    "one lease": (lambda machine: len(machine.lease(LEASE, keys=True).keys), len(KEYS)),  # type: ignore[union-attr]
     "all leases": (lambda machine: machine.look_up_leased(), False),
-    "linked keys": (_linked, len(KEYS)),
+    "replicated keys": (_linked, len(KEYS)),
 }
 
 
@@ -62,7 +62,7 @@ def stores() -> MemoryStores:
 
 @pytest.fixture
 def machine(stores: MemoryStores) -> StateMachine:
-    """It has just started with the keys on its disk, and has none in memory."""
+    """Returns a state machine that has just started, with its keys on disk and none in memory."""
     first = begun(DiskSource(stores, 0))
     first.move_on(1, 1, encode_rules(3))
     driver = Driver(first)
@@ -83,14 +83,14 @@ def machine(stores: MemoryStores) -> StateMachine:
 
 @pytest.fixture
 def places(machine: StateMachine, stores: MemoryStores) -> set[bytes]:
-    """The places that were read from the disk, which is slow from now on."""
+    """Makes the disk slow and returns the set that collects the keys read from it."""
     (disk,) = stores.stores.values()
     assert isinstance(disk, MemoryOrdered)
     found = set[bytes]()
 
     def seen(place: bytes) -> None:
         if machine.lock.locked():
-            assert place in found, "it is in the system's memory since somebody has read it without the lock"
+            assert place in found, "a read under the lock must be cached by an earlier read without the lock"
         found.add(place)
 
     disk.is_quick, disk.on_read = False, seen
@@ -107,7 +107,9 @@ def test_nobody_waits_for_the_disk_with_the_lock(machine: StateMachine, places: 
 
 @pytest.fixture
 def deleted(machine: StateMachine, monkeypatch: pytest.MonkeyPatch) -> Driver:
-    """Most keys are being deleted, as a million would be. Comes before `places`: the deletion itself counts them."""
+    """Returns a driver that is deleting most keys in steps, as it would for a million keys.
+
+    Request it before `disk_reads`, because the deletion itself counts the keys."""
     monkeypatch.setattr(bounds, "KV_DELETE_AT_ONCE_KEYS", 1)
     monkeypatch.setattr(bounds, "LINK_BULK_KEYS", 1)
     monkeypatch.setattr(mvcc, "_LITTLE", 1)

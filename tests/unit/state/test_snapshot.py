@@ -1,4 +1,4 @@
-"""Snapshots: taken while entries are applied, restored whole or not at all."""
+"""Tests that snapshots can be taken while entries are applied, and are restored completely or not at all."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def pages(machine: StateMachine) -> list[FlowPage]:
 
 def test_what_is_restored_answers_the_same() -> None:
     machine = filled(seed=4)
-    assert machine.sizes()["session_results"], "another seed has some"
+    assert machine.sizes()["session_results"], "choose a seed that produces cached session results"
     made = copy(machine)
     assert made.position == machine.position == Position(300, 3)
     assert (made.revision, made.compacted_revision) == (machine.revision, machine.compacted_revision)
@@ -61,7 +61,7 @@ def test_how_it_is_cut_is_not_seen_in_it(chunk_bytes: int) -> None:
     assert {len(chunk) for chunk in chunks[:-1]} <= {chunk_bytes}
     assert 0 < len(chunks[-1]) <= chunk_bytes
     assert b"".join(chunks) == b"".join(content(machine))
-    assert blake2b(b"".join(chunks), digest_size=32).digest() == digest(machine), "the digest is that of the file"
+    assert blake2b(b"".join(chunks), digest_size=32).digest() == digest(machine), "the digest is the hash of the snapshot file"
     made = StateMachine()
     made.restore(chunks)
     assert digest(made) == digest(machine)
@@ -199,5 +199,5 @@ def test_snapshot_with_a_huge_row_number_is_refused() -> None:
 
 def test_a_snapshot_of_a_newer_version_is_refused() -> None:
     whole = b"".join(content(filled(entries=5)))
-    with pytest.raises(SnapshotError, match="version 4; this software reads 2 to 3"):
+    with pytest.raises(SnapshotError, match="unsupported format version 4; this software reads 2 to 3"):
         StateMachine().restore([whole[:6] + b"\0\4" + whole[8:]])

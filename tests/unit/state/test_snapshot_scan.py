@@ -1,4 +1,4 @@
-"""All keys of a snapshot, read and encoded by the compiled module: the same bytes as from Python."""
+"""Tests that the C extension reads and encodes the keys of a snapshot to the same bytes as the Python code."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from rocinante.state.snapshot.format import Tag
 from rocinante.storage.leveldb import OrderedStores
 from tests.unit.state.two_stores import Pair
 
-pytestmark = pytest.mark.skipif(not native.in_use, reason="the module is not compiled")
+pytestmark = pytest.mark.skipif(not native.in_use, reason="the C extension is not built")
 
 
 @pytest.mark.parametrize("section_bytes", [1, 300, 1 << 20])
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.skipif(not native.in_use, reason="the module is not com
 def test_it_encodes_what_python_does(
     seed: int, section_bytes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The keys were written, deleted and compacted at random. The revision may be an older one."""
+    """The keys are written, deleted and compacted at random, and the scan may use an older revision."""
     monkeypatch.setattr(encode, "_SECTION_BYTES", section_bytes)
     pair, random = Pair(OrderedStores(tmp_path / "keys"), 0, Random(seed)), Random(seed)
     counts = []

@@ -1,5 +1,5 @@
-"""Cleared stick entries stay cleared, whichever write was on its way. The quick way to find the entries of a server
-finds what decoding each entry does."""
+"""Tests that cleared stick table entries stay cleared despite in-flight writes, and that the fast search for a server's
+entries matches decoding each entry."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ FIRST_STAMP = NOW_MS * 1000
 
 
 def told(by: Driver) -> list[tuple[bytes, bytes | None]]:
-    """The changes that watchers get from the last entry."""
+    """Returns the changes that watchers receive for the last log entry."""
     assert by.events is not None
     batches = [each.batch for change in by.events.sticks for each in change.watched()]
     found = [entry for batch in batches for entry in read_columns(batch).entries()]
@@ -36,7 +36,7 @@ def told(by: Driver) -> list[tuple[bytes, bytes | None]]:
 
 
 def stamp(by: Driver) -> int:
-    """The greatest one that watchers hear of the last entry."""
+    """Returns the highest stamp that watchers receive for the last log entry."""
     assert by.events is not None
     (change,) = by.events.sticks
     if not change.batch:
@@ -53,16 +53,16 @@ def test_a_write_counts_where_its_writer_knew_of_the_clear(*, is_whole: bool) ->
     cleared = stamp(by)
     by = Driver(copy(by.machine))
     put(by, TABLE, OLD, seen=FIRST_STAMP, counted=0)
-    assert told(by) == [(KEYS[0], None)], "the agent of that writer hears that there is nothing"
+    assert told(by) == [(KEYS[0], None)], "the writer's agent is notified that the entry does not exist"
     assert listed(by.machine) == {}
     put(by, TABLE, NEW, seen=cleared)
     assert told(by) == [(KEYS[0], b"new")]
     put(by, TABLE, OLD, OTHER, seen=FIRST_STAMP, counted=0 if is_whole else 1)
     assert set(told(by)) == {(KEYS[0], b"new"), (KEYS[1], None if is_whole else b"other")}
     put(by, TABLE, NEXT, seen=cleared, now_ms=NOW_MS + 1)
-    assert next(iter(listed(by.machine).values()))[0] == b"next", "by the same writer, who has heard no more"
+    assert next(iter(listed(by.machine).values()))[0] == b"next", "the same writer can write again without having seen a newer stamp"
     put(by, TABLE, OLD, now_ms=NOW_MS + 2)
-    assert next(iter(listed(by.machine).values()))[0] == b"old", "whoever does not say what he knew means it"
+    assert next(iter(listed(by.machine).values()))[0] == b"old", "a write without a seen stamp is unconditional"
 
 
 def test_a_write_on_its_way_in_another_datacenter_does_not_bring_it_back() -> None:
@@ -110,7 +110,7 @@ def test_rules_2_know_nothing_of_it() -> None:
 
 
 def test_an_agent_that_begins_hears_of_each_clear_that_still_counts() -> None:
-    """Otherwise the first change of such an entry would be lost."""
+    """Otherwise, the first change to such an entry would be lost."""
     by = driver(rules=3)
     put(by, TABLE, OLD)
     clear(by, TABLE.name, KEY)
@@ -123,7 +123,7 @@ def test_an_agent_that_begins_hears_of_each_clear_that_still_counts() -> None:
 
 
 def test_a_clear_that_comes_late_from_another_datacenter_is_as_good() -> None:
-    """The link was down. Other entries of the table get no stamps in the future by it."""
+    """The link was down. The late clear must not give the table's other entries stamps in the future."""
     here, there = Datacenter("dc1", 0, 3), Datacenter("dc2", 0, 3)
     put(here.driver, TABLE, OLD, OTHER)
     here.keep()
@@ -178,6 +178,6 @@ def test_the_rows_are_those_whose_values_say_so(made: tuple[StickTable, list[byt
     asked, values = Selection(server), dict(zip(there.tolist(), rows.data_of(there), strict=True))
     meant = {row for row, each in values.items() if each is not None and asked.means(table, each, 0)}
     assert meant <= found
-    for row in found - meant:  # of data that cannot be read the beginning may fit
+    for row in found - meant:  # undecodable data can match by its prefix
         with pytest.raises(StickError):
             decode_data(table, values[row] or b"")

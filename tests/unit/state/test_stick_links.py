@@ -1,4 +1,4 @@
-"""Stick tables of several datacenters: whatever comes late, twice or as a whole table, all end with the same."""
+"""Tests that stick tables converge across datacenters when changes arrive late, twice or through a full sync."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_all_datacenters_end_with_the_same(steps: list[Write | Clear | Follow | 
         Datacenter(name, ahead_ms, each)
         for name, ahead_ms, each in zip(("dc1", "dc2", "dc3"), (0, 3_000, -3_000), rules, strict=True)
     ]
-    for now_ms, step in zip(range(NOW_MS, NOW_MS + 12_000, 400), steps, strict=False):  # some come late
+    for now_ms, step in zip(range(NOW_MS, NOW_MS + 12_000, 400), steps, strict=False):  # some changes arrive late
         here = every[step.where]
         match step:
             case Write(_, keys, data):
@@ -87,12 +87,12 @@ def test_all_datacenters_end_with_the_same(steps: list[Write | Clear | Follow | 
 class RingStep(NamedTuple):
     where: int
     what: Write | Clear | int
-    """A number: of the changes of an origin that are asked for; 0: all that there is."""
+    """An integer is the number of changes to request from an origin. 0 requests a full sync."""
     whose: int
 
 
 class InRing(Linked):
-    """One that has the changes of both others from its neighbour."""
+    """Replica that receives the changes of both other datacenters from its neighbor."""
 
     def keep(self) -> None:
         if self.driver.events is not None:
@@ -154,7 +154,7 @@ def test_what_came_with_a_whole_table_goes_on_to_all_in_a_ring(steps: list[RingS
                 here.take_all(neighbour, origin, now_ms)
             case most:
                 here.follow(neighbour, origin, most, now_ms)
-    for _ in range(6):  # twice round
+    for _ in range(6):  # two full rounds
         for where, here in enumerate(every):
             for whose in (1, 2):
                 here.follow(every[(where + 1) % 3], every[(where + whose) % 3].name, 1_000_000, now_ms)
@@ -201,7 +201,7 @@ def test_what_was_cleared_does_not_come_back_until_nobody_can_have_it_any_more()
 
 
 def test_what_ended_while_the_link_was_down_does_not_come_back() -> None:
-    """By then no datacenter remembers that the entry was cleared, or written again."""
+    """By then, no datacenter remembers that the entry was cleared or rewritten."""
     here, there = Datacenter("dc1", 0), Datacenter("dc2", 0)
     put(there.driver, TABLE, StickEntry(KEYS[0], b"old"), StickEntry(KEYS[1], b"old"), now_ms=NOW_MS)
     there.keep()
@@ -269,7 +269,7 @@ def test_watchers_hear_which_entries_went_where_newer_ones_stay() -> None:
     gone = list(read_columns(watched.batch).entries())
     assert [(entry.key, entry.is_gone) for entry in gone] == [(KEYS[0], True), (KEYS[1], True)]
     assert watched.via == "dc2"
-    assert not change.batch, "other datacenters are told of the whole table"
+    assert not change.batch, "other datacenters receive a clear of the entire table"
     assert {key for _, _, key in listed(here.driver.machine, NOW_MS + 30)} == {KEYS[2], KEYS[3]}
 
     clear(there.driver, TABLE.name, now_ms=NOW_MS + 40)

@@ -1,4 +1,5 @@
-"""The STICK_* commands and the reads of stick tables, beside a plain dict that does the same one entry at a time."""
+"""Tests for the STICK_* commands and stick table reads, compared with a dictionary model that handles one entry at a
+time."""
 
 from __future__ import annotations
 
@@ -34,7 +35,7 @@ class Plain:
     """A simple model of the stick tables."""
 
     entries: dict[tuple[StickTable, str, bytes], tuple[bytes, int | None]] = field(default_factory=dict)
-    """(table, source, key) → (data, deadline)."""
+    """Maps (table, source, key) to (data, deadline)."""
 
     def put(self, table: StickTable, source: str, entries: list[StickEntry], now_ms: int) -> None:
         for entry in entries:
@@ -161,7 +162,7 @@ def test_what_was_written_since_somebody_saw_it_stays() -> None:
     assert clear(by, "ids", (KeyType.INT, keys[2])) == 1
     asked = StickClear(NOW_MS, "ids", "", [(KeyType.INT, key) for key in keys], stamps)
     with pytest.raises(InvalidArgument, match="are expected"):
-        by.do(Kind.STICK_CLEAR, encode_clear(asked))  # by rules 2
+        by.do(Kind.STICK_CLEAR, encode_clear(asked))  # at cluster version 2
     by.machine.move_on(by.machine.position.index + 1, 1, encode_rules(3))
     by = driver(by.machine)
     assert by.do(Kind.STICK_CLEAR, encode_clear(asked)) == 2
@@ -186,7 +187,7 @@ def test_what_is_wrong_is_said_and_changes_nothing() -> None:
         with pytest.raises(InvalidArgument, match=problem):
             by.do(Kind.STICK_PUT, body)
     assert by.machine.sticks_tables() == []
-    assert digest(by.machine) != before  # the position
+    assert digest(by.machine) != before  # only the log position has changed
     with pytest.raises(InvalidArgument, match="cursor"):
         by.machine.sticks_list("", None, 1, b"x", NOW_MS)
 
@@ -200,7 +201,7 @@ def test_there_are_so_many_tables_and_no_more(monkeypatch: pytest.MonkeyPatch) -
     put(by, TABLES[4], one, one._replace(key=b"\0\0\0\2"))
     with pytest.raises(ResourceExhausted, match="2 stick tables"):
         put(by, TABLES[0], one, source="lb1")
-    put(by, TABLES[0], one)  # is there already
+    put(by, TABLES[0], one)  # the entry already exists
     with pytest.raises(ResourceExhausted, match="3 entries"):
         put(by, TABLES[0], one._replace(key=b"\0\0\0\3"))
 
@@ -208,7 +209,7 @@ def test_there_are_so_many_tables_and_no_more(monkeypatch: pytest.MonkeyPatch) -
 def test_long_data_is_refused_at_the_same_entry_by_a_node_that_ran_on_and_one_that_began_anew(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Each takes 18 bytes beside its data."""
+    """Each entry uses 18 bytes in addition to its data."""
     monkeypatch.setattr(bounds, "OUTSIDE_BYTES_MAX", 1_000)
     by, definition = driver(), table_bytes(TABLES[4])
 

@@ -1,6 +1,7 @@
-"""Keys on the disk while all threads of a node work: readers, watchers and snapshots beside the one that applies
-entries and the one that carries out deletions and writes to the disk. Each answer is compared with a plain dictionary
-as it was at that revision."""
+"""Tests the on-disk keys with all of a node's threads running.
+
+Readers, watchers and snapshots run concurrently with the thread that applies entries and the thread that executes
+deletions and writes to disk. Each result is compared with a reference model at the same revision."""
 
 from __future__ import annotations
 
@@ -29,7 +30,7 @@ ENTRIES = 500
 
 @pytest.fixture(autouse=True)
 def many_switches(small_pieces: None) -> Iterator[None]:
-    """Between threads, and between small pieces of work."""
+    """Forces frequent switches between threads and between small chunks of work."""
     interval = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
     yield
@@ -37,7 +38,7 @@ def many_switches(small_pieces: None) -> Iterator[None]:
 
 
 class Others:
-    """The work of the other threads, one method each, which the test repeats."""
+    """Work of the other threads, with one method per thread. The test calls each method repeatedly."""
 
     def __init__(self, machine: StateMachine, writer: KeyWriter, written: Written) -> None:
         self.machine, self.writer, self.rows = machine, writer, written.rows
@@ -75,7 +76,7 @@ class Others:
 def test_each_answer_is_that_of_one_revision(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, near: int) -> None:
     failures: list[Exception] = []
     for module in (fatal, key_writer):
-        monkeypatch.setattr(module, "die", failures.append)
+        monkeypatch.setattr(module, "abort_process", failures.append)
     source = DiskSource(OrderedStores(tmp_path / "keys"), near)
     machine = StateMachine(source)
     machine.restore(content(machine))
@@ -95,7 +96,7 @@ def test_each_answer_is_that_of_one_revision(tmp_path: Path, monkeypatch: pytest
         try:
             for _ in range(ENTRIES):
                 written.write()
-                assert acts_done.acquire(timeout=60)  # so that the others keep up
+                assert acts_done.acquire(timeout=60)  # lets the other threads keep up
         finally:
             is_over.set()
     writer.stop(60)

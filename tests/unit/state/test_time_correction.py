@@ -1,4 +1,4 @@
-"""What a correction of the cluster's time does to the state, and to commands that were sent before it."""
+"""Tests for the effect of a cluster time correction on the state and on commands sent before it."""
 
 from __future__ import annotations
 

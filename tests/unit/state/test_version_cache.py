@@ -1,4 +1,4 @@
-"""The newest versions of keys on the disk, as the node remembers them."""
+"""Tests for the cache of the latest version of each on-disk key."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from tests.support.native_backends import WAYS, need_compiled, way
 ENTRY_BYTES = 28
 PARTS = 4096
 ROOM = 64 << 20
-needs_memory = pytest.mark.skipif(not native.in_use, reason=f"only the module remembers versions: {native.why_not}")
+needs_memory = pytest.mark.skipif(not native.in_use, reason=f"only the C extension caches versions: {native.why_not}")
 
 
 class Disk:
-    """Answers for the records of a store."""
+    """Fake record store that serves versions from a dictionary and records each lookup."""
 
     def __init__(self) -> None:
         self.versions: dict[bytes, Version] = {}
@@ -148,7 +148,7 @@ def test_what_is_learned_of_a_key_is_older_than_what_was_noted(is_noted_first: b
 
 
 def crowded(disk: Disk) -> tuple[Heads, list[tuple[bytes, Version]]]:
-    """A memory that has no room for all of these versions, which are on the disk."""
+    """Returns a cache and a list of on-disk versions that do not all fit in it."""
     versions = [(b"%d" % number, version(2 + number)) for number in range(PARTS * 8)]
     disk.versions.update({key: unread(found) for key, found in versions})
     return made(disk, bytes_max=0, is_empty=False), versions

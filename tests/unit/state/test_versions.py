@@ -1,4 +1,4 @@
-"""Rules of applying: what changes takes effect by an entry of the log, on all nodes at the same place."""
+"""Tests for cluster versions: a behavior change takes effect through a log entry, at the same index on all nodes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,8 @@ def test_a_larger_value_is_taken_only_behind_the_entry_that_allows_it() -> None:
 
 
 def test_new_rules_come_with_a_protocol_and_a_data_format_of_their_own() -> None:
-    """By which older versions refuse the cluster and its data (`server/node/consensus/cluster_version.py`)."""
+    """Older releases use these numbers to reject the cluster and its data
+    (`server/node/consensus/cluster_version.py`)."""
     assert (NEWEST.number + 1, NEWEST.number + 2) == (PROTOCOL_VERSION_NEWEST, DATA_FORMAT)
 
 
@@ -63,7 +64,7 @@ def test_the_same_entry_again_and_older_ones_change_nothing() -> None:
 
 def test_rules_that_are_not_known_stop_the_node_and_are_refused_in_a_snapshot() -> None:
     driver = Driver()
-    with pytest.raises(ValueError, match=f"this software knows 1 to {NEWEST.number}: install a newer one"):
+    with pytest.raises(ValueError, match=rf"this release supports 1 to {NEWEST.number}\): install a newer release"):
         moved_on(driver, NEWEST.number + 1)
     assert driver.machine.rules is FIRST
     moved_on(driver)

@@ -1,5 +1,4 @@
-"""Two state machines that get the same entries and must give the same answers: one keeps its keys in memory, the other
-on a disk."""
+"""Runs an in-memory and an on-disk state machine on the same entries and checks that their results match."""
 
 from __future__ import annotations
 
@@ -28,7 +27,7 @@ KEYS += [b"k%02d" % number for number in range(40)]
 
 
 def begun(source: DiskSource) -> StateMachine:
-    """A machine with an empty store on the disk."""
+    """Returns a state machine with an empty on-disk key store."""
     machine = StateMachine(source)
     machine.restore(content(StateMachine()))
     source.clear_up(machine.stored_keys)
@@ -36,11 +35,12 @@ def begun(source: DiskSource) -> StateMachine:
 
 
 class Pair:
-    """Two machines that get the same entries: one has its keys in memory, the other on a disk. The second one defers
-    each deletion of more than a few keys."""
+    """Two state machines that apply the same entries, one with its keys in memory and one with its keys on disk.
+
+    The second one defers every deletion of more than a few keys."""
 
     def __init__(self, stores: Any, near_bytes_max: int, random: Random) -> None:
-        """Without `stores`, the second one has its keys in memory, too."""
+        """Creates both state machines. If `stores` is None, the second one also keeps its keys in memory."""
         self.random, self.requests = random, Requests(random, KEYS, [*KEYS, b"\0"])
         self.source = DiskSource(stores, near_bytes_max)
         machines = StateMachine(), StateMachine() if stores is None else begun(self.source)
@@ -48,7 +48,7 @@ class Pair:
             machine.move_on(1, 1, encode_rules(3))
         self.plain, self.disk = map(Driver, machines)
         self.events: list[tuple[Any, Any]] = []
-        """The events of both that `look` has not compared yet."""
+        """Pairs of events that `compare_events` has not checked yet."""
 
     @property
     def keys(self) -> DiskKeys:
@@ -71,7 +71,7 @@ class Pair:
             self.look()
 
     def look(self) -> None:
-        """Compares the events of both, as a watcher does some time after them."""
+        """Compares the events of both state machines after a delay, as a watcher would read them."""
         events, self.events = self.events, []
         assert [plain and (plain.kv, told(plain.keys)) for plain, _ in events] == [
             disk and (disk.kv, told(disk.keys)) for _, disk in events
@@ -123,7 +123,7 @@ class Pair:
         assert plain.keys_count() == disk.keys_count()
         assert [plain.lease(lease, keys=True) for lease in (5, 6)] == [disk.lease(lease, keys=True) for lease in (5, 6)]
         if random.random() < 0.5:
-            return  # a digest completes the deletions
+            return  # computing a digest would complete the pending deletions
         self.look()
         assert digest(plain) == digest(disk)
         assert by_revision(plain) == by_revision(disk)
@@ -132,7 +132,7 @@ class Pair:
 
 
 def by_revision(machine: StateMachine) -> list[tuple[bytes, Version]]:
-    """All versions that count, in the order in which they were written."""
+    """Returns all retained key versions in the order in which they were written."""
     with machine.freeze() as frozen:
         found, release = frozen.in_order(frozen.located(frozen.revision, iter))
     versions = list(found.read())
@@ -147,7 +147,8 @@ def by_revision(machine: StateMachine) -> list[tuple[bytes, Version]]:
 
 
 def events(machine: StateMachine, since: int) -> list[tuple[int, list[tuple[int, bytes, int, int]]]]:
-    """The events that a watch gets, without `prev_kv`, which a compaction may have removed on one of the two."""
+    """Returns the events that a watch receives, without `prev_kv`, which compaction may have removed from one of the
+    two stores."""
     found = []
     while since <= machine.revision:
         page = machine.kv_events_since(since, limit=3)
